@@ -448,6 +448,9 @@ mod switch {
         /// Broken: a replica gets a snapshot that skips a split. It takes away the data with which the replica
         /// would have begun the new region.
         SnapshotSkipsNoSplit,
+        /// Broken: a replica that has missed a split is removed, with the data that the new region has on no
+        /// other store but its leader's.
+        PartsKeepTheirOldestData,
         /// Broken: the other regions of a witness's store pay for the log that it has to keep.
         WitnessesLeaveOthersTheirRoom,
         /// Broken: a replica with data installs a snapshot that is for a witness, and is empty then.

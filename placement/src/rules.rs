@@ -80,10 +80,10 @@ pub enum RuleError {
     #[error("it asks for {count} replicas of one kind: {MAX_OF_A_KIND} are possible")]
     TooMany { count: usize },
     #[error(
-        "{witnesses} of its {voters} voters would be witnesses, which hold no data, and at most half \
-         may be"
+        "{witnesses} of its {voters} voters would be witnesses, and one may be: ask for voters with data \
+         instead"
     )]
-    WitnessMajority { witnesses: usize, voters: usize },
+    ManyWitnesses { witnesses: usize, voters: usize },
     #[error("a witness needs two voters with data beside it: ask for one more")]
     LoneVoter,
     #[error("it has more than {MAX_PARTS} parts, or conditions in one: give it fewer")]
@@ -134,8 +134,8 @@ impl Rule {
         {
             return Err(RuleError::TooMany { count });
         }
-        if witnesses > voters {
-            return Err(RuleError::WitnessMajority { witnesses, voters: counts.votes() });
+        if witnesses > 1 {
+            return Err(RuleError::ManyWitnesses { witnesses, voters: counts.votes() });
         }
         if witnesses > 0 && voters == 1 {
             return Err(RuleError::LoneVoter);
@@ -292,8 +292,8 @@ mod tests {
             (|rule| rule.parts.clear(), "no voter with data"),
             (|rule| rule.parts[0].count = usize::MAX, "replicas of one kind"),
             (
-                |rule| rule.parts.push(Part::anywhere(Witness, 4)),
-                "4 of its 7 voters would be witnesses",
+                |rule| rule.parts.push(Part::anywhere(Witness, 2)),
+                "2 of its 5 voters would be witnesses",
             ),
             (
                 |rule| rule.parts[0].on = constraints("zone=a,zone!=a"),

@@ -145,6 +145,8 @@ pub struct Peer {
     witnesses_begin_by: LogIndex,
     /// What a witness could not make up for if another replica got a snapshot now.
     missed: Missed,
+    /// The regions that were made by the splits which are missed, unless another replica with data led then.
+    split_off: Box<[RegionId]>,
     /// When a client's write was last taken here.
     wrote_at: Time,
     life: Life,
@@ -228,6 +230,7 @@ impl Peer {
             spared: Box::default(),
             witnesses_begin_by: LogIndex(0),
             missed,
+            split_off: Box::default(),
             wrote_at: Time(0),
             life: Life::Serving,
             leaves: false,

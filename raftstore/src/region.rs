@@ -69,6 +69,14 @@ pub enum ChangeError {
         "region {region} could not decide before the new witness on store {store} answers: wait until more of its other voters do"
     )]
     NeedsNewcomer { region: RegionId, store: StoreId },
+    #[error(
+        "region {0} would have several witnesses, and may have one: add a replica with data instead"
+    )]
+    SecondWitness(RegionId),
+    #[error(
+        "the replica of region {region} on store {store} has missed a split, and region {part} may need its data: wait until it has caught up, or replace the replica of region {part} there first"
+    )]
+    MissedSplit { region: RegionId, store: StoreId, part: RegionId },
 }
 
 /// The region after `changes`: at once where at most one voter changes, joint otherwise.

@@ -529,7 +529,7 @@ impl Worker {
                     let parts = children.iter().chain([parent]).map(range);
                     let nobodys = left.iter().map(|region| region.range.clone());
                     self.shared.ranges.replace(region, parts, nobodys);
-                    peer.on_split(*index, parent.clone());
+                    peer.on_split(*index, parent.clone(), children);
                     for region in left {
                         tracing::info!(
                             region = %region.id, store = %self.shared.store,

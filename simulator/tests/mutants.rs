@@ -459,6 +459,9 @@ fn table(bug: Bug) -> Found {
         Bug::SnapshotSkipsNoSplit => Stores(
             "witness::a_replica_that_missed_a_split_can_do_without_the_other_one_at_any_time",
         ),
+        Bug::PartsKeepTheirOldestData => {
+            Stores("witness::a_replica_that_missed_a_split_stays_while_the_new_region_counts_on_it")
+        }
         Bug::WitnessesLeaveOthersTheirRoom => Stores(
             "witness::the_log_that_a_witness_keeps_leaves_the_other_regions_of_its_store_their_room",
         ),

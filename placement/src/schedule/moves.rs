@@ -6,7 +6,7 @@
 //! witness has no data to copy: one that moves makes place for the new one in a change of their own.
 //!
 //! In every configuration on the way a majority of the voters answers, and not more than half of them
-//! are witnesses. What would need another way, or makes no sense, is refused with the reason.
+//! are witnesses. No second witness is added. What would need another way, or makes no sense, is refused with the reason.
 //!
 //! How many replicas the region is to have from then on follows from what was asked for: see `wanted`.
 
@@ -63,6 +63,8 @@ pub enum MoveError {
          may be: add other voters first"
     )]
     WitnessMajority { witnesses: usize, voters: usize },
+    #[error("it would have several witnesses, and may have one: add a voter with data instead")]
+    SecondWitness,
     #[error(
         "only {answering} of {voters} voters would answer, and it needs a majority: start the stores \
          that are down, or replace their replicas first"
@@ -121,6 +123,7 @@ impl MoveError {
             | Self::NoReplica { .. }
             | Self::NoVoter
             | Self::WitnessMajority { .. }
+            | Self::SecondWitness
             | Self::TooFewAnswer { .. }
             | Self::TooFewLeft { .. }
             | Self::WitnessNeeded
@@ -392,6 +395,9 @@ impl<'a> Change<'a> {
         check_votes(&votes)?;
         for new in self.added.iter().filter(|new| new.kind == ReplicaKind::Witness) {
             votes.retain(|vote| self.moved_witness().is_none_or(|old| old.store != vote.store));
+            if self.moved_witness().is_none() && votes.iter().any(|vote| !vote.has_data) {
+                return Err(MoveError::SecondWitness);
+            }
             // The others must not need it before it answers.
             let unheard = Vote { store: new.store, has_data: false, answers: false };
             let beside = check_votes(&[&votes[..], &[unheard]].concat());
@@ -568,8 +574,8 @@ pub(super) fn exchange(promote: Vec<Seat>, demote: Vec<Seat>, heir: Option<Seat>
 /// many it was to have before, and `present` how many it has.
 ///
 /// More of a kind come than go: it is to have as many as it has then. So a person who helps out with a
-/// replica that was missing anyway does not get another one. Fewer come: it is to have no more than are
-/// left. As many come as go: nothing changes, because they only moved. Of those that go, `given_up` are
+/// replica that was missing anyway does not get another one. Fewer come: it is to have so many fewer.
+/// One that was missing before is still added, and one that was too many may be the one that goes. As many come as go: nothing changes, because they only moved. Of those that go, `given_up` are
 /// the ones on stores that are well. Any other is to be replaced where nothing comes for it.
 fn wanted(
     known: ReplicaCounts,
@@ -583,7 +589,10 @@ fn wanted(
         let after = of(&present) + of(&come) - gone;
         match of(&come).cmp(&gone) {
             Ordering::Greater => of(&known).max(after),
-            Ordering::Less => of(&known).min(after),
+            Ordering::Less => {
+                let missing = of(&known).saturating_sub(of(&present));
+                of(&known).min(after + missing)
+            }
             Ordering::Equal => of(&known),
         }
     };

@@ -24,7 +24,10 @@ impl Peer {
         self.group.tick(now);
         match admin {
             Admin::Split { keys, regions } => self.split(now, keys, regions, reply),
-            Admin::ChangePeers(changes) => self.change_peers(now, &changes, reply),
+            Admin::ChangePeers(changes) => match self.check_parts(&changes, &shared.delegates) {
+                Ok(()) => self.change_peers(now, &changes, reply),
+                Err(error) => drop(reply.send(Err(error.into()))),
+            },
             Admin::Merge { into } => self.begin_merge(now, into, shared, reply),
             Admin::EndMerge(step) => self.end_merge(now, step, reply),
             Admin::TransferLeader(to) => {

@@ -63,8 +63,8 @@ impl Peer {
     }
 
     /// A split of this region is applied with this entry, of which this is the part that keeps the id.
-    pub fn on_split(&mut self, index: LogIndex, descriptor: Region) {
-        self.was_split(index);
+    pub fn on_split(&mut self, index: LogIndex, descriptor: Region, children: &[Region]) {
+        self.was_split(index, children);
         self.delegate.size().forget();
         self.delegate.load().forget();
         self.set_descriptor(descriptor);

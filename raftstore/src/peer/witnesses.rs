@@ -9,17 +9,22 @@
 //! A replica that is behind may be given a snapshot instead, but none that skips a split. It would take away the
 //! data with which that replica is to begin the new region. If the other one was lost then, the witness's log of
 //! the new region would help nobody. So either this leader's log is cut behind what a replica has, or the
-//! region is split ([`Missed`]).
+//! region is split ([`Missed`]). For the same reason its voters do not change meanwhile (`check_parts`).
+//!
+//! A region has one witness at most. Only while one takes the place of another are there two.
 //!
 //! The argument is in `docs/consensus.md`, under "Clusters of even size, learners and witnesses".
 
-use esker_model::{Peer as PeerMeta, PeerChange, Region, Role};
+use std::collections::BTreeSet;
+
+use esker_model::{Peer as PeerMeta, PeerChange, Region, RegionId, Role, StoreId};
 use esker_mutants::broken;
 use esker_raft::quorum::{self, Tally};
 use esker_raft::{Configuration, LogIndex, PeerId, PeerSet};
 
 use super::Peer;
-use crate::region::{ChangeError, configuration};
+use crate::read::ReadDelegates;
+use crate::region::{ChangeError, changed, configuration};
 use crate::snapshot::RegionSnapshotSource;
 
 /// What has happened to a region, and a replica with data may have missed. Only its leader asks.
@@ -48,6 +53,12 @@ fn held_by_every_majority(
     // furthest behind.
     let least = (voters.len() / 2 + 1).saturating_sub(voters.len() - logs.len());
     least.checked_sub(1).and_then(|at| logs.get(at)).copied().unwrap_or_default()
+}
+
+/// The stores on which a region has voters, old or new, and whether each is a witness.
+fn votes(region: &Region) -> BTreeSet<(StoreId, bool)> {
+    let voters = region.peers.iter().filter(|peer| peer.role != Role::Learner);
+    voters.map(|peer| (peer.store, peer.witness)).collect()
 }
 
 impl Peer {
@@ -109,9 +120,16 @@ impl Peer {
         self.missed = Missed::Entries(index);
     }
 
-    /// The region was split with this entry.
-    pub(super) fn was_split(&mut self, index: LogIndex) {
-        if self.leads() {
+    /// These regions were split off with this entry.
+    pub(super) fn was_split(&mut self, index: LogIndex, children: &[Region]) {
+        // A split that was proposed here may be committed by a witness, which then hands over to this peer.
+        let is_others_care = self.leader().is_some_and(|leader| leader.id != self.me.id);
+        if !self.me.witness && !is_others_care {
+            let earlier = std::mem::take(&mut self.split_off);
+            if !self.group.configuration().witnesses.is_empty() {
+                let earlier = earlier.iter().copied().filter(|_| self.missed() != Missed::Nothing);
+                self.split_off = earlier.chain(children.iter().map(|child| child.id)).collect();
+            }
             self.missed = match self.may_be_split() {
                 true => Missed::Splits(index),
                 false => Missed::Either(index),
@@ -125,7 +143,9 @@ impl Peer {
         let with_data = voters.iter().filter(|peer| !witnesses.contains(peer)).count();
         match self.leader() {
             // That one has all that is committed, and sees to the others.
-            Some(leader) if leader.id != self.me.id => self.missed = Missed::Nothing,
+            Some(leader) if leader.id != self.me.id => {
+                (self.missed, self.split_off) = (Missed::Nothing, Box::default());
+            }
             // So had the leader before. But of more than two replicas another one may lack something.
             Some(_) if with_data > 2 => self.missed = Missed::Either(self.group.last_index()),
             _ => {}
@@ -139,7 +159,44 @@ impl Peer {
         self.log.keep(is_kept);
     }
 
-    /// Checks that each majority of the new voters could go on alone, if there are witnesses among them.
+    /// Checks that no region that was split off counts on the voters as they are. A replica that has missed the
+    /// split has the data with which the new region begins, and gets to it only by this region's log. With other
+    /// voters that replica would be removed, or get a snapshot. Then the new region would have its oldest data on
+    /// one store alone. A new region whose own voters have changed counts on nothing here any more: its leader
+    /// has seen to that.
+    ///
+    /// # Errors
+    /// Which replica is to catch up, or to be replaced in which region first.
+    pub(super) fn check_parts(
+        &self,
+        changes: &[PeerChange],
+        delegates: &ReadDelegates,
+    ) -> Result<(), ChangeError> {
+        let (Missed::Splits(end) | Missed::Either(end)) = self.missed() else { return Ok(()) };
+        let now = votes(&self.descriptor);
+        let next = changed(&self.descriptor, changes);
+        let voters_change =
+            next.is_ok_and(|next| configuration(&next).voters != self.group.configuration().voters);
+        if !voters_change || broken!(PartsKeepTheirOldestData) {
+            return Ok(());
+        }
+        let counts_on_them = |part: &&RegionId| {
+            delegates.get(**part).is_some_and(|here| votes(&here.descriptor()) == now)
+        };
+        let is_behind = |peer: &&PeerMeta| {
+            peer.role != Role::Learner && !peer.witness && self.matched(peer.id) < end
+        };
+        let behind = self.descriptor.peers.iter().find(is_behind);
+        match behind.zip(self.split_off.iter().find(counts_on_them)) {
+            Some((peer, part)) => {
+                Err(ChangeError::MissedSplit { region: self.id, store: peer.store, part: *part })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that each majority of the new voters could go on alone, if there is a witness among them, and that
+    /// no second one comes.
     ///
     /// # Errors
     /// Which replica is to catch up first, or which store has to wait.
@@ -151,6 +208,12 @@ impl Peer {
         let region = self.id;
         let (before, members) = (self.group.configuration(), configuration(next));
         let Configuration { voters, witnesses, .. } = &members;
+        let among_voters = |members: &Configuration| {
+            members.voters.iter().filter(|peer| members.witnesses.contains(peer)).count()
+        };
+        if among_voters(&members) > among_voters(before).max(1) {
+            return Err(ChangeError::SecondWitness(region));
+        }
         let is_concerned =
             *voters != before.voters && voters.iter().any(|peer| witnesses.contains(peer));
         // One that does not lead any more is told so by its group.

@@ -270,6 +270,7 @@ fn a_witness_with_the_most_complete_log_gives_it_to_a_survivor_with_data() {
     cluster.await_leader(1);
     cluster.add_replica(1, 2);
     cluster.add_replica(1, 3);
+    cluster.add_replica(1, 5);
     cluster.add_witness(1, 4);
     cluster.add_witness(1, 5);
     cluster.transfer(1, 1);
@@ -283,6 +284,34 @@ fn a_witness_with_the_most_complete_log_gives_it_to_a_survivor_with_data() {
     assert_eq!(cluster.get("b").as_deref(), Some("2"));
     cluster.put("c", "3");
     assert!(cluster.contents(4).is_empty());
+}
+
+#[test]
+fn a_survivor_that_lacks_what_the_witness_has_forgotten_goes_on_without_the_witness() {
+    let mut cluster = Cluster::new(5);
+    cluster.await_leader(1);
+    for store in 2..=4 {
+        cluster.add_replica(1, store);
+    }
+    cluster.add_witness(1, 5);
+    cluster.put("a", "1");
+    cluster.await_agreement(&[1, 2, 3, 4]);
+    cluster.isolate(4);
+    for n in 0..100 {
+        cluster.put("b", &n.to_string());
+    }
+    cluster.run_until("the witness has forgotten what store 4 lacks", |cluster| {
+        cluster.status(5, 1).unwrap().first > cluster.status(4, 1).unwrap().last.next()
+    });
+    lose(&mut cluster, &[1, 2, 3]);
+    let handle = cluster.store(5).handle.clone();
+    let removed = drive(&mut cluster, PATIENCE, handle.remove_witnesses(&[RegionId(1)]));
+    removed.expect("the command ends").unwrap();
+    recover(&mut cluster, 1, &[4]);
+    assert_eq!(cluster.get("a").as_deref(), Some("1"));
+    cluster.add_replica(1, 5);
+    cluster.put("b", "after");
+    cluster.await_agreement(&[4, 5]);
 }
 
 #[test]

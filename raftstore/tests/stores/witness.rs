@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use esker_model::{LogIndex, NewRegion, Peer, PeerChange, PeerId, RegionId, Seat, StoreId};
-use esker_raftstore::envelope::Content;
+use esker_raft::MessageBody;
+use esker_raftstore::envelope::{Address, Content, Envelope};
 use esker_raftstore::{
     Admin, Finding, RequestContext, RequestError, StoreConfig, remembered_records, state,
 };
@@ -34,7 +35,7 @@ fn with_witness(stores: u64) -> Cluster {
     cluster
 }
 
-/// Until the witness on this store has all of its region's log.
+/// Until the replica on this store has all of its region's log.
 #[track_caller]
 fn await_log(cluster: &mut Cluster, region: u64, store: u64) {
     cluster.run_until("the witness has the whole log", |cluster| {
@@ -320,6 +321,43 @@ fn a_replica_that_missed_a_split_can_do_without_the_other_one_at_any_time() {
     let mut cluster = with_witness(3);
     cluster.isolate(2);
     let [left, _] = halves(&mut cluster);
+    does_without_the_first(&mut cluster, left);
+}
+
+#[test]
+fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it() {
+    let mut cluster = with_witness(3);
+    cluster.isolate(2);
+    cluster.put("z", "1");
+    cluster.lose(|message| message.address.from.store == StoreId(3));
+    let left = cluster.allocate();
+    let peers = (0..3).map(|_| PeerId(cluster.allocate())).collect();
+    let regions = vec![NewRegion { id: RegionId(left), peers }];
+    let (epoch, keys) = (cluster.region_on(1, 1).unwrap().epoch, vec![bytes("m")]);
+    let split = Admin::Split { keys, regions };
+    let _asked = cluster.store(1).handle.admin(REGION, epoch, split).start().unwrap();
+    cluster.run_until("store 1 has stepped down", |cluster| cluster.leader(1).is_none());
+    // It is elected only when the witness hands over to it, and applies the split before that.
+    let is_lost = |message: &Envelope, hands_over: bool| {
+        let Content::Consensus(consensus) = &message.content else { return false };
+        let Address { region, from, .. } = message.address;
+        match consensus.message.body {
+            MessageBody::PreVote { .. } => region == REGION && from.store == StoreId(1),
+            MessageBody::TimeoutNow => !hands_over,
+            _ => false,
+        }
+    };
+    cluster.lose(move |message| is_lost(message, false));
+    cluster.run_until("store 1 has split", |cluster| cluster.region_on(1, left).is_some());
+    cluster.lose(move |message| is_lost(message, true));
+    cluster.run_until("store 1 leads again", |cluster| cluster.leader(1) == Some(1));
+    cluster.transfer(left, 1);
+    does_without_the_first(&mut cluster, left);
+}
+
+/// Store 2 is away, and has missed the split that made `left`. Much is written, and then store 1 is lost.
+#[track_caller]
+fn does_without_the_first(cluster: &mut Cluster, left: u64) {
     for n in 0..200 {
         cluster.put("a", &n.to_string());
         cluster.put("z", &n.to_string());
@@ -335,6 +373,62 @@ fn a_replica_that_missed_a_split_can_do_without_the_other_one_at_any_time() {
         assert_eq!(cluster.get(key).as_deref(), Some("199"), "{key}");
         cluster.put(key, "after");
     }
+}
+
+/// Store 2 is away, and has missed a split. Store 4 has a learner of region 1. Returns the new region, and the
+/// change with which that learner takes the vote of store 2.
+fn missed_split(cluster: &mut Cluster) -> (u64, Admin) {
+    cluster.isolate(2);
+    let [left, _] = halves(cluster);
+    (left, successor(cluster, 1))
+}
+
+/// Fills a learner on store 4. Returns the change with which it takes the vote of store 2.
+fn successor(cluster: &mut Cluster, region: u64) -> Admin {
+    let new = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    cluster.admin(region, &Admin::ChangePeers(vec![PeerChange::AddLearner(new)]));
+    await_log(cluster, region, 4);
+    let old = seat(cluster, region, 2);
+    Admin::ChangePeers(vec![PeerChange::AddVoter(new), PeerChange::AddLearner(old)])
+}
+
+#[test]
+fn a_replica_that_missed_a_split_stays_while_the_new_region_counts_on_it() {
+    let mut cluster = with_witness(4);
+    let (left, exchange) = missed_split(&mut cluster);
+    let why = refusal(&mut cluster, 1, exchange);
+    assert!(why.contains(&format!("has missed a split, and region {left} may need")), "{why}");
+    let remove = Admin::ChangePeers(vec![PeerChange::Remove(seat(&cluster, 1, 2))]);
+    let why = refusal(&mut cluster, 1, remove);
+    assert!(why.contains("has missed a split"), "{why}");
+    // Store 1 is lost before store 2 has heard anything.
+    cluster.crash(1);
+    cluster.heal();
+    assert_eq!(cluster.get("a").as_deref(), Some("1"));
+}
+
+#[test]
+fn a_replica_that_missed_a_split_is_replaced_when_that_is_done_in_the_new_region() {
+    let mut cluster = with_witness(4);
+    let (left, exchange) = missed_split(&mut cluster);
+    let first = successor(&mut cluster, left);
+    cluster.admin(left, &first);
+    cluster.admin(1, &exchange);
+    cluster.run(Duration::from_secs(1));
+    cluster.crash(1);
+    for key in ["a", "z"] {
+        assert_eq!(cluster.get(key).as_deref(), Some("1"), "{key}");
+    }
+}
+
+#[test]
+fn a_region_gets_no_second_witness() {
+    let mut cluster = with_witness(5);
+    cluster.add_replica(1, 4);
+    let second = Seat { peer: PeerId(cluster.allocate()), store: StoreId(5) };
+    let why = refusal(&mut cluster, 1, Admin::ChangePeers(vec![PeerChange::AddWitness(second)]));
+    assert!(why.contains("would have several witnesses"), "{why}");
+    exchange(&mut cluster, 3, 5);
 }
 
 #[test]

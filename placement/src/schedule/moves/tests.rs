@@ -171,10 +171,14 @@ fn what_makes_no_sense_is_refused_with_the_reason_and_what_to_do() {
              other voters first",
         ),
         (
-            three().witness(4).witness(5),
-            changes(&[(6, Witness)], &[1]),
-            "3 of its 5 voters would be witnesses, which hold no data, and at most half may be: add \
-             other voters first",
+            three().witness(4),
+            changes(&[(5, Witness)], &[]),
+            "it would have several witnesses, and may have one: add a voter with data instead",
+        ),
+        (
+            three(),
+            changes(&[(4, Witness), (5, Witness)], &[]),
+            "it would have several witnesses, and may have one: add a voter with data instead",
         ),
         (
             one(),
@@ -426,6 +430,10 @@ fn a_region_is_to_have_as_many_replicas_as_somebody_meant() {
             "{changes:?}"
         );
     }
+    // Of five that are wanted one is missing, and one is removed. The missing one still comes.
+    let mut scene = Scene::new(report(1, "", "").voters(&[1, 2, 3, 4]));
+    scene.config.choose(&KeyRange::all(), counts(5, 0));
+    assert_eq!(scene.plan(&changes(&[], &[4]), None).unwrap().wanted, counts(4, 0));
     // A replica that had to go is replaced.
     let scene = Scene::new(three()).with(3, StoreState::Offline);
     for added in [&[][..], &[(4, Voter)]] {
