@@ -21,7 +21,8 @@
 //! - **No majority is left.** A region that has one needs no help, and has a leader soon.
 //!
 //! A witness may be the survivor that is told, if its log ends last. It then brings the others up to date.
-//! One of them must have data: a region of which only witnesses are left is lost with all its keys.
+//! One of them must have data: a region of which only witnesses are left is lost with all its keys. A witness
+//! that has forgotten what all of them lack is removed first, and is no survivor.
 
 use std::path::Path;
 use std::time::Duration;
@@ -295,8 +296,8 @@ impl StoreHandle {
         Ok(())
     }
 
-    /// Removes the witnesses here of regions of which no replica with data is left. They would be in the way
-    /// of new regions for these keys. Each is told that it is no member any more, in the name of a lost peer.
+    /// Removes the witnesses here of regions that have no replica with data left which could use their logs. They
+    /// would be in the way of the regions that go on with these keys. Each is told that it is no member any more, in the name of a lost peer.
     ///
     /// # Errors
     /// [`RecoverError::Late`] for one that is still here after a while. The call may be repeated.

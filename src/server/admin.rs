@@ -180,6 +180,7 @@ impl Admin for AdminService {
                 region: Some((&status.region).into()),
                 last_term: end.term.0,
                 last_index: end.index.0,
+                first_index: status.first.0,
                 applied_index: status.applied.0,
             }
         };

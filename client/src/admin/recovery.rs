@@ -53,6 +53,9 @@ pub struct LostMajority {
     pub applied: LogIndex,
     /// All stores that still have a replica, in ascending order.
     pub survivors: Vec<StoreId>,
+    /// The stores of witnesses whose logs begin later than those of all survivors with data end. Nobody can use
+    /// such a log, so these witnesses are removed, and are not among the survivors.
+    pub useless_witnesses: Vec<StoreId>,
 }
 
 /// What the loss of stores has done to the cluster.
@@ -84,6 +87,7 @@ pub struct Recovered {
 struct Replica {
     store: StoreId,
     region: Region,
+    first: LogIndex,
     last: (Term, LogIndex),
     applied: LogIndex,
 }
@@ -154,6 +158,7 @@ impl AdminClient {
                 replicas.push(Replica {
                     store: id,
                     region,
+                    first: LogIndex(replica.first_index),
                     last: (Term(replica.last_term), LogIndex(replica.last_index)),
                     applied: LogIndex(replica.applied_index),
                 });
@@ -243,6 +248,7 @@ impl AdminClient {
         stores: &[StoreId],
     ) -> Result<(), ClientError> {
         let region = lost.region.id;
+        self.remove_witnesses(&[region], &lost.useless_witnesses).await?;
         let ids = |stores: &[StoreId]| stores.iter().map(|store| store.0).collect();
         let request = wire::RecoverRegionRequest {
             region_id: region.0,
@@ -314,37 +320,57 @@ fn assess(replicas: Vec<Replica>) -> Losses {
     for replica in replicas {
         by_region.entry(replica.region.id).or_default().push(replica);
     }
-    let newest_of = |replicas: &[Replica]| {
-        let regions = replicas.iter().map(|replica| &replica.region);
-        regions.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver)).cloned()
-    };
-    let mut regions: Vec<(Region, Vec<Replica>)> = by_region
+    let mut regions: Vec<(Region, Vec<Replica>, Vec<StoreId>)> = by_region
         .into_values()
-        .filter_map(|replicas| Some((newest_of(&replicas)?, replicas)))
+        .filter_map(|mut replicas| {
+            let useless = take_useless_witnesses(&mut replicas);
+            Some((newest_of(&replicas)?.clone(), replicas, useless))
+        })
         .collect();
     // Where two regions have the same key, the one with the higher version got it by a split. The
     // replicas of the other have not heard of that.
-    regions.sort_by_key(|(newest, _)| (Reverse(newest.epoch.version), newest.id));
+    regions.sort_by_key(|(newest, ..)| (Reverse(newest.epoch.version), newest.id));
     let mut held: BTreeMap<Bytes, KeyRange> = BTreeMap::new();
     let (mut lost, mut witnessed) = (Vec::new(), Vec::new());
-    for (newest, replicas) in regions {
+    for (newest, replicas, useless) in regions {
         if !replicas.iter().any(Replica::has_data) {
             // Witnesses have the log alone, and not from its beginning.
             witnessed.push(newest.id);
             continue;
         }
         if overlaps(&held, &newest.range) {
+            witnessed.extend((!useless.is_empty()).then_some(newest.id));
             continue;
         }
         held.insert(newest.range.start().clone(), newest.range.clone());
         let mut survivors: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
         survivors.sort_unstable();
-        if !can_decide(&newest, &survivors) {
-            lost.extend(go_on_from(newest, &replicas, survivors));
+        if !useless.is_empty() || !can_decide(&newest, &survivors) {
+            lost.extend(go_on_from(newest, &replicas, survivors, useless));
         }
     }
     lost.sort_by(|a, b| a.region.range.start().cmp(b.region.range.start()));
     Losses { regions: lost, keys: gaps(&held), witnessed, stores: Vec::new() }
+}
+
+/// The region as the newest of its replicas has it.
+fn newest_of(replicas: &[Replica]) -> Option<&Region> {
+    let regions = replicas.iter().map(|replica| &replica.region);
+    regions.max_by_key(|region| (region.epoch.version, region.epoch.conf_ver))
+}
+
+/// Takes out the witnesses that can bring no replica with data up to date, where a region has lost its majority.
+/// A witness keeps what each majority needs, and fewer are left. It has no snapshot to give, and would vote for
+/// none of the others, so the region would never have a leader. Returns the stores of these witnesses.
+fn take_useless_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
+    let stores: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
+    let is_lost = newest_of(replicas).is_some_and(|newest| !can_decide(newest, &stores));
+    let with_data = replicas.iter().filter(|replica| replica.has_data());
+    let Some(end) = with_data.map(|replica| replica.last.1).max().filter(|_| is_lost) else {
+        return Vec::new();
+    };
+    let is_useless = |replica: &mut Replica| !replica.has_data() && replica.first > end.next();
+    replicas.extract_if(.., is_useless).map(|replica| replica.store).collect()
 }
 
 /// The region goes on from the replica with the most complete log. Of two that are equal, a
@@ -353,6 +379,7 @@ fn go_on_from(
     region: Region,
     replicas: &[Replica],
     survivors: Vec<StoreId>,
+    useless_witnesses: Vec<StoreId>,
 ) -> Option<LostMajority> {
     let best = match broken!(MostCompleteLogGoesOn) {
         true => replicas.iter().min_by_key(|replica| replica.last),
@@ -362,7 +389,15 @@ fn go_on_from(
         }),
     };
     let Replica { store, last: (last_term, last_index), applied, .. } = *best?;
-    Some(LostMajority { region, store, last_term, last_index, applied, survivors })
+    Some(LostMajority {
+        region,
+        store,
+        last_term,
+        last_index,
+        applied,
+        survivors,
+        useless_witnesses,
+    })
 }
 
 /// Whether the voters on these stores can decide anything. In a joint configuration they must be a
@@ -430,7 +465,8 @@ mod tests {
 
     fn replica(region: &Region, store: u64, last: (u64, u64)) -> Replica {
         let last = (Term(last.0), LogIndex(last.1));
-        Replica { store: StoreId(store), region: region.clone(), last, applied: last.1 }
+        let (store, first) = (StoreId(store), LogIndex(6));
+        Replica { store, region: region.clone(), first, last, applied: last.1 }
     }
 
     /// The lost regions, and the stores from which they go on.
@@ -480,6 +516,22 @@ mod tests {
         assert!(losses.regions.is_empty());
         assert_eq!(losses.keys, from(""));
         assert_eq!(losses.witnessed, [RegionId(1)]);
+    }
+
+    #[test]
+    fn a_witness_that_has_forgotten_what_the_last_replica_with_data_lacks_is_left_out() {
+        let mut five = region(1, ("", ""), &[1, 2, 3, 4, 5]);
+        five.peers[4].witness = true;
+        let witness = |first| Replica { first: LogIndex(first), ..replica(&five, 5, (6, 90)) };
+        let losses = assess(vec![replica(&five, 2, (6, 40)), witness(41)]);
+        assert_eq!(found(&losses), [(1, 5)], "its log goes on where the other one ends");
+        let losses = assess(vec![replica(&five, 2, (6, 40)), witness(42)]);
+        assert_eq!(found(&losses), [(1, 2)]);
+        let LostMajority { survivors, useless_witnesses, .. } = &losses.regions[0];
+        assert_eq!((survivors, useless_witnesses), (&vec![StoreId(2)], &vec![StoreId(5)]));
+        // A region with a majority is never touched.
+        let left = vec![replica(&five, 1, (6, 40)), replica(&five, 2, (6, 40)), witness(42)];
+        assert_eq!(found(&assess(left)), []);
     }
 
     #[test]

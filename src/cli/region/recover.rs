@@ -224,6 +224,7 @@ mod tests {
                 peers: peers.to_vec(),
             },
             store: StoreId(1),
+            useless_witnesses: Vec::new(),
             last_term: Term(6),
             last_index: LogIndex(90),
             applied: LogIndex(88),
