@@ -164,6 +164,13 @@ impl DiskWatch {
         Some(Change::StoodStill(lasted))
     }
 
+    /// Whether the store gave way because it stood still, and its disk is well.
+    pub fn has_only_stood_still(&self, now: Time) -> bool {
+        let waits = self.waits(now);
+        let state = self.state.lock();
+        state.stood_still && state.takes.max(waits) < self.slow
+    }
+
     /// Completes when [`wants_no_leaders`](Self::wants_no_leaders) may have changed since the last call.
     /// For one caller.
     pub async fn changed(&self) {

@@ -19,6 +19,8 @@ pub(super) struct GivingWay {
     pub look_at: Time,
     /// The store is about to stop: everything goes at once.
     leaves: bool,
+    /// It has been through all regions that it led when the store began to give way.
+    has_handed_over: bool,
 }
 
 impl Worker {
@@ -40,7 +42,9 @@ impl Worker {
             None => {
                 let again = GIVE_WAY_AGAIN.0;
                 let look_at = now + DISK_PROBE;
-                self.giving_way = Some(GivingWay { hand_over_at: now, again, look_at, leaves });
+                let (hand_over_at, has_handed_over) = (now, false);
+                self.giving_way =
+                    Some(GivingWay { hand_over_at, again, look_at, leaves, has_handed_over });
             }
             Some(_) if !gives_way => {
                 self.giving_way = None;
@@ -61,9 +65,13 @@ impl Worker {
         if now < giving.hand_over_at {
             return;
         }
+        // A store that runs well again keeps what it gets all the same. No better one was there for these
+        // regions: the others may have stood still as well, and all would hand each region on and on.
+        let keeps =
+            giving.has_handed_over && !giving.leaves && self.shared.disk.has_only_stood_still(now);
         let (mut given, mut led) = (0, None);
         for (region, peer) in self.peers.iter_mut() {
-            if peer.is_handing_over() {
+            if keeps || peer.is_handing_over() {
                 peer.yield_elections(true);
             } else if given < MAX_HANDED_OVER {
                 let led = led.get_or_insert_with(|| self.shared.delegates.led());
@@ -77,6 +85,7 @@ impl Worker {
             giving.hand_over_at = now + HAND_OVER_NEXT;
             giving.look_at = giving.hand_over_at;
         } else {
+            giving.has_handed_over = true;
             giving.hand_over_at = now + giving.again;
             giving.again = (giving.again * 2).min(GIVE_WAY_AGAIN.1);
         }

@@ -122,3 +122,35 @@ fn a_store_that_led_since_a_moment_ago_gives_way_after_a_stall_too() {
     cluster.run(3 * SECOND);
     assert!(cluster.store(1).handle.gives_way(), "it has lost all that it led");
 }
+
+#[test]
+fn stores_that_stood_still_one_after_another_do_not_hand_their_regions_on_and_on() {
+    let (mut cluster, regions) = led_by_the_first();
+    let stand_still = |cluster: &mut Cluster, store: u64| {
+        for region in &regions {
+            cluster.transfer(*region, store);
+        }
+        cluster.run(SECOND / 2);
+        freeze(cluster, store);
+        cluster.run_until("others lead", |cluster| !leaders(cluster, &regions).contains(&None));
+        cluster.run(SECOND / 2);
+        thaw(cluster, store);
+        cluster.run_until("it gives way", |cluster| cluster.store(store).handle.gives_way());
+    };
+    // The second time each gives way for twenty seconds.
+    for store in 1..=3 {
+        stand_still(&mut cluster, store);
+        cluster.run_until("it is well", |cluster| !cluster.store(store).handle.gives_way());
+    }
+    (1..=3).for_each(|store| stand_still(&mut cluster, store));
+    let terms = |cluster: &mut Cluster| -> Vec<_> {
+        regions.iter().map(|region| cluster.status(1, *region).unwrap().term).collect()
+    };
+    let before = terms(&mut cluster);
+    assert!((1..=3).all(|store| cluster.store(store).handle.gives_way()));
+    cluster.run_until("all are well", |cluster| {
+        (1..=3).all(|store| !cluster.store(store).handle.gives_way())
+    });
+    assert_eq!(terms(&mut cluster), before, "leaders have changed");
+    cluster.put("a", "1");
+}
