@@ -20,8 +20,9 @@ use std::time::Duration;
 
 use crate::config::{MAX_LAG_BYTES, SLOW_WRITES};
 
-/// However many logs there are, one smaller than this is not worth the entry that shortens it.
-const LEAST_SHARE: u64 = 8 << 10;
+/// However many logs there are, one smaller than this is not worth the entry that shortens it. It is little more
+/// than such entries take: logs that nobody shortens must not use up the room, or writes would stay slowed.
+const LEAST_SHARE: u64 = 512;
 
 /// How often [`SLOW_WRITES`] is doubled at most. A client waits two seconds for a write before it tries again.
 const MAX_SLOWER: u64 = 4;
@@ -190,8 +191,19 @@ mod tests {
         drop((first, second));
         assert_eq!(space.bytes(), 0);
         assert_eq!(space.share(), 25 * MIB);
-        let _many: Vec<_> = (0..10_000).map(|_| LogPart::new(space.clone(), 0)).collect();
+        let _many: Vec<_> = (0..100_000).map(|_| LogPart::new(space.clone(), 0)).collect();
         assert_eq!(space.share(), LEAST_SHARE);
+    }
+
+    #[test]
+    fn many_logs_that_are_too_small_to_be_shortened_slow_no_writes() {
+        let space = LogSpace::new(64 * MIB);
+        let mut parts: Vec<_> = (0..30_000).map(|_| LogPart::new(space.clone(), 0)).collect();
+        for part in &mut parts {
+            part.set(space.share() - 1);
+        }
+        let busy = LogPart::new(space.clone(), 8 * MIB);
+        assert!(busy.pause(0).is_none() && !space.is_full());
     }
 
     #[test]
