@@ -13,9 +13,9 @@ use super::print_regions;
 use crate::cli::error::CliError;
 use crate::cli::output;
 
-/// How long a region may take: a little longer than placement goes on with it. Its data may have to be
-/// copied first.
-const DEADLINE: Duration = Duration::from_secs(11 * 60);
+/// The command waits for as long as placement goes on with a change. Placement gives each change a time by the
+/// size of its region, and says when that is over. If its leader changes, only this command has it go on.
+const DEADLINE: Duration = Duration::MAX;
 
 /// What a new replica does in its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -62,7 +62,7 @@ pub struct AddArguments {
 
 /// Takes a replica from a region, or several
 ///
-/// The region does with fewer from then on, and placement adds none. A replica on a store that is down or
+/// The region does with so many fewer from then on: placement does not replace them. A replica on a store that is down or
 /// being emptied is replaced on another store.
 #[derive(Debug, Args)]
 #[command(
