@@ -28,6 +28,9 @@ const NODES: usize = 3;
 /// five times as much of the disk under `TMPDIR`.
 const LARGE_VARIABLE: &str = "ESKER_LARGE_GB";
 
+/// Set to a number, the region's keys are written so often while the store is down, and not once.
+const PASSES_VARIABLE: &str = "ESKER_LARGE_PASSES";
+
 const WRITERS: u64 = 16;
 const VALUE_BYTES: usize = 128 << 10;
 
@@ -250,11 +253,14 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
     watching.spawn(watch.clone().logs(logs));
     watching.spawn(watch.clone().small_requests(kv.clone()));
 
+    let passes: u64 = std::env::var(PASSES_VARIABLE).map_or(1, |n| n.parse().expect("a number"));
     let began = Instant::now();
     let writers = Writer::all(&kv, scale.region).into_iter();
-    let writing = writers.map(|writer| writer.write_while(|writer| writer.writes < writer.keys));
+    let writing =
+        writers.map(|writer| writer.write_while(|writer| writer.writes < passes * writer.keys));
     let writers = join_all(writing).await;
-    watch.say(&format!("writing {} MiB", scale.region / MIB), began.elapsed(), &processes);
+    let what = format!("writing {} MiB with a store down", passes * scale.region / MIB);
+    watch.say(&what, began.elapsed(), &processes);
 
     std::fs::remove_dir_all(nodes.store(lost)).expect("a folder");
     let mut newcomer = nodes.start(lost, &["--replace"]);
@@ -271,7 +277,7 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
         total
     };
     let (writers, total) = tokio::join!(join_all(writing), filling);
-    let written: u64 = writers.iter().map(|writer| writer.writes - writer.keys).sum();
+    let written: u64 = writers.iter().map(|writer| writer.writes - passes * writer.keys).sum();
     let mib = written * VALUE_BYTES as u64 / MIB;
     watch.say(
         &format!("a new replica, while {mib} MiB were written,"),

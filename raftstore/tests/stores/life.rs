@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use esker_model::{PeerId, RegionId, StoreId};
+use esker_model::{NewRegion, PeerId, RegionId, StoreId};
 use esker_raftstore::{Admin, ReplicaRole, RequestError};
 
-use crate::cluster::{Cluster, TICK};
+use crate::cluster::{Cluster, TICK, bytes};
 
 #[test]
 fn a_cluster_grows_splits_changes_leaders_and_survives_a_crash() {
@@ -247,4 +247,22 @@ fn a_deposed_leaders_write_is_never_acknowledged_and_its_caller_learns_that_it_i
     cluster.await_agreement(&[1, 2, 3]);
     assert!(matches!(answer.try_recv().unwrap(), Err(RequestError::StaleCommand(_))));
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
+}
+
+#[test]
+fn a_split_at_a_bound_of_the_region_or_outside_of_it_is_refused_with_its_reason() {
+    let mut cluster = Cluster::new(1);
+    let middle = cluster.split(1, &["g", "p"]).swap_remove(1);
+    cluster.await_leader(middle.id.0);
+    let handle = cluster.store(1).handle.clone();
+    for key in ["", "a", "g", "p", "z"] {
+        let id = RegionId(cluster.allocate());
+        let regions = vec![NewRegion { id, peers: vec![PeerId(cluster.allocate())] }];
+        let split = Admin::Split { keys: vec![bytes(key)], regions };
+        let mut answer = handle.admin(middle.id, middle.epoch, split).start().unwrap();
+        cluster.settle();
+        let why = answer.try_recv().expect("an answer").expect_err(key).to_string();
+        assert!(why.contains("is not inside the region"), "{key}: {why}");
+    }
+    assert_eq!(cluster.region_of(b"h"), middle);
 }

@@ -134,6 +134,37 @@ fn a_region_is_merged_into_its_neighbour_and_all_its_data_survives_a_crash() {
 }
 
 #[test]
+fn regions_are_merged_on_stores_with_different_numbers_of_threads() {
+    let mut pair = Pair::new();
+    let restart = |cluster: &mut Cluster, threads: [(usize, usize); 3]| {
+        for (store, (workers, apply_workers)) in (1..).zip(threads) {
+            cluster.crash(store);
+            (cluster.config.workers, cluster.config.apply_workers) = (workers, apply_workers);
+            cluster.start(StoreId(store));
+        }
+    };
+    restart(&mut pair.cluster, [(3, 1), (1, 3), (7, 4)]);
+    let regions = [pair.source, pair.target];
+    let is_apart = |store| {
+        let handle = &pair.cluster.store(store).handle;
+        handle.worker_of(RegionId(regions[0])) != handle.worker_of(RegionId(regions[1]))
+    };
+    assert!(!is_apart(2) && (is_apart(1) || is_apart(3)), "some have both on one thread");
+    for region in regions {
+        pair.cluster.transfer(region, 1);
+    }
+    pair.cluster.put("b", "3");
+    pair.merge();
+    pair.await_end(&[1, 2, 3]);
+    // What was not flushed is done again, on other threads than before.
+    restart(&mut pair.cluster, [(1, 4), (7, 1), (3, 3)]);
+    pair.await_end(&[1, 2, 3]);
+    pair.cluster.put("c", "4");
+    pair.cluster.await_agreement(&[1, 2, 3]);
+    assert_eq!(pair.cluster.contents(1).len(), 4);
+}
+
+#[test]
 fn a_placement_that_was_away_for_a_while_hears_which_region_was_merged() {
     let mut pair = Pair::new();
     pair.merge();

@@ -165,3 +165,12 @@ fn one_store_leaves_room_for_others_among_the_snapshots_that_wait() {
     drop(first);
     assert_eq!(admitted(&limits, 3).len(), to_one);
 }
+
+#[tokio::test]
+async fn the_snapshots_of_a_store_share_one_rate() {
+    let limits = Limits::new(1_000);
+    let began = Instant::now();
+    // The first block goes at once.
+    tokio::join!(limits.pace(50), limits.pace(50), limits.pace(50));
+    assert!(began.elapsed() >= Duration::from_millis(100), "{:?}", began.elapsed());
+}
