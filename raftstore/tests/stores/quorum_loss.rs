@@ -272,7 +272,6 @@ fn a_witness_with_the_most_complete_log_gives_it_to_a_survivor_with_data() {
     cluster.add_replica(1, 3);
     cluster.add_replica(1, 5);
     cluster.add_witness(1, 4);
-    cluster.add_witness(1, 5);
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3]);
