@@ -9,6 +9,8 @@ use common::nodes::{Nodes, REPLICAS, words};
 use common::process::{PATIENCE, Process, free_address};
 use esker_client::RegionInfo;
 use esker_model::StoreId;
+use esker_rpc::proto::pdpb::pd_client::PdClient;
+use esker_rpc::proto::pdpb::{GetAllStoresRequest, RequestHeader};
 
 const WRITERS: u64 = 4;
 /// Writes that clients make before a command, and after.
@@ -94,6 +96,29 @@ async fn a_store_whose_disk_is_gone_is_removed_by_force_and_another_one_is_repla
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_check_of_the_rules_tells_of_regions_on_a_dead_store_and_that_no_other_store_is_free() {
+    let mut nodes = Nodes::start(3).await;
+    let lost = nodes.stores[2];
+    nodes.processes.remove(2).kill().await;
+    let says = async |what: &str| {
+        eventually(what, PATIENCE, async || {
+            let checked = nodes.run(&words("rule check".to_owned())).await;
+            if checked.output.contains(what) { Ok(checked) } else { Err(checked.output) }
+        })
+        .await
+    };
+    says("regions with a replica that does not answer: ").await;
+    eventually("it has been silent for long enough", PATIENCE, async || {
+        let finished = nodes.run(&words(format!("store remove {lost} --force"))).await;
+        if finished.status.success() { Ok(()) } else { Err(finished.errors) }
+    })
+    .await;
+    let checked = says("regions that need a replica for which no store is free: ").await;
+    assert!(!checked.output.contains("not yet as the rules want"), "{checked:?}");
+    assert_eq!(checked.status.code(), Some(1), "{checked:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused() {
     let labels = ["zone=a", "zone=b", "zone=c"].map(|zone| ["--labels", zone]);
     let more: Vec<&[&str]> = labels.iter().map(|labels| &labels[..]).collect();
@@ -174,4 +199,24 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
                    there is none";
     assert!(checked.output.lines().any(|line| line == missing), "{checked:?}");
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_of_another_cluster_is_one_line_in_the_log_of_placement() {
+    let mut nodes = Nodes::start(3).await;
+    let cluster_id = nodes.operator.placement().cluster_id() ^ 1;
+    let channel = esker_rpc::channel::connect(&nodes.addresses[0]).await.expect("it listens");
+    let mut client = PdClient::new(channel);
+    for _ in 0..10 {
+        let header = Some(RequestHeader { cluster_id, ..Default::default() });
+        let answer = client.get_all_stores(GetAllStoresRequest { header, ..Default::default() });
+        let header = answer.await.expect("it answers").into_inner().header;
+        assert!(header.is_some_and(|header| header.error.is_some()));
+    }
+    let (node, said) = (nodes.processes.remove(0), format!("is for cluster {cluster_id}"));
+    eventually("it is logged", PATIENCE, async || match node.log() {
+        log if log.matches(&said).count() == 1 => Ok(()),
+        log => Err(log),
+    })
+    .await;
 }

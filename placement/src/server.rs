@@ -195,10 +195,10 @@ impl Shared {
         if asked == lead.cluster_id {
             return Ok(());
         }
-        Err(Refusal::header(
-            pdpb::ErrorType::Unknown,
-            format!("the request is for cluster {asked}, but this is cluster {}", lead.cluster_id),
-        ))
+        let ours = lead.cluster_id;
+        let why = format!("the request is for cluster {asked}, but this is cluster {ours}");
+        checks::turn_away(&why);
+        Err(Refusal::header(pdpb::ErrorType::Unknown, why))
     }
 }
 

@@ -114,6 +114,7 @@ mod tests {
     use crate::map::{RegionMap, StoreMap};
     use crate::operator::{OperatorLimits, OperatorSet};
     use crate::schedule::ScheduleConfig;
+    use crate::schedule::replicas::survey::{Verdict, verdict};
     use crate::testing::{constraints, labelled, obey, report, rule};
     use esker_model::{KeyRange, RegionId, ReplicaKind, Role, Time};
 
@@ -190,7 +191,8 @@ mod tests {
                      store 4, promote 7777 on store 4 and demote 102 on store 2, leave the joint \
                      configuration, remove 102 on store 2";
         let is_as_wanted = |scene: &Scene| {
-            replicas::is_as_wanted(&scene.view(), scene.regions.get(RegionId(1)).unwrap())
+            let region = scene.regions.get(RegionId(1)).unwrap();
+            verdict(&scene.view(), region, &mut 0) == Verdict::AsWanted
         };
         assert_eq!(scene.told(), [moved]);
         assert!(!is_as_wanted(&scene));

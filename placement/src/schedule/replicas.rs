@@ -19,6 +19,7 @@
 //! A witness counts as a voter, and its place is given to another witness. Where there is no rule, whether a region
 //! has one is for others to decide. But of too many voters, a witness that nobody has chosen is the first to go.
 
+pub mod survey;
 #[cfg(test)]
 mod tests;
 
@@ -62,21 +63,6 @@ pub fn check(
 pub fn lie_well(view: &View<'_>, report: &RegionReport) -> bool {
     Fit::of(view, &report.region.range).is_indifferent()
         || Replicas::of(view, report).lying_badly().is_empty()
-}
-
-/// Whether a region has as many replicas as it is to have, and none of them could lie better on one of the stores that
-/// there are.
-pub fn is_as_wanted(view: &View<'_>, report: &RegionReport) -> bool {
-    let replicas = Replicas::of(view, report);
-    let has_kinds =
-        replicas.fit.rule_of_kinds().is_none() || replicas.witnesses() == replicas.wanted_witnesses;
-    let is_complete = replicas.voters.len() == replicas.wanted
-        && replicas.learners.len() == replicas.wanted_learners;
-    let could_lie_better = |worse: &Replica| !replicas.better_stores(worse).is_empty();
-    is_complete
-        && has_kinds
-        && !replicas.is_to_be_cut()
-        && !replicas.lying_badly().into_iter().any(could_lie_better)
 }
 
 /// Proposes to move a replica of a region to where it lies better. Does nothing as long as [`check`] has something
@@ -353,19 +339,30 @@ impl<'a> Replicas<'a> {
         Some(operator(self.view, self.report, "a learner that nobody needs", steps))
     }
 
-    /// Adds a replica if there are too few voters or learners, or if a voter has to be replaced.
-    fn missing(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
-        let (bad, lacks_data) = (self.bad_voter(), self.lacks_data());
-        let kind = if lacks_data || bad.is_some() {
-            ReplicaKind::Voter
+    /// The kind of replica of which there are too few, or of which one has to be replaced.
+    fn missing_kind(&self) -> Option<ReplicaKind> {
+        if self.lacks_data() || self.bad_voter().is_some() {
+            Some(ReplicaKind::Voter)
         } else if self.lacks_witness() {
             // A witness votes before it answers, so it comes when the others are well.
-            ReplicaKind::Witness
-        } else if self.learners.len() < self.wanted_learners {
-            ReplicaKind::Learner
+            Some(ReplicaKind::Witness)
         } else {
-            return None;
-        };
+            (self.learners.len() < self.wanted_learners).then_some(ReplicaKind::Learner)
+        }
+    }
+
+    /// The kind of voter that a rule wants, if the region has one of the other kind instead.
+    fn kind_instead(&self) -> Option<ReplicaKind> {
+        let (witnesses, wanted) = (self.witnesses(), self.wanted_witnesses);
+        let differs = self.voters.len() == self.wanted && witnesses != wanted;
+        let kind = if witnesses < wanted { ReplicaKind::Witness } else { ReplicaKind::Voter };
+        (differs && self.fit.rule_of_kinds().is_some()).then_some(kind)
+    }
+
+    /// Adds a replica if there are too few voters or learners, or if a voter has to be replaced.
+    fn missing(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
+        let kind = self.missing_kind()?;
+        let (bad, lacks_data) = (self.bad_voter(), self.lacks_data());
         let seat = Seat { store: self.choose_store(kind, bad)?, peer: fresh_peer()? };
         if kind == ReplicaKind::Witness {
             let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
@@ -404,12 +401,8 @@ impl<'a> Replicas<'a> {
     /// the first to go then. A region that is on every store keeps what it has.
     fn other_kind(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let is_well = |voter: &Replica| voter.health == StoreHealth::Good && voter.is_caught_up;
-        let is_complete = self.voters.len() == self.wanted && self.voters.iter().all(is_well);
+        let kind = self.kind_instead().filter(|_| self.voters.iter().all(is_well))?;
         let (witnesses, wanted) = (self.witnesses(), self.wanted_witnesses);
-        if self.fit.rule_of_kinds().is_none() || !is_complete || witnesses == wanted {
-            return None;
-        }
-        let kind = if witnesses < wanted { ReplicaKind::Witness } else { ReplicaKind::Voter };
         let store = self.choose_store(kind, None)?;
         let seat = Seat { peer: fresh_peer()?, store };
         let steps = match kind {

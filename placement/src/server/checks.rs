@@ -183,3 +183,13 @@ pub fn complain(from: Option<StoreId>, why: &dyn std::fmt::Display) {
         tracing::warn!(from = from.map_or(0, |store| store.0), times, "refused a report: {why}");
     }
 }
+
+/// The same for a caller that has no place in this cluster: a client of another one, or a store that is not let in.
+/// The caller gets the reason, too.
+pub fn turn_away(why: &dyn std::fmt::Display) {
+    static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
+    let times = REFUSALS.lock().failed(Instant::now());
+    if let Some(times) = times {
+        tracing::info!(times, "turned a caller away: {why}");
+    }
+}

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use esker_model::{KeyRange, ReplicaKind};
 use esker_mutants::broken;
 use esker_rpc::proto::esker as wire;
@@ -19,16 +20,16 @@ use crate::lead::Lead;
 use crate::map::{Site, SiteError};
 use crate::rules::layers::{Layer, LayerError, Layers};
 use crate::rules::{DEFAULT, Part, Rule, RuleError, Rules};
+use crate::schedule::View;
 use crate::schedule::fit::{self, Shortage};
+use crate::schedule::replicas::survey::Survey;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
-use crate::schedule::{View, replicas};
 use crate::state::Fact;
 
 /// What all rules may take together, in bytes. So they fit in one value of placement's state.
 const MAX_BYTES: usize = 1 << 20;
-/// How long one answer may look at regions. Others wait for the map while it looks at so many.
+/// How long one answer may look at regions.
 const LOOKED_AT_WITHIN: Duration = Duration::from_secs(1);
-const LOOKED_AT_TOGETHER: usize = 64;
 /// Voters that the default rule may want.
 const MAX_VOTERS: usize = 9;
 
@@ -82,21 +83,14 @@ fn default_rule(cluster: &Cluster) -> Rule {
     }
 }
 
-/// How many regions are not as they are to be, as far as there is time to look at them.
-async fn unsettled_regions(lead: &Lead) -> u64 {
-    let (began, mut count, mut range) = (Instant::now(), 0, KeyRange::all());
+/// Counts the regions that are not as they are to be. Also returns whether some were left out for lack of time.
+async fn survey(lead: &Lead) -> (Survey, bool) {
+    let (began, mut survey, mut from) = (Instant::now(), Survey::default(), Bytes::new());
     loop {
-        let next = {
-            let cluster = lead.cluster.read();
-            let view = cluster.view(lead.clock.awake());
-            let part = cluster.regions.scan(&range, LOOKED_AT_TOGETHER);
-            let unsettled = part.iter().filter(|report| !replicas::is_as_wanted(&view, report));
-            count += unsettled.count() as u64;
-            part.last().and_then(|last| last.region.range.end().cloned())
-        };
+        let next = survey.go_on(&lead.cluster.read().view(lead.clock.awake()), from);
         match next {
-            Some(from) if began.elapsed() < LOOKED_AT_WITHIN => range = KeyRange::from(from),
-            _ => return count,
+            Some(next) if began.elapsed() < LOOKED_AT_WITHIN => from = next,
+            left => return (survey, left.is_some()),
         }
         tokio::task::yield_now().await;
     }
@@ -106,29 +100,38 @@ pub async fn rules(
     lead: Arc<Lead>,
     request: wire::RulesRequest,
 ) -> Result<wire::RulesResponse, Refusal> {
-    let unsettled_regions = match request.with_regions {
-        true => unsettled_regions(&lead).await,
-        false => 0,
+    let (survey, is_partial) = match request.with_regions {
+        true => survey(&lead).await,
+        false => Default::default(),
     };
-    let now = lead.clock.awake();
-    let cluster = lead.cluster.read();
-    let view = cluster.view(now);
-    let unchanged_ms = now.millis_since(cluster.stores.changed());
-    let state = |rule: &Rule| wire::RuleState {
-        rule: Some(convert::rules::rule_message(rule)),
-        missing: fit::shortages(&view, &rule.parts).iter().map(Shortage::to_string).collect(),
+    let (rules, mut answer) = {
+        let cluster = lead.cluster.read();
+        let unchanged_ms = lead.clock.awake().millis_since(cluster.stores.changed());
+        let rules = cluster.config.rules.iter().cloned();
+        let rules: Vec<Rule> = rules.chain([default_rule(&cluster)]).collect();
+        let isolation = cluster.config.isolation.as_ref();
+        let answer = wire::RulesResponse {
+            site: Some(convert::rules::site_message(cluster.stores.site(), isolation)),
+            chosen: convert::chosen_message(&cluster.config.chosen).ranges,
+            unsettled_regions: survey.changing,
+            stranded_regions: survey.stranded,
+            silent_regions: survey.silent,
+            is_partial,
+            moves_begin_in_ms: cluster.config.place_rest_ms.saturating_sub(unchanged_ms),
+            ..Default::default()
+        };
+        (rules, answer)
     };
-    let rules = cluster.config.rules.iter().map(&state);
-    let default = default_rule(&cluster);
-    let isolation = cluster.config.isolation.as_ref();
-    Ok(wire::RulesResponse {
-        rules: rules.chain([state(&default)]).collect(),
-        site: Some(convert::rules::site_message(cluster.stores.site(), isolation)),
-        chosen: convert::chosen_message(&cluster.config.chosen).ranges,
-        unsettled_regions,
-        moves_begin_in_ms: cluster.config.place_rest_ms.saturating_sub(unchanged_ms),
-        ..Default::default()
-    })
+    // Each of a thousand rules is compared with all stores, so heartbeats get the map in between.
+    for rule in rules {
+        let missing = fit::shortages(&lead.cluster.read().view(lead.clock.awake()), &rule.parts);
+        answer.rules.push(wire::RuleState {
+            rule: Some(convert::rules::rule_message(&rule)),
+            missing: missing.iter().map(Shortage::to_string).collect(),
+        });
+        tokio::task::yield_now().await;
+    }
+    Ok(answer)
 }
 
 /// What is to be so when a request was carried out.

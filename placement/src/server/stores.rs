@@ -114,6 +114,10 @@ impl From<PutStoreError> for Refusal {
             | PutStoreError::OnlyStore { .. }
             | PutStoreError::OlderCopy { .. } => pdpb::ErrorType::InvalidValue,
         };
+        // A store that was emptied hears in this way that it may stop.
+        if kind != pdpb::ErrorType::StoreTombstone {
+            checks::turn_away(&error);
+        }
         Refusal::header(kind, error.to_string())
     }
 }
@@ -243,8 +247,12 @@ pub async fn store_heartbeat(
     let (state, unsaved) = {
         let mut cluster = lead.cluster.write();
         cluster.stores.check_start(id, &stats)?;
-        let store =
-            cluster.stores.heartbeat(id, stats, now, time_ms).ok_or_else(|| unknown_store(id))?;
+        let Some(store) = cluster.stores.heartbeat(id, stats, now, time_ms) else {
+            checks::turn_away(&format_args!(
+                "a heartbeat came from store {id}, which is not known"
+            ));
+            return Err(unknown_store(id));
+        };
         if store.descriptor.state == StoreState::Tombstone {
             return Err(PutStoreError::Tombstone { id }.into());
         }

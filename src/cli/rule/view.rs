@@ -20,8 +20,15 @@ pub struct RulesView {
     location: Vec<String>,
     /// Numbers of replicas that somebody has chosen for single regions. They take the place of those of the rule.
     chosen: Vec<ChosenView>,
-    /// Regions that do not have the replicas that they are to have, or have one that could lie better.
+    /// Regions that placement is yet to change: they do not have the replicas that they are to have, or have one
+    /// that could lie better.
     unsettled_regions: u64,
+    /// Other regions, which need a new replica that no store can take.
+    stranded_regions: u64,
+    /// Other regions, with a replica that does not answer and is waited for.
+    silent_regions: u64,
+    /// Whether placement had no time to look at all regions.
+    is_partial: bool,
     /// For so many milliseconds no replica moves to a better place, because the stores have changed.
     moves_begin_in_ms: u64,
 }
@@ -115,6 +122,9 @@ impl TryFrom<wire::RulesResponse> for RulesView {
             location: answer.site.unwrap_or_default().labels,
             chosen: chosen.map(ChosenView::try_from).collect::<Result<_, _>>()?,
             unsettled_regions: answer.unsettled_regions,
+            stranded_regions: answer.stranded_regions,
+            silent_regions: answer.silent_regions,
+            is_partial: answer.is_partial,
             moves_begin_in_ms: answer.moves_begin_in_ms,
         })
     }
@@ -158,6 +168,21 @@ impl RulesView {
             };
             let count = self.unsettled_regions;
             text += &format!("\nregions that are not yet as the rules want: {count}; {how}");
+        }
+        if let count @ 1.. = self.stranded_regions {
+            text += &format!(
+                "\nregions that need a replica for which no store is free: {count}; start another store, or \
+                 see in `esker store list` which are down or full"
+            );
+        }
+        if let count @ 1.. = self.silent_regions {
+            text += &format!(
+                "\nregions with a replica that does not answer: {count}; it is replaced after \
+                 `store-down-after-ms`, or when its store is removed"
+            );
+        }
+        if self.is_partial {
+            text += "\nthere was no time to look at all regions, so more of them may not be as the rules want";
         }
         text
     }
@@ -273,6 +298,16 @@ mod tests {
         assert_eq!(told(&view).as_deref(), Some(now));
         view.moves_begin_in_ms = 42_000;
         assert!(told(&view).is_some_and(|line| line.ends_with("for a minute, in 42.0 s")));
+    }
+
+    #[test]
+    fn placement_is_not_said_to_change_regions_that_wait_for_a_store() {
+        let view = RulesView { stranded_regions: 2, silent_regions: 5, is_partial: true, ..view() };
+        let text = view.text();
+        for told in ["no store is free: 2; ", "does not answer: 5; ", "no time to look at all"] {
+            assert!(text.contains(told), "{text}");
+        }
+        assert!(!text.contains("placement changes"), "{text}");
     }
 
     #[test]
