@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use esker_model::{RegionId, ReplicaChanges, StoreId};
+use esker_model::{Region, RegionId, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::esker::{ChangeReplicasResponse, OperatorState, RegionChange, ReplicaCounts};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,8 +32,8 @@ pub struct Scattered {
     pub regions: Vec<RegionInfo>,
     /// Those of them whose replicas or leaders have moved.
     pub moved: Vec<RegionId>,
-    /// Why others were not changed that were to be. All that are left are where they should be, or could not lie
-    /// better.
+    /// Why others were not changed that were to be. All that are left are where they should be, could not lie
+    /// better, or were moved by placement meanwhile.
     pub failures: Vec<ClientError>,
 }
 
@@ -121,11 +121,14 @@ impl AdminClient {
         for part in changes.chunks(AT_ONCE) {
             let changing =
                 part.iter().map(|(region, what)| self.change_replicas(*region, what, patience));
-            for ((region, _), changed) in part.iter().zip(join_all(changing).await) {
+            for ((region, what), changed) in part.iter().zip(join_all(changing).await) {
                 match changed {
                     Ok(_) => moved.push(*region),
                     // The stores or the rules are others than when it was planned. It stays as it is.
                     Err(ClientError::Misplaced { .. }) => {}
+                    // Placement has moved a replica since it was planned. The region stays where it is now.
+                    Err(ClientError::NotChanged { .. })
+                        if is_outdated(what, &self.region(*region).await?.region) => {}
                     Err(failure) => failures.push(failure),
                 }
             }
@@ -221,6 +224,18 @@ impl AdminClient {
             }
         }
     }
+}
+
+/// Whether a region's replicas are not where they were when placement planned to spread it. A learner on a store
+/// that is to get a voter says nothing: it may be left of this very change.
+fn is_outdated(planned: &ReplicaChanges, region: &Region) -> bool {
+    let votes = |store: StoreId| {
+        region.peer_on(store).is_some_and(|peer| ReplicaKind::from(peer) != ReplicaKind::Learner)
+    };
+    let mut added = planned.added.iter().map(|new| new.store);
+    let stays_to_lead = planned.leader.filter(|store| added.clone().all(|new| new != *store));
+    let mut known = planned.removed.iter().copied().chain(stays_to_lead);
+    added.any(votes) || !known.all(votes)
 }
 
 /// What is to change of one region, as placement has planned it.

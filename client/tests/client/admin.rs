@@ -263,6 +263,27 @@ async fn a_region_that_has_no_better_place_by_now_stays_as_it_is_and_that_is_no_
 }
 
 #[tokio::test]
+async fn a_region_that_placement_has_moved_since_the_plan_stays_where_it_is_and_that_is_no_failure()
+{
+    let lead = wire::ReplicaChanges { leader_store_id: 1, ..Default::default() };
+    let lead = wire::RegionChange { region_id: 2, changes: Some(lead) };
+    for (planned, stores, refusal) in [
+        (moved_to(2, 4), [1, 2, 4], "store 4 has a voter of it already"),
+        (moved_to(2, 4), [2, 3, 5], "store 1 has no replica of it"),
+        (lead, [2, 3, 5], "store 1 cannot lead it"),
+    ] {
+        let plan_refusals = [(refusal, false)].into();
+        let mut script = Script { scatter: (vec![planned], 0), plan_refusals, ..one_region() };
+        script.regions[0].region.as_mut().expect("a region").peers = stores.map(peer).to_vec();
+        script.regions[0].leader = Some(peer(2));
+        let (admin, _) = serve(script).await;
+        let spread = admin.scatter_regions(&[RegionId(2)], false, PATIENCE).await;
+        let spread = spread.expect("there is a plan");
+        assert_eq!((spread.moved.len(), spread.failures.len()), (0, 0), "{spread:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_replacement_that_may_have_been_made_is_not_reported_as_refused() {
     let refused = || Some("nothing is to be replaced".to_owned());
     let replacements = [refused(), None, refused()].into();

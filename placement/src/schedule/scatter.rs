@@ -318,8 +318,9 @@ impl Spread<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{RegionMap, StoreStats};
-    use crate::operator::{OperatorLimits, OperatorSet};
+    use crate::cluster::Cluster;
+    use crate::map::{StoreMap, StoreStats};
+    use crate::operator::OperatorLimits;
     use crate::schedule::ScheduleConfig;
     use crate::testing::{ReportBuilder, constraints, labelled, report, rule, stores};
     use esker_model::{PeerId, Time};
@@ -329,6 +330,27 @@ mod tests {
     fn region(id: u64) -> ReportBuilder {
         let key = |id: u64| format!("{id:04}");
         report(id, &key(id), &key(id + 1)).voters(&[1, 2, 3])
+    }
+
+    fn scene(stores: StoreMap, regions: impl IntoIterator<Item = ReportBuilder>) -> Cluster {
+        let mut scene = Cluster::new(stores, ScheduleConfig::default(), OperatorLimits::default());
+        for region in regions {
+            scene.regions.report(region.build()).unwrap();
+        }
+        scene
+    }
+
+    /// The stores of a region's replicas, and that of its leader, when a plan was carried out.
+    fn after(scene: &Cluster, plan: &Scattering, id: RegionId) -> (Vec<StoreId>, StoreId) {
+        let region = scene.regions.get(id).unwrap();
+        let changes = plan.changes.iter().find(|(changed, _)| *changed == id);
+        let changes = changes.map(|(_, changes)| changes.clone()).unwrap_or_default();
+        let mut at: Vec<_> = region.region.peers.iter().map(|peer| peer.store).collect();
+        at.retain(|store| !changes.removed.contains(store));
+        at.extend(changes.added.iter().map(|new| new.store));
+        let leader = changes.leader.unwrap_or(region.leader.store);
+        assert!(at.len() == 3 && at.contains(&leader), "{id}: {changes:?}");
+        (at, leader)
     }
 
     /// How many replicas and leaders each store has when the plan for some of the regions was carried
@@ -344,35 +366,12 @@ mod tests {
             let stats = StoreStats { capacity: 1_000, available: 10, ..StoreStats::default() };
             stores.heartbeat(StoreId(*store), stats, NOW, 0);
         }
-        let mut map = RegionMap::default();
-        for region in regions {
-            map.report(region.build()).unwrap();
-        }
-        let (operators, config) =
-            (OperatorSet::new(OperatorLimits::default()), ScheduleConfig::default());
-        let view = View {
-            stores: &stores,
-            regions: &map,
-            operators: &operators,
-            config: &config,
-            now: NOW,
-        };
+        let scene = scene(stores, regions);
         let ids: Vec<_> = group.iter().copied().map(RegionId).collect();
-        let plan = plan(&view, &ids).unwrap();
+        let plan = plan(&scene.view(NOW), &ids).unwrap();
         assert!(plan.unsettled.is_empty(), "{plan:?}");
         let (mut replicas, mut leaders) = (Vec::new(), Vec::new());
-        let after = |id: &RegionId| {
-            let region = map.get(*id).unwrap();
-            let changes = plan.changes.iter().find(|(changed, _)| changed == id);
-            let changes = changes.map(|(_, changes)| changes.clone()).unwrap_or_default();
-            let mut at: Vec<_> = region.region.peers.iter().map(|peer| peer.store).collect();
-            at.retain(|store| !changes.removed.contains(store));
-            at.extend(changes.added.iter().map(|new| new.store));
-            let leader = changes.leader.unwrap_or(region.leader.store);
-            assert!(at.len() == 3 && at.contains(&leader), "{id}: {changes:?}");
-            (at, leader)
-        };
-        let after: Vec<_> = ids.iter().map(after).collect();
+        let after: Vec<_> = ids.iter().map(|id| after(&scene, &plan, *id)).collect();
         for store in (1..=store_count).map(StoreId) {
             replicas.push(after.iter().filter(|(at, _)| at.contains(&store)).count());
             leaders.push(after.iter().filter(|(_, leader)| *leader == store).count());
@@ -408,24 +407,11 @@ mod tests {
 
     #[test]
     fn leaders_are_spread_over_the_stores_on_which_the_rule_wants_them() {
-        let stores = labelled(&["zone=a", "zone=b", "zone=b"], NOW);
-        let mut regions = RegionMap::default();
-        for id in 1..=4 {
-            regions.report(region(id).build()).unwrap();
-        }
+        let mut scene = scene(labelled(&["zone=a", "zone=b", "zone=b"], NOW), (1..=4).map(region));
         let mut wanted = rule("near", "", "", &[(ReplicaKind::Voter, 3, vec![])]);
         wanted.leaders = constraints("zone=b");
-        let mut config = ScheduleConfig::default();
-        config.rules.set(wanted).unwrap();
-        let operators = OperatorSet::new(OperatorLimits::default());
-        let view = View {
-            stores: &stores,
-            regions: &regions,
-            operators: &operators,
-            config: &config,
-            now: NOW,
-        };
-        let changes = plan(&view, &[1, 2, 3, 4].map(RegionId)).unwrap().changes;
+        scene.config.rules.set(wanted).unwrap();
+        let changes = plan(&scene.view(NOW), &[1, 2, 3, 4].map(RegionId)).unwrap().changes;
         let mut leaders: Vec<_> =
             changes.iter().filter_map(|(_, changes)| changes.leader).map(|led| led.0).collect();
         leaders.sort_unstable();
@@ -441,31 +427,15 @@ mod tests {
             2 | 3 => 'b',
             _ => 'c',
         };
-        let mut regions = RegionMap::default();
         let placed = [[1, 4, 5], [1, 4, 5], [2, 4, 5], [1, 2, 4], [1, 2, 3], [1, 3, 5]];
-        for (id, at) in (1..).zip(placed) {
-            regions.report(region(id).voters(&at).build()).unwrap();
-        }
-        let (operators, config) =
-            (OperatorSet::new(OperatorLimits::default()), ScheduleConfig::default());
-        let view = View {
-            stores: &stores,
-            regions: &regions,
-            operators: &operators,
-            config: &config,
-            now: NOW,
-        };
-        let ids = [1, 2, 3, 4, 5, 6].map(RegionId);
-        let planned = plan(&view, &ids).unwrap().changes;
+        let scene = scene(stores, (1..).zip(placed).map(|(id, at)| region(id).voters(&at)));
+        let (view, ids) = (scene.view(NOW), [1, 2, 3, 4, 5, 6].map(RegionId));
+        let planned = plan(&view, &ids).unwrap();
         for id in ids {
-            let changes = planned.iter().find(|(changed, _)| *changed == id);
-            let changes = changes.map(|(_, changes)| changes.clone()).unwrap_or_default();
-            let peers = &regions.get(id).unwrap().region.peers;
-            let stay = peers.iter().map(|peer| peer.store);
-            let stay = stay.filter(|store| !changes.removed.contains(store));
-            let after: Vec<_> = stay.chain(changes.added.iter().map(|new| new.store)).collect();
-            let zones: BTreeSet<char> = after.iter().map(zone).collect();
-            assert_eq!((after.len(), zones.len()), (3, 3), "{id}: {changes:?}");
+            let zones: BTreeSet<char> = after(&scene, &planned, id).0.iter().map(zone).collect();
+            assert_eq!(zones.len(), 3, "{id}: {planned:?}");
+        }
+        for (id, changes) in planned.changes {
             let done = moves::plan(&view, id, &changes, None, &mut || Some(PeerId(900)));
             assert!(done.is_ok(), "{id}: {done:?}");
         }
@@ -473,18 +443,8 @@ mod tests {
 
     #[test]
     fn a_region_that_lacks_a_replica_is_waited_for_and_an_unknown_one_is_named() {
-        let stores = stores(4, NOW);
-        let mut regions = RegionMap::default();
-        regions.report(report(1, "", "").voters(&[1, 2]).build()).unwrap();
-        let (operators, config) =
-            (OperatorSet::new(OperatorLimits::default()), ScheduleConfig::default());
-        let view = View {
-            stores: &stores,
-            regions: &regions,
-            operators: &operators,
-            config: &config,
-            now: NOW,
-        };
+        let scene = scene(stores(4, NOW), [report(1, "", "").voters(&[1, 2])]);
+        let view = scene.view(NOW);
         let waits = Scattering { changes: Vec::new(), unsettled: vec![RegionId(1)] };
         assert_eq!(plan(&view, &[RegionId(1)]), Ok(waits));
         assert_eq!(plan(&view, &[RegionId(1), RegionId(9)]), Err(RegionId(9)));
