@@ -1,37 +1,37 @@
 //! What is yet to happen, and when. Time jumps from one event to the next.
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Milliseconds since the simulation began.
 pub type Millis = u64;
 
 /// Events by their time. Those of the same time come in the order in which they were added.
+///
+/// A million regions have their reports due at some thousand times. So the times are sorted, and not the events.
 #[derive(Debug)]
 pub struct Agenda<E> {
-    events: BinaryHeap<Reverse<(Millis, u64, E)>>,
-    /// How many were ever added.
-    count: u64,
+    /// No list is empty.
+    events: BTreeMap<Millis, VecDeque<E>>,
 }
 
-impl<E: Ord> Default for Agenda<E> {
+impl<E> Default for Agenda<E> {
     fn default() -> Self {
-        Agenda { events: BinaryHeap::new(), count: 0 }
+        Agenda { events: BTreeMap::new() }
     }
 }
 
-impl<E: Ord> Agenda<E> {
+impl<E> Agenda<E> {
     pub fn add(&mut self, at: Millis, event: E) {
-        self.count += 1;
-        self.events.push(Reverse((at, self.count, event)));
+        self.events.entry(at).or_default().push_back(event);
     }
 
     /// Takes out the next event; `None` if there is none before `end`.
     pub fn next(&mut self, end: Millis) -> Option<(Millis, E)> {
-        let Reverse((at, ..)) = self.events.peek()?;
-        if *at >= end {
-            return None;
+        let mut first = self.events.first_entry().filter(|first| *first.key() < end)?;
+        let next = (*first.key(), first.get_mut().pop_front()?);
+        if first.get().is_empty() {
+            first.remove();
         }
-        self.events.pop().map(|Reverse((at, _, event))| (at, event))
+        Some(next)
     }
 }

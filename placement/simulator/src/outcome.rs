@@ -69,8 +69,8 @@ pub struct Record {
     pub disbelieved: u64,
     pub heartbeats: u64,
     pub heartbeats_took: Duration,
-    pub rounds_took: Duration,
-    pub longest_round: Duration,
+    /// What each scheduling round took, and when it was.
+    pub rounds: Vec<(Duration, Millis)>,
 }
 
 /// How one thing was spread.
@@ -112,6 +112,10 @@ pub struct Outcome {
 pub struct Effort {
     pub microseconds_for_each_heartbeat: f64,
     pub longest_round_ms: f64,
+    /// The second of the scenario in which that round was.
+    pub longest_round_at: u64,
+    /// What 99 of 100 rounds take at most. Whatever else the machine does may hold up a few.
+    pub round_p99_ms: f64,
     /// Of one core, all in all.
     pub percent_of_a_core: f64,
 }
@@ -134,7 +138,11 @@ const REST_ONE_IN: u64 = 4;
 const COPIED_AT_MOST: f64 = 1.25;
 
 impl Record {
-    pub fn outcome(self, scenario: &'static str, minutes: u64) -> Outcome {
+    pub fn outcome(mut self, scenario: &'static str, minutes: u64) -> Outcome {
+        self.rounds.sort_unstable();
+        let round =
+            |longer: usize| self.rounds.iter().rev().nth(longer).copied().unwrap_or_default();
+        let ((longest, at), (p99, _)) = (round(0), round(self.rounds.len() / 100));
         let samples = &self.samples;
         let (begin, end) = (self.disturbed / 1_000, minutes * 60);
         let rest_begins = end - (end - begin) / REST_ONE_IN;
@@ -158,7 +166,8 @@ impl Record {
         };
         let counts = at_rest.clone().map(|sample| sample.operators);
         let ended = counts.clone().max().unwrap_or(0) - counts.min().unwrap_or(0);
-        let took = self.heartbeats_took + self.rounds_took;
+        let took =
+            self.heartbeats_took + self.rounds.iter().map(|(took, _)| took).sum::<Duration>();
         Outcome {
             scenario,
             stores: 0,
@@ -178,7 +187,9 @@ impl Record {
             effort: Effort {
                 microseconds_for_each_heartbeat: self.heartbeats_took.as_secs_f64() * 1e6
                     / self.heartbeats.max(1) as f64,
-                longest_round_ms: self.longest_round.as_secs_f64() * 1e3,
+                longest_round_ms: longest.as_secs_f64() * 1e3,
+                longest_round_at: at / 1_000,
+                round_p99_ms: p99.as_secs_f64() * 1e3,
                 percent_of_a_core: took.as_secs_f64() * 100.0 / end.max(1) as f64,
             },
             samples: self.samples,

@@ -145,6 +145,20 @@ impl Scenario {
         ]
     }
 
+    /// The scenario for [`Size::FULL`], which is over in some minutes there. Nearly all the time of a run goes into
+    /// reports, and a region that is used makes thirty times as many as another. So twenty regions of each store are
+    /// used here, and not a quarter of all.
+    pub fn large() -> Scenario {
+        use Promise::{Data, Leaders, Load, Rest};
+        Scenario {
+            minutes: 16,
+            led_by_one_in: 4,
+            traffic: Traffic { requests: 10_000, used_one_in: 50, ..CALM },
+            promises: &[Leaders, Data, Load, Rest],
+            ..Scenario::new("large", "a quarter of the stores leads most, and few regions are busy")
+        }
+    }
+
     /// The scenario of this name.
     pub fn named(name: &str) -> Option<Scenario> {
         Scenario::all().into_iter().find(|scenario| scenario.name == name)

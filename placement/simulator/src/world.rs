@@ -8,6 +8,7 @@
 mod count;
 mod fate;
 mod orders;
+mod regions;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -21,6 +22,7 @@ use esker_placement::schedule::ScheduleConfig;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
+use self::regions::Regions;
 use crate::agenda::{Agenda, Millis};
 use crate::outcome::{Outcome, Record};
 use crate::region::Region;
@@ -67,7 +69,7 @@ const CUT_RESTS: Millis = 20_000;
 /// How far a key that is appended is from the one before.
 const APPENDED: u64 = 1 << 24;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug)]
 enum Event {
     /// The leader of a region may have a report to make.
     Report(RegionId),
@@ -110,7 +112,7 @@ pub struct World {
     now: Millis,
     cluster: Cluster,
     stores: BTreeMap<StoreId, Store>,
-    regions: BTreeMap<RegionId, Region>,
+    regions: Regions,
     agenda: Agenda<Event>,
     /// On their way to the regions' leaders. Each takes as long.
     orders: VecDeque<Order>,
@@ -134,7 +136,7 @@ impl World {
             now: 0,
             cluster: Cluster::new(StoreMap::default(), config, limits),
             stores: BTreeMap::new(),
-            regions: BTreeMap::new(),
+            regions: Regions::default(),
             agenda: Agenda::default(),
             orders: VecDeque::new(),
             ids: 0,
@@ -202,7 +204,7 @@ impl World {
             let first = self.random.random_range(0..REPORT_ALL_WITHIN);
             region.reporting = Reporting::at(first);
             self.agenda.add(first, Event::Report(id));
-            self.regions.insert(id, region);
+            self.regions.insert(region);
         }
     }
 
@@ -229,8 +231,8 @@ impl World {
                 Event::Step(at) => self.step(at),
             }
         }
-        let (stores, regions) = (self.stores.len(), self.regions.len());
-        let wounded = self.regions.values().filter(|region| self.is_wounded(region)).count();
+        let (stores, regions) = (self.stores.len(), self.regions.count());
+        let wounded = self.regions.iter().filter(|region| self.is_wounded(region)).count();
         let outcome = self.record.outcome(self.scenario.name, self.scenario.minutes);
         Outcome { stores, regions, wounded, ..outcome }
     }
@@ -251,7 +253,7 @@ impl World {
 
     /// There is something to tell placement of a region.
     fn news(&mut self, id: RegionId, at: Millis) {
-        if let Some(region) = self.regions.get_mut(&id) {
+        if let Some(region) = self.regions.get_mut(id) {
             region.reporting.news_by(at);
             self.agenda.add(at, Event::Report(id));
         }
@@ -259,7 +261,7 @@ impl World {
 
     fn report(&mut self, id: RegionId) {
         let now = self.now;
-        let Some(region) = self.regions.get_mut(&id) else { return };
+        let Some(region) = self.regions.get_mut(id) else { return };
         let Some(leader) = region.leader.filter(|_| region.reporting.next() <= now) else { return };
         let down = region.descriptor.peers.iter().filter_map(|peer| {
             let since = self.stores.get(&peer.store)?.dead_since?;
@@ -300,7 +302,7 @@ impl World {
     /// Cuts a region at keys into parts of these sizes. The last one keeps its id.
     fn cut(&mut self, id: RegionId, keys: &[Bytes], sizes: &[u64]) {
         let now = self.now;
-        let Some(region) = self.regions.get_mut(&id) else { return };
+        let Some(region) = self.regions.get_mut(id) else { return };
         let is_busy = !region.filling.is_empty() || region.descriptor.in_joint();
         let Some(leader) = region.leader.filter(|_| !is_busy) else { return };
         let Some(mut ranges) = region.descriptor.range.split_at(keys) else { return };
@@ -331,7 +333,7 @@ impl World {
         told.push(region.descriptor.clone());
         for part in parts {
             let id = part.descriptor.id;
-            self.regions.insert(id, part);
+            self.regions.insert(part);
             self.news(id, now);
         }
         self.news(id, now);
@@ -340,7 +342,7 @@ impl World {
 
     fn elect(&mut self, id: RegionId) {
         let lives = |peer: &Peer| self.stores.get(&peer.store).is_some_and(Store::lives);
-        let Some(region) = self.regions.get(&id) else { return };
+        let Some(region) = self.regions.get(id) else { return };
         if region.leader.is_some() {
             return;
         }
@@ -356,7 +358,7 @@ impl World {
             return self.agenda.add(self.now + AGAIN, Event::Elect(id));
         }
         let leader = able[self.random.random_range(0..able.len())];
-        if let Some(region) = self.regions.get_mut(&id) {
+        if let Some(region) = self.regions.get_mut(id) {
             region.lead(leader);
         }
         self.news(id, self.now);
@@ -376,9 +378,7 @@ impl World {
         let (ids, time) = (&mut self.ids, BEGIN.plus_millis(self.now));
         let begin = Instant::now();
         let orders = self.cluster.tick(time, &mut || Some(PeerId(next_id(ids))));
-        let took = begin.elapsed();
-        self.record.rounds_took += took;
-        self.record.longest_round = self.record.longest_round.max(took);
+        self.record.rounds.push((begin.elapsed(), self.now));
         self.send(orders);
         self.agenda.add(self.now + ROUND, Event::Round);
     }

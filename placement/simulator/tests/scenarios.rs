@@ -1,13 +1,12 @@
 //! Every scenario ends as it must, and a seed gives the same run again.
 //!
 //! ```text
-//! ESKER_PLACEMENT_FULL=1 cargo test --release -p esker-placement-simulator -- --nocapture
+//! ESKER_PLACEMENT_FULL=1 cargo test --test scenarios a_large -- --nocapture
 //! ```
 //!
-//! runs the first half hour of some of them with a thousand stores and a million regions, and checks what placement
-//! itself costs then.
+//! runs a quarter of an hour of a thousand stores and a million regions, and also checks what placement itself costs then.
 
-use esker_placement_simulator::outcome::Promise;
+use esker_placement_simulator::outcome::Sample;
 use esker_placement_simulator::{Outcome, Scenario, Size, World};
 
 fn scenario(name: &str) -> Scenario {
@@ -99,18 +98,15 @@ fn a_large_cluster_costs_placement_little() {
     if std::env::var_os("ESKER_PLACEMENT_FULL").is_none() {
         return;
     }
-    for name in ["steady", "leaders"] {
-        let scenario = Scenario { minutes: 30, ..scenario(name) };
-        // A few regions have more requests there than the share of a store, and too few to be cut for that.
-        let promises = scenario.promises.iter().copied();
-        let promises: Vec<_> = promises.filter(|promise| *promise != Promise::Load).collect();
-        let outcome = World::new(scenario, Size::FULL, 1).run();
-        println!("{name}: {:?}, {:?}", outcome.effort, outcome.leaders);
-        assert_eq!(outcome.failures(&promises), [] as [String; 0], "{name}");
-        assert!(
-            outcome.effort.longest_round_ms <= LONGEST_ROUND_MS,
-            "{name}: {:?}",
-            outcome.effort
-        );
+    let scenario = Scenario::large();
+    let promises = scenario.promises;
+    let mut outcome = World::new(scenario, Size::FULL, 1).run();
+    println!("second  leaders  data  requests  operators");
+    for Sample { second, leaders, data, load, operators, .. } in outcome.samples.drain(..) {
+        let (leaders, data, load) = (leaders.most, data.most, load.most);
+        println!("{second:>6}  {leaders:>7.2}  {data:>4.2}  {load:>8.2}  {operators:>9}");
     }
+    println!("{outcome:?}");
+    assert_eq!(outcome.failures(promises), [] as [String; 0]);
+    assert!(outcome.effort.longest_round_ms <= LONGEST_ROUND_MS, "{:?}", outcome.effort);
 }

@@ -26,7 +26,7 @@ impl World {
         for store in self.stores.values_mut() {
             store.tally = Tally::default();
         }
-        for region in self.regions.values() {
+        for region in self.regions.iter() {
             for peer in &region.descriptor.peers {
                 let Some(store) = self.stores.get_mut(&peer.store) else { continue };
                 store.tally.replicas += 1;
@@ -56,7 +56,7 @@ impl World {
         };
         self.record.samples.push(sample);
         let (many, seldom) = SAMPLED_SELDOM;
-        let pause = if self.regions.len() > many { seldom } else { SAMPLED_EVERY };
+        let pause = if self.regions.count() > many { seldom } else { SAMPLED_EVERY };
         self.agenda.add(self.now + pause, Event::Sample);
     }
 }

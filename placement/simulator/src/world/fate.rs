@@ -13,13 +13,13 @@ impl World {
     /// Clients use other regions from now on.
     pub(super) fn shift(&mut self) {
         let traffic = self.scenario.traffic;
-        let regions = self.regions.values().map(|region| &region.descriptor);
+        let regions = self.regions.iter().map(|region| &region.descriptor);
         let mut regions: Vec<_> =
             regions.map(|region| (region.range.start().clone(), region.id)).collect();
         regions.sort_unstable();
         let regions: Vec<_> = regions.into_iter().map(|(_, region)| region).collect();
         for (id, load) in traffic.spread(&regions, self.stores.len() as u64, self.phase) {
-            let Some(region) = self.regions.get_mut(&id) else { continue };
+            let Some(region) = self.regions.get_mut(id) else { continue };
             region.pass(self.now);
             let was_idle = std::mem::replace(&mut region.load, load) == Load::default();
             if was_idle && load != Load::default() {
@@ -54,7 +54,7 @@ impl World {
             }
             Step::Add { one_for } => {
                 let size =
-                    Size { stores: self.stores.len() as u64, regions: self.regions.len() as u64 };
+                    Size { stores: self.stores.len() as u64, regions: self.regions.count() as u64 };
                 for _ in 0..size.stores.div_ceil(one_for.max(1)) {
                     self.add_store(size, 1);
                 }
@@ -67,7 +67,7 @@ impl World {
 
     /// Bytes that have to be copied at the least until the stores that live have all replicas, each its share.
     pub(super) fn to_copy(&self) -> u64 {
-        let all: u64 = self.regions.values().map(|region| region.bytes * REPLICAS).sum();
+        let all: u64 = self.regions.iter().map(|region| region.bytes * REPLICAS).sum();
         let part = self.stores.values().filter(|store| store.takes_part());
         let room: u64 = part.clone().map(|store| store.capacity).sum();
         let share = |store: &Store| all as f64 * store.capacity as f64 / room as f64;
@@ -78,18 +78,19 @@ impl World {
         if let Some(store) = self.stores.get_mut(&lost) {
             store.dead_since = Some(self.now);
         }
-        for (id, region) in &mut self.regions {
+        for region in self.regions.iter_mut() {
+            let id = region.descriptor.id;
             if region.descriptor.peer_on(lost).is_none() {
                 continue;
             }
             if region.leader.is_some_and(|leader| leader.store == lost) {
                 region.leader = None;
                 let elected = ELECTION + self.random.random_range(0..ELECTION / 2);
-                self.agenda.add(self.now + elected, Event::Elect(*id));
+                self.agenda.add(self.now + elected, Event::Elect(id));
             }
             let missed = self.now + DOWN_AFTER;
             region.reporting.news_by(missed);
-            self.agenda.add(missed, Event::Report(*id));
+            self.agenda.add(missed, Event::Report(id));
         }
     }
 
@@ -101,10 +102,11 @@ impl World {
             back.push(*id);
         }
         let soon = self.now + ELECTION;
-        for (id, region) in &mut self.regions {
+        for region in self.regions.iter_mut() {
+            let id = region.descriptor.id;
             if back.iter().any(|store| region.descriptor.peer_on(*store).is_some()) {
                 region.reporting.news_by(soon);
-                self.agenda.add(soon, Event::Report(*id));
+                self.agenda.add(soon, Event::Report(id));
             }
         }
     }

@@ -19,7 +19,7 @@ impl World {
         let Some(Order { region: id, epoch, leader, action }) = self.orders.pop_front() else {
             return;
         };
-        let Some(region) = self.regions.get_mut(&id) else { return };
+        let Some(region) = self.regions.get_mut(id) else { return };
         let leads = region.leader.is_some_and(|known| known.id == leader.id);
         if !leads || region.descriptor.epoch != epoch {
             return;
@@ -63,8 +63,7 @@ impl World {
     }
 
     pub(super) fn settle(&mut self, id: RegionId) {
-        if let Some(region) = self.regions.get_mut(&id).filter(|known| known.descriptor.in_joint())
-        {
+        if let Some(region) = self.regions.get_mut(id).filter(|known| known.descriptor.in_joint()) {
             region.settle();
             self.news(id, self.now);
         }
@@ -87,21 +86,21 @@ impl World {
     }
 
     pub(super) fn filled(&mut self, id: RegionId, peer: PeerId) {
-        let Some(region) = self.regions.get(&id) else { return };
+        let Some(region) = self.regions.get(id) else { return };
         // It may have been removed meanwhile.
         let Some(replica) = region.descriptor.peer(peer).copied() else { return };
         if region.leader.is_none() || !self.lives(replica.store) {
             return self.agenda.add(self.now + AGAIN, Event::Filled(id, peer));
         }
         self.record.copied += region.bytes;
-        if let Some(region) = self.regions.get_mut(&id) {
+        if let Some(region) = self.regions.get_mut(id) {
             region.filling.retain(|filling| *filling != peer);
         }
         self.news(id, self.now);
     }
 
     pub(super) fn merge(&mut self, id: RegionId, into: RegionId) {
-        let (Some(source), Some(target)) = (self.regions.get(&id), self.regions.get(&into)) else {
+        let (Some(source), Some(target)) = (self.regions.get(id), self.regions.get(into)) else {
             return;
         };
         let stores = |region: &Region| {
@@ -123,8 +122,8 @@ impl World {
         if !are_neighbours || !are_settled || !are_together {
             return;
         }
-        let Some(source) = self.regions.remove(&id) else { return };
-        if let Some(target) = self.regions.get_mut(&into) {
+        let Some(source) = self.regions.remove(id) else { return };
+        if let Some(target) = self.regions.get_mut(into) {
             target.absorb(source, self.now);
         }
         self.news(into, self.now);
