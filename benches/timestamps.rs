@@ -3,6 +3,8 @@
 //! The clients ask as published ones do: each has one stream, on which it sends requests without waiting for
 //! the answers to earlier ones. A request is for as many timestamps as the client's callers want at that
 //! moment. Clients and members share this machine, and this process.
+//!
+//! The goals are 100,000 requests a second, and 1,000,000 timestamps a second for clients that ask for many at once.
 
 use std::time::{Duration, Instant};
 
@@ -53,10 +55,12 @@ async fn ask(address: String, cluster_id: u64, count: u32, until: Instant) -> u6
     let channel = channel::connect(&address).await.expect("the leader answers");
     let answers = PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await;
     let mut answers = answers.expect("a stream").into_inner();
-    let mut answered = 0;
+    let (mut answered, mut last) = (0, (0, 0));
     while Instant::now() < until {
         let answer = answers.next().await.expect("the stream goes on").expect("timestamps");
         assert_eq!(answer.count, count, "{answer:?}");
+        let given = answer.timestamp.map(|given| (given.physical, given.logical));
+        last = given.filter(|given| *given > last).expect("timestamps grow");
         answered += 1;
         requests.send(request.clone()).await.expect("the stream goes on");
     }
