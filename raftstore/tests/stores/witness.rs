@@ -327,6 +327,10 @@ fn a_replica_that_missed_a_split_can_do_without_the_other_one_at_any_time() {
 #[test]
 fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it() {
     let mut cluster = with_witness(3);
+    // A peer that has not followed another since its start takes everything for missed anyway.
+    cluster.transfer(1, 2);
+    cluster.transfer(1, 1);
+    cluster.run(Duration::from_secs(1));
     cluster.isolate(2);
     cluster.put("z", "1");
     cluster.lose(|message| message.address.from.store == StoreId(3));
