@@ -99,7 +99,18 @@ pub(crate) struct Shared {
     /// Zero until the id is known.
     cluster_id: AtomicU64,
     pub lead: watch::Sender<Option<Arc<Lead>>>,
+    /// The background task has ended, or was dropped: no term of office will begin.
+    is_stopped: watch::Sender<bool>,
     roll_call: RollCall,
+}
+
+/// The background task of a member, until this is dropped.
+struct Running(Arc<Shared>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.is_stopped.send_replace(true);
+    }
 }
 
 impl Shared {
@@ -121,8 +132,21 @@ impl Shared {
     }
 
     /// As [`Shared::lead`], but waits for `patience` if this member is not elected, and longer if
-    /// it is elected and only has to load its state.
+    /// it is elected and only has to load its state. A member that stops keeps nobody waiting: another
+    /// one has taken over, and requests for keys may be waiting for the answer.
     pub async fn lead_within(&self, patience: Duration) -> Result<Arc<Lead>, Status> {
+        let stopped = async {
+            // The sender is a field of `self`, so the wait ends only with a value.
+            let _ = self.is_stopped.subscribe().wait_for(|is_stopped| *is_stopped).await;
+        };
+        tokio::select! {
+            biased;
+            lead = self.await_lead(patience) => lead,
+            () = stopped => Err(self.not_leader()),
+        }
+    }
+
+    async fn await_lead(&self, patience: Duration) -> Result<Arc<Lead>, Status> {
         let mut leads = self.lead.subscribe();
         let is_elected = self.state.leadership().borrow().is_self;
         let patience = if is_elected { PATIENCE } else { patience };
@@ -259,6 +283,7 @@ impl PlacementServer {
                 clock,
                 cluster_id: AtomicU64::new(0),
                 lead: watch::Sender::new(None),
+                is_stopped: watch::Sender::new(false),
                 roll_call: RollCall::default(),
             }),
         }
@@ -293,7 +318,8 @@ impl PlacementServer {
     /// when the group of members ends, or with an error when the stored state cannot be read. Then
     /// the node should stop.
     pub fn run(&self) -> impl Future<Output = Result<(), DamagedState>> + Send + 'static {
-        office::run(Arc::clone(&self.shared))
+        let running = Running(Arc::clone(&self.shared));
+        async move { office::run(Arc::clone(&running.0)).await }
     }
 
     /// Completes when this member leads and serves, for programs that start the member in their own

@@ -29,12 +29,13 @@ use crate::state::{
 use crate::timestamp::TimestampOracle;
 
 /// How often the windows are looked after. Far below the low mark of the timestamps' window, so
-/// that requests hardly ever wait for a window.
-const WINDOW_INTERVAL: Duration = Duration::from_millis(50);
+/// that requests hardly ever wait for a window. Clock and lease have the same interval, so that an idle member
+/// wakes once for all three.
+const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
 /// The wait before another attempt at something that failed for an unknown reason.
 const RETRY: Duration = Duration::from_millis(100);
 /// How often the clock is compared with the time of the timestamps.
-const CLOCK_INTERVAL: Duration = Duration::from_millis(100);
+const CLOCK_INTERVAL: Duration = WINDOW_INTERVAL;
 /// How long a clock that has leapt is taken for wrong before the other members are asked again.
 const CLOCKS_AGAIN: Duration = Duration::from_secs(5);
 /// How long a clock must have kept to a leap until a member without others believes it. What sets clocks
@@ -42,7 +43,7 @@ const CLOCKS_AGAIN: Duration = Duration::from_secs(5);
 const BELIEVED_ALONE_MS: u64 = 10_000;
 /// How often the lease is looked after, and how long a leader may have none before another member is to lead:
 /// longer than a change of members or a late heartbeat take.
-const LEASE_INTERVAL: Duration = Duration::from_millis(100);
+const LEASE_INTERVAL: Duration = WINDOW_INTERVAL;
 const LEASE_MISSED: Duration = Duration::from_secs(1);
 
 /// Why a term of office did not begin.

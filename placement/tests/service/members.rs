@@ -1,5 +1,7 @@
 //! Which members there are and who leads, as any of them says.
 
+use std::time::{Duration, Instant};
+
 use esker_rpc::proto::pdpb;
 use tonic::Code;
 
@@ -43,6 +45,22 @@ async fn a_member_that_does_not_lead_refuses_and_names_the_leader() {
     let refused = second.client.alloc_id(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     assert!(refused.message().contains("pd-1"), "{}", refused.message());
+}
+
+#[tokio::test]
+async fn a_member_that_stops_keeps_nobody_waiting_for_its_refusal() {
+    let (_, _, first, mut second) = pair().await;
+    second.task.shutdown().await;
+    let request = || pdpb::AllocIdRequest { header: first.header(), count: 1 };
+    let mut quickest = Duration::MAX;
+    // A busy machine may hold some of them up.
+    for _ in 0..10 {
+        let began = Instant::now();
+        let refused = second.client.alloc_id(request()).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unavailable);
+        quickest = quickest.min(began.elapsed());
+    }
+    assert!(quickest < Duration::from_millis(200), "{quickest:?}");
 }
 
 async fn get_members(pd: &mut Served) -> pdpb::GetMembersResponse {
