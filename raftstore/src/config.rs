@@ -175,6 +175,10 @@ pub const FLUSH_LOOK: Duration = Duration::from_secs(1);
 /// The same as [`StoreConfig::flush_after`] while the disk is full: what was deleted gives its space back
 /// when it is flushed and compacted, and so does the log of what is durable.
 pub const FLUSH_FULL_AFTER: Duration = Duration::from_secs(10);
+/// A store to whose data nothing was written for so long flushes it, and gets the memory back.
+pub const FLUSH_QUIET_AFTER: Duration = Duration::from_secs(20);
+/// But only where its memtables hold so many bytes, so that seldom writes make no small files.
+pub const FLUSH_QUIET_BYTES: u64 = 4 << 20;
 /// Looks whose writes may wait for a flush: past it, the next writes count with the last of them.
 pub const MAX_POINTS: usize = 4 << 10;
 

@@ -2,7 +2,8 @@
 //!
 //! RocksDB flushes a memtable that is full. A store that is written little would keep its data in
 //! memory for long, and with it the Raft log that brings it back after a crash. So the flusher
-//! flushes what has waited for too long, or has let the log grow too much: once for all regions.
+//! flushes what has waited for too long, has let the log grow too much, or takes memory in a store
+//! that has become idle: once for all regions.
 //!
 //! To know what is durable it sets a *point* in the order of the engine's writes every second in
 //! which there were any, and looks which points a crash would leave. So no other thread has to read
@@ -17,7 +18,9 @@ use esker_engine::{KvEngine, LogEngine};
 use esker_mutants::broken;
 use esker_raft::Time;
 
-use crate::config::{FLUSH_FULL_AFTER, FLUSH_LOOK, MAX_POINTS, StoreConfig};
+use crate::config::{
+    FLUSH_FULL_AFTER, FLUSH_LOOK, FLUSH_QUIET_AFTER, FLUSH_QUIET_BYTES, MAX_POINTS, StoreConfig,
+};
 use crate::error::StoreError;
 use crate::journal::{Journal, MAX_NOTES};
 use crate::space::Space;
@@ -134,7 +137,7 @@ impl Flusher {
             self.set_point(now)?;
         }
         self.look()?;
-        let must = self.must_flush(now);
+        let must = self.must_flush(now) || self.holds_memory_in_vain(now)?;
         if must {
             self.flush(now)?;
         }
@@ -189,6 +192,12 @@ impl Flusher {
         }) || self.points.is_needed()
             || notes >= MAX_NOTES
             || self.files_since.is_some_and(|since| old(since, self.flush_files_after))
+    }
+
+    fn holds_memory_in_vain(&self, now: Time) -> Result<bool, StoreError> {
+        let is_quiet =
+            self.waiting.back().is_some_and(|last| now - last.since >= FLUSH_QUIET_AFTER);
+        Ok(is_quiet && self.kv.statistics()?.memtable_bytes >= FLUSH_QUIET_BYTES)
     }
 
     fn flush(&mut self, now: Time) -> Result<(), StoreError> {
