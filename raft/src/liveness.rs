@@ -223,6 +223,12 @@ impl Promises {
         got.is_silent
     }
 
+    /// The same for a node that is sent beats already. Nothing is known of any other.
+    #[must_use]
+    pub fn has_fallen_silent(&self, node: u64) -> bool {
+        self.others.get(&node).and_then(|other| other.got.as_ref()).is_some_and(|got| got.is_silent)
+    }
+
     /// What has changed since the last call. To be asked about as often as beats are sent.
     pub fn news(&mut self, now: Time) -> News {
         let mut news = News::default();

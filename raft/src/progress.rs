@@ -110,6 +110,13 @@ impl Follow {
         self.last_ack
     }
 
+    /// The peer is known to have been silent since then, unless it has answered in this term.
+    pub fn silent_since(&mut self, since: Time) {
+        if self.acked_sent == Time(0) && self.match_index == LogIndex(0) {
+            self.last_ack = self.last_ack.min(since);
+        }
+    }
+
     pub fn acked_sent(&self) -> Time {
         self.acked_sent
     }

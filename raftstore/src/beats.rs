@@ -143,6 +143,11 @@ impl Beats {
     pub fn is_silent(&self, now: Time, store: StoreId) -> bool {
         self.promises.lock().is_silent(store.0, now)
     }
+
+    /// The same for a store that is sent beats already.
+    pub fn has_fallen_silent(&self, store: StoreId) -> bool {
+        self.promises.lock().has_fallen_silent(store.0)
+    }
 }
 
 impl Liveness for Beats {

@@ -115,6 +115,16 @@ pub const REPORT_STEPS: u32 = 40;
 /// Reports in one step, where that takes no more steps.
 pub const REPORTS_AT_ONCE: usize = 64;
 
+/// When a store is lost, the regions at rest that it led begin their elections within about this time, in
+/// steps, so that the requests of other regions come in between.
+pub const CAMPAIGNS_WITHIN: Duration = Duration::from_millis(1_400);
+/// Between two such steps.
+pub const CAMPAIGN_STEP: Duration = Duration::from_millis(10);
+/// Regions of one worker that wait for no step.
+pub const CAMPAIGNS_AT_FIRST: usize = 64;
+/// Regions of one worker in one step, where that takes no longer than [`CAMPAIGNS_WITHIN`].
+pub const CAMPAIGNS_AT_ONCE: usize = 4;
+
 /// When a store is back, the leaders of regions with a replica there look what has changed for placement
 /// after so long: then they have heard of it.
 pub const LOOK_AFTER_RETURN: Duration = Duration::from_secs(1);

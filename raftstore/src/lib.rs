@@ -43,6 +43,7 @@ mod fetcher;
 mod flusher;
 mod installer;
 mod journal;
+mod leading;
 mod load;
 mod log_space;
 mod log_writer;

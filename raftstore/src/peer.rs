@@ -63,6 +63,7 @@ use self::witnesses::Missed;
 use self::writes::Writes;
 use crate::check::Check;
 use crate::error::{RequestError, StoreError};
+use crate::leading::Leading;
 use crate::log_space::LogPart;
 use crate::merge::Merge;
 use crate::message::{ApplyTask, PeerProgress, RegionStatus, ReplicaRole};
@@ -129,8 +130,8 @@ pub struct Peer {
     /// What readers on other threads see. A lease is in it only between a [`Peer::publish_lease`]
     /// that found one and whatever ends the lease, which withdraws it before any message leaves.
     delegate: Arc<ReadDelegate>,
-    /// Whether the worker was told last that this peer leads.
-    was_leader: bool,
+    /// While the worker was told last that this peer leads.
+    leading: Option<Leading>,
     /// The store to which this peer has handed its region over, until it is known who leads.
     heir: Option<StoreId>,
     /// What the followers had made durable that is not durable here, and since when: see
@@ -223,7 +224,7 @@ impl Peer {
             group,
             applied,
             delegate,
-            was_leader: false,
+            leading: None,
             heir: None,
             behind: None,
             was_durable: LogIndex(0),
@@ -363,7 +364,7 @@ impl Peer {
 
     /// The term in which this peer leads, if it does.
     pub fn reign(&self) -> Option<Term> {
-        self.was_leader.then(|| self.term())
+        self.leading.is_some().then(|| self.term())
     }
 
     fn is_learner(&self) -> bool {

@@ -230,6 +230,15 @@ impl StoreHandle {
         self.delegates.get(region).is_some_and(|delegate| delegate.holds_lease(now))
     }
 
+    /// How many regions this store leads under a lease right now.
+    pub fn leases(&self) -> usize {
+        let (now, mut count) = (self.clock.now(), 0);
+        self.delegates.for_each(|region| {
+            count += usize::from(region.leads() && region.holds_lease(now));
+        });
+        count
+    }
+
     /// The term in which this store leads the region under a lease right now.
     pub fn lease_term(&self, region: RegionId) -> Option<Term> {
         let now = self.clock.now();

@@ -158,6 +158,7 @@ impl Store {
             beats: beats.clone(),
             liveness: Arc::new(Box::new(beats.clone())),
             rests: Arc::default(),
+            leaders: Arc::default(),
             log_space,
             log_memory,
         });

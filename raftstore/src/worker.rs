@@ -10,6 +10,7 @@
 mod arrivals;
 mod balance;
 mod beating;
+mod campaigns;
 mod departed;
 mod giving_way;
 mod lifecycle;
@@ -38,6 +39,7 @@ use crate::fetcher::FetchTask;
 use crate::flusher::Points;
 use crate::installer::Job;
 use crate::journal::Journal;
+use crate::leading::LeaderCount;
 use crate::log_space::LogSpace;
 use crate::message::{Adopted, AppliedNotice, ApplyTask, Durable, Effect, Input, LogTask, Notice};
 use crate::outbox::Outbox;
@@ -92,6 +94,7 @@ pub(crate) struct Shared {
     /// The same for the regions' groups.
     pub liveness: SharedLiveness,
     pub rests: Arc<RestCounts>,
+    pub leaders: Arc<LeaderCount>,
     /// Of the disk.
     pub log_space: Arc<LogSpace>,
     /// Of the memory.
@@ -138,6 +141,7 @@ pub struct Worker {
     /// When another store will have been silent for too long, if it says nothing until then.
     silent_at: Time,
     stalls: stalls::Stalls,
+    campaigns: campaigns::Campaigns,
     /// Logs of regions that were merged, and the points that must be durable before they go. In the order
     /// of the points.
     absorbed_logs: VecDeque<(u64, RegionId)>,
@@ -186,6 +190,7 @@ impl Worker {
             beat_at: Time(0),
             silent_at: Time(u64::MAX),
             stalls: stalls::Stalls::default(),
+            campaigns: campaigns::Campaigns::default(),
             absorbed_logs: VecDeque::new(),
             touched: BTreeSet::new(),
             held: BTreeMap::new(),
@@ -216,7 +221,7 @@ impl Worker {
         let regions = self.deadlines.first().map(|(time, _)| *time);
         let giving_way = self.giving_way.as_ref().map(|giving| giving.look_at);
         let beat = self.begins_beats().then_some(self.beat_at.min(self.silent_at));
-        regions.into_iter().chain(giving_way).chain(beat).min()
+        regions.into_iter().chain(giving_way).chain(beat).chain(self.campaigns.deadline()).min()
     }
 
     /// Takes what waits, and lets go of what follows; tells whether there was anything.
@@ -268,6 +273,7 @@ impl Worker {
         }
         self.watch_disk(now);
         self.beat(now);
+        self.pace_campaigns(now);
         self.drop_absorbed_logs();
         self.collect(now)?;
         self.balance(now);
@@ -286,6 +292,10 @@ impl Worker {
         }
         for &region in touched.range(first..).chain(touched.range(..first)) {
             let Some(peer) = self.peers.get_mut(&region) else { continue };
+            if self.campaigns.are_waiting() {
+                // A region that somebody asks for goes first.
+                peer.look_at_bond(now);
+            }
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             if peer.count_turn() {
                 self.worked.push(region);

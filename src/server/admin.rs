@@ -132,13 +132,11 @@ impl Admin for AdminService {
         let store = service.store();
         let space = disk_space(&self.directory);
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        let descriptors = store.delegates().descriptors();
-        let leads = |region: &&Arc<Region>| store.holds_lease(region.id);
         Ok(Response::new(StoreDetailResponse {
             store: Some(Store { id: store.store_id().0, ..Store::default() }),
             cluster_id: service.cluster_id(),
-            region_count: count(descriptors.len()),
-            leader_count: count(descriptors.iter().filter(leads).count()),
+            region_count: count(store.delegates().count()),
+            leader_count: count(store.leases()),
             capacity: space.total,
             available: space.available,
             used_size: store.engine().statistics().map_or(0, |engine| engine.sst_bytes),

@@ -142,6 +142,14 @@ impl<R: LogReader> Group<R> {
         if granted && self.lets_go_first(from, last) {
             self.become_follower(self.term, None);
         }
+        if let Role::Follower(follower) = &mut self.role
+            && granted
+            && follower.deadline < self.now
+        {
+            // A peer that rested may learn only by this request that its leader is lost. Its own campaign would
+            // come too late to win, and cost messages and a write.
+            follower.deadline = self.now + self.config.heartbeat_interval;
+        }
         let term = if granted { term } else { self.term };
         let body = MessageBody::PreVoteReply { granted, commit: self.commit_point() };
         self.outbox.send(Message { term, ..self.message(from, body) });

@@ -144,6 +144,18 @@ impl<R: LogReader> Group<R> {
         others.filter(|peer| *peer != self.me.peer && !answers(*peer)).collect()
     }
 
+    /// Tells a new leader that the node of a follower has not answered for an election timeout. The leader rests
+    /// without that follower, and does not send heartbeats for another election timeout to find out the same.
+    pub fn is_away(&mut self, peer: PeerId) {
+        let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
+        if let Role::Leader(leader) = &mut self.role
+            && peer != self.me.peer
+            && let Some(follow) = leader.follow_mut(peer)
+        {
+            follow.silent_since(Time(self.now.0.saturating_sub(timeout)));
+        }
+    }
+
     /// Takes what the nodes have said to each other since the last input. Part of every input.
     pub(super) fn hear_nodes(&mut self) {
         let Some(liveness) = &self.liveness else { return };

@@ -16,8 +16,8 @@ use crate::backlog::Backlog;
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::fetcher::FetchTask;
+use crate::leading::Leading;
 use crate::message::{ApplyTask, Durable, Persisted};
-use crate::outbox::Outbox;
 use crate::read::Led;
 use crate::resting::Resting;
 use crate::sending::Sending;
@@ -113,7 +113,7 @@ impl Peer {
             });
         }
         if let Some(role) = &ready.role {
-            self.take_role(role, &*shared.outbox, out);
+            self.take_role(role, shared, out);
         }
         if !ready.messages.is_empty() {
             let addressed: Vec<_> =
@@ -275,15 +275,15 @@ impl Peer {
         least.map(|(peer, _)| peer)
     }
 
-    fn take_role(&mut self, role: &RoleChange, outbox: &dyn Outbox, out: &mut Outputs) {
+    fn take_role(&mut self, role: &RoleChange, shared: &Shared, out: &mut Outputs) {
         let leads = self.leads();
         if leads {
             self.witnesses_begin_by = self.group.last_index();
         }
         self.look_who_leads();
         self.count_log();
-        if leads != self.was_leader {
-            self.was_leader = leads;
+        if leads != self.leading.is_some() {
+            self.leading = leads.then(|| Leading::begin(&shared.leaders));
             self.delegate.set_leads(leads);
             self.writes.forget_split();
             out.leadership.push(self.id);
@@ -291,6 +291,11 @@ impl Peer {
             if leads {
                 // What was written and read here under other leaders is no traffic of this one.
                 self.reports.begin_to_lead();
+                for peer in &self.descriptor.peers {
+                    if shared.beats.has_fallen_silent(peer.store) {
+                        self.group.is_away(peer.id);
+                    }
+                }
                 self.delegate.take_read_load();
                 self.delegate.load().forget();
             } else {
@@ -314,7 +319,7 @@ impl Peer {
         // Until the region has a leader again, it counts as one of the store to which it was handed over. The
         // other workers hand over theirs meanwhile, and would all choose the same store.
         self.delegate.set_leader(leader.map(|leader| leader.store).or(self.heir));
-        outbox.leadership(self.id, role.term, leader, leads);
+        shared.outbox.leadership(self.id, role.term, leader, leads);
     }
 
     /// Puts the snapshot that was received in the place of this peer's data.

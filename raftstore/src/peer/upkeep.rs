@@ -1,7 +1,7 @@
 //! What a peer does without being asked, when it is time: elections and heartbeats, reports,
 //! shortening the log, asking whether it is still a member.
 
-use esker_model::{RegionReport, StoreId};
+use esker_model::{Peer as PeerMeta, RegionReport, StoreId};
 use esker_raft::{LogIndex, PeerId, Progress, ProgressState, Time};
 
 use super::reports::Led;
@@ -52,20 +52,33 @@ impl Peer {
 
     /// Whether this leader rests, a majority answers, and whoever it has left out is on a store that does
     /// not. Then there is nobody to wake for.
-    fn sleeps(&self, now: Time, beats: &Beats) -> bool {
+    pub fn sleeps(&self, now: Time, beats: &Beats) -> bool {
         let Some(rest) = self.group.rest() else { return false };
         let is_away =
             |peer: PeerId| self.meta_of(peer).is_some_and(|peer| beats.is_silent(now, peer.store));
         rest.lease_until() > now && self.group.left_out(now).into_iter().all(is_away)
     }
 
-    /// Whether this peer, which rests, can do so without that store.
-    pub fn rests_without(&self, now: Time, store: StoreId, beats: &Beats) -> bool {
-        match self.is_leader() {
-            true => self.sleeps(now, beats),
-            // It is bound to a leader elsewhere.
-            false => self.leader().is_some_and(|leader| leader.store != store),
+    /// Whether this peer, which does not lead, may be bound to a leader on that store.
+    pub fn may_be_bound_to(&self, store: StoreId) -> bool {
+        self.leader().is_none_or(|leader| leader.store == store)
+    }
+
+    /// Has a follower that rests look whether it is still bound to its leader. Returns whether this is one.
+    pub fn look_at_bond(&mut self, now: Time) -> bool {
+        let is_bound = self.rests() && !self.is_leader() && !self.is_destroying();
+        if is_bound {
+            self.tick(now);
         }
+        is_bound
+    }
+
+    /// How many of the region's replicas would campaign at once if that store were lost. At least one.
+    pub fn rivals_without(&self, store: StoreId) -> usize {
+        let members = self.group.configuration();
+        let may_lead =
+            |peer: &&PeerMeta| peer.store != store && !peer.witness && members.is_voter(peer.id);
+        self.descriptor.peers.iter().filter(may_lead).count().max(1)
     }
 
     pub fn campaign(&mut self, now: Time) {

@@ -54,7 +54,8 @@ impl Worker {
             Input::Unreachable(store) => {
                 // As long as the store is away, this comes every second or so.
                 for (region, peer) in self.peers.iter_mut() {
-                    if peer.is_leader() && peer.unreachable(store) {
+                    // A leader at rest has nothing to send, and there may be thousands of them.
+                    if peer.is_leader() && peer.unreachable(store) && !peer.rests() {
                         self.touched.insert(*region);
                     }
                 }

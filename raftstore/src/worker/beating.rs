@@ -53,16 +53,23 @@ impl Worker {
     /// sleep on while it is away. Otherwise the loss of one store would wake all regions of the cluster.
     pub(super) fn look_at_rest(&mut self, now: Time, store: StoreId) {
         let beats = self.shared.beats.clone();
+        let (mut followers, mut share) = (Vec::new(), 0.0);
         for (region, peer) in self.peers.iter_mut() {
-            if peer.rests()
-                && peer.descriptor().peer_on(store).is_some()
-                && (!peer.rests_without(now, store, &beats) || broken!(FollowedRegionsSleepOn))
-            {
+            if !peer.rests() || peer.descriptor().peer_on(store).is_none() {
+                continue;
+            }
+            if !peer.is_leader() {
+                if peer.may_be_bound_to(store) {
+                    followers.push(*region);
+                    share += 1.0 / peer.rivals_without(store) as f64;
+                }
+            } else if !peer.sleeps(now, &beats) || broken!(FollowedRegionsSleepOn) {
                 peer.tick(now);
                 // It may have tried to take somebody along, and rest again.
                 self.touched.insert(*region);
             }
         }
+        self.begin_campaigns(now, store, followers, share);
         match beats.is_silent(now, store) {
             // Then its replicas count as down. A report may come before, and must not be the last for long.
             true => self.look_together(now + DOWN_AFTER, store, Peer::report_twice_by),

@@ -18,16 +18,13 @@ use super::Worker;
 
 /// Within so long after a stall it is decided what follows from it: longer than an election takes.
 const JUDGED_WITHIN: Duration = Duration::from_secs(2);
-/// So many regions are looked at in a second to know how many the store leads: with each beat where there
-/// are fewer. When it goes on after a stall, they may be gone before they can be counted.
-const COUNTED_A_SECOND: u32 = 10_000;
 
 /// What a worker knows of stalls.
 #[derive(Default)]
 pub(super) struct Stalls {
-    /// How many regions the store led, and when they are to be counted again.
+    /// How many regions the store led at the last beat. When it goes on after a stall, they may be gone before
+    /// they can be counted.
     led: usize,
-    count_at: Time,
     /// A stall of which it is not known yet what it cost.
     last: Option<Stall>,
 }
@@ -46,7 +43,7 @@ impl Worker {
         if !self.begins_beats() || due == Time(0) || now < due + timeout {
             return;
         }
-        self.stalls.led = self.stalls.led.max(self.led_by(self.shared.store));
+        self.stalls.led = self.stalls.led.max(self.shared.leaders.get());
         self.stalls.last = Some(Stall { ended: now, lasted: now - due });
         self.shared.disk.doubt(true);
     }
@@ -54,11 +51,7 @@ impl Worker {
     /// Decides what follows from a stall, when each region has a leader again.
     pub(super) fn judge_stall(&mut self, now: Time) {
         let Some(Stall { ended, lasted }) = self.stalls.last else {
-            if now >= self.stalls.count_at {
-                self.stalls.led = self.led_by(self.shared.store);
-                let regions = self.shared.delegates.count() as u32;
-                self.stalls.count_at = now + Duration::from_secs(1) * regions / COUNTED_A_SECOND;
-            }
+            self.stalls.led = self.shared.leaders.get();
             return;
         };
         let has_settled = now > ended && self.led_by(StoreId(0)) == 0;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{RegionId, StoreId};
+use esker_model::{Region, RegionId, StoreId};
 use esker_raftstore::StoreConfig;
 use esker_raftstore::envelope::Content;
 
@@ -152,4 +152,46 @@ fn a_new_leader_of_placement_is_told_twice_of_a_region_that_rests() {
     assert!(first.is_some_and(|report| !report.rests));
     cluster.run(LONG);
     assert!(sent.reports.lock().contains_key(&1));
+}
+
+/// Regions at rest whose leaders' store was lost, at the moment when the first of them notices it. Returns the
+/// regions, and the stores that are left.
+fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
+    let (mut cluster, leader) = at_rest();
+    let keys: Vec<String> = (1..600).map(|number| format!("k{number:03}")).collect();
+    for part in keys.chunks(100) {
+        cluster.split(1, &part.iter().map(String::as_str).collect::<Vec<_>>());
+        cluster.run(Duration::from_secs(1));
+    }
+    cluster.run(Duration::from_secs(5));
+    let store = &cluster.store(leader).handle;
+    let regions: Vec<Region> =
+        store.delegates().descriptors().iter().map(|region| Region::clone(region)).collect();
+    assert_eq!((store.leases(), store.rests().resting()), (600, 600));
+    let left: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
+    cluster.crash(leader);
+    cluster.run_until("the loss is noticed", |cluster| {
+        cluster.store(left[0]).handle.rests().resting() < regions.len()
+    });
+    (cluster, regions, left)
+}
+
+#[test]
+fn the_regions_of_a_lost_store_elect_their_leaders_one_after_another() {
+    let (mut cluster, regions, left) = many_without_their_leader();
+    let resting = cluster.store(left[0]).handle.rests().resting();
+    assert!(resting > regions.len() / 2, "only {resting} wait for their turn");
+    cluster.run(Duration::from_millis(1_500));
+    let led: usize = left.iter().map(|store| cluster.store(*store).handle.leases()).sum();
+    assert_eq!(led, regions.len());
+}
+
+#[test]
+fn a_region_of_a_lost_store_that_is_asked_for_does_not_wait_for_its_turn() {
+    let (mut cluster, regions, left) = many_without_their_leader();
+    for region in &regions {
+        drop(cluster.start_read(left[0], region, Cluster::context(region)));
+    }
+    cluster.settle();
+    assert_eq!(cluster.store(left[0]).handle.rests().resting(), 0);
 }

@@ -1,0 +1,31 @@
+//! How many regions a store leads. It is counted as it changes, so that nobody has to look at all of them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+/// The count of one store.
+#[derive(Debug, Default)]
+pub struct LeaderCount(AtomicUsize);
+
+impl LeaderCount {
+    pub fn get(&self) -> usize {
+        self.0.load(Relaxed)
+    }
+}
+
+/// A replica that leads, until this is dropped.
+#[derive(Debug)]
+pub struct Leading(Arc<LeaderCount>);
+
+impl Leading {
+    pub fn begin(count: &Arc<LeaderCount>) -> Leading {
+        count.0.fetch_add(1, Relaxed);
+        Leading(count.clone())
+    }
+}
+
+impl Drop for Leading {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Relaxed);
+    }
+}
