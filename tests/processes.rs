@@ -145,6 +145,9 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
         assert!(outcome.longest <= HANDOVER, "a write took {:?}", outcome.longest);
         outcome.assert_kept(&client).await;
         nodes.start_again(node);
+        // Otherwise two of the three would be away when the next one stops.
+        let store = nodes.operator.store_at(&nodes.addresses[node]).await;
+        nodes.operator.opened(store, PATIENCE).await;
         nodes.operator.whole(NODES, PATIENCE).await;
     }
 }

@@ -181,12 +181,22 @@ impl StoreHandle {
             None => {}
         }
         if self.space.must_say_so(self.clock.now()) {
-            let regions = self.delegates.descriptors();
-            let stores =
-                regions.iter().flat_map(|region| region.peers.iter().map(|peer| peer.store));
-            for other in stores.filter(|other| *other != store).collect::<BTreeSet<_>>() {
-                self.beats.send(other, Beat::Full);
-            }
+            self.tell_others(Beat::Full);
+        }
+    }
+
+    /// Asks the other stores for their beats, when this one has started and can be reached. So they know at once
+    /// that it is back. They may have ceased to try it often, and the next store that stops needs it for a majority.
+    pub fn greet(&self) {
+        self.tell_others(Beat::Missed);
+    }
+
+    /// Says something to each store with which this one shares a region.
+    fn tell_others(&self, beat: Beat) {
+        let regions = self.delegates.descriptors();
+        let stores = regions.iter().flat_map(|region| region.peers.iter().map(|peer| peer.store));
+        for other in stores.filter(|other| *other != self.store).collect::<BTreeSet<_>>() {
+            self.beats.send(other, beat);
         }
     }
 

@@ -122,6 +122,13 @@ impl RaftTransport {
             .push(messages)
     }
 
+    /// Another store has opened a stream to this one. If it could not be reached, it is tried again at once.
+    pub fn is_back(&self, store: u64) {
+        if let Some(link) = self.links.read().get(&store) {
+            link.is_back();
+        }
+    }
+
     /// Sends a snapshot. `message` is the core's InstallSnapshot, and `source` reads the data.
     /// Returns at once. The outcome comes as an event.
     pub fn send_snapshot(

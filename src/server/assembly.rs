@@ -55,7 +55,12 @@ impl OpenStore {
         let runtime = tokio::runtime::Handle::current();
         let transport = RaftTransport::new(addresses, store.0, cluster, runtime, events.clone());
         transport.set_snapshot_rate(snapshot_rate);
-        let outbox = NodeOutbox { cluster, neighbours: neighbours.clone(), transport, audience };
+        let outbox = NodeOutbox {
+            cluster,
+            neighbours: neighbours.clone(),
+            transport: transport.clone(),
+            audience,
+        };
         let opened = Store::open(Parts {
             store,
             kv: engines.kv,
@@ -70,8 +75,9 @@ impl OpenStore {
         let running = opened.start()?;
         let handle = running.handle().clone();
         events.connect(handle.clone());
-        traffic.add(cluster, handle.clone(), data.snap());
-        let place = neighbours.add(cluster, handle);
+        traffic.add(cluster, handle.clone(), transport, data.snap());
+        let place = neighbours.add(cluster, handle.clone());
+        handle.greet();
         Ok(OpenStore { place, events, running })
     }
 

@@ -14,12 +14,13 @@ use esker_model::{RegionId, StoreId};
 use esker_raftstore::door::{Fault, announced_range};
 use esker_raftstore::{SnapshotReceiver, StoreHandle};
 use esker_rpc::proto::esker::{RaftMessage, SnapshotHead, SnapshotTail};
-use esker_rpc::transport::{Crowded, RaftHandler, SnapshotError, SnapshotSink};
+use esker_rpc::transport::{Crowded, RaftHandler, RaftTransport, SnapshotError, SnapshotSink};
 use parking_lot::RwLock;
 
 struct Local {
     cluster: u64,
     handle: StoreHandle,
+    transport: RaftTransport,
     snapshots: PathBuf,
 }
 
@@ -32,10 +33,16 @@ pub struct Traffic {
 
 impl Traffic {
     /// Accepts messages for this store from now on. `snapshots` is the folder in which the store
-    /// receives snapshots.
-    pub fn add(&self, cluster: u64, handle: StoreHandle, snapshots: PathBuf) {
+    /// receives snapshots, and `transport` its way to the others.
+    pub fn add(
+        &self,
+        cluster: u64,
+        handle: StoreHandle,
+        transport: RaftTransport,
+        snapshots: PathBuf,
+    ) {
         let id = handle.store_id().0;
-        self.stores.write().insert(id, Arc::new(Local { cluster, handle, snapshots }));
+        self.stores.write().insert(id, Arc::new(Local { cluster, handle, transport, snapshots }));
     }
 
     /// Stops accepting messages for this store.
@@ -56,6 +63,12 @@ impl Traffic {
 impl RaftHandler for Traffic {
     fn cluster_id(&self, store: u64) -> Option<u64> {
         self.store(store).map(|local| local.cluster)
+    }
+
+    fn on_stream(&self, from_store: u64, to_store: u64) {
+        if let Some(local) = self.store(to_store) {
+            local.transport.is_back(from_store);
+        }
     }
 
     fn on_raft(&self, from_store: u64, to_store: u64, messages: Vec<RaftMessage>) {

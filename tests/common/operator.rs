@@ -62,6 +62,15 @@ impl Operator {
         Ok(store.address)
     }
 
+    /// Waits until a store that was started is open. It may still have to catch up.
+    pub async fn opened(&self, store: u64, within: Duration) {
+        eventually("the store is open", within, async || {
+            let answer = self.admin(store).await?.store_detail(wire::StoreDetailRequest {}).await;
+            answer.map(drop).map_err(|status| status.to_string())
+        })
+        .await;
+    }
+
     async fn admin(&self, store: u64) -> Result<AdminClient<Channel>, String> {
         let address = self.address(store).await?;
         let mut channels = self.channels.lock();

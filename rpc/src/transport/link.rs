@@ -27,7 +27,7 @@ pub const MAX_BATCH_BYTES: usize = 4 << 20;
 /// The first wait after a failure to reach a store.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 
-/// The longest wait after such a failure. A store that comes back may stay cut off for so long.
+/// The longest wait after such a failure. It ends sooner when the store opens a stream to this one.
 const LONGEST_RETRY: Duration = Duration::from_secs(1);
 
 /// If a stream that lived this long breaks, the reason is a new one. It is opened again without a
@@ -48,6 +48,10 @@ impl Link {
         let runtime = shared.runtime.clone();
         runtime.spawn(run(store, Arc::clone(&queue), shared));
         Link { queue }
+    }
+
+    pub(super) fn is_back(&self) {
+        self.queue.is_back.notify_one();
     }
 
     pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), Full> {
@@ -95,7 +99,10 @@ async fn run(store: u64, queue: Arc<Queue>, shared: Arc<Shared>) {
             backoff.reset();
             continue;
         }
-        tokio::time::sleep(backoff.step()).await;
+        tokio::select! {
+            () = tokio::time::sleep(backoff.step()) => {}
+            () = queue.is_back.notified() => {}
+        }
         // Messages that came meanwhile are sent on the next connection, and dropped if that fails,
         // too.
     }

@@ -30,6 +30,8 @@ pub(super) struct Queue {
     waiting: Mutex<Waiting>,
     /// Keeps one permit, so that a push between a look and a wait is not missed.
     pushed: Notify,
+    /// The store has opened a stream to this one. Keeps one permit, too.
+    pub(super) is_back: Notify,
 }
 
 #[derive(Default)]
@@ -42,7 +44,7 @@ struct Waiting {
 
 impl Queue {
     pub(super) fn new(store: u64) -> Self {
-        Queue { store, waiting: Mutex::default(), pushed: Notify::new() }
+        Queue { store, waiting: Mutex::default(), pushed: Notify::new(), is_back: Notify::new() }
     }
 
     /// Takes the messages that find room, in their order. Returns how many did not, and the last

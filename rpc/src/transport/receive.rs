@@ -23,6 +23,9 @@ pub trait RaftHandler: Send + Sync + 'static {
     /// The cluster of a store that runs here; `None` if the store does not run here.
     fn cluster_id(&self, store: u64) -> Option<u64>;
 
+    /// Another store has opened a stream. Called before its first messages, and must not block.
+    fn on_stream(&self, _from_store: u64, _to_store: u64) {}
+
     /// Takes messages that came together. Must not block. A message that finds no room is dropped, as
     /// a network would drop it.
     fn on_raft(&self, from_store: u64, to_store: u64, messages: Vec<RaftMessage>);
@@ -88,8 +91,12 @@ impl<H: RaftHandler> Transport for TransportService<H> {
         request: Request<Streaming<RaftBatch>>,
     ) -> Result<Response<RaftDone>, Status> {
         let mut batches = request.into_inner();
+        let mut is_new = true;
         while let Some(batch) = batches.message().await? {
             self.check(batch.cluster_id, batch.to_store)?;
+            if std::mem::take(&mut is_new) {
+                self.handler.on_stream(batch.from_store, batch.to_store);
+            }
             self.handler.on_raft(batch.from_store, batch.to_store, batch.messages);
         }
         Ok(Response::new(RaftDone {}))
