@@ -52,7 +52,7 @@ impl Worker {
     ) {
         let earlier = self.campaigns.waiting.remove(&store);
         if earlier.is_none() {
-            self.tell_followers(now, &mut regions, CAMPAIGNS_AT_FIRST);
+            self.tell_followers(now, store, &mut regions, CAMPAIGNS_AT_FIRST);
         }
         if regions.is_empty() {
             return;
@@ -72,19 +72,27 @@ impl Worker {
         // From now on: a worker that is late has enough to do.
         self.campaigns.step_at = now + CAMPAIGN_STEP;
         let mut waiting = std::mem::take(&mut self.campaigns.waiting);
-        waiting.retain(|_, Waiting { regions, at_once }| {
-            self.tell_followers(now, regions, *at_once);
+        waiting.retain(|store, Waiting { regions, at_once }| {
+            self.tell_followers(now, *store, regions, *at_once);
             !regions.is_empty()
         });
         self.campaigns.waiting = waiting;
     }
 
-    /// Tells so many of the followers. Those that have woken meanwhile do not count.
-    fn tell_followers(&mut self, now: Time, regions: &mut Vec<RegionId>, mut count: usize) {
+    /// Tells so many of the followers. Those that have woken meanwhile do not count, nor do those that rest again
+    /// with another leader.
+    fn tell_followers(
+        &mut self,
+        now: Time,
+        store: StoreId,
+        regions: &mut Vec<RegionId>,
+        mut count: usize,
+    ) {
         while count > 0
             && let Some(region) = regions.pop()
         {
-            if self.peers.get_mut(&region).is_some_and(|peer| peer.look_at_bond(now)) {
+            let peer = self.peers.get_mut(&region).filter(|peer| peer.may_be_bound_to(store));
+            if peer.is_some_and(|peer| peer.look_at_bond(now)) {
                 self.touched.insert(region);
                 count -= 1;
             }
