@@ -5,8 +5,8 @@ mod size;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use esker_client::{KvClient, PlacementClient};
-use esker_model::{KeyRange, Role};
+use esker_client::{AdminClient, KvClient, PlacementClient};
+use esker_model::Role;
 use esker_placement::{MemberId, MemberInfo};
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
@@ -279,7 +279,7 @@ impl Cluster {
 
     /// What the cluster lacks to be complete.
     async fn missing(&self, replicas: usize) -> Result<Option<String>, Error> {
-        let regions = self.placement.scan_regions(&KeyRange::all(), 0).await?;
+        let regions = AdminClient::new(self.placement.clone()).regions().await?;
         // One region for all keys, and the empty one above them.
         const FIRST_REGIONS: usize = 2;
         if regions.len() < FIRST_REGIONS {

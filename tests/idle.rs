@@ -12,14 +12,23 @@ use std::time::{Duration, Instant};
 
 use common::eventually;
 use esker::client::admin::SplitAt;
-use esker::model::{KeyRange, StoreId};
 use esker::node::NodeConfig;
 use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node};
+use esker_client::RegionInfo;
 use esker_rpc::proto::esker::admin_client::AdminClient as StoreAdmin;
 use esker_rpc::proto::esker::{StoreDetailRequest, StoreDetailResponse};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
+
+/// The allocator of the binary, with its settings: what is measured is what a node takes.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+#[unsafe(export_name = "malloc_conf")]
+#[allow(non_upper_case_globals, reason = "the allocator looks for this name")]
+pub static malloc_conf: Option<&u8> =
+    Some(&b"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0\0"[0]);
 
 const PATIENCE: Duration = Duration::from_secs(900);
 /// Regions, unless another number is asked for.
@@ -75,7 +84,8 @@ async fn cut(client: &KvClient, regions: usize) {
         admin.split_region(whole, &SplitAt::Keys(part.to_vec())).await.expect("a split");
     }
     eventually("every store leads its share", PATIENCE, async || {
-        let found = client.placement().scan_regions(&KeyRange::all(), 0).await;
+        // One answer of placement does not hold many regions: this asks for all, page by page.
+        let found = admin.regions().await;
         let mut led = BTreeMap::new();
         for leader in
             found.map_err(|error| error.to_string())?.iter().filter_map(|info| info.leader)
@@ -140,8 +150,8 @@ impl Stores {
     }
 }
 
-/// How long requests took.
-type Waits = Arc<Mutex<Vec<Duration>>>;
+/// How long requests took, by their keys.
+type Waits = Arc<Mutex<BTreeMap<Bytes, Vec<Duration>>>>;
 
 async fn use_region(client: KvClient, key: Bytes, waits: Waits) {
     loop {
@@ -149,14 +159,16 @@ async fn use_region(client: KvClient, key: Bytes, waits: Waits) {
         client.put(key.clone(), "used").await.expect("a write");
         let written = began.elapsed();
         client.get(key.clone()).await.expect("a read");
-        waits.lock().extend([written, began.elapsed() - written]);
+        waits.lock().entry(key.clone()).or_default().extend([written, began.elapsed() - written]);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-/// One request in a hundred took longer, since the last call.
-fn slow(waits: &Waits) -> Duration {
-    let mut waits = std::mem::take(&mut *waits.lock());
+/// Of the requests for these keys since the last call, one in a hundred took longer.
+fn slow(waits: &Waits, keys: &[Bytes]) -> Duration {
+    let mut all = std::mem::take(&mut *waits.lock());
+    let mut waits: Vec<Duration> =
+        keys.iter().filter_map(|key| all.remove(key)).flatten().collect();
     waits.sort_unstable();
     *waits.get(waits.len() * 99 / 100).expect("there were some")
 }
@@ -169,21 +181,25 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
     let store = lost.store_id().expect("it has a store");
     let mut others = Stores::of(cluster.nodes()).await;
 
-    let found = client.placement().scan_regions(&KeyRange::all(), 0).await.expect("placement");
-    let is_led_by_others = |leader: Option<StoreId>| leader.is_some_and(|leader| leader != store);
+    let is_led_by_others = |info: &RegionInfo| info.leader.is_some_and(|led| led.store != store);
+    let found = AdminClient::new(client.placement().clone()).regions().await.expect("placement");
+    let used = found.into_iter().filter(is_led_by_others);
+    let used = used.map(|info| info.region.range.start().clone());
+    let used: Vec<Bytes> = used.filter(|key| key.starts_with(b"k")).take(USED).collect();
     let (waits, mut clients) = (Waits::default(), JoinSet::new());
-    let used = found.iter().filter(|info| {
-        info.region.range.start().starts_with(b"k")
-            && is_led_by_others(info.leader.map(|leader| leader.store))
-    });
-    for info in used.take(USED) {
-        let key = info.region.range.start().clone();
-        clients.spawn(use_region(client.clone(), key, waits.clone()));
+    for key in &used {
+        clients.spawn(use_region(client.clone(), key.clone(), waits.clone()));
     }
     tokio::time::sleep(window / 10).await;
-    slow(&waits);
+    waits.lock().clear();
     tokio::time::sleep(window).await;
-    let usual = slow(&waits);
+    // Placement has spread the busy regions meanwhile. Those that it gave to the store are no others any more.
+    let mut kept = Vec::new();
+    for key in used {
+        let info = client.placement().region_by_key(key.clone()).await.expect("placement");
+        kept.extend(info.filter(is_led_by_others).map(|_| key));
+    }
+    let usual = slow(&waits, &kept);
 
     let before = others.details().await;
     let regions = before[0].region_count;
@@ -191,7 +207,7 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
     // It ends without a word.
     let ending = tokio::task::spawn_blocking(move || drop(lost));
     let took = others.lead(regions).await;
-    let meanwhile = slow(&waits);
+    let meanwhile = slow(&waits, &kept);
     let after = others.details().await;
     let woken = before.iter().zip(&after).map(|(was, is)| is.woken_total - was.woken_total);
     let woken: Vec<u64> = woken.collect();
