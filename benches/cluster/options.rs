@@ -20,12 +20,12 @@ pub struct Options {
           value_parser = clap::value_parser!(u32).range(2..=10_000))]
     pub regions: Vec<u32>,
     /// Only the systems whose name contains this: embedded, grpc, etcd, rocksdb, `small cache`
-    /// or `300 regions`. A ratio to one that is left out is left out, too
+    /// or `300 regions`. A ratio to one that is left out is left out, too. May be repeated
     #[arg(long)]
-    pub only: Option<String>,
-    /// Only the loads whose name contains this, such as `64 clients`
+    pub only: Vec<String>,
+    /// Only the loads whose name contains this, such as `64 clients`. May be repeated
     #[arg(long)]
-    pub load: Option<String>,
+    pub load: Vec<String>,
     /// The program of etcd; without one, etcd is left out
     #[arg(long, default_value = "etcd")]
     pub etcd: PathBuf,
@@ -50,6 +50,15 @@ impl Options {
     }
 
     pub fn wants(&self, system: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| system.contains(only.as_str()))
+        is_among(system, &self.only)
     }
+
+    pub fn wants_load(&self, load: &str) -> bool {
+        is_among(load, &self.load)
+    }
+}
+
+/// Whether a name contains one of the parts. Without any, every name does.
+fn is_among(name: &str, parts: &[String]) -> bool {
+    parts.is_empty() || parts.iter().any(|part| name.contains(part.as_str()))
 }

@@ -167,9 +167,7 @@ impl System {
             }
         }
         loads.sort();
-        loads.retain(|load| {
-            options.load.as_ref().is_none_or(|wanted| load.to_string().contains(wanted.as_str()))
-        });
+        loads.retain(|load| options.wants_load(&load.to_string()));
         loads
     }
 
