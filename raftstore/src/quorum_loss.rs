@@ -215,6 +215,14 @@ impl StoreHandle {
         Ok(end)
     }
 
+    /// The term of the last entry that was dropped from a region's log here. Reads the disk.
+    ///
+    /// # Errors
+    /// When the log cannot be read.
+    pub fn truncated_term(&self, region: RegionId) -> Result<Term, StoreError> {
+        Ok(raft_state(&self.log, region)?.map_or(Term(0), |stored| stored.truncated.1))
+    }
+
     /// Has a region go on from the replica here, without its replicas on other stores than the
     /// `survivors`, which are lost for good. `living` are all stores that are not lost: where one of them
     /// leads the region, nothing is done. `writes` are applied before the lost ones are removed. Returns
@@ -297,7 +305,8 @@ impl StoreHandle {
     }
 
     /// Removes the witnesses here of regions that have no replica with data left which could use their logs. They
-    /// would be in the way of the regions that go on with these keys. Each is told that it is no member any more, in the name of a lost peer.
+    /// would be in the way of the regions that go on with these keys. Each is told that it is no member any more,
+    /// in the name of a lost peer.
     ///
     /// # Errors
     /// [`RecoverError::Late`] for one that is still here after a while. The call may be repeated.

@@ -179,6 +179,7 @@ impl Admin for AdminService {
                 last_term: end.term.0,
                 last_index: end.index.0,
                 first_index: status.first.0,
+                truncated_term: store.truncated_term(status.region.id).unwrap_or_default().0,
                 applied_index: status.applied.0,
             }
         };

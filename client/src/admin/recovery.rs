@@ -88,6 +88,8 @@ struct Replica {
     store: StoreId,
     region: Region,
     first: LogIndex,
+    /// Of the entry before the first.
+    truncated_term: Term,
     last: (Term, LogIndex),
     applied: LogIndex,
 }
@@ -159,6 +161,7 @@ impl AdminClient {
                     store: id,
                     region,
                     first: LogIndex(replica.first_index),
+                    truncated_term: Term(replica.truncated_term),
                     last: (Term(replica.last_term), LogIndex(replica.last_index)),
                     applied: LogIndex(replica.applied_index),
                 });
@@ -366,10 +369,18 @@ fn take_useless_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     let stores: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
     let is_lost = newest_of(replicas).is_some_and(|newest| !can_decide(newest, &stores));
     let with_data = replicas.iter().filter(|replica| replica.has_data());
-    let Some(end) = with_data.map(|replica| replica.last.1).max().filter(|_| is_lost) else {
+    let ends: Vec<(Term, LogIndex)> = with_data.map(|replica| replica.last).collect();
+    // A log that could not be read says nothing about the witness, which may have the only copy of some writes.
+    if !is_lost || ends.is_empty() || ends.iter().any(|(_, index)| *index == LogIndex(0)) {
         return Vec::new();
+    }
+    let is_useless = |witness: &mut Replica| {
+        // The end of a deposed leader's log may be far enough, and yet be of a term that was replaced.
+        let goes_on = |(term, index): &(Term, LogIndex)| {
+            index.next() >= witness.first && *term >= witness.truncated_term
+        };
+        !witness.has_data() && !ends.iter().any(goes_on)
     };
-    let is_useless = |replica: &mut Replica| !replica.has_data() && replica.first > end.next();
     replicas.extract_if(.., is_useless).map(|replica| replica.store).collect()
 }
 
@@ -466,7 +477,14 @@ mod tests {
     fn replica(region: &Region, store: u64, last: (u64, u64)) -> Replica {
         let last = (Term(last.0), LogIndex(last.1));
         let (store, first) = (StoreId(store), LogIndex(6));
-        Replica { store, region: region.clone(), first, last, applied: last.1 }
+        Replica {
+            store,
+            region: region.clone(),
+            first,
+            truncated_term: Term(5),
+            last,
+            applied: last.1,
+        }
     }
 
     /// The lost regions, and the stores from which they go on.
@@ -529,6 +547,11 @@ mod tests {
         assert_eq!(found(&losses), [(1, 2)]);
         let LostMajority { survivors, useless_witnesses, .. } = &losses.regions[0];
         assert_eq!((survivors, useless_witnesses), (&vec![StoreId(2)], &vec![StoreId(5)]));
+        let later = Replica { truncated_term: Term(6), ..witness(45) };
+        let losses = assess(vec![replica(&five, 2, (5, 50)), later]);
+        assert_eq!(found(&losses), [(1, 2)], "the other one's end was never committed");
+        let unread = assess(vec![replica(&five, 2, (0, 0)), witness(42)]);
+        assert_eq!(unread.regions[0].useless_witnesses, [], "nothing is known of the other log");
         // A region with a majority is never touched.
         let left = vec![replica(&five, 1, (6, 40)), replica(&five, 2, (6, 40)), witness(42)];
         assert_eq!(found(&assess(left)), []);
