@@ -203,6 +203,8 @@ mod switch {
         TombstoneIsRemembered,
         /// Broken: a store that starts does not know which peers have left.
         TombstonesOutliveRestart,
+        /// Broken: a tombstone is collected, and nothing keeps its peer from coming back.
+        CollectedTombstoneLeavesItsBound,
         /// Broken: a new leader of placement gets the reports of all regions at once.
         ReportsAreSpread,
         /// Broken: messages for a region that a split is yet to create are dropped.

@@ -273,6 +273,10 @@ pub struct StoreConfig {
     pub remembered_writes: usize,
     /// See [`MAX_REMEMBERED_IN_MEMORY`].
     pub remembered_in_memory: usize,
+    /// Tombstones that stay on the disk when the store starts, for each worker. Those of the peers with the
+    /// lowest ids are collected. Only tests may lower it: a split that is not applied yet makes no peer with
+    /// such an id.
+    pub kept_tombstones: usize,
     /// Seed of election timeouts; the simulator sets it, production draws one.
     pub seed: u64,
 }
@@ -365,6 +369,7 @@ impl Default for StoreConfig {
             flush_log_bytes: 256 << 20,
             remembered_writes: MAX_REMEMBERED_WRITES,
             remembered_in_memory: MAX_REMEMBERED_IN_MEMORY,
+            kept_tombstones: MAX_TOMBSTONES,
             seed: rand::random(),
         }
     }

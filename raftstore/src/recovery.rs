@@ -5,12 +5,12 @@
 //! is behind what this store acted on. Then every region's descriptor, applied index and Raft state
 //! are compared. What does not fit, and cannot be the work of a crash, stops the store.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use bytes::Bytes;
 use crossbeam_channel::unbounded;
-use esker_engine::{LogBatch, LogEngine};
+use esker_engine::{KvBatch, LogBatch, LogEngine};
 use esker_model::{Region, RegionId};
 use esker_mutants::broken;
 use esker_raft::{Entries, LogIndex, PeerId, Term};
@@ -192,6 +192,7 @@ pub fn restore(
     redo(shared, notes, snapshots)?;
     let mut seeds = Vec::new();
     let mut buried = false;
+    let mut tombstones = Vec::new();
     let mut obsolete = LogBatch::new();
     for (id, found) in state::region_states(kv)? {
         let descriptor = match found {
@@ -202,6 +203,7 @@ pub fn restore(
                 if state::raft_state(log, id)?.is_some_and(|left| left.peer <= peer) {
                     obsolete.remove(id.0);
                 }
+                tombstones.push((peer, id));
                 continue;
             }
         };
@@ -223,7 +225,37 @@ pub fn restore(
     if !obsolete.is_empty() {
         log.write(&obsolete)?;
     }
+    collect_tombstones(shared, tombstones, &seeds)?;
     Ok(seeds)
+}
+
+/// Of too many tombstones, removes those of the peers that were made first. One number takes their place:
+/// ids are given one after another, so no peer up to that id is a newcomer, and none is let in again.
+///
+/// This is the moment for it, because the journal is empty, the logs of these peers are gone, and no other
+/// thread looks at the records.
+fn collect_tombstones(
+    shared: &Shared,
+    mut tombstones: Vec<(PeerId, RegionId)>,
+    here: &[PeerSeed],
+) -> Result<(), StoreError> {
+    // A region that waits to be merged learns from its neighbour's tombstone what became of the merge.
+    let awaited: HashSet<RegionId> =
+        here.iter().filter_map(|seed| Some(seed.merge?.into)).collect();
+    // The number cannot stand for a peer whose id is not known.
+    tombstones.retain(|(peer, region)| *peer != PeerId(0) && !awaited.contains(region));
+    tombstones.sort_unstable();
+    let kept = shared.config.kept_tombstones * shared.config.workers;
+    tombstones.truncate(tombstones.len().saturating_sub(kept));
+    let Some((last, _)) = tombstones.last() else { return Ok(()) };
+    let mut batch = KvBatch::new();
+    for (_, region) in &tombstones {
+        state::delete_tombstone(&mut batch, *region);
+    }
+    if !broken!(CollectedTombstoneLeavesItsBound) {
+        state::put_collected(&mut batch, state::collected(&shared.kv)?.max(*last));
+    }
+    Ok(shared.kv.write(&batch)?)
 }
 
 fn restore_peer(

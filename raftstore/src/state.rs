@@ -8,6 +8,7 @@
 //! 'i' region  → the same                       the snapshot that was installed last
 //! 'm' region  → format, see below              into which region it is to be merged
 //! 'w' region  → format, index                  of which entry a witness has the region's shape
+//! 'c'         → format, peer                   up to which peer tombstones were collected
 //! ```
 //!
 //! In the `log` engine, one record a group beside its entries: whose it is, term, vote, an index that
@@ -46,6 +47,7 @@ const APPLY_PREFIX: u8 = b'a';
 const INSTALLED_PREFIX: u8 = b'i';
 const MERGE_PREFIX: u8 = b'm';
 const SHAPED_PREFIX: u8 = b'w';
+const COLLECTED_KEY: &[u8] = b"c";
 const KEY_BYTES: usize = 9;
 
 fn key(prefix: u8, region: RegionId) -> [u8; KEY_BYTES] {
@@ -272,6 +274,30 @@ pub fn sources_of(kv: &KvEngine, target: RegionId) -> Result<Vec<RegionId>, Stor
         }
     }
     Ok(sources)
+}
+
+/// Removes all that is left of a region whose peer has gone.
+pub fn delete_tombstone(batch: &mut KvBatch, id: RegionId) {
+    for prefix in [REGION_PREFIX, INSTALLED_PREFIX, SHAPED_PREFIX] {
+        batch.delete(Cf::Meta, &key(prefix, id));
+    }
+}
+
+/// The tombstones of this peer, and of those with lower ids, may be gone.
+pub fn put_collected(batch: &mut KvBatch, peer: PeerId) {
+    let mut stored = vec![FORMAT];
+    stored.put_u64(peer.0);
+    batch.put(Cf::Meta, COLLECTED_KEY, &stored);
+}
+
+/// The highest id of a peer whose tombstone was collected; zero where there is none.
+pub fn collected(kv: &KvEngine) -> Result<PeerId, StoreError> {
+    let Some(stored) = kv.get(Cf::Meta, COLLECTED_KEY)? else { return Ok(PeerId(0)) };
+    let peer = stored.strip_prefix(&[FORMAT]).and_then(|peer| peer.try_into().ok());
+    peer.map(|peer| PeerId(u64::from_be_bytes(peer))).ok_or_else(|| StoreError::Corrupt {
+        what: "the record of collected tombstones".into(),
+        why: "it is malformed".into(),
+    })
 }
 
 pub fn region_state(kv: &KvEngine, id: RegionId) -> Result<Option<RegionState>, StoreError> {

@@ -8,7 +8,7 @@
 //! ESKER_BUG=LogIsSynced cargo test --features esker-simulator/mutants --test mutants
 //! ```
 //!
-//! prints a line for each bug, or looks for one alone.
+//! prints a line for each bug, or looks for those that are named, with commas between them.
 
 #[path = "mutants/cluster.rs"]
 mod cluster;
@@ -183,6 +183,9 @@ fn table(bug: Bug) -> Found {
         }
         Bug::TombstonesOutliveRestart => Stores(
             "moves::a_message_that_was_long_under_way_brings_no_removed_replica_back_after_a_restart",
+        ),
+        Bug::CollectedTombstoneLeavesItsBound => Stores(
+            "moves::a_tombstone_that_was_collected_lets_a_new_replica_in_and_not_the_removed_one",
         ),
         Bug::ReportsAreSpread => Stores(
             "reports::a_new_leader_of_placement_learns_of_all_regions_soon_and_not_of_all_at_once",
@@ -598,7 +601,10 @@ fn look_for(bug: Bug, sick: &Sick) -> Result<String, String> {
 #[test]
 fn every_bug_is_found() {
     let bugs = match std::env::var("ESKER_BUG") {
-        Ok(name) => vec![Bug::named(&name).unwrap_or_else(|| panic!("there is no rule {name}"))],
+        Ok(names) => names
+            .split(',')
+            .map(|name| Bug::named(name).unwrap_or_else(|| panic!("there is no rule {name}")))
+            .collect(),
         Err(_) => Bug::ALL.to_vec(),
     };
     let (queue, sick) = (Mutex::new(bugs.into_iter()), Sick::default());

@@ -129,9 +129,11 @@ impl Applier {
     fn has_place_for(&self, child: &Region) -> Result<bool, StoreError> {
         let Some(me) = child.peer_on(self.store) else { return Ok(false) };
         self.ranges.fill(child.id, me.id, || {
-            let state = state::region_state(&self.kv, child.id)?;
-            let has_left =
-                matches!(state, Some(RegionState::Tombstone { peer, .. }) if peer >= me.id);
+            let has_left = match state::region_state(&self.kv, child.id)? {
+                Some(RegionState::Tombstone { peer, .. }) => peer >= me.id,
+                Some(RegionState::Normal(_)) => false,
+                None => state::collected(&self.kv)? >= me.id,
+            };
             // The vote of a later peer that has no data, and was emptied by a restart.
             let promised = state::raft_state(&self.log, child.id)?;
             Ok(has_left || promised.is_some_and(|later| later.peer > me.id))

@@ -16,7 +16,9 @@ use esker_raft::PeerId;
 use super::{Shared, Worker};
 use crate::config::MAX_TOMBSTONES;
 use crate::error::StoreError;
-use crate::state::{Applied, RaftState, RegionState, raft_state, region_state, region_states};
+use crate::state::{
+    Applied, RaftState, RegionState, collected, raft_state, region_state, region_states,
+};
 
 /// What is left of a peer that was removed: as much of its record as messages ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,6 +128,10 @@ impl Departed {
 /// When the disk fails, or a record cannot be read.
 pub(crate) fn recall(shared: &Shared, workers: &mut [Worker]) -> Result<(), StoreError> {
     let Shared { kv, log, places, .. } = shared;
+    let forgotten = collected(kv)?;
+    for worker in workers.iter_mut() {
+        worker.departed.forgotten = forgotten;
+    }
     for (region, state) in region_states(kv)? {
         if let Some(tombstone) = Tombstone::of(&state)
             && !broken!(TombstonesOutliveRestart)

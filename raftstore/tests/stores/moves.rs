@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use esker_model::{Peer, PeerChange, PeerId, RegionId, Role, Seat, StoreId};
-use esker_raftstore::state::raft_state;
+use esker_raftstore::state::{raft_state, region_state};
 use esker_raftstore::{Admin, StoreConfig};
 
 use crate::cluster::{Cluster, TICK, config, peer};
@@ -156,16 +156,28 @@ fn a_region_that_was_split_off_one_that_left_the_store_survives_a_crash() {
 
 #[test]
 fn a_message_that_was_long_under_way_brings_no_removed_replica_back() {
-    hear_of_a_region_that_left(false);
+    hear_of_a_region_that_left(config(), false);
 }
 
 #[test]
 fn a_message_that_was_long_under_way_brings_no_removed_replica_back_after_a_restart() {
-    hear_of_a_region_that_left(true);
+    hear_of_a_region_that_left(config(), true);
 }
 
-fn hear_of_a_region_that_left(restarts: bool) {
-    let mut cluster = Cluster::new(3);
+#[test]
+fn a_tombstone_that_was_collected_lets_a_new_replica_in_and_not_the_removed_one() {
+    let mut cluster =
+        hear_of_a_region_that_left(StoreConfig { kept_tombstones: 0, ..config() }, true);
+    cluster.start(StoreId(3));
+    assert_eq!(region_state(cluster.store(3).handle.engine(), RegionId(1)).unwrap(), None);
+    cluster.heal();
+    cluster.add_replica(1, 3);
+    cluster.await_agreement(&[1, 2, 3]);
+}
+
+/// Returns the cluster, whose store 3 has crashed.
+fn hear_of_a_region_that_left(config: StoreConfig, restarts: bool) -> Cluster {
+    let mut cluster = Cluster::with(3, config);
     cluster.await_leader(1);
     cluster.add_replica(1, 2);
     cluster.carried = Some(Vec::new());
@@ -191,6 +203,7 @@ fn hear_of_a_region_that_left(restarts: bool) {
     let (kv, log) = cluster.engines(StoreId(3));
     assert_eq!(raft_state(&log, RegionId(1)).unwrap(), None, "there is a peer again");
     kv.close_like_a_crash();
+    cluster
 }
 
 #[test]
