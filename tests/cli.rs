@@ -435,6 +435,12 @@ async fn other_systems_are_measured_in_the_same_way() {
     let refused = run(&words).await;
     assert!(!refused.status.success() && refused.errors.contains("--dir"), "{refused:?}");
 
+    let refused = run(&["ycsb", "run", "--workload", "u", "--dir", &dir]).await;
+    assert!(
+        !refused.status.success() && refused.errors.contains("--target rocksdb"),
+        "{refused:?}"
+    );
+
     // Nobody listens there.
     let nowhere = common::process::free_address();
     let refused =

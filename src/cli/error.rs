@@ -106,6 +106,8 @@ pub enum CliError {
     NoTarget { system: &'static str, reason: String },
     #[error("--target rocksdb needs a directory for its data: name one with --dir")]
     NoDirectory,
+    #[error("--dir is the directory of RocksDB alone: add --target rocksdb, or leave it out")]
+    StrayDirectory,
     #[error("cannot open RocksDB in {path}: {reason}", path = .path.display())]
     RocksDb { path: PathBuf, reason: String },
     #[cfg(not(feature = "tikv-target"))]

@@ -44,6 +44,10 @@ impl Target {
         directory: Option<&Path>,
         plan: &Plan,
     ) -> Result<Vec<PhaseReport>, CliError> {
+        // Whoever forgot the target would write over the records of a cluster.
+        if directory.is_some() && self != Target::Rocksdb {
+            return Err(CliError::StrayDirectory);
+        }
         let json = cluster.json;
         match self {
             Target::Esker => {
