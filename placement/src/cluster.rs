@@ -107,10 +107,13 @@ impl Cluster {
     ) -> Result<Option<Order>, RefusedReport> {
         let id = report.region.id;
         self.regions.advance(now);
+        let last = self.regions.get(id);
+        let last = last.filter(|last| !last.rests && last.leader.store == report.leader.store);
+        let before = last.and_then(|_| self.regions.history(id)).map(|history| history.heard);
         let displaced = self.learn(report, now)?;
         self.began.get_or_insert(now);
         if let Some(known) = self.regions.get(id) {
-            self.flows.take(known, now);
+            self.flows.take_if_used(known, before, now);
         }
         for displaced in displaced {
             info!(region = %displaced, by = %id, "a newer region took this one's range");

@@ -152,6 +152,32 @@ pub struct Flows {
 }
 
 impl Flows {
+    /// As [`Flows::take`], but a region is entered only once something happens to it. `before` is when the same store
+    /// last reported it, unless it rested then.
+    ///
+    /// A new leader of placement may hear of a million regions that nobody uses, and all of them rest ten seconds
+    /// later. If each were entered and forgotten, the allocator would sort all that memory during the next rounds.
+    pub fn take_if_used(&mut self, report: &RegionReport, before: Option<Time>, now: Time) {
+        if !self.regions.contains_key(&report.region.id) {
+            let traffic = report.traffic;
+            let counts = [
+                traffic.requests_per_second.unwrap_or(0),
+                traffic.bytes_read,
+                traffic.keys_read,
+                traffic.bytes_written,
+                traffic.keys_written,
+            ];
+            if counts == [0; 5] {
+                return;
+            }
+            // Nothing had happened to it until then.
+            if let Some(before) = before {
+                self.take(report, before);
+            }
+        }
+        self.take(report, now);
+    }
+
     /// Takes in a report that the map has accepted.
     pub fn take(&mut self, report: &RegionReport, now: Time) {
         let (region, leader) = (report.region.id, report.leader.store);
@@ -376,5 +402,16 @@ mod tests {
         let loads: Vec<u64> = busiest.iter().map(|id| id.0 * 7_919 % 200).collect();
         let expected: Vec<u64> = (0..MAX_BUSIEST as u64).map(|rank| 199 - rank).collect();
         assert_eq!(loads, expected);
+    }
+
+    #[test]
+    fn a_region_is_entered_only_when_it_is_used_and_its_first_requests_count_all_the_same() {
+        let (idle, used) = (report(1, "", "").build(), report(1, "", "").requests(400).build());
+        let (first, second) = (Time::from_millis(1_000), Time::from_millis(11_000));
+        let mut flows = Flows::default();
+        flows.take_if_used(&idle, None, first);
+        assert!(flows.regions.is_empty());
+        flows.take_if_used(&used, Some(first), second);
+        assert_eq!(flows.of(RegionId(1)).requests, 100);
     }
 }

@@ -52,7 +52,8 @@ const TURNS: f64 = 0.75;
 const LARGE_PART: f64 = 0.25;
 /// And which part it has of what makes a store busy.
 const BUSY_PART: f64 = 0.4;
-/// A region makes a difference that has one in so many of what its store has too much.
+/// A region makes a difference that has one in so many of what its store has too much, or of its share if that is less.
+/// Otherwise none would leave a store that has hundreds of equal parts of a region that was cut.
 const NOTICED_ONE_IN: f64 = 100.0;
 /// Where there is little to do, a share is what counts at all. A store below its share is left alone then.
 const NOTICED: f64 = 1.0;
@@ -185,7 +186,7 @@ fn that_matter(
     // Beside one that alone is too much for a store, the small ones make none.
     let least = match busiest.first() {
         Some(first) if part_of_share(round, from, *first, measure) > 1.0 => LARGE_PART,
-        _ => excess / NOTICED_ONE_IN,
+        _ => excess.min(1.0) / NOTICED_ONE_IN,
     };
     let all = busiest.iter().copied().chain(others);
     all.filter(|region| part_of_share(round, from, *region, measure) >= least).collect()
@@ -413,5 +414,29 @@ mod tests {
         let to: Vec<_> = proposed.iter().filter_map(Operator::adds_replica_on).collect();
         assert!(to.contains(&StoreId(4)) && to.contains(&StoreId(5)), "{}", told(&scene));
         assert!(told(&scene).contains("of its share of what is written"));
+    }
+
+    #[test]
+    fn equal_parts_leave_a_store_that_has_hundreds_of_them() {
+        let key = |id: u64| format!("{id:04}");
+        let mut scene = Scene::new(41, []);
+        for _ in 0..40 {
+            scene.now = scene.now.plus_millis(10_000);
+            for id in 1..=200 {
+                // All have a replica on store 1, and the others are spread evenly.
+                let stores = [2 + id % 40, 2 + (id + 1) % 40, 1];
+                let region = report(id, &key(id), &key(id + 1)).voters(&stores).leader(stores[0]);
+                let mut region = region.size(MIB).build();
+                region.traffic.bytes_written = 10 * 4 * MIB;
+                scene.regions.report(region.clone()).unwrap();
+                scene.flows.take(&region, scene.now);
+            }
+        }
+        // Each store has its turn in some of the rounds.
+        let leaves = (0..20).any(|_| {
+            scene.now = scene.now.plus_millis(500);
+            told(&scene).contains("store 1 has 1367 % of its share of what is written")
+        });
+        assert!(leaves, "{}", told(&scene));
     }
 }

@@ -20,10 +20,11 @@ use crate::operator::{Operator, OperatorKind};
 /// `leader_batch` transfers. So a store with thousands of regions gets its share within seconds, and a small
 /// difference causes no stir.
 const SHARE_OF_SURPLUS: f64 = 4.0;
-/// Regions that one round looks at, so that it takes a bounded time.
-const MAX_REGIONS: usize = 8_192;
+/// Regions that one round looks at, so that it takes a bounded time. Among a million, each takes some microseconds,
+/// because hardly anything of it is in the processor's caches.
+const MAX_REGIONS: usize = 2_048;
 /// Regions of one store that are looked at for one transfer. The more leaders are to move, the fewer.
-const SAMPLE: std::ops::RangeInclusive<usize> = 16..=32;
+const SAMPLE: std::ops::RangeInclusive<usize> = 4..=32;
 
 /// Proposes transfers, more of them the more the stores differ.
 pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
@@ -78,17 +79,25 @@ impl Spent {
 
     /// The store that is furthest from the middle, of those that differ by more than `gap` from another one.
     fn next(&self, shares: &Shares, middle: f64, gap: f64) -> Option<End> {
-        let measure = Measure::Leaders;
-        let level = |at: usize| shares.level(at, measure).unwrap_or(middle);
-        let off = |at: usize| (level(at) - middle).abs();
-        let (top, bottom) = (shares.most(measure, |_| true)?, shares.least(measure, |_| true)?);
-        let differ = |high: usize, low: usize| level(high) - level(low) > gap + ROUNDING;
-        let most = shares.most(measure, |at| !self.givers[at]).filter(|at| differ(*at, bottom));
-        let least = shares.least(measure, |at| !self.getters[at]).filter(|at| differ(top, *at));
-        match (most, least) {
-            (Some(most), Some(least)) if off(least) > off(most) => Some(End::Gets(least)),
-            (Some(most), _) => Some(End::Gives(most)),
-            (None, least) => least.map(End::Gets),
+        // This is asked for each transfer, and there may be a thousand stores. So it passes over them once.
+        let (mut top, mut bottom) = (f64::MIN, f64::MAX);
+        let (mut most, mut least) = ((f64::MIN, None), (f64::MAX, None));
+        for (at, (gave, got)) in self.givers.iter().zip(&self.getters).enumerate() {
+            let Some(level) = shares.level(at, Measure::Leaders) else { continue };
+            if level > most.0 {
+                top = top.max(level);
+                most = if *gave { most } else { (level, Some(at)) };
+            }
+            if level < least.0 {
+                bottom = bottom.min(level);
+                least = if *got { least } else { (level, Some(at)) };
+            }
+        }
+        let gives = most.1.filter(|_| most.0 - bottom > gap + ROUNDING).map(End::Gives);
+        let gets = least.1.filter(|_| top - least.0 > gap + ROUNDING).map(End::Gets);
+        match (least.0 - middle).abs() > (most.0 - middle).abs() {
+            true => gets.or(gives),
+            false => gives.or(gets),
         }
     }
 

@@ -492,24 +492,9 @@ impl<'a> Change<'a> {
         Leaving { at_once, later: Some(leader) }
     }
 
-    /// The best of the voters that stay and could lead at once: the one that is to lead in the end, or
-    /// the one whose store leads least.
+    /// The voter that takes over if the leader goes.
     fn heir(&self) -> Option<Seat> {
-        let is_able = |peer: &&Peer| {
-            ReplicaKind::from(*peer) == ReplicaKind::Voter
-                && peer.id != self.report.leader.id
-                && !self.is_removed(peer)
-                && self.report.is_caught_up(peer.id)
-                && self.view.health(peer.store) == StoreHealth::Good
-        };
-        let able = self.report.region.peers.iter().filter(is_able);
-        let best = able.min_by_key(|peer| {
-            let store = peer.store;
-            let leads_badly = self.view.leads_badly(store);
-            let led = self.view.regions.leader_count(store);
-            (Some(store) != self.leader, leads_badly, led, store)
-        });
-        best.map(Seat::from)
+        heir(self.view, self.report, self.leader, |peer| !self.is_removed(peer))
     }
 
     fn steps(
@@ -559,6 +544,28 @@ impl<'a> Change<'a> {
         steps.extend(self.removed.iter().map(Seat::from).map(Step::Remove));
         Ok(steps)
     }
+}
+
+/// The best of the voters that stay and could lead at once: the one on the store that is to lead in the end, or
+/// the one whose store leads least.
+pub(super) fn heir(
+    view: &View<'_>,
+    report: &RegionReport,
+    to_lead: Option<StoreId>,
+    stays: impl Fn(&Peer) -> bool,
+) -> Option<Seat> {
+    let is_able = |peer: &&Peer| {
+        ReplicaKind::from(*peer) == ReplicaKind::Voter
+            && peer.id != report.leader.id
+            && stays(peer)
+            && report.is_caught_up(peer.id)
+            && view.health(peer.store) == StoreHealth::Good
+    };
+    let best = report.region.peers.iter().filter(is_able).min_by_key(|peer| {
+        let store = peer.store;
+        (Some(store) != to_lead, view.leads_badly(store), view.regions.leader_count(store), store)
+    });
+    best.map(Seat::from)
 }
 
 /// The steps that give and take votes in one change.

@@ -9,8 +9,9 @@
 //! be copied to even that out again.
 //!
 //! Of a store's regions a few are looked at, and the one moves that evens out most. A follower moves rather
-//! than a leader. A region that lacks a replica is repaired first. One that was moved, or whose replicas a
-//! person has changed, stays where it is for a while.
+//! than a leader. A leader hands over to another voter, so what its clients ask counts against the move. A region
+//! that lacks a replica is repaired first. One that was moved, or whose replicas a person has changed, stays where it
+//! is for a while.
 
 use esker_model::{PeerId, RegionId};
 
@@ -136,9 +137,12 @@ mod tests {
     ) -> String {
         let (mut stores, mut config) = (stores(4, NOW), ScheduleConfig::default());
         adjust(&mut stores, &mut config);
-        let mut map = RegionMap::default();
-        for region in regions {
-            map.report(region.build()).unwrap();
+        let (mut map, mut flows) = (RegionMap::default(), Flows::default());
+        for region in regions.into_iter().map(ReportBuilder::build) {
+            // It has been used in the same manner for long.
+            flows.take(&region, Time(0));
+            flows.take(&region, NOW);
+            map.report(region).unwrap();
         }
         let operators = OperatorSet::new(OperatorLimits::default());
         let view = View {
@@ -148,7 +152,7 @@ mod tests {
             config: &config,
             now: NOW,
         };
-        let proposed = balance(&view, &Flows::default(), &mut || Some(PeerId(7_777)));
+        let proposed = balance(&view, &flows, &mut || Some(PeerId(7_777)));
         let told: Vec<_> = proposed.iter().map(Operator::to_string).collect();
         if told.is_empty() { "nothing".to_owned() } else { told.join("; ") }
     }
@@ -197,6 +201,26 @@ mod tests {
         let told = balanced(|_, _| {}, [with_witness(1), with_witness(2)]);
         let stays = |replica: &str| !told.contains(&format!("remove {replica}"));
         assert!(told.contains("add learner") && stays("101") && stays("201"), "{told}");
+    }
+
+    #[test]
+    fn the_replica_of_a_busy_leader_stays_where_its_heir_would_have_too_much_to_do() {
+        // Each store is as busy as the others. Store 1 has a little too much data, and leads what could move.
+        let told = |requests: u64| {
+            let two = |_: &mut StoreMap, config: &mut ScheduleConfig| config.max_replicas = 2;
+            let on = |id, gib, stores: [u64; 2]| region(id, gib).voters(&stores).leader(stores[0]);
+            let regions = [
+                on(1, 10, [1, 2]).requests(requests / 2),
+                on(2, 10, [1, 3]).requests(requests / 2),
+                on(3, 100, [1, 2]),
+                on(4, 100, [2, 3]).requests(requests),
+                on(5, 100, [3, 4]).requests(requests),
+                on(6, 100, [4, 1]).requests(requests),
+            ];
+            balanced(two, regions)
+        };
+        assert!(told(0).contains("add learner 7777 on store 4"), "{}", told(0));
+        assert_eq!(told(20_000), "nothing");
     }
 
     #[test]

@@ -172,6 +172,21 @@ impl<'a> Round<'a> {
         if leads { together(&of_leader(flow), &held) } else { held }
     }
 
+    /// The place of the store that leads a region when its leader's replica has moved to `to`, and is not asked to lead
+    /// there. Another voter takes over if one can.
+    fn heir(&self, report: &RegionReport, to: usize) -> usize {
+        let heir = moves::heir(self.view, report, None, |_| true);
+        heir.and_then(|heir| self.shares.place(heir.store)).unwrap_or(to)
+    }
+
+    /// What it upsets that the heir gets all that clients ask of a region. That it leads one region more does not
+    /// count: any other leader makes up for that, and regions with one replica could hardly move otherwise.
+    fn upset_by_heir(&self, report: &RegionReport, from: usize, to: usize) -> f64 {
+        let mut asked = of_leader(self.flows.of(report.region.id));
+        asked[Measure::Leaders as usize] = 0.0;
+        self.shares.upset(from, self.heir(report, to), &asked)
+    }
+
     /// Of some regions, the one whose replica is most worth moving away from a store, to one of some others,
     /// of which the first that can have it gets it. If it is to lead there, it must lead now.
     pub fn best_relocation(
@@ -196,7 +211,9 @@ impl<'a> Round<'a> {
             let is_free = |to: &usize| report.region.peer_on(self.shares.store(*to)).is_none();
             for to in targets.iter().copied().filter(is_free) {
                 let least = best.as_ref().map(|(follows, best)| (*follows, best.worth));
-                let worth = self.shares.worth(from, to, &amounts, goal);
+                let hands_over = !is_follower && !leads;
+                let upset = if hands_over { self.upset_by_heir(report, from, to) } else { 0.0 };
+                let worth = self.shares.worth_beside(from, to, &amounts, goal, upset);
                 let better = worth.filter(|worth| least.is_none_or(|l| (is_follower, *worth) > l));
                 // The next ones have more already.
                 let Some(worth) = better else { break };
@@ -257,6 +274,10 @@ impl<'a> Round<'a> {
         let amounts = self.amounts(report, leads);
         if let Some(leader) = self.shares.place(report.leader.store) {
             self.shares.relocate(from, to, leader, &amounts);
+            if leader == from && !leads {
+                let heir = self.heir(report, to);
+                self.shares.shift(from, heir, &of_leader(self.flows.of(region)));
+            }
         }
         true
     }

@@ -119,6 +119,17 @@ pub struct Goal {
     pub turns: f64,
 }
 
+/// What a move does to one measure.
+struct Effect {
+    /// The measure's place in [`Amounts`].
+    at: usize,
+    /// By how much the giver's level is above the taker's.
+    before: f64,
+    after: f64,
+    /// By so much falls the sum of the squares.
+    change: f64,
+}
+
 /// One store.
 #[derive(Clone, Debug)]
 struct Row {
@@ -312,12 +323,7 @@ impl Shares {
         most.map(|(_, at)| at)
     }
 
-    /// Of some stores, the one that has least for its share. Of equals it is the first.
-    pub fn least(&self, measure: Measure, is_meant: impl Fn(usize) -> bool) -> Option<usize> {
-        self.levels(measure, is_meant).min_by(in_order).map(|(_, at)| at)
-    }
-
-    /// The same for so many stores. The one that has least comes first.
+    /// Of some stores, so many that have least for their shares. The one that has least comes first.
     pub fn lowest(
         &self,
         measure: Measure,
@@ -362,31 +368,53 @@ impl Shares {
 
     /// What it is worth to move so much from one store to another. `None` if it is not worth it.
     pub fn worth(&self, from: usize, to: usize, amounts: &Amounts, goal: &Goal) -> Option<f64> {
-        let (giver, taker) = (&self.rows[from], &self.rows[to]);
+        self.worth_beside(from, to, amounts, goal, 0.0)
+    }
+
+    /// The same for a move that upsets so much elsewhere: see [`Shares::upset`].
+    pub fn worth_beside(
+        &self,
+        from: usize,
+        to: usize,
+        amounts: &Amounts,
+        goal: &Goal,
+        mut upset: f64,
+    ) -> Option<f64> {
         if amounts[goal.measure as usize] <= 0.0 {
             return None;
         }
-        let (mut evened, mut upset) = (0.0, 0.0);
-        for (at, amount) in amounts.iter().enumerate() {
-            let (share, other) = (giver.share[at], taker.share[at]);
-            if *amount <= 0.0 || share <= 0.0 || other <= 0.0 {
-                continue;
-            }
-            let before = giver.has[at] / share - taker.has[at] / other;
-            let after = before - amount / share - amount / other;
+        let mut evened = 0.0;
+        for Effect { at, before, after, change } in self.effects(from, to, amounts) {
             let is_goal = at == goal.measure as usize;
             let turns_around = after < -ROUNDING - goal.turns * before
                 && !broken!(MovesDoNotTurnDifferencesAround);
             if is_goal && (before <= goal.gap + ROUNDING || turns_around) {
                 return None;
             }
-            // By so much falls the sum of the squares.
-            let weight = WEIGHTS[at] / self.mean[at].max(BUSY_WITH[at]);
-            let change = weight * amount * (before + after);
             if change > 0.0 { evened += change } else { upset -= change }
         }
         let is_worth = evened > 0.0 && evened >= upset * goal.outweighs;
         (is_worth || broken!(MovesAreWorthIt)).then_some(evened - upset)
+    }
+
+    /// What it upsets to move so much from one store to another, whatever it evens out.
+    pub fn upset(&self, from: usize, to: usize, amounts: &Amounts) -> f64 {
+        self.effects(from, to, amounts).map(|effect| (-effect.change).max(0.0)).sum()
+    }
+
+    /// What a move does to each measure that it changes, and of which both stores are to have something.
+    fn effects(&self, from: usize, to: usize, amounts: &Amounts) -> impl Iterator<Item = Effect> {
+        let (giver, taker) = (&self.rows[from], &self.rows[to]);
+        amounts.iter().enumerate().filter_map(move |(at, amount)| {
+            let (share, other) = (giver.share[at], taker.share[at]);
+            if *amount <= 0.0 || share <= 0.0 || other <= 0.0 {
+                return None;
+            }
+            let before = giver.has[at] / share - taker.has[at] / other;
+            let after = before - amount / share - amount / other;
+            let weight = WEIGHTS[at] / self.mean[at].max(BUSY_WITH[at]);
+            Some(Effect { at, before, after, change: weight * amount * (before + after) })
+        })
     }
 
     /// Counts a leader as moved.
@@ -409,7 +437,8 @@ impl Shares {
         *room = if is_large { 0 } else { room.saturating_sub(1) };
     }
 
-    fn shift(&mut self, from: usize, to: usize, amounts: &Amounts) {
+    /// Counts so much as moved, which takes none of the stores' room for operators.
+    pub fn shift(&mut self, from: usize, to: usize, amounts: &Amounts) {
         for (at, amount) in amounts.iter().enumerate() {
             let has = &mut self.rows[from].has[at];
             *has = (*has - amount).max(0.0);
