@@ -371,6 +371,13 @@ impl<R: LogReader> Group<R> {
             return;
         }
         let woke = match &message.body {
+            // This peer had all entries when it was bound. A new one may have come at the very moment of the
+            // question, so that the times say nothing. If it removes the leader, no later message comes.
+            MessageBody::Append { prev_index, entries, .. }
+                if prev_index.0.saturating_add(entries.len() as u64) > self.log.last_index().0 =>
+            {
+                message.term == bond.term
+            }
             MessageBody::Append { stamp, .. }
             | MessageBody::Heartbeat { stamp, .. }
             | MessageBody::Rest { stamp, .. } => {
