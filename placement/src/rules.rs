@@ -110,6 +110,30 @@ impl Rule {
         kinds.collect()
     }
 
+    /// The rule with voters that hold data in place of all witnesses but the first. An earlier release took rules
+    /// with several, and what it has stored must not stop placement.
+    #[must_use]
+    pub fn with_one_witness(mut self) -> Rule {
+        if self.counts().witnesses <= 1 {
+            return self;
+        }
+        tracing::warn!(
+            rule = self.name,
+            "a region has one witness at most: the others of this rule are voters now"
+        );
+        let mut first = None;
+        for part in self.parts.iter_mut().filter(|part| part.kind == ReplicaKind::Witness) {
+            if first.is_none() && part.count > 0 {
+                first = Some(Part { count: 1, ..part.clone() });
+                part.count -= 1;
+            }
+            part.kind = ReplicaKind::Voter;
+        }
+        self.parts.retain(|part| part.count > 0);
+        self.parts.extend(first);
+        self
+    }
+
     /// Checks what can be known of a rule without the cluster.
     fn check(&self) -> Result<(), RuleError> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -272,6 +296,16 @@ mod tests {
     use super::ReplicaKind::{Learner, Voter, Witness};
     use super::*;
     use crate::testing::{constraints, labels, range, rule};
+
+    #[test]
+    fn a_stored_rule_with_several_witnesses_keeps_one_and_all_its_votes() {
+        let parts = vec![Part::anywhere(ReplicaKind::Voter, 3), Part::anywhere(Witness, 2)];
+        let (name, range) = ("old".into(), KeyRange::all());
+        let stored = Rule { name, range, parts, isolation: None, leaders: Vec::new() };
+        let rule = stored.with_one_witness();
+        assert_eq!(rule.counts(), ReplicaCounts { voters: 4, learners: 0, witnesses: 1 });
+        assert_eq!(rule.check(), Ok(()));
+    }
 
     #[test]
     fn a_rule_that_makes_no_sense_is_refused_with_the_reason() {

@@ -154,7 +154,7 @@ pub fn restore(
 ) -> Result<Layers, UnreadableRules> {
     let layers = layers(message.layers, message.groups)?;
     for message in message.rules {
-        cluster.config.rules.set(rule(message)?)?;
+        cluster.config.rules.set(rule(message)?.with_one_witness())?;
     }
     if let Some(wire::Site { labels, isolation }) = message.site {
         cluster.stores.set_site(Site::new(labels)?, now);
