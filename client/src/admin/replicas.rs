@@ -4,6 +4,7 @@
 //! Placement does not remember its plans when it changes its leader. The client does: it has the next leader
 //! go on from where the region is.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use esker_model::{Region, RegionId, ReplicaChanges, ReplicaKind, StoreId};
@@ -42,8 +43,8 @@ impl AdminClient {
     /// as long as it takes to copy the region's data to the new ones. Where something else is being done
     /// to the region, placement is asked up to [`CHANGE_ATTEMPTS`] times.
     ///
-    /// The region keeps the number of replicas that it has then: placement replaces those that are lost,
-    /// and removes none.
+    /// The region keeps the number of replicas that it has then, and gets one that it lacked before:
+    /// placement replaces those that are lost, and removes none.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -71,8 +72,19 @@ impl AdminClient {
         changes: &ReplicaChanges,
         patience: Duration,
     ) -> Result<RegionInfo, ClientError> {
+        self.change_within(region, changes, patience, &AtomicBool::new(false)).await
+    }
+
+    /// The same. Sets `has_begun` when placement has taken the change.
+    async fn change_within(
+        &self,
+        region: RegionId,
+        changes: &ReplicaChanges,
+        patience: Duration,
+        has_begun: &AtomicBool,
+    ) -> Result<RegionInfo, ClientError> {
         self.region(region).await?;
-        match timeout(patience, self.change(region, changes)).await {
+        match timeout(patience, self.change(region, changes, has_begun)).await {
             // The change may have begun.
             Ok(Err(lost @ ClientError::PlacementUnreachable { .. })) => {
                 Err(unknown(region, lost.to_string()))
@@ -120,15 +132,11 @@ impl AdminClient {
         let (mut moved, mut failures) = (Vec::new(), Vec::new());
         for part in changes.chunks(AT_ONCE) {
             let changing =
-                part.iter().map(|(region, what)| self.change_replicas(*region, what, patience));
-            for ((region, what), changed) in part.iter().zip(join_all(changing).await) {
+                part.iter().map(|(region, what)| self.scatter_one(*region, what, patience));
+            for ((region, _), changed) in part.iter().zip(join_all(changing).await) {
                 match changed {
-                    Ok(_) => moved.push(*region),
-                    // The stores or the rules are others than when it was planned. It stays as it is.
-                    Err(ClientError::Misplaced { .. }) => {}
-                    // Placement has moved a replica since it was planned. The region stays where it is now.
-                    Err(ClientError::NotChanged { .. })
-                        if is_outdated(what, &self.region(*region).await?.region) => {}
+                    Ok(true) => moved.push(*region),
+                    Ok(false) => {}
                     Err(failure) => failures.push(failure),
                 }
             }
@@ -138,6 +146,30 @@ impl AdminClient {
             spread.push(self.region(*region).await?);
         }
         Ok(Scattered { regions: spread, moved, failures })
+    }
+
+    /// Carries out what was planned for one region. Returns false where the plan is out of date: the region stays
+    /// as it is then.
+    async fn scatter_one(
+        &self,
+        region: RegionId,
+        planned: &ReplicaChanges,
+        patience: Duration,
+    ) -> Result<bool, ClientError> {
+        let has_begun = AtomicBool::new(false);
+        match self.change_within(region, planned, patience, &has_begun).await {
+            Ok(_) => Ok(true),
+            // The stores or the rules are others by now.
+            Err(ClientError::Misplaced { .. }) => Ok(false),
+            // Placement may have moved a replica. A change that was given up halfway would look the same.
+            Err(refused @ ClientError::NotChanged { .. }) if !has_begun.load(Ordering::Relaxed) => {
+                match self.region(region).await {
+                    Ok(found) if is_outdated(planned, &found.region) => Ok(false),
+                    Ok(_) | Err(_) => Err(refused),
+                }
+            }
+            Err(failure) => Err(failure),
+        }
     }
 
     /// What is to change of each region, as soon as all have their replicas.
@@ -171,11 +203,13 @@ impl AdminClient {
         &self,
         region: RegionId,
         changes: &ReplicaChanges,
+        has_begun: &AtomicBool,
     ) -> Result<RegionInfo, ClientError> {
         let ticket = rand::random::<u64>().max(1);
         let mut wanted = None;
         loop {
             let begun = self.begin(region, changes, ticket, wanted).await?;
+            has_begun.store(true, Ordering::Relaxed);
             if begun.is_done || self.is_done(region, ticket).await? {
                 return self.region(region).await;
             }
