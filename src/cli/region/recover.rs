@@ -54,6 +54,8 @@ struct RegionLoss {
     last_index: u64,
     applied_index: u64,
     survivors: Vec<u64>,
+    /// Stores whose witnesses are removed with their logs, which no survivor's log leads up to.
+    removed_witnesses: Vec<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -123,6 +125,7 @@ impl Recovery {
             last_index: lost.last_index.0,
             applied_index: lost.applied.0,
             survivors: lost.survivors.iter().map(|store| store.0).collect(),
+            removed_witnesses: lost.useless_witnesses.iter().map(|store| store.0).collect(),
         };
         let keys = keys.iter().map(|keys| KeyLoss {
             start_key: Text(keys.start().clone()),
@@ -158,6 +161,15 @@ impl Recovery {
             ]
         });
         let mut text = table(&headers, rows);
+        for lost in &self.regions {
+            for store in &lost.removed_witnesses {
+                text += &format!(
+                    "\nregion {}: the witness on store {store} has later writes, but not those before them. \
+                     It is removed, and THESE WRITES ARE LOST",
+                    lost.id
+                );
+            }
+        }
         for keys in &self.lost_keys {
             let (start, end) = (keys.start_key.bound(), keys.end_key.bound());
             text += &format!("\nno replica is left of [{start}, {end})");
