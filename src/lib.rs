@@ -64,12 +64,12 @@ pub mod parts {
     pub use crate::server::heartbeats;
     pub use crate::server::known_stores::KnownStores;
     pub use crate::server::late::LateStore;
+    pub use crate::server::link::ClusterLink;
     pub use crate::server::member::{MemberState, first_region, member_of, store_config, store_of};
     pub use crate::server::newcomer::{FoundingService, LateMember};
     pub use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, RegionLeader};
     pub use crate::server::pages::DiskSpace;
     pub use crate::server::space;
-    pub use crate::server::split_ids::PlacementIds;
 }
 
 /// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.

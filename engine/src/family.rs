@@ -2,21 +2,28 @@
 
 use std::fmt;
 
-/// A column family. `Default`, `Lock` and `Write` hold users' data as TiKV lays
-/// it out; `Meta` holds the store's own records about its regions.
+/// A column family. Raw keys and those of transactions share none, so neither can damage the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cf {
+    /// Raw keys.
     Default,
+    /// The locks of transactions.
     Lock,
+    /// The versions of keys that transactions wrote, and rollbacks.
     Write,
+    /// Values of transactions that are too long to lie in their lock or version.
+    Value,
+    /// The store's own records about its regions.
     Meta,
 }
 
 impl Cf {
-    pub const ALL: [Cf; 4] = [Cf::Default, Cf::Lock, Cf::Write, Cf::Meta];
+    pub const ALL: [Cf; 5] = [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::Meta];
     /// The families that hold users' data, so that a region's content is a
     /// range of each.
-    pub const DATA: [Cf; 3] = [Cf::Default, Cf::Lock, Cf::Write];
+    pub const DATA: [Cf; 4] = [Cf::Default, Cf::Lock, Cf::Write, Cf::Value];
+    /// Those of them that transactions use.
+    pub const TRANSACTIONAL: [Cf; 3] = [Cf::Lock, Cf::Write, Cf::Value];
 
     /// The name on disk and in the client protocol.
     pub fn name(self) -> &'static str {
@@ -24,6 +31,7 @@ impl Cf {
             Cf::Default => "default",
             Cf::Lock => "lock",
             Cf::Write => "write",
+            Cf::Value => "value",
             Cf::Meta => "meta",
         }
     }
@@ -36,6 +44,7 @@ impl Cf {
             Cf::Lock => 1,
             Cf::Write => 2,
             Cf::Meta => 3,
+            Cf::Value => 4,
         }
     }
 

@@ -27,6 +27,9 @@ const BASE_LEVEL_MEMTABLES: u64 = 4;
 /// Memtables per family, the active one included, before writes wait for a flush.
 const MEMTABLES: i32 = 4;
 const LOG_MEMTABLES: i32 = 3;
+/// A file of which this part is deletions is compacted at once. Deletions are small, so by sizes alone
+/// the space of collected versions and of expired values would return only after many more writes.
+const COMPACTED_FROM_DELETIONS: f64 = 0.3;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
 const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
 /// Flushes and compactions write out this much at a time rather than all at the
@@ -164,6 +167,8 @@ impl EngineOptions {
         // Without a WAL, only this option makes a crash leave one prefix of the writes across all
         // families.
         options.set_atomic_flush(true);
+        // Transactions fill three families at once, which together may have what one has.
+        options.set_db_write_buffer_size(self.write_buffer_bytes * MEMTABLES as usize);
         // Safety: the pointer is used while `options` lives.
         unsafe {
             librocksdb_sys::rocksdb_options_set_avoid_flush_during_shutdown(
@@ -179,7 +184,7 @@ impl EngineOptions {
         let mut options = match cf {
             // How far each region is applied is written again with every batch.
             Cf::Meta => with_insert_hints(META_PREFIX_BYTES),
-            Cf::Default | Cf::Lock | Cf::Write => Options::default(),
+            Cf::Default | Cf::Lock | Cf::Write | Cf::Value => Options::default(),
         };
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);
@@ -187,6 +192,7 @@ impl EngineOptions {
             table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
             table.set_whole_key_filtering(true);
             table.set_optimize_filters_for_memory(true);
+            options.add_compact_on_deletion_collector_factory(0, 0, COMPACTED_FROM_DELETIONS);
         }
         self.family(&mut options, &mut table);
         options.set_num_levels(LEVELS);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`id`] | regions, stores, members; peers, terms and indexes come from the consensus core |
 //! | [`key`] | [`KeyRange`], whose end may be open |
+//! | [`memcomparable`] | the form in which keys of transactions and of key spaces are stored |
 //! | [`region`] | [`Region`], its [`Epoch`] and its [`Peer`]s with their roles |
 //! | [`report`] | what a region's leader reports to placement |
 //! | [`order`] | what placement orders a region's leader to do |
@@ -27,6 +28,7 @@ pub mod id;
 pub mod key;
 pub mod labels;
 pub mod limits;
+pub mod memcomparable;
 pub mod order;
 pub mod region;
 pub mod replicas;

@@ -14,6 +14,23 @@ pub const MAX_PHYSICAL: u64 = (1 << (64 - LOGICAL_BITS)) - 1;
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
+    /// Before every timestamp. On the wire it stands for none.
+    pub const ZERO: Timestamp = Timestamp(0);
+    /// After every timestamp. A read at it asks for the newest version.
+    pub const MAX: Timestamp = Timestamp(u64::MAX);
+
+    /// The least timestamp after this one.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+
+    /// The greatest timestamp before this one.
+    #[must_use]
+    pub fn previous(self) -> Self {
+        Self(self.0.saturating_sub(1))
+    }
+
     /// Puts the two parts together.
     ///
     /// # Panics

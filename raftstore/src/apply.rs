@@ -45,6 +45,7 @@ use crate::message::{
 };
 use crate::places::Places;
 use crate::ranges::Ranges;
+use crate::read::ReadDelegates;
 use crate::region::configuration;
 use crate::sending::TransferState;
 use crate::snapshot::RegionSnapshotSource;
@@ -86,6 +87,7 @@ pub struct Applier {
     log: LogEngine,
     ranges: Arc<Ranges>,
     places: Arc<Places>,
+    delegates: Arc<ReadDelegates>,
     tasks: Receiver<Vec<ApplyTask>>,
     notices: Vec<Sender<Notice>>,
     /// What is in `tasks`, and what was taken and is not written yet.
@@ -132,6 +134,7 @@ impl Applier {
             log: shared.log.clone(),
             ranges: shared.ranges.clone(),
             places: shared.places.clone(),
+            delegates: shared.delegates.clone(),
             tasks,
             notices: shared.notices.clone(),
             backlog,

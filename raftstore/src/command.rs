@@ -9,7 +9,7 @@ use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{
     Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerChange, PeerId, Region, RegionId, Role, Seat,
-    Term,
+    Term, Timestamp,
 };
 use esker_mutants::broken;
 use esker_rpc::convert::{self, Malformed, end_key};
@@ -45,6 +45,13 @@ pub enum Mutation {
     },
     /// Alone in its entry.
     CompareAndSwap(CompareAndSwap),
+    /// Changes no data. The mutations that follow remove versions, among them some of this key, which
+    /// only a read before the safe point could see. So every replica knows of that before it lacks them:
+    /// see [`ReadDelegates::collected`](crate::ReadDelegates::collected).
+    Collected {
+        key: Bytes,
+        safe_point: Timestamp,
+    },
 }
 
 /// A change of one raw value that depends on the value found. It is decided when it is applied, so
@@ -77,7 +84,7 @@ impl Mutation {
     pub fn bytes(&self) -> usize {
         match self {
             Mutation::Put { key, value, .. } => key.len() + value.len(),
-            Mutation::Delete { key, .. } => key.len(),
+            Mutation::Delete { key, .. } | Mutation::Collected { key, .. } => key.len(),
             Mutation::DeleteRange { range, .. } => {
                 range.start().len() + range.end().map_or(0, Bytes::len)
             }
@@ -99,6 +106,7 @@ impl Mutation {
         match &mut self {
             Mutation::Put { key, .. }
             | Mutation::Delete { key, .. }
+            | Mutation::Collected { key, .. }
             | Mutation::CompareAndSwap(CompareAndSwap { key, .. }) => {
                 *key = Bytes::copy_from_slice(key);
             }
@@ -116,7 +124,9 @@ impl Mutation {
         match self {
             Mutation::Put { .. } => true,
             Mutation::CompareAndSwap(swap) => matches!(swap.then, Swap::Put { .. }),
-            Mutation::Delete { .. } | Mutation::DeleteRange { .. } => false,
+            Mutation::Delete { .. } | Mutation::DeleteRange { .. } | Mutation::Collected { .. } => {
+                false
+            }
         }
     }
 
@@ -131,7 +141,9 @@ impl Mutation {
     /// The keys that it touches.
     pub fn keys(&self) -> Keys<'_> {
         match self {
-            Mutation::Put { key, .. } | Mutation::Delete { key, .. } => Keys::One(key),
+            Mutation::Put { key, .. }
+            | Mutation::Delete { key, .. }
+            | Mutation::Collected { key, .. } => Keys::One(key),
             Mutation::CompareAndSwap(swap) => Keys::One(&swap.key),
             Mutation::DeleteRange { range, .. } => Keys::Range(range),
         }
@@ -244,6 +256,9 @@ impl TryFrom<wire::Mutation> for Mutation {
                 cf: family(range.cf)?,
                 range: convert::key_range(range.start, range.end)?,
             },
+            mutation::Kind::Collected(wire::Collected { key, safe_point }) => {
+                Mutation::Collected { key, safe_point: Timestamp(safe_point) }
+            }
             mutation::Kind::Cas(cas) => Mutation::CompareAndSwap(CompareAndSwap {
                 cf: family(cas.cf)?,
                 key: cas.key,
@@ -276,6 +291,9 @@ impl From<Mutation> for wire::Mutation {
                 start: range.start().clone(),
                 end: end_key(&range),
             }),
+            Mutation::Collected { key, safe_point } => {
+                mutation::Kind::Collected(wire::Collected { key, safe_point: safe_point.0 })
+            }
             Mutation::CompareAndSwap(swap) => {
                 let (delete, value, expires_at) = match swap.then {
                     Swap::Put { value, expires_at } => (false, value, expires_at),
@@ -523,6 +541,7 @@ mod tests {
             Mutation::Put { cf, key: key.clone(), value: bytes("v") },
             Mutation::Delete { cf: Cf::Lock, key: key.clone() },
             Mutation::DeleteRange { cf: Cf::Write, range },
+            Mutation::Collected { key: key.clone(), safe_point: Timestamp(9) },
         ];
         let alone =
             |swap| Write { mutations: vec![Mutation::CompareAndSwap(swap)], ..Write::default() };

@@ -1,7 +1,7 @@
 //! Why a request was not carried out, in the terms that clients act on.
 
 use bytes::Bytes;
-use esker_model::{KeyRange, LogIndex, Peer, PeerId, Region, RegionId, StoreId};
+use esker_model::{KeyRange, LogIndex, Peer, PeerId, Region, RegionId, StoreId, Timestamp};
 use esker_mutants::broken;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::errorpb;
@@ -41,6 +41,10 @@ pub enum RequestError {
     IsWitness(RegionId),
     #[error("region {0} cannot confirm reads yet")]
     ReadIndexNotReady(RegionId),
+    #[error("region {0} does not know yet at which timestamps its last leader was read")]
+    MaxTimestampNotSynced(RegionId),
+    #[error("the replica of region {region} here can be read up to timestamp {}", safe_ts.0)]
+    DataIsNotReady { region: RegionId, peer: PeerId, safe_ts: Timestamp },
     #[error("region {0} stopped before the outcome of the command was known")]
     Undetermined(RegionId),
     #[error(
@@ -152,6 +156,16 @@ impl RequestError {
                 error.read_index_not_ready = Some(errorpb::ReadIndexNotReady {
                     reason: self.to_string(),
                     region_id: region.0,
+                });
+            }
+            RequestError::MaxTimestampNotSynced(_) => {
+                error.max_timestamp_not_synced = Some(errorpb::MaxTimestampNotSynced {});
+            }
+            RequestError::DataIsNotReady { region, peer, safe_ts } => {
+                error.data_is_not_ready = Some(errorpb::DataIsNotReady {
+                    region_id: region.0,
+                    peer_id: peer.0,
+                    safe_ts: safe_ts.0,
                 });
             }
             RequestError::Undetermined(_) if broken!(UnknownIsToldAsUnknown) => {

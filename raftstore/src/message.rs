@@ -48,6 +48,9 @@ pub struct RequestContext {
     pub replica_read: bool,
     /// For a write that may be sent again: what the region shall know it by.
     pub tag: Option<WriteTag>,
+    /// The write is taken on a full disk, although it adds data: it ends what was begun before, or
+    /// makes room in the end.
+    pub uses_reserve: bool,
 }
 
 /// What a region knows a write by, so that it takes effect once however often it is sent. All

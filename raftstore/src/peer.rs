@@ -251,6 +251,7 @@ impl Peer {
             resting: None,
         };
         peer.count_log();
+        peer.publish_applied();
         Ok(peer)
     }
 
@@ -416,11 +417,19 @@ impl Peer {
         }
     }
 
+    /// Lets readers on other threads know how far the data is, where it may be read at all.
+    fn publish_applied(&self) {
+        if self.life == Life::Serving && !self.me.witness && !self.is_installing() {
+            self.delegate.position().set_applied(self.applied.index);
+        }
+    }
+
     /// From now on this peer serves nobody: what it reads may be damaged. It hands its
     /// leadership over where it has one, and does not seek another.
     pub fn retire(&mut self, now: Time) {
         self.life = self.life.max(Life::Retired);
         self.delegate.withdraw_lease();
+        self.delegate.position().withdraw();
         self.group.set_priority(RETIRED_PRIORITY);
         // Their clients ask another replica.
         let error = self.not_leader();
@@ -444,6 +453,7 @@ impl Peer {
     fn end(&mut self, life: Life) {
         self.life = life;
         self.delegate.withdraw_lease();
+        self.delegate.position().withdraw();
         // Readers that hold the delegate must see that the range is no longer here
         // before the data goes.
         if !broken!(RemovedPeerIsUnseen) {

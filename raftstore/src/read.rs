@@ -16,6 +16,8 @@
 //!   descriptor has changed (a split, a removal). A reader may be held up between any
 //!   two of its steps for as long as that takes.
 
+mod position;
+
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -24,11 +26,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use esker_engine::{Cf, EngineError, KvEngine, KvIter, KvSnapshot};
-use esker_model::{KeyRange, Region, RegionId, StoreId};
+use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId, Timestamp};
 use esker_mutants::broken;
 use esker_raft::{PeerId, Rest, Term, Time};
 use parking_lot::RwLock;
 
+pub use self::position::Position;
 use crate::load::{RegionLoad, only};
 use crate::message::RequestContext;
 use crate::size::RegionSize;
@@ -54,6 +57,7 @@ pub struct ReadDelegate {
     read_keys: AtomicU64,
     load: RegionLoad,
     size: RegionSize,
+    position: Position,
 }
 
 /// The lease of a leader at rest, which goes on without its worker.
@@ -77,6 +81,7 @@ pub struct RegionSnapshot {
     kv: KvSnapshot,
     descriptor: Arc<Region>,
     delegate: Arc<ReadDelegate>,
+    term: Option<Term>,
 }
 
 /// How the pairs of a range are read.
@@ -116,7 +121,23 @@ impl ReadDelegate {
             read_keys: AtomicU64::new(0),
             load: RegionLoad::unknown(),
             size: RegionSize::unknown(),
+            position: Position::default(),
         }
+    }
+
+    /// How far the replica is in the region's log.
+    pub fn position(&self) -> &Position {
+        &self.position
+    }
+
+    /// The replica.
+    pub fn peer(&self) -> PeerId {
+        PeerId(self.peer.load(Ordering::Relaxed))
+    }
+
+    /// The last term in which this replica had a lease.
+    pub fn last_lease_term(&self) -> Term {
+        Term(self.lease_term.load(Ordering::Acquire))
     }
 
     /// The region's data here.
@@ -240,13 +261,23 @@ impl ReadDelegate {
         now: Time,
         read: impl FnOnce(&Arc<Region>) -> T,
     ) -> Option<T> {
-        let term = self.lease_term.load(Ordering::Acquire);
-        let lease = self.lease(now)?;
-        if context.peer.is_some_and(|peer| peer.0 != self.peer.load(Ordering::Relaxed)) {
+        if context.peer.is_some_and(|peer| peer != self.peer()) {
             return None;
         }
+        self.led(now, Some(context.epoch), read)
+    }
+
+    /// The same for a region of this range, or of any.
+    fn led<T>(
+        &self,
+        now: Time,
+        epoch: Option<Epoch>,
+        read: impl FnOnce(&Arc<Region>) -> T,
+    ) -> Option<T> {
+        let term = self.lease_term.load(Ordering::Acquire);
+        let lease = self.lease(now)?;
         let before = self.descriptor.load();
-        if !context.epoch.is_same_range(before.epoch) {
+        if epoch.is_some_and(|epoch| !epoch.is_same_range(before.epoch)) {
             return None;
         }
         let found = read(&before);
@@ -262,7 +293,8 @@ impl ReadDelegate {
         now: Time,
     ) -> Option<RegionSnapshot> {
         self.under_lease(context, now, |region| {
-            RegionSnapshot::new(snapshot(), region.clone(), self.clone())
+            let term = Some(self.last_lease_term());
+            RegionSnapshot::new(snapshot(), region.clone(), self.clone()).of_leader(term)
         })
     }
 
@@ -301,7 +333,23 @@ impl std::fmt::Debug for RegionSnapshot {
 
 impl RegionSnapshot {
     pub fn new(kv: KvSnapshot, descriptor: Arc<Region>, delegate: Arc<ReadDelegate>) -> Self {
-        RegionSnapshot { kv, descriptor, delegate }
+        RegionSnapshot { kv, descriptor, delegate, term: None }
+    }
+
+    pub(crate) fn of_leader(self, term: Option<Term>) -> Self {
+        RegionSnapshot { term, ..self }
+    }
+
+    /// The term in which this replica led when it was asked; `None` for a follower. The view has all
+    /// that earlier terms committed. So a write that is decided on it, and demands this term, follows
+    /// nothing that the view lacks but writes of this very leader.
+    pub fn term(&self) -> Option<Term> {
+        self.term
+    }
+
+    /// The replica whose data this is.
+    pub fn delegate(&self) -> &Arc<ReadDelegate> {
+        &self.delegate
     }
 
     /// The region as it was at that moment.
@@ -446,6 +494,8 @@ pub struct Led {
 pub struct ReadDelegates {
     hasher: RandomState,
     shards: [RwLock<HashMap<RegionId, Arc<ReadDelegate>>>; SHARDS],
+    collected: AtomicU64,
+    snapshots: AtomicU64,
 }
 
 impl Default for ReadDelegates {
@@ -453,6 +503,8 @@ impl Default for ReadDelegates {
         ReadDelegates {
             hasher: RandomState::new(),
             shards: std::array::from_fn(|_| RwLock::default()),
+            collected: AtomicU64::new(0),
+            snapshots: AtomicU64::new(0),
         }
     }
 }
@@ -474,7 +526,28 @@ impl ReadDelegates {
         self.shard(region).read().get(&region).cloned()
     }
 
-    pub(crate) fn for_each(&self, mut look: impl FnMut(&Arc<ReadDelegate>)) {
+    /// The highest safe point for which this store has removed versions by its log since it started. To
+    /// be asked after a view was taken.
+    pub fn collected(&self) -> Timestamp {
+        Timestamp(self.collected.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn collects(&self, safe_point: Timestamp) {
+        self.collected.fetch_max(safe_point.0, Ordering::SeqCst);
+    }
+
+    /// How many snapshots this store has begun to install since it started. What was removed before
+    /// one of them was made is not in [`collected`](Self::collected).
+    pub fn snapshots(&self) -> u64 {
+        self.snapshots.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn installs_snapshot(&self) {
+        self.snapshots.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Shows every region of the store. Regions cannot come or go meanwhile, so `look` must be short.
+    pub fn for_each(&self, mut look: impl FnMut(&Arc<ReadDelegate>)) {
         for shard in &self.shards {
             shard.read().values().for_each(&mut look);
         }
@@ -567,7 +640,6 @@ mod tests {
     use std::path::Path;
 
     use esker_engine::{EngineOptions, MemoryEnv};
-    use esker_model::Epoch;
     use esker_raft::{Kept, Liveness, Promise};
 
     use super::*;

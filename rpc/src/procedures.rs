@@ -67,6 +67,16 @@ macro_rules! with_procedures {
                 RawChecksum(RawChecksumRequest) -> RawChecksumResponse = raw_checksum,
                 SplitRegion(SplitRegionRequest) -> SplitRegionResponse = split_region,
                 ReadIndex(ReadIndexRequest) -> ReadIndexResponse = read_index,
+                UnsafeDestroyRange(UnsafeDestroyRangeRequest) -> UnsafeDestroyRangeResponse
+                    = unsafe_destroy_range,
+                MvccGetByKey(MvccGetByKeyRequest) -> MvccGetByKeyResponse = mvcc_get_by_key,
+                MvccGetByStartTs(MvccGetByStartTsRequest) -> MvccGetByStartTsResponse
+                    = mvcc_get_by_start_ts,
+                GetLockWaitInfo(GetLockWaitInfoRequest) -> GetLockWaitInfoResponse
+                    = get_lock_wait_info,
+                StoreSafeTs(StoreSafeTsRequest) -> StoreSafeTsResponse = get_store_safe_ts,
+                ClosedTimestamps(ClosedTimestampsRequest) -> ClosedTimestampsResponse
+                    = get_closed_timestamps,
             }
         }
     };
@@ -196,6 +206,8 @@ macro_rules! types {
                 match self {
                     Reply::RawScan(RawScanResponse { region_error: None, kvs: pairs })
                     | Reply::RawBatchScan(RawBatchScanResponse { region_error: None, kvs: pairs })
+                    | Reply::Scan(ScanResponse { region_error: None, pairs, error: None })
+                    | Reply::BatchGet(BatchGetResponse { region_error: None, pairs, error: None })
                     | Reply::RawBatchGet(RawBatchGetResponse { region_error: None, pairs }) => {
                         std::mem::take(pairs)
                     }

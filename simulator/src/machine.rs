@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use esker::parts::{
     self, AdminService, Audience, Cutter, Introduced, KnownStores, LateStore, MAX_WAITING_REPORTS,
-    Newcomer, PlacementIds, heartbeats,
+    Newcomer, ClusterLink, heartbeats,
 };
 use esker_client::PlacementClient;
 use esker_engine::{DataDir, EngineOptions, Engines, Kind};
@@ -360,10 +360,11 @@ impl Machine {
         };
         let on = self.open_parts(around, id, data, engines, audience, config)?;
         let handle = on.store.handle.clone();
-        let ids = Arc::new(PlacementIds(placement.clone()));
+        let link = Arc::new(ClusterLink::new(placement.clone()));
         let limits = ReadLimits::default();
-        let storage = Storage::new(handle.clone(), placement.cluster_id(), ids, limits);
+        let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
         let storage = storage.on_one_thread();
+        self.tasks.spawn(storage.clone().upkeep());
         self.door.open(Arc::new(storage));
         let disk = self.space.clone();
         let space = move || disk.now();

@@ -40,7 +40,7 @@ use crate::server::member::{MemberDirectory, MemberStore};
 use crate::server::newcomer::{FoundingService, Known, LateMember};
 use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
 use crate::server::recall::{self, Recall};
-use crate::server::split_ids::PlacementIds;
+use crate::server::link::ClusterLink;
 use crate::server::traffic::Traffic;
 use crate::server::{bootstrap, heartbeats, pages, space};
 
@@ -444,9 +444,12 @@ async fn open_store(
     };
     let store = OpenStore::open(plan, &data, engines, &node.traffic)?;
     let handle = store.handle().clone();
-    let ids = Arc::new(PlacementIds(placement.clone()));
+    let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();
-    let storage = Storage::new(handle.clone(), placement.cluster_id(), ids, limits);
+    let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
+    let upkeep = vital::spawn("the upkeep of the store's data", storage.clone().upkeep());
+    let end_upkeep = upkeep.abort_handle();
+    node.tasks.push(upkeep);
     node.store_service.open(Arc::new(storage));
     let folder = data.path().to_owned();
     let free = move || pages::disk_space(&folder);
@@ -458,6 +461,7 @@ async fn open_store(
     let stop = move || {
         traffic.remove(ident.store_id);
         service.close();
+        end_upkeep.abort();
         let store = slot.lock().take();
         if let Some(store) = store {
             store.stop();

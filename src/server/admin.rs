@@ -285,7 +285,10 @@ async fn split(
         true => {
             let (handle, known) = (store.clone(), status.region.clone());
             let parts = request.parts;
-            service.survey(region, move || Ok(handle.middle_keys(&known, parts)?)).await?
+            let cuts = move || {
+                Ok(esker_storage::split::cuts(&handle, &known, handle.middle_keys(&known, parts)?))
+            };
+            service.survey(region, cuts).await?
         }
     };
     service.split_at(region, epoch, keys).await

@@ -122,6 +122,8 @@ impl Cutter {
             }
             Cause::Load(hot) => (SplitReason::Load, (hot.epoch, vec![hot.key.clone()])),
         };
+        let Some(known) = self.store.delegates().get(region) else { return Ok(None) };
+        let keys = esker_storage::split::cuts(&self.store, &known.descriptor(), keys);
         if keys.is_empty() {
             return Ok(None);
         }

@@ -8,9 +8,10 @@ use esker_client::{ClientError, PlacementClient};
 use esker_model::{Action, Epoch, Order, PeerChange, Region, RegionId};
 use esker_raftstore::{Admin, RequestError, StoreHandle};
 use esker_rpc::proto::metapb::StoreMemory;
+use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::proto::pdpb::{ErrorType, StoreStats, TimeInterval};
 use esker_rpc::repeat::Repeated;
-use esker_storage::SplitIds as _;
+use esker_storage::split::check_cuts;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
@@ -18,7 +19,6 @@ use tokio::task::JoinSet;
 use super::cutter::{Cause, Cutter};
 use super::outbox::{MAX_WAITING_REPORTS, Report};
 use super::pages::DiskSpace;
-use super::split_ids::PlacementIds;
 
 /// How often a store reports that it is alive.
 const STORE_HEARTBEAT: Duration = Duration::from_secs(5);
@@ -252,9 +252,13 @@ async fn split_region(
     epoch: Epoch,
     keys: Vec<Bytes>,
 ) {
+    if let Err(error) = check_cuts(region, &keys) {
+        return tracing::warn!("not split, although placement asked: {error}");
+    }
     let count = keys.len();
     let ids = async |region: &Region, count| {
-        PlacementIds(placement).split_ids(region.clone(), count).await
+        let ids = placement.ask_batch_split(region, count, SplitReason::Admin).await;
+        ids.map_err(|error| error.to_string())
     };
     match store.split(region, epoch, keys, ids).await {
         Ok(_) => tracing::info!(%region, keys = count, "split, as placement asked"),

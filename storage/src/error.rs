@@ -15,12 +15,15 @@ use esker_rpc::service::ScanHabit;
 use tonic::Status;
 
 use crate::Storage;
+use crate::txn::key_error::abort;
 
 /// Why a request was not carried out.
 #[derive(Debug)]
 pub enum StorageError {
     /// For the part of the client that finds regions.
     Region(RequestError),
+    /// For the part of the client that carries out a transaction.
+    Key(Box<KeyError>),
     /// For the user: what is wrong with the request. A repeated request would be refused again.
     Refused(String),
     /// The request is for another cluster, which perhaps had this address before.
@@ -85,6 +88,8 @@ impl From<EngineError> for StorageError {
 enum Refusal {
     /// Inside the response, where the client's region logic acts on it.
     Region(Box<errorpb::Error>),
+    /// Inside the response, where the client's transaction acts on it.
+    Key(Box<KeyError>),
     /// For the user: in the response if it has a place for a text, otherwise a status.
     Said(Status),
     /// For the user, always a status, because the client must not interpret a response.
@@ -95,6 +100,7 @@ impl Refusal {
     fn of(storage: &Storage, error: StorageError) -> Refusal {
         match error {
             StorageError::Region(error) => Refusal::Region(Box::new(error.to_proto())),
+            StorageError::Key(error) => Refusal::Key(error),
             StorageError::Refused(why) => Refusal::Said(Status::invalid_argument(why)),
             StorageError::OtherCluster { asked, here } => {
                 Refusal::Status(Status::failed_precondition(format!(
@@ -131,10 +137,37 @@ pub(crate) trait Refusable: Default {
     fn set_text(&mut self, said: Status) -> Result<(), Status> {
         Err(said)
     }
+
+    /// Puts the error of a transaction into the response, or else its text.
+    ///
+    /// # Errors
+    /// As above.
+    fn set_key_error(&mut self, error: Box<KeyError>) -> Result<(), Status> {
+        self.set_text(Status::invalid_argument(error.abort))
+    }
 }
 
 macro_rules! refusable {
-    (text { $($with:ident,)* } no_text { $($without:ident,)* }) => {
+    (
+        text { $($with:ident,)* }
+        no_text { $($without:ident,)* }
+        key_error { $($keyed:ident => $set:expr,)* }
+    ) => {
+        $(impl Refusable for $keyed {
+            fn set_region_error(&mut self, error: errorpb::Error) {
+                self.region_error = Some(error.into());
+            }
+
+            fn set_text(&mut self, said: Status) -> Result<(), Status> {
+                self.set_key_error(Box::new(abort(said.message().to_owned())))
+            }
+
+            fn set_key_error(&mut self, error: Box<KeyError>) -> Result<(), Status> {
+                let set: fn(&mut $keyed, Box<KeyError>) = $set;
+                set(self, error);
+                Ok(())
+            }
+        })*
         $(impl Refusable for $with {
             fn set_region_error(&mut self, error: errorpb::Error) {
                 self.region_error = Some(error.into());
@@ -164,13 +197,45 @@ refusable! {
         RawGetKeyTtlResponse,
         RawCasResponse,
         RawChecksumResponse,
+        DeleteRangeResponse,
+        UnsafeDestroyRangeResponse,
+        MvccGetByKeyResponse,
+        MvccGetByStartTsResponse,
+        GetLockWaitInfoResponse,
     }
     no_text {
         RawBatchGetResponse,
         RawScanResponse,
         RawBatchScanResponse,
         SplitRegionResponse,
+        ReadIndexResponse,
+        StoreSafeTsResponse,
+        ClosedTimestampsResponse,
     }
+    key_error {
+        GetResponse => |response, error| response.error = Some(error),
+        CommitResponse => |response, error| response.error = Some(error),
+        CleanupResponse => |response, error| response.error = Some(error),
+        BatchRollbackResponse => |response, error| response.error = Some(error),
+        ScanLockResponse => |response, error| response.error = Some(error),
+        ResolveLockResponse => |response, error| response.error = Some(error),
+        GcResponse => |response, error| response.error = Some(error),
+        CheckTxnStatusResponse => |response, error| response.error = Some(error),
+        TxnHeartBeatResponse => |response, error| response.error = Some(error),
+        CheckSecondaryLocksResponse => |response, error| response.error = Some(error),
+        PrewriteResponse => |response, error| response.errors.push(*error),
+        PessimisticLockResponse => |response, error| response.errors.push(*error),
+        PessimisticRollbackResponse => |response, error| response.errors.push(*error),
+        // Some clients look at the pairs alone, and would take none for an empty range (tikv#9069).
+        BatchGetResponse => |response, error| (response.pairs, response.error) = both(error),
+        ScanResponse => |response, error| (response.pairs, response.error) = both(error),
+    }
+}
+
+/// The error of a whole read, as a pair and by itself.
+fn both(error: Box<KeyError>) -> (Vec<KvPair>, Option<Box<KeyError>>) {
+    let key = error.locked.as_ref().map(|lock| lock.key.clone()).unwrap_or_default();
+    (vec![KvPair { key, error: Some(error.clone()), ..KvPair::default() }], Some(error))
 }
 
 /// The answer. A failure is put into the response where the response has a place for it.
@@ -185,6 +250,7 @@ pub(crate) fn told<R: Refusable>(
     let mut response = R::default();
     match Refusal::of(storage, error) {
         Refusal::Region(error) => response.set_region_error(*error),
+        Refusal::Key(error) => response.set_key_error(error)?,
         Refusal::Said(status) => response.set_text(status)?,
         Refusal::Status(status) => return Err(status),
     }
@@ -212,6 +278,7 @@ impl Storage {
     pub fn region_error(&self, error: StorageError) -> errorpb::Error {
         match Refusal::of(self, error) {
             Refusal::Region(error) => *error,
+            Refusal::Key(error) => errorpb::Error { message: error.abort, ..Default::default() },
             Refusal::Said(status) | Refusal::Status(status) => {
                 errorpb::Error { message: status.message().to_owned(), ..Default::default() }
             }

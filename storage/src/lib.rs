@@ -2,38 +2,49 @@
 //!
 //! A request flows in as a wire type, through the one entrance, [`StoreService`]. It becomes reads
 //! of one view of a region, or one atomic write to it. The reply flows out. Nothing here knows a
-//! socket, a schedule or another store.
+//! socket or a schedule. Placement and other stores are behind the trait [`Cluster`].
 //!
 //! | module | what it owns |
 //! |---|---|
 //! | [`raw`] | requests on raw keys: one function for each, with its meaning |
+//! | `txn` | requests of transactions: locks, versions, waits, closed timestamps, garbage collection |
+//! | `sweep` | walks in the background that remove what nobody can read |
+//! | [`cluster`] | what a store needs of placement and of other stores |
 //! | [`reads`] | where and when reads go on that take long or return much |
 //! | [`split`] | the request to cut a region |
 //! | [`keys`] | under which key a client's key is stored |
 //! | [`target`] | which region a request is for, and what its client knows of that region |
 //! | [`error`] | why a request was not carried out, and how its client learns of that |
 //!
-//! A new request is a function in [`raw`] or [`split`], and a line in `Storage::answer`.
+//! A new request is a function in [`raw`], `txn` or [`split`], and a line in `Storage::answer`.
 
+pub mod cluster;
 pub mod error;
 pub mod keys;
+mod pairs;
 pub mod raw;
 pub mod reads;
 pub mod split;
+mod sweep;
 pub mod target;
+mod txn;
 
 use std::sync::Arc;
 
 use esker_model::StoreId;
 use esker_raftstore::StoreHandle;
 use esker_rpc::room::Room;
-use esker_rpc::service::{Answer, Answered, Caller, Reply, Request, StoreService, unimplemented};
+use esker_rpc::service::{
+    Answer, Answered, Caller, Procedure, Reply, Request, StoreService, unimplemented,
+};
 
+pub use cluster::Cluster;
 pub use error::StorageError;
 pub use reads::ReadLimits;
-pub use split::SplitIds;
 
+use raw::expiry::Expiries;
 use reads::Reads;
+use txn::{Transactions, commands};
 
 /// Answers the requests to a store from its regions. Cheap to clone, which every request does.
 #[derive(Clone)]
@@ -45,23 +56,57 @@ pub struct Storage {
 struct Shared {
     store: StoreHandle,
     cluster_id: u64,
-    ids: Arc<dyn SplitIds>,
+    cluster: Arc<dyn Cluster>,
     reads: Arc<Reads>,
+    transactions: Arc<Transactions>,
+    expiries: Arc<Expiries>,
     has_other_threads: bool,
 }
 
 impl Storage {
-    /// Answers the requests to `store`, which belongs to this cluster. New regions get their ids
-    /// from `ids`.
+    /// Answers the requests to `store`, which belongs to this cluster. The caller runs its
+    /// [`upkeep`](Self::upkeep).
     pub fn new(
         store: StoreHandle,
         cluster_id: u64,
-        ids: Arc<dyn SplitIds>,
+        cluster: Arc<dyn Cluster>,
         limits: ReadLimits,
     ) -> Self {
         let reads = Reads::new(limits);
-        let shared = Shared { store, cluster_id, ids, reads, has_other_threads: true };
+        let (transactions, expiries) = Default::default();
+        let shared = Shared {
+            store,
+            cluster_id,
+            cluster,
+            reads,
+            transactions,
+            expiries,
+            has_other_threads: true,
+        };
         Storage { shared: Arc::new(shared) }
+    }
+
+    /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
+    /// versions and expired values. It never completes, and is to be dropped before the store stops.
+    pub async fn upkeep(self) {
+        tokio::join!(
+            self.detect_deadlocks(),
+            self.close_timestamps(),
+            self.collect_garbage(),
+            self.remove_expired()
+        );
+    }
+
+    /// Sends a request to a store, which may be this one.
+    async fn ask<P: Procedure>(&self, store: StoreId, request: P) -> Result<P::Response, String> {
+        let reply = match store == self.store_id() {
+            true => {
+                let answered = self.handle(request.into(), Caller::default()).await;
+                answered.map_err(|status| status.message().to_owned())?.reply
+            }
+            false => self.shared.cluster.ask(store, request.into()).await?,
+        };
+        P::response(reply).ok_or_else(|| format!("store {store} answered another request"))
     }
 
     /// The same on no other thread than that of its caller, whatever a request reads.
@@ -133,7 +178,77 @@ impl Storage {
                 reply!(RawChecksum, raw::checksum::checksum(&self, request))
             }
             Request::SplitRegion(request) => reply!(SplitRegion, split::split(&self, request)),
-            _ => return None,
+            Request::Get(request) => {
+                large_reply!(Get, txn::reads::get::get(&self, request, caller))
+            }
+            Request::BatchGet(request) => {
+                large_reply!(BatchGet, txn::reads::get::batch_get(&self, request, caller))
+            }
+            Request::Scan(request) => {
+                large_reply!(Scan, txn::reads::scan::scan(&self, request, caller))
+            }
+            Request::ScanLock(request) => {
+                large_reply!(ScanLock, txn::reads::scan_lock::scan_lock(&self, request, caller))
+            }
+            Request::ReadIndex(request) => {
+                reply!(ReadIndex, txn::reads::read_index::read_index(&self, request))
+            }
+            Request::MvccGetByKey(request) => {
+                large_reply!(MvccGetByKey, txn::reads::inspect::by_key(&self, request, caller))
+            }
+            Request::MvccGetByStartTs(request) => large_reply!(
+                MvccGetByStartTs,
+                txn::reads::inspect::by_start_ts(&self, request, caller)
+            ),
+            Request::Prewrite(request) => {
+                reply!(Prewrite, commands::prewrite::prewrite(&self, request))
+            }
+            Request::Commit(request) => reply!(Commit, commands::commit::commit(&self, request)),
+            Request::BatchRollback(request) => {
+                reply!(BatchRollback, commands::rollback::batch_rollback(&self, request))
+            }
+            Request::Cleanup(request) => {
+                reply!(Cleanup, commands::rollback::cleanup(&self, request))
+            }
+            Request::PessimisticRollback(request) => reply!(
+                PessimisticRollback,
+                commands::pessimistic_rollback::pessimistic_rollback(&self, request)
+            ),
+            Request::TxnHeartBeat(request) => {
+                reply!(TxnHeartBeat, commands::heart_beat::heart_beat(&self, request))
+            }
+            Request::CheckTxnStatus(request) => {
+                reply!(CheckTxnStatus, commands::check_txn_status::check_txn_status(&self, request, caller))
+            }
+            Request::CheckSecondaryLocks(request) => reply!(
+                CheckSecondaryLocks,
+                commands::check_secondary_locks::check_secondary_locks(&self, request, caller)
+            ),
+            Request::ResolveLock(request) => {
+                reply!(ResolveLock, commands::resolve_lock::resolve_lock(&self, request))
+            }
+            Request::DeleteRange(request) => {
+                reply!(DeleteRange, commands::delete_range::delete_range(&self, request))
+            }
+            Request::UnsafeDestroyRange(request) => reply!(
+                UnsafeDestroyRange,
+                commands::delete_range::unsafe_destroy_range(&self, request)
+            ),
+            Request::PessimisticLock(request) => large_reply!(
+                PessimisticLock,
+                commands::pessimistic_lock::pessimistic_lock(&self, request, caller)
+            ),
+            Request::Gc(request) => reply!(Gc, txn::gc::gc(&self, request)),
+            Request::GetLockWaitInfo(request) => {
+                reply!(GetLockWaitInfo, txn::deadlock::lock_wait_info(&self, request))
+            }
+            Request::StoreSafeTs(request) => {
+                reply!(StoreSafeTs, txn::closed::store_safe_ts(&self, request))
+            }
+            Request::ClosedTimestamps(request) => {
+                reply!(ClosedTimestamps, txn::closed::closed_timestamps(&self, request))
+            }
+            Request::GetHealthFeedback(_) => return None,
         })
     }
 }

@@ -3,8 +3,8 @@
 //! What reads or writes few keys is here, and what reads many has a module of its own.
 
 pub mod checksum;
+pub(crate) mod expiry;
 pub mod many;
-mod pairs;
 pub mod scan;
 mod walk;
 
@@ -27,10 +27,11 @@ use crate::{Storage, StorageError};
 fn family(name: &str) -> Result<Cf, StorageError> {
     match name {
         "" | "default" => Ok(Cf::Default),
-        "lock" => Ok(Cf::Lock),
-        "write" => Ok(Cf::Write),
+        "lock" | "write" => Err(StorageError::Refused(format!(
+            "the column family {name:?} belongs to transactions; raw keys are in default"
+        ))),
         other => Err(StorageError::Refused(format!(
-            "unknown column family {other:?}; there are default, lock and write"
+            "unknown column family {other:?}; raw keys are in default"
         ))),
     }
 }
@@ -50,7 +51,9 @@ async fn found(
     let target = storage.target(context)?;
     let cf = family(cf)?;
     let stored = target.layout.stored(key)?;
-    let Some(found) = storage.value(target, cf, &stored).await? else { return Ok(None) };
+    let Some(found) = storage.value(target, cf, &stored).await? else {
+        return storage.check_raw_keys(target.layout, [key].into_iter()).map(|()| None);
+    };
     // After the read: what was dead before a write that was seen is not alive beside it.
     let now_s = storage.now_s();
     let value = RawValue::decode(found.into()).map_err(|error| malformed(error, &stored))?;
@@ -132,19 +135,32 @@ async fn put_pairs(
     storage: &Storage,
     context: Option<&Context>,
     cf: &str,
-    pairs: impl IntoIterator<Item = (Bytes, Bytes, u64)>,
+    pairs: Vec<(Bytes, Bytes, u64)>,
 ) -> Result<u64, StorageError> {
     let target = storage.target(context)?;
     let (cf, now_s) = (family(cf)?, storage.now_s());
     let mutations = pairs
-        .into_iter()
+        .iter()
         .map(|(key, value, ttl)| {
-            let key = target.layout.stored(&key)?;
-            let value = RawValue::new(value, expires_at(now_s, ttl)).encode();
+            let key = target.layout.stored(key)?;
+            let value = RawValue::new(value.clone(), expires_at(now_s, *ttl)).encode();
             Ok(Mutation::Put { cf, key, value })
         })
         .collect::<Result<_, RequestError>>()?;
-    decided(storage, target, mutations).await
+    storage.check_raw_keys(target.layout, pairs.iter().map(|(key, ..)| key))?;
+    let first_expiry = pairs.iter().filter_map(|(.., ttl)| expires_at(now_s, *ttl)).min();
+    // The write has copies, and the message that they came in need not wait with it.
+    drop(pairs);
+    let index = decided(storage, target, mutations).await?;
+    note_expiry(storage, target, first_expiry);
+    Ok(index)
+}
+
+/// Has a value that was written removed when it expires.
+fn note_expiry(storage: &Storage, target: Target, at_s: Option<u64>) {
+    if let Some(at_s) = at_s {
+        storage.shared.expiries.note(target.region, at_s);
+    }
 }
 
 pub(crate) async fn put(
@@ -152,7 +168,7 @@ pub(crate) async fn put(
     request: RawPutRequest,
 ) -> Result<RawPutResponse, StorageError> {
     let RawPutRequest { context, key, value, cf, ttl, .. } = request;
-    let applied_index = put_pairs(storage, context.as_ref(), &cf, [(key, value, ttl)]).await?;
+    let applied_index = put_pairs(storage, context.as_ref(), &cf, vec![(key, value, ttl)]).await?;
     Ok(RawPutResponse { applied_index, ..Default::default() })
 }
 
@@ -172,7 +188,7 @@ pub(crate) async fn batch_put(
         each => each[at],
     };
     let pairs = pairs.into_iter().enumerate();
-    let pairs = pairs.map(|(at, pair)| (pair.key, pair.value, ttl_of(at)));
+    let pairs = pairs.map(|(at, pair)| (pair.key, pair.value, ttl_of(at))).collect();
     let applied_index = put_pairs(storage, context.as_ref(), &cf, pairs).await?;
     Ok(RawBatchPutResponse { applied_index, ..Default::default() })
 }
@@ -243,19 +259,22 @@ pub(crate) async fn compare_and_swap(
     if !claim.reach(size) {
         claim.wait_for(size, size).await?;
     }
+    storage.check_raw_keys(target.layout, [&request.key].into_iter())?;
     let now_s = storage.now_s();
+    let expires_at = expires_at(now_s, request.ttl);
     let swap = CompareAndSwap {
         cf: family(&request.cf)?,
         key: target.layout.stored(&request.key)?,
         expected,
         then: match request.delete {
             true => Swap::Delete,
-            false => Swap::Put { value: request.value, expires_at: expires_at(now_s, request.ttl) },
+            false => Swap::Put { value: request.value, expires_at },
         },
         now_s,
     };
     let result = write(storage, target, vec![Mutation::CompareAndSwap(swap)]).await?;
     let swap = result.swap.expect("a compare-and-swap answers with its result");
+    note_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, room_for);
     if !claim.reach(size) {

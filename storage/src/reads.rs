@@ -195,6 +195,11 @@ impl Turn {
         self.expired += 1;
     }
 
+    /// A pair that was added is not in the answer after all.
+    pub fn remove_pair(&mut self, key: usize, value: usize) {
+        self.answer -= size_of::<KvPair>() + key + value;
+    }
+
     /// Makes sure that there is room for one more pair of these sizes in the answer. A key of one
     /// byte without a value is no small thing.
     ///
@@ -352,8 +357,17 @@ impl Storage {
             let _place = place;
             survey()
         };
+        self.read_long(region, survey).await
+    }
+
+    /// Reads a bounded part of a region on such a thread.
+    pub(crate) async fn read_long<T: Send + 'static>(
+        &self,
+        region: RegionId,
+        read: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
         let stopped = RequestError::Stopped { store: self.shared.store.store_id(), region };
-        self.read_disk(survey).await.unwrap_or_else(|_| Err(stopped.into()))
+        self.read_disk(read).await.unwrap_or_else(|_| Err(stopped.into()))
     }
 
     /// Reads the disk on a thread that may be blocked.

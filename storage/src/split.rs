@@ -1,22 +1,65 @@
-//! The request to cut a region at keys.
+//! The request to cut a region at keys, and where a region may be cut.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use esker_model::{Epoch, NewRegion, Region, RegionId};
+use esker_model::limits::MAX_SPLIT_KEYS;
+use esker_model::{Epoch, Region, RegionId, memcomparable};
+use esker_raftstore::{RequestError, StoreHandle};
+use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
-use futures_util::future::BoxFuture;
 
 use crate::keys::KeyLayout;
+use crate::txn::holds_records;
 use crate::{Storage, StorageError};
 
-/// Where the ids of new regions come from: the placement driver.
-pub trait SplitIds: Send + Sync + 'static {
-    /// Ids for `count` regions that a split of `region` creates. The error says why there are
-    /// none.
-    fn split_ids(
-        &self,
-        region: Region,
-        count: u32,
-    ) -> BoxFuture<'static, Result<Vec<NewRegion>, String>>;
+/// The beginning of a raw key that stands for the raw keys around it. Its memcomparable form has one group.
+const RAW_PREFIX_BYTES: usize = 7;
+
+/// Where to cut a region that is to be cut at about these stored keys, which come from its data.
+///
+/// No cut lies among the versions of a key. And clients of transactions fail on a region whose bounds are not
+/// in memcomparable form. So where a region has both kinds of keys, the raw ones that are cut get regions of their own.
+pub fn cuts(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
+    let (mut cuts, mut fences) = (BTreeSet::new(), BTreeSet::new());
+    for key in keys {
+        match memcomparable::length(&key) {
+            Some(length) => drop(cuts.insert(key.slice(..length))),
+            None => {
+                fences.extend(around(&key));
+                cuts.insert(key);
+            }
+        }
+    }
+    if !fences.is_empty() && holds_records(&store.engine().snapshot(), &region.range) {
+        cuts.extend(fences.into_iter().take(MAX_SPLIT_KEYS.saturating_sub(cuts.len())));
+    }
+    cuts.into_iter().filter(|cut| cut != region.range.start() && region.contains(cut)).collect()
+}
+
+/// Memcomparable forms just below and just above the raw keys that begin like this one.
+fn around(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
+    let prefix = &key[..key.len().min(RAW_PREFIX_BYTES)];
+    let mut shorter =
+        (0..=prefix.len()).rev().map(|length| memcomparable::encode(&prefix[..length]));
+    let below = shorter.find(|form| &form[..] < key);
+    let last = prefix.iter().rposition(|byte| *byte != 0xff);
+    let above =
+        last.map(|last| memcomparable::encode(&[&prefix[..last], &[prefix[last] + 1]].concat()));
+    below.into_iter().chain(above)
+}
+
+/// Checks that a region may be cut at stored keys that somebody has named.
+///
+/// # Errors
+/// When one of them would part a key of transactions from its versions.
+pub fn check_cuts(region: RegionId, keys: &[Bytes]) -> Result<(), RequestError> {
+    let has_version =
+        |key: &&Bytes| memcomparable::length(key).is_some_and(|length| length < key.len());
+    keys.iter().find(has_version).map_or(Ok(()), |key| {
+        let reason = format!("{} lies among the versions of a transaction's key", display_key(key));
+        Err(RequestError::Split { region, reason })
+    })
 }
 
 impl Storage {
@@ -30,8 +73,10 @@ impl Storage {
         epoch: Epoch,
         keys: Vec<Bytes>,
     ) -> Result<Vec<Region>, StorageError> {
-        let ids =
-            async |region: &Region, count| self.shared.ids.split_ids(region.clone(), count).await;
+        check_cuts(region, &keys)?;
+        let ids = async |region: &Region, count| {
+            self.shared.cluster.split_ids(region.clone(), count).await
+        };
         Ok(self.shared.store.split(region, epoch, keys, ids).await?)
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use esker_model::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term, Timestamp};
 use esker_raftstore::{RegionSnapshot, RequestContext, RequestError, WriteTag};
 use esker_rpc::proto::kvrpcpb::Context;
 
@@ -16,6 +16,13 @@ pub struct Target {
     pub context: RequestContext,
     /// How the keys of the request are stored.
     pub layout: KeyLayout,
+    /// For a read that asks no leader: the entry that the replica's data must have.
+    pub stale: Option<LogIndex>,
+}
+
+/// The context of a request of this store to a region's leader.
+pub(crate) fn context_of(region: RegionId, epoch: Epoch) -> Context {
+    Context { region_id: region.0, region_epoch: Some(epoch.into()), ..Context::default() }
 }
 
 impl Storage {
@@ -30,11 +37,7 @@ impl Storage {
             // Without a context, the request names no region either.
             return Err(RequestError::RegionNotFound(RegionId(0)).into());
         };
-        // Most clients leave the cluster's id out.
-        if context.cluster_id != 0 && context.cluster_id != self.shared.cluster_id {
-            let (asked, here) = (context.cluster_id, self.shared.cluster_id);
-            return Err(StorageError::OtherCluster { asked, here });
-        }
+        self.check_cluster(Some(context))?;
         let here = self.shared.store.store_id();
         if let Some(asked) = context.peer.map(|peer| StoreId(peer.store_id))
             && asked.0 != 0
@@ -65,8 +68,19 @@ impl Storage {
                 horizon: LogIndex(tag.horizon),
                 now_s: self.now_s(),
             }),
+            uses_reserve: false,
         };
-        Ok(Target { region, context, layout })
+        Ok(Target { region, context, layout, stale: None })
+    }
+
+    /// Checks that a request is not for another cluster. Most clients leave the cluster's id out.
+    pub(crate) fn check_cluster(&self, context: Option<&Context>) -> Result<(), StorageError> {
+        match (context.map_or(0, |context| context.cluster_id), self.shared.cluster_id) {
+            (asked, here) if asked != 0 && asked != here => {
+                Err(StorageError::OtherCluster { asked, here })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The value of one key of the region, linearizable.
@@ -84,9 +98,27 @@ impl Storage {
         Ok(view.get(cf, key)?)
     }
 
-    /// A linearizable view of the region's data.
+    /// A view of the region's data, which is linearizable unless the target is stale.
     pub(crate) async fn view(&self, target: Target) -> Result<RegionSnapshot, StorageError> {
-        Ok(self.shared.store.snapshot(target.region, target.context).await?)
+        let (store, region) = (&self.shared.store, target.region);
+        let Some(index) = target.stale else {
+            return Ok(store.snapshot(region, target.context).await?);
+        };
+        let replica = store.delegates().get(region).ok_or(RequestError::RegionNotFound(region))?;
+        match replica.view_here(store.engine()) {
+            Some((view, applied))
+                if index <= applied
+                    && view.descriptor().epoch.is_same_range(target.context.epoch) =>
+            {
+                Ok(view)
+            }
+            _ => Err(RequestError::DataIsNotReady {
+                region,
+                peer: replica.peer(),
+                safe_ts: Timestamp::ZERO,
+            }
+            .into()),
+        }
     }
 }
 

@@ -239,6 +239,19 @@ impl Stores {
     }
 }
 
+impl super::KvClient {
+    /// Sends a request to a store in another process, once, and without a time limit. Stores ask each other so.
+    ///
+    /// # Errors
+    /// Why there is no reply.
+    #[doc(hidden)]
+    pub async fn ask_store(&self, store: StoreId, request: Request) -> Result<Reply, String> {
+        let connection =
+            self.shared.remote.connection(store).await.map_err(|error| error.reason())?;
+        connection.send(request, &AtomicBool::new(false)).await.map_err(|error| error.reason())
+    }
+}
+
 /// Asks a store whether its regions remember tagged writes. Every TiKV answers the command. A store
 /// that does not know the field leaves it out.
 async fn remembers_writes(batch: &BatchStream) -> Result<bool, String> {

@@ -122,6 +122,10 @@ impl Applier {
                     let end = end.filter(|_| !broken!(RangeEndsAtItsEnd));
                     self.batch.delete_range(*cf, start, end);
                 }
+                Mutation::Collected { safe_point, .. } => {
+                    self.delegates.collects(*safe_point);
+                    continue;
+                }
                 Mutation::CompareAndSwap(swap) => {
                     return self.compare_and_swap(progress, swap, notice).map(Some);
                 }

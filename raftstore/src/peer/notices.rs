@@ -39,6 +39,7 @@ impl Peer {
     /// Entries are applied. Effects on the region's shape are the worker's to carry out first.
     pub fn on_applied(&mut self, notice: &AppliedNotice) {
         self.applied = notice.applied;
+        self.publish_applied();
         self.reports.count_writes(notice);
         self.delegate.size().add_written(notice.written_bytes);
         for effect in &notice.effects {
@@ -126,6 +127,7 @@ impl Peer {
             self.me = *me;
         }
         self.set_descriptor(descriptor);
+        self.publish_applied();
         self.group.snapshot_installed(now, meta.index);
         self.count_log();
     }

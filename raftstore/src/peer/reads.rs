@@ -171,7 +171,9 @@ impl Reads {
             let Some((_, view, reads)) = places.ahead.pop_front() else { break };
             for read in reads {
                 let answer = if read.context.epoch.is_same_range(descriptor.epoch) {
-                    Ok(RegionSnapshot::new(view.clone(), descriptor.clone(), delegate.clone()))
+                    let view =
+                        RegionSnapshot::new(view.clone(), descriptor.clone(), delegate.clone());
+                    Ok(view.of_leader(read.context.term))
                 } else {
                     Err(RequestError::epoch_not_match(descriptor))
                 };

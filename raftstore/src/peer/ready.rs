@@ -69,6 +69,7 @@ impl Peer {
         self.keep_to_memory();
         self.watch_disk(now, out);
         self.serve_confirmed(&shared.kv);
+        self.delegate.position().set_committed(self.group.commit_index());
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.
         self.publish_lease();
@@ -139,6 +140,7 @@ impl Peer {
             out.log.persisted.push(Persisted { what, messages });
         }
         if let Some((meta, data)) = ready.snapshot {
+            shared.delegates.installs_snapshot();
             self.install(meta, data, out)?;
         }
         if let Some(last) = ready.committed.last() {
@@ -333,6 +335,7 @@ impl Peer {
         let task = self.snapshots.install(self.generation, meta, data)?;
         // Before the task leaves: a reader under the lease would find part of the data.
         self.delegate.withdraw_lease();
+        self.delegate.position().withdraw();
         self.writes.replaced_up_to(index, term);
         out.apply.push((self.id, task));
         Ok(())

@@ -18,7 +18,11 @@ impl Peer {
     pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &Space) {
         self.arrived += 1;
         let checked = self.check_write(&request);
-        match checked.and_then(|()| self.check_room(now, space, &request.mutations)) {
+        let has_room = |()| match request.context.uses_reserve {
+            true => Ok(()),
+            false => self.check_room(now, space, &request.mutations),
+        };
+        match checked.and_then(has_room) {
             Ok(()) => {
                 for mutation in &request.mutations {
                     self.delegate.load().count(mutation.bytes() as u64, || match mutation.keys() {
@@ -74,8 +78,10 @@ impl Peer {
         Err(RequestError::KeyNotInRegion { region: self.id, key, range })
     }
 
-    pub fn on_read(&mut self, request: ReadRequest, space: &Space) {
+    pub fn on_read(&mut self, mut request: ReadRequest, space: &Space) {
         self.arrived += 1;
+        // For its view: see `RegionSnapshot::term`.
+        request.context.term = self.leads().then(|| self.group.term());
         match self.check_read(&request.context, space) {
             Ok(()) => self.reads.push(request),
             Err(error) => {
@@ -232,7 +238,19 @@ impl Peer {
     }
 
     pub(super) fn confirm_waiting_reads(&mut self, now: Time) {
-        let Some((number, reads)) = self.reads.next_round() else { return };
+        let Some((number, mut reads)) = self.reads.next_round() else { return };
+        // This peer may have been deposed since they came. It could ask the next leader for an index. But what a
+        // reader has told this store, because it led, the next leader does not know (tikv#9721).
+        let reign = self.leads().then(|| self.group.term());
+        let is_late =
+            |read: &mut ReadRequest| !read.context.replica_read && read.context.term != reign;
+        let late: Vec<_> = reads.extract_if(.., is_late).collect();
+        if !late.is_empty() {
+            self.refuse_reads(late);
+        }
+        if reads.is_empty() {
+            return;
+        }
         match self.group.read_index(now, number) {
             Ok(()) => self.reads.await_confirmation(number, reads),
             Err(_) => self.refuse_reads(reads),

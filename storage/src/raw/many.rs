@@ -11,8 +11,8 @@ use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::room::Room;
 use esker_rpc::service::Caller;
 
-use super::pairs::Pairs;
 use super::{family, malformed};
+use crate::pairs::Pairs;
 use crate::reads::{Read, Turn};
 use crate::target::check_key;
 use crate::{Storage, StorageError};

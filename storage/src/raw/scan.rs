@@ -14,9 +14,9 @@ use esker_rpc::room::{ConnectionRoom, Room};
 use esker_rpc::service::{Caller, ScanHabit};
 
 use super::family;
-use super::pairs::Pairs;
 use super::walk::{Direction, Walk, asked, holds_the_last_key};
 use crate::keys::KeyLayout;
+use crate::pairs::Pairs;
 use crate::reads::{Read, Turn};
 use crate::target::Target;
 use crate::{Storage, StorageError};

@@ -19,11 +19,10 @@ use esker_rpc::proto::kvrpcpb::{Context, RawScanRequest, RawScanResponse};
 use esker_rpc::proto::metapb;
 use esker_rpc::service::{Answered, Caller, Reply, StoreService as _};
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::*;
-use crate::SplitIds;
+use crate::cluster::{Asked, Cluster};
 
 const REGION: RegionId = RegionId(7);
 
@@ -45,9 +44,37 @@ impl Outbox for Nowhere {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-impl SplitIds for Nowhere {
-    fn split_ids(&self, _: Region, _: u32) -> BoxFuture<'static, Result<Vec<NewRegion>, String>> {
-        Box::pin(std::future::ready(Err("nothing is split here".to_owned())))
+fn nobody<T: Send + 'static>() -> Asked<'static, T> {
+    Box::pin(std::future::ready(Err("there is nobody to ask".to_owned())))
+}
+
+impl Cluster for Nowhere {
+    fn split_ids(&self, _: Region, _: u32) -> Asked<'_, Vec<NewRegion>> {
+        nobody()
+    }
+
+    fn timestamp(&self) -> Asked<'_, esker_model::Timestamp> {
+        nobody()
+    }
+
+    fn safe_point(&self) -> Asked<'_, esker_model::Timestamp> {
+        nobody()
+    }
+
+    fn stores(&self) -> Asked<'_, Vec<StoreId>> {
+        nobody()
+    }
+
+    fn end_async_commit(&self, _: esker_rpc::proto::kvrpcpb::LockInfo) -> Asked<'_, ()> {
+        nobody()
+    }
+
+    fn ask(
+        &self,
+        _: StoreId,
+        _: esker_rpc::service::Request,
+    ) -> Asked<'_, esker_rpc::service::Reply> {
+        nobody()
     }
 }
 

@@ -1,8 +1,12 @@
 //! The pairs of an answer that may become large.
 
 use bytes::{Bytes, BytesMut};
-use esker_rpc::proto::kvrpcpb::KvPair;
+use esker_rpc::proto::kvrpcpb::{KeyError, KvPair};
 use esker_rpc::room::MAX_ANSWER_BYTES;
+use prost::Message;
+
+use crate::StorageError;
+use crate::reads::Turn;
 
 /// The first block has this size, and each further one twice that of the one before.
 const FIRST_BLOCK_BYTES: usize = 4 << 10;
@@ -17,7 +21,7 @@ const LAST_DOUBLED_BYTES: usize = 1 << 20;
 /// is so large that every allocator gets it from the system and gives it back. Of such a block, only
 /// what is written takes memory.
 #[derive(Debug, Default)]
-pub(super) struct Pairs {
+pub(crate) struct Pairs {
     pairs: Vec<KvPair>,
     block: BytesMut,
     /// Of the present block, as it was made.
@@ -29,9 +33,31 @@ impl Pairs {
         self.pairs.len()
     }
 
-    pub fn push(&mut self, key: &[u8], value: &[u8]) {
+    pub fn push(&mut self, key: &[u8], value: &[u8]) -> &mut KvPair {
         let (key, value) = (self.copy(key), self.copy(value));
-        self.pairs.push(KvPair { key, value, ..KvPair::default() });
+        self.pairs.push_mut(KvPair { key, value, ..KvPair::default() })
+    }
+
+    /// Adds a key that cannot be read, if there is room for the reason.
+    pub fn push_error(
+        &mut self,
+        turn: &mut Turn,
+        key: &[u8],
+        error: Box<KeyError>,
+    ) -> Result<(), StorageError> {
+        turn.add_pair(key.len(), size_of::<KeyError>() + error.encoded_len())?;
+        self.push(key, &[]).error = Some(error);
+        Ok(())
+    }
+
+    /// Adds pairs that have their memory already.
+    pub fn extend(&mut self, pairs: impl Iterator<Item = KvPair>) {
+        self.pairs.extend(pairs);
+    }
+
+    /// The pairs so far. Further ones lie behind them in the same block.
+    pub fn take(&mut self) -> Vec<KvPair> {
+        std::mem::take(&mut self.pairs)
     }
 
     fn copy(&mut self, bytes: &[u8]) -> Bytes {

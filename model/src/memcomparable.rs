@@ -1,0 +1,102 @@
+//! The form of keys that sorts as the keys do, also when something follows it.
+//!
+//! Keys of transactions, and all keys in a key space, are stored in this form. So are the bounds of
+//! the regions that hold them. The form has groups of eight bytes, each followed by a marker: 255
+//! less the number of padding bytes in the group. The last group has at least one. So no form begins
+//! with another one, and the versions of a key, which follow its form, lie together.
+//!
+//! ```
+//! use esker_model::memcomparable::{decode, encode};
+//!
+//! assert_eq!(&encode(b"abc")[..], b"abc\0\0\0\0\0\xfa");
+//! assert_eq!(decode(&encode(b"abc")), Some(b"abc".to_vec()));
+//! ```
+
+use bytes::Bytes;
+
+/// Bytes of a key that share one marker.
+const GROUP: usize = 8;
+
+/// The memcomparable form of a key.
+pub fn encode(key: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity((key.len() / GROUP + 1) * (GROUP + 1));
+    for at in (0..=key.len()).step_by(GROUP) {
+        let group = &key[at..key.len().min(at + GROUP)];
+        out.extend_from_slice(group);
+        let pad = GROUP - group.len();
+        out.resize(out.len() + pad, 0);
+        out.push(0xFF - u8::try_from(pad).expect("at most eight"));
+    }
+    out.into()
+}
+
+/// The length of the memcomparable form with which `stored` begins; `None` if it begins with none.
+pub fn length(stored: &[u8]) -> Option<usize> {
+    let mut groups = stored.chunks_exact(GROUP + 1).enumerate();
+    let (before, last) = groups.find(|(_, group)| group[GROUP] != 0xFF)?;
+    let used = GROUP.checked_sub(usize::from(0xFF - last[GROUP]))?;
+    last[used..GROUP].iter().all(|byte| *byte == 0).then_some((before + 1) * (GROUP + 1))
+}
+
+/// The key whose memcomparable form `stored` is; `None` if it is not such a form.
+pub fn decode(stored: &[u8]) -> Option<Vec<u8>> {
+    let mut key = Vec::with_capacity(stored.len());
+    decode_into(stored, &mut key).then_some(key)
+}
+
+/// The same in the place of what `key` holds. Returns whether `stored` is such a form.
+pub fn decode_into(stored: &[u8], key: &mut Vec<u8>) -> bool {
+    key.clear();
+    if length(stored) != Some(stored.len()) {
+        return false;
+    }
+    for group in stored.chunks_exact(GROUP + 1) {
+        key.extend_from_slice(&group[..GROUP - usize::from(0xFF - group[GROUP])]);
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn memcomparable_keys_are_as_the_protocol_says() {
+        assert_eq!(&encode(b"")[..], b"\0\0\0\0\0\0\0\0\xf7");
+        assert_eq!(&encode(b"12345678")[..], b"12345678\xff\0\0\0\0\0\0\0\0\xf7");
+    }
+
+    #[test]
+    fn what_is_no_memcomparable_form_is_no_key() {
+        for stored in [
+            &b""[..],
+            b"abc",
+            b"abcd\0\0\0\0\xfa",
+            b"abc\0\0\0\0\0\xff",
+            b"abc\0\0\0\0\0\x01",
+            b"abc\0\0\0\0\0\xfaabc\0\0\0\0\0\xfa",
+            b"12345678\xff",
+        ] {
+            assert_eq!(decode(stored), None, "{stored:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn forms_sort_as_the_keys_do_and_read_back(one: Vec<u8>, other: Vec<u8>) {
+            let stored = encode(&one);
+            prop_assert_eq!(stored.cmp(&encode(&other)), one.cmp(&other));
+            prop_assert_eq!(length(&[&stored[..], &other].concat()), Some(stored.len()));
+            prop_assert_eq!(decode(&stored), Some(one));
+        }
+
+        #[test]
+        fn whatever_is_stored_makes_no_panic(stored: Vec<u8>) {
+            if let Some(key) = decode(&stored) {
+                prop_assert_eq!(&encode(&key)[..], &stored[..]);
+            }
+        }
+    }
+}

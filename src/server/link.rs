@@ -1,0 +1,52 @@
+//! How the requests of a store reach the rest of its cluster.
+
+use esker_client::{KvClient, PlacementClient, TxnClient};
+use esker_model::{NewRegion, Region, StoreId, Timestamp};
+use esker_rpc::proto::kvrpcpb::LockInfo;
+use esker_rpc::proto::pdpb::SplitReason;
+use esker_rpc::service::{Reply, Request};
+use esker_storage::cluster::{Asked, Cluster};
+
+/// The placement driver and the other stores, by way of a client.
+pub struct ClusterLink(KvClient);
+
+impl ClusterLink {
+    pub fn new(placement: PlacementClient) -> ClusterLink {
+        ClusterLink(KvClient::new(placement, []))
+    }
+}
+
+fn asked<'a, T, E: ToString>(call: impl Future<Output = Result<T, E>> + Send + 'a) -> Asked<'a, T> {
+    Box::pin(async { call.await.map_err(|error| error.to_string()) })
+}
+
+impl Cluster for ClusterLink {
+    fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>> {
+        asked(async move {
+            self.0.placement().ask_batch_split(&region, count, SplitReason::Admin).await
+        })
+    }
+
+    fn timestamp(&self) -> Asked<'_, Timestamp> {
+        asked(self.0.placement().tso(1))
+    }
+
+    fn safe_point(&self) -> Asked<'_, Timestamp> {
+        asked(async { self.0.placement().gc_safe_point().await.map(Timestamp) })
+    }
+
+    fn stores(&self) -> Asked<'_, Vec<StoreId>> {
+        asked(async {
+            let stores = self.0.placement().get_stores(true).await;
+            stores.map(|stores| stores.iter().map(|store| StoreId(store.id)).collect())
+        })
+    }
+
+    fn end_async_commit(&self, lock: LockInfo) -> Asked<'_, ()> {
+        asked(async { TxnClient::new(self.0.clone()).evict(lock).await })
+    }
+
+    fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply> {
+        asked(self.0.ask_store(store, request))
+    }
+}

@@ -1,0 +1,31 @@
+//! What a store needs of the rest of its cluster to answer requests.
+
+use esker_model::{NewRegion, Region, StoreId, Timestamp};
+use esker_rpc::proto::kvrpcpb::LockInfo;
+use esker_rpc::service::{Reply, Request};
+use futures_util::future::BoxFuture;
+
+/// The answer of placement or of another store, or why there is none. It may take any time: the caller
+/// sets the limit.
+pub type Asked<'a, T> = BoxFuture<'a, Result<T, String>>;
+
+/// The placement driver and the other stores.
+pub trait Cluster: Send + Sync + 'static {
+    /// Ids for `count` regions that a split of `region` creates.
+    fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>>;
+
+    /// A timestamp after all that were handed out before this call.
+    fn timestamp(&self) -> Asked<'_, Timestamp>;
+
+    /// The safe point of garbage collection, no older than it was at this call.
+    fn safe_point(&self) -> Asked<'_, Timestamp>;
+
+    /// The stores that have not left the cluster.
+    fn stores(&self) -> Asked<'_, Vec<StoreId>>;
+
+    /// Commits or rolls back the async commit of this lock, on all its keys, as a client would.
+    fn end_async_commit(&self, lock: LockInfo) -> Asked<'_, ()>;
+
+    /// Sends a request to another store, once.
+    fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply>;
+}

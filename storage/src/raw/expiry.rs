@@ -1,0 +1,170 @@
+//! The removal of raw values whose time to live is over.
+//!
+//! The leader removes each by a compare-and-swap that expects no live value. So every replica decides alike, and a
+//! value that was written meanwhile stays.
+//!
+//! A leader knows when the first of the values expires that it has written itself. For those of other leaders it
+//! reads the region once, slowly: at once on a store that has met such values, and otherwise when it has led for
+//! ten minutes.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_model::{RegionId, Term};
+use esker_raftstore::raw_value::StoredValue;
+use esker_raftstore::state::bounds;
+use esker_raftstore::{CompareAndSwap, Mutation, RegionSnapshot, Swap};
+use futures_util::TryFutureExt;
+use futures_util::future::try_join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::malformed;
+use crate::sweep::{self, ROUND};
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// Values that are removed at the same time, and bytes that are read in one view.
+const MAX_KEYS: usize = 256;
+const MAX_READ_BYTES: usize = 4 << 20;
+
+/// How long a region is led before it is searched, on a store that has met no value that expires.
+const SEARCH_AFTER: Duration = Duration::from_secs(600);
+
+/// Every so many rounds a store looks which regions it has begun to lead.
+const ROUNDS_BETWEEN_LOOKS: u64 = 30;
+
+/// A region rests so many times as long as its sweep took, in which it was read as a whole.
+const REST: u32 = 4;
+
+/// What a store knows of values that expire.
+#[derive(Default)]
+pub(crate) struct Expiries {
+    /// When the first one of a region does, in seconds since 1970.
+    first: Mutex<HashMap<RegionId, u64>>,
+    are_used: AtomicBool,
+}
+
+impl Expiries {
+    /// The region has a value that expires then.
+    pub(super) fn note(&self, region: RegionId, at_s: u64) {
+        self.are_used.store(true, Relaxed);
+        self.first
+            .lock()
+            .entry(region)
+            .and_modify(|first| *first = at_s.min(*first))
+            .or_insert(at_s);
+    }
+}
+
+/// One region, for as long as it has the same leader and range.
+struct Reign {
+    of: (Term, u64),
+    since: Instant,
+    is_searched: bool,
+    rests_until: Instant,
+}
+
+/// What a look at a part of a region has found.
+struct Expired {
+    keys: Vec<Bytes>,
+    /// Where to go on.
+    rest: Option<Bytes>,
+    /// When the first of the others expires.
+    next_s: Option<u64>,
+}
+
+impl Storage {
+    /// Removes values as they expire, for ever.
+    pub(crate) async fn remove_expired(&self) {
+        let (expiries, mut reigns) = (&self.shared.expiries, HashMap::<RegionId, Reign>::new());
+        for round in 1u64.. {
+            sleep(ROUND).await;
+            let now_s = self.now_s();
+            let is_due = expiries.first.lock().values().any(|first| *first <= now_s);
+            if !is_due && round % ROUNDS_BETWEEN_LOOKS != 0 {
+                continue;
+            }
+            let (now, mut before) = (Instant::now(), std::mem::take(&mut reigns));
+            // What is known to be due does not wait for the search of all regions.
+            let search_until = now + ROUND * ROUNDS_BETWEEN_LOOKS as u32 / 2;
+            for sweep::Led { target, term, .. } in self.led() {
+                let of = (term, target.context.epoch.version);
+                let known = before.remove(&target.region).filter(|known| known.of == of);
+                let mut reign =
+                    known.unwrap_or(Reign { of, since: now, is_searched: false, rests_until: now });
+                let is_due =
+                    expiries.first.lock().get(&target.region).is_some_and(|first| *first <= now_s);
+                let is_searched_now = !reign.is_searched
+                    && Instant::now() < search_until
+                    && (expiries.are_used.load(Relaxed) || now - reign.since >= SEARCH_AFTER);
+                if (is_due || is_searched_now) && reign.rests_until <= now {
+                    let (began, pause) =
+                        (Instant::now(), if is_due { sweep::KEEPING_UP } else { sweep::SEARCHING });
+                    expiries.first.lock().remove(&target.region);
+                    reign.is_searched = self.remove_expired_of(target, pause).await.is_ok();
+                    reign.rests_until = Instant::now() + began.elapsed() * REST / pause;
+                }
+                reigns.insert(target.region, reign);
+            }
+            expiries.first.lock().retain(|region, _| reigns.contains_key(region));
+        }
+    }
+
+    async fn remove_expired_of(&self, target: Target, pause: u32) -> Result<(), StorageError> {
+        let mut from = Some(Bytes::new());
+        while let Some(start) = from {
+            let now_s = self.now_s();
+            let found =
+                self.sweep_step(target, pause, move |view| find(view, &start, now_s)).await?;
+            from = found.rest;
+            if let Some(next_s) = found.next_s {
+                self.shared.expiries.note(target.region, next_s);
+            }
+            let removals = found.keys.into_iter().map(|key| {
+                let swap = CompareAndSwap {
+                    cf: Cf::Default,
+                    key,
+                    expected: None,
+                    then: Swap::Delete,
+                    now_s,
+                };
+                self.store().write(
+                    target.region,
+                    target.context,
+                    vec![Mutation::CompareAndSwap(swap)],
+                )
+            });
+            let removals = try_join_all(removals).err_into();
+            let removed = sweep::in_time(target, removals).await?.len();
+            metrics::counter!("esker_raw_expired_removed_total").increment(removed as u64);
+        }
+        Ok(())
+    }
+}
+
+fn find(view: &RegionSnapshot, from: &[u8], now_s: u64) -> Result<Expired, StorageError> {
+    let (start, end) = bounds(&view.descriptor().range);
+    let mut pairs = view.uncounted().iter_uncached(Cf::Default, start, end);
+    pairs.seek(from.max(start));
+    let (mut found, mut bytes) = (Expired { keys: Vec::new(), rest: None, next_s: None }, 0);
+    while pairs.valid()? {
+        let (key, stored) = (pairs.key(), pairs.value());
+        if bytes >= MAX_READ_BYTES || found.keys.len() >= MAX_KEYS {
+            found.rest = Some(Bytes::copy_from_slice(key));
+            break;
+        }
+        bytes += key.len() + stored.len();
+        let value = StoredValue::read(stored).map_err(|error| malformed(error, key))?;
+        match value.expires_at {
+            Some(_) if !value.is_live(now_s) => found.keys.push(Bytes::copy_from_slice(key)),
+            Some(at_s) => found.next_s = Some(found.next_s.map_or(at_s, |next| next.min(at_s))),
+            None => {}
+        }
+        pairs.next();
+    }
+    Ok(found)
+}

@@ -1,0 +1,96 @@
+//! Transactions: Percolator (Peng and Dabek, OSDI 2010) on many versions of each key, with TiKV's
+//! pessimistic locks, async commit and one-phase commit. `docs/transactions.md` explains the whole.
+//!
+//! A store is no coordinator. It decides each request on one view of one region, and writes one atomic
+//! command.
+//!
+//! | module | what it owns |
+//! |---|---|
+//! | `key`, `record` | how locks, versions and values are stored |
+//! | `reader`, `changes` | the records of one key in a view, and what a command changes of them |
+//! | `latches`, `scheduler` | the order of commands on the same key, from their view until they are applied |
+//! | `commands` | requests that write: a file each, which opens with its cases |
+//! | `reads` | requests that read |
+//! | `memory` | the largest timestamp that was read, and locks that are not applied yet |
+//! | `oracle` | what is known of placement's time and of its safe point |
+//! | `waits`, `deadlock` | requests that wait for a lock, and cycles among them |
+//! | `closed` | up to which timestamp a replica can be read without its leader |
+//! | `gc` | the removal of versions that nobody can read |
+//! | `apart` | that no key is both raw and transactional |
+//! | `key_error` | why a request was not carried out for a key |
+
+pub(crate) mod apart;
+mod changes;
+pub(crate) mod closed;
+pub(crate) mod commands;
+pub(crate) mod deadlock;
+pub(crate) mod gc;
+mod key;
+pub(crate) mod key_error;
+mod latches;
+mod memory;
+mod oracle;
+mod reader;
+pub(crate) mod reads;
+mod record;
+mod scheduler;
+mod waits;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use esker_engine::{Cf, KvSnapshot};
+use esker_model::KeyRange;
+use esker_raftstore::state::bounds;
+
+use crate::Storage;
+
+/// What the transactions of a store share. None of it is durable.
+#[derive(Default)]
+pub(crate) struct Transactions {
+    scheduler: scheduler::Scheduler,
+    memory: Arc<memory::MemoryLocks>,
+    oracle: oracle::Oracle,
+    waits: Arc<waits::Waits>,
+    closed: closed::Closed,
+    /// Until a store has met a transaction, it does nothing for them in the background.
+    is_used: AtomicBool,
+}
+
+impl Transactions {
+    fn is_used(&self) -> bool {
+        self.is_used.load(Relaxed)
+    }
+
+    fn set_used(&self) {
+        if !self.is_used() {
+            self.is_used.store(true, Relaxed);
+        }
+    }
+}
+
+impl Storage {
+    fn txn(&self) -> &Transactions {
+        &self.shared.transactions
+    }
+
+    /// Whether this store has met a transaction, be it only as a follower.
+    fn has_transactions(&self) -> bool {
+        if !self.txn().is_used()
+            && holds_records(&self.store().engine().snapshot(), &KeyRange::all())
+        {
+            self.txn().set_used();
+        }
+        self.txn().is_used()
+    }
+}
+
+/// Whether a range has locks or versions, or had very many.
+pub(crate) fn holds_records(view: &KvSnapshot, range: &KeyRange) -> bool {
+    let (start, end) = bounds(range);
+    [Cf::Write, Cf::Lock].into_iter().any(|cf| {
+        let mut records = view.iter_briefly(cf, start, end);
+        records.seek_to_first();
+        records.valid().unwrap_or(true)
+    })
+}

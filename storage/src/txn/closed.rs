@@ -1,0 +1,230 @@
+//! Closed timestamps: up to where a replica can be read without its leader.
+//!
+//! Once a second a store **closes** one timestamp for all regions that it leads. It gets the timestamp from
+//! placement, does what it would do before a read of all keys at it, and then notes how far each region that
+//! has a lease is committed. A replica that has applied so far has the locks or the versions of every transaction
+//! that commits at that timestamp or before:
+//!
+//! - One of two phases had all its locks before it got its commit timestamp, which was before this one.
+//! - A computed commit timestamp is above this one from now on, also under later leaders, which ask placement.
+//!
+//! The other stores ask for that once a second, and are told only of regions that have changed. So a region at rest
+//! costs no message, no entry and no turn of its worker: only a look at its lease in memory.
+
+mod announced;
+mod heard;
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_engine::Cf;
+use esker_model::{KeyRange, LogIndex, PeerId, RegionId, StoreId, Timestamp};
+use esker_mutants::broken;
+use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::state::bounds;
+use esker_raftstore::{ReadDelegate, RequestError};
+use esker_rpc::proto::kvrpcpb::*;
+use futures_util::future::join_all;
+use parking_lot::{Mutex, RwLock};
+use tokio::time::{sleep, timeout};
+
+use self::announced::Announced;
+use self::heard::Heard;
+use super::key;
+use super::memory::Span;
+use super::record::Lock;
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// The pause between two rounds.
+const ROUND: Duration = Duration::from_secs(1);
+
+/// How long a round waits for memory locks. A region that still has one then is left out.
+const APPLIED_WITHIN: Duration = Duration::from_millis(200);
+
+/// Every so many rounds a store forgets what it knows of regions that have left it.
+const ROUNDS_BETWEEN_TIDYING: u64 = 60;
+
+#[derive(Default)]
+pub(super) struct Closed {
+    announced: Mutex<Announced>,
+    /// By the store that closed it, which may be this one.
+    heard: RwLock<HashMap<StoreId, Heard>>,
+}
+
+impl Closed {
+    /// The timestamp up to which this replica can be read, and the entry that a view must have for that.
+    fn of(&self, replica: &ReadDelegate) -> (Timestamp, LogIndex) {
+        let (region, applied) = (replica.descriptor(), replica.position().applied());
+        self.heard
+            .read()
+            .values()
+            .filter_map(|heard| heard.reached(&region, applied))
+            .max()
+            .unwrap_or_default()
+    }
+}
+
+impl Storage {
+    /// Closes timestamps, and learns which ones others have closed, for ever.
+    pub(crate) async fn close_timestamps(&self) {
+        for round in 1u64.. {
+            if self.has_transactions() {
+                let mut leaders = BTreeSet::new();
+                self.store().delegates().for_each(|region| leaders.extend(region.leader()));
+                let here = self.store().store_id();
+                leaders.remove(&here);
+                let own = async {
+                    // Placement may be away. Then nothing is closed until it is back.
+                    let _ = self.close().await;
+                    self.hear(here).await;
+                };
+                tokio::join!(own, join_all(leaders.into_iter().map(|store| self.hear(store))));
+                if round % ROUNDS_BETWEEN_TIDYING == 0 {
+                    self.tidy();
+                }
+            }
+            sleep(ROUND).await;
+        }
+    }
+
+    async fn close(&self) -> Result<(), StorageError> {
+        let ts = self.fresh_timestamp(RegionId(0)).await?;
+        let (memory, mut unapplied) = (&self.txn().memory, Vec::new());
+        if !broken!(ClosingIsARead) {
+            let _ =
+                timeout(APPLIED_WITHIN, memory.before_read(ts, Span::Ranges(&[KeyRange::all()])))
+                    .await;
+            unapplied = memory.unapplied(ts);
+        }
+        let (now, mut led) = (self.store().clock().now(), Vec::new());
+        self.store().delegates().for_each(|region| {
+            if region.leads() {
+                led.extend(region.led_up_to(now));
+            }
+        });
+        led.retain(|(region, _)| {
+            let first = unapplied.partition_point(|key| key < region.range.start());
+            unapplied.get(first).is_none_or(|key| !region.contains(key))
+        });
+        self.txn().closed.announced.lock().close(ts, led);
+        Ok(())
+    }
+
+    async fn hear(&self, store: StoreId) {
+        let heard = &self.txn().closed.heard;
+        let known_ts = heard.read().get(&store).map_or(0, |heard| heard.ts().0);
+        let request = ClosedTimestampsRequest {
+            context: None,
+            store_id: self.store().store_id().0,
+            known_ts,
+        };
+        if let Ok(Ok(answer)) = timeout(HOLD_PATIENCE, self.ask(store, request)).await
+            && answer.region_error.is_none()
+        {
+            let applied = |region| {
+                self.store().delegates().get(region).map(|known| known.position().applied())
+            };
+            heard.write().entry(store).or_default().take(answer, applied);
+        }
+    }
+
+    fn tidy(&self) {
+        let is_here = |region| self.store().delegates().get(region).is_some();
+        self.txn().closed.heard.write().retain(|_, heard| heard.tidy(is_here));
+        self.forget_synced();
+    }
+
+    /// Has `target` lead to this replica's own data, for a read at `ts`, and returns the replica. Returns nothing
+    /// where it leads, or is not here: then the read is an ordinary one.
+    ///
+    /// # Errors
+    /// When the timestamp is not closed here.
+    pub(super) fn aim_at_closed(
+        &self,
+        target: &mut Target,
+        ts: Timestamp,
+    ) -> Result<Option<PeerId>, RequestError> {
+        let replica = self.store().delegates().get(target.region);
+        let Some(replica) = replica.filter(|replica| !replica.leads()) else { return Ok(None) };
+        let (region, peer) = (replica.descriptor(), replica.peer());
+        if !region.epoch.is_same_range(target.context.epoch) {
+            return Err(RequestError::EpochNotMatch {
+                region: region.id,
+                current: vec![(*region).clone()],
+            });
+        }
+        if region.has_witness_on(self.store().store_id()) {
+            return Err(RequestError::IsWitness(region.id));
+        }
+        let (safe_ts, index) = self.txn().closed.of(&replica);
+        // What is closed for another range says nothing of this one.
+        let is_same = Arc::ptr_eq(&region, &replica.descriptor());
+        if (ts > safe_ts || !is_same) && !broken!(StaleReadNeedsClosedTimestamp) {
+            return Err(RequestError::DataIsNotReady { region: region.id, peer, safe_ts });
+        }
+        target.stale = Some(index);
+        Ok(Some(peer))
+    }
+}
+
+/// What this store has closed, for another one.
+pub(crate) async fn closed_timestamps(
+    storage: &Storage,
+    request: ClosedTimestampsRequest,
+) -> Result<ClosedTimestampsResponse, StorageError> {
+    storage.txn().set_used();
+    Ok(storage
+        .txn()
+        .closed
+        .announced
+        .lock()
+        .since(Timestamp(request.known_ts), StoreId(request.store_id)))
+}
+
+/// `GetStoreSafeTS`: a timestamp at which all replicas here of a range can be read, without meeting a lock. It is 0
+/// where there is none.
+pub(crate) async fn store_safe_ts(
+    storage: &Storage,
+    request: StoreSafeTsRequest,
+) -> Result<StoreSafeTsResponse, StorageError> {
+    storage.txn().set_used();
+    let asked = request.key_range.unwrap_or_default();
+    let Some(range) = key::range(&asked.start_key, &asked.end_key) else {
+        return Ok(Default::default());
+    };
+    let here = storage.clone();
+    let least = move || {
+        let (store, mut replicas) = (here.store(), Vec::new());
+        store.delegates().for_each(|replica| {
+            let region = replica.descriptor();
+            if region.is_initialized()
+                && region.range.overlaps(&range)
+                && !region.has_witness_on(store.store_id())
+            {
+                replicas.push(replica.clone());
+            }
+        });
+        let mut least = replicas
+            .iter()
+            .map(|replica| here.txn().closed.of(replica).0)
+            .min()
+            .unwrap_or_default();
+        let (start, end) = bounds(&range);
+        let mut locks = store.engine().snapshot().iter(Cf::Lock, start, end);
+        locks.seek_to_first();
+        while least != Timestamp::ZERO && locks.valid()? {
+            let lock = Lock::decode(locks.key(), locks.value())?;
+            if lock.changes_data() {
+                least = least.min(lock.start_ts.previous());
+            }
+            locks.next();
+        }
+        Ok(least.0)
+    };
+    Ok(StoreSafeTsResponse {
+        safe_ts: storage.survey(RegionId(0), least).await?,
+        region_error: None,
+    })
+}

@@ -1,0 +1,191 @@
+//! `KvCheckTxnStatus`: what became of a transaction, by its primary key. One whose time is over is rolled back.
+//!
+//! | the primary has | answer | effect |
+//! |---|---|---|
+//! | a lock of it that names another primary | `primary_mismatch` | none (tidb#42937) |
+//! | the same, pessimistic, and the caller has met a prewritten one | as without a lock | the lock goes |
+//! | its lock of an async commit, unless `force_sync_commit` | alive, even if expired | none: the secondaries decide |
+//! | its pessimistic lock with a conflict, and its commit or rollback | that outcome | the lock goes |
+//! | its expired pessimistic lock, and the caller has met such a one | `TTLExpirePessimisticRollback` | the lock goes |
+//! | its expired lock | `TTLExpireRollback` | a protected rollback |
+//! | its lock with a `min_commit_ts` | alive, `MinCommitTSPushed` | it cannot commit at the caller's timestamp or before |
+//! | its lock without one | alive | none |
+//! | its commit, or its rollback | that outcome | the rollback is protected |
+//! | nothing, without `rollback_if_not_exist` | `txn_not_found` | none |
+//! | nothing, and the caller has met a pessimistic lock | `LockNotExistDoNothing` | none |
+//! | nothing | `LockNotExistRollback` | a protected rollback |
+//!
+//! `tikv-client` 0.4 and its forks cannot decide an async commit. Their readers never try. Their cleanup commits
+//! one that lacks a lock, and rolls back one of a single key. So for them the store ends an expired one first.
+
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::service::{Caller, ScanHabit};
+
+use super::rollback::roll_back;
+use crate::txn::key::Key;
+use crate::txn::key_error::txn_not_found;
+use crate::txn::reader::Outcome;
+use crate::txn::record::Lock;
+use crate::txn::scheduler::{Needs, Work};
+use crate::{Storage, StorageError};
+
+#[derive(Clone, Copy)]
+struct Check {
+    start_ts: Timestamp,
+    caller: Timestamp,
+    now: Timestamp,
+    rolls_back_missing: bool,
+    forces_two_phases: bool,
+    met_pessimistic: bool,
+    verifies_primary: bool,
+}
+
+pub(crate) async fn check_txn_status(
+    storage: &Storage,
+    request: CheckTxnStatusRequest,
+    caller: Caller,
+) -> Result<CheckTxnStatusResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let check = Check {
+        start_ts: storage.checked(target.region, request.lock_ts).await?,
+        caller: storage.checked_bound(target.region, request.caller_start_ts).await?,
+        now: storage.checked_bound(target.region, request.current_ts).await?,
+        rolls_back_missing: request.rollback_if_not_exist,
+        forces_two_phases: request.force_sync_commit,
+        met_pessimistic: request.resolving_pessimistic_lock,
+        verifies_primary: request.verify_is_primary,
+    };
+    for ts in [check.start_ts, check.caller, check.now] {
+        storage.txn().memory.raise(ts);
+    }
+    let primary = Key::new(&target, &request.primary_key)?;
+    let ask = || {
+        storage.execute(target, [primary.clone()], Needs::default(), move |mut work| {
+            check.decide(&mut work)
+        })
+    };
+    let status = ask().await?;
+    match status.lock_info {
+        Some(lock) if check.is_left_to_store(&lock, &caller) => {
+            storage.end_async_commit(target, *lock).await?;
+            ask().await
+        }
+        _ => Ok(status),
+    }
+}
+
+fn ended(action: Action) -> CheckTxnStatusResponse {
+    CheckTxnStatusResponse { action: action.into(), ..Default::default() }
+}
+
+fn committed(commit_ts: Timestamp) -> CheckTxnStatusResponse {
+    CheckTxnStatusResponse { commit_version: commit_ts.0, ..Default::default() }
+}
+
+fn alive(key: &Key, lock: &Lock, action: Action) -> CheckTxnStatusResponse {
+    // Clients take a time to live of 0 for a rollback.
+    let (lock_ttl, lock_info) = (lock.ttl_ms.max(1), Some(Box::new(lock.info(&key.plain))));
+    CheckTxnStatusResponse { lock_ttl, lock_info, ..ended(action) }
+}
+
+impl Check {
+    /// Whether this is the lock of an expired async commit, and the caller may be one that cannot decide it.
+    fn is_left_to_store(&self, lock: &LockInfo, caller: &Caller) -> bool {
+        let is_version_0_4 = caller.scans == ScanHabit::StopsOrWraps;
+        // SurrealDB's fork has no headers of its own. It asks only when it cleans up, and then so.
+        let may_be_fork = !self.verifies_primary
+            && self.rolls_back_missing
+            && (self.caller, self.now) == (Timestamp::ZERO, Timestamp::MAX);
+        let has_expired = self.now == Timestamp::MAX
+            || self.start_ts.physical().saturating_add(lock.lock_ttl) < self.now.physical();
+        lock.use_async_commit
+            && has_expired
+            && (is_version_0_4 || may_be_fork)
+            && !broken!(StoreEndsAsyncCommit)
+    }
+
+    fn decide(&self, work: &mut Work<'_>) -> Result<CheckTxnStatusResponse, StorageError> {
+        let key = &work.keys[0];
+        let Some(lock) = work.reader.own_lock(key, self.start_ts)? else {
+            return self.without_lock(work, key);
+        };
+        let is_other =
+            self.verifies_primary && lock.primary != key.plain && !broken!(PrimaryIsVerified);
+        if is_other && (!lock.is_pessimistic() || self.met_pessimistic) {
+            let mismatch = PrimaryMismatch { lock_info: Some(Box::new(lock.info(&key.plain))) };
+            return Err(KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }.into());
+        }
+        if is_other
+            || lock.with_conflict && work.reader.outcome(key, self.start_ts)? != Outcome::Open
+        {
+            work.changes.unlock(key);
+            return self.without_lock(work, key);
+        }
+        if lock.is_async && !self.forces_two_phases && !broken!(AsyncCommitDoesNotExpire) {
+            return Ok(alive(key, &self.with_all_keys(lock), Action::NoAction));
+        }
+        if !lock.has_expired(self.now) {
+            return Ok(self.push(work, key, lock));
+        }
+        // The transaction may go on with another primary.
+        if lock.is_pessimistic() && self.met_pessimistic {
+            work.changes.unlock(key);
+            return Ok(ended(Action::TtlExpirePessimisticRollback));
+        }
+        metrics::counter!("esker_txn_expired_total").increment(1);
+        Ok(roll_back(work, key, self.start_ts, true)?
+            .map_or_else(|| ended(Action::TtlExpireRollback), committed))
+    }
+
+    /// The Rust clients, when they clean up for a collection, take the commit timestamp of an async commit from its
+    /// secondaries alone. They would commit too early, and roll back a committed transaction that has one key. So
+    /// they get the primary among its secondaries, which does no other client any harm.
+    fn with_all_keys(&self, mut lock: Lock) -> Lock {
+        if (self.caller, self.now) == (Timestamp::ZERO, Timestamp::MAX) && !self.verifies_primary {
+            lock.secondaries.push(lock.primary.clone());
+        }
+        lock
+    }
+
+    /// Lets the caller read past the locks of a transaction that is alive, where that can commit later.
+    fn push(&self, work: &mut Work<'_>, key: &Key, mut lock: Lock) -> CheckTxnStatusResponse {
+        // The timestamp of an async commit follows from its locks, which others may have seen.
+        let can_be_pushed = lock.min_commit_ts != Timestamp::ZERO && !lock.is_async;
+        if self.caller == Timestamp::MAX && !lock.is_async {
+            return alive(key, &lock, Action::MinCommitTsPushed);
+        }
+        if !can_be_pushed || self.caller == Timestamp::ZERO {
+            return alive(key, &lock, Action::NoAction);
+        }
+        if lock.min_commit_ts <= self.caller {
+            lock.min_commit_ts = self.caller.next().max(self.now);
+            work.changes.lock(key, lock.clone());
+        }
+        alive(key, &lock, Action::MinCommitTsPushed)
+    }
+
+    fn without_lock(
+        &self,
+        work: &mut Work<'_>,
+        key: &Key,
+    ) -> Result<CheckTxnStatusResponse, StorageError> {
+        let action = match work.reader.outcome(key, self.start_ts)? {
+            Outcome::Committed(commit_ts) => return Ok(committed(commit_ts)),
+            Outcome::RolledBack => Action::NoAction,
+            Outcome::Open if !self.rolls_back_missing => {
+                // In the response, so that a lock which was removed stays so.
+                let error = Some(Box::new(txn_not_found(self.start_ts, key)));
+                return Ok(CheckTxnStatusResponse { error, ..Default::default() });
+            }
+            Outcome::Open if self.met_pessimistic => {
+                return Ok(ended(Action::LockNotExistDoNothing));
+            }
+            Outcome::Open => Action::LockNotExistRollback,
+        };
+        // The caller rolls the other keys back, so the primary must never be locked again (tikv#7364).
+        work.changes.note_rollback(work.reader, key, self.start_ts, true)?;
+        Ok(ended(action))
+    }
+}

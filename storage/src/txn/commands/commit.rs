@@ -1,0 +1,87 @@
+//! `KvCommit`: the second phase, which turns locks into versions.
+//!
+//! | the key has | answer | effect |
+//! |---|---|---|
+//! | this transaction's prewritten lock | success | a version takes its place |
+//! | the same, with a `min_commit_ts` above the commit | `commit_ts_expired` | none: a reader has passed the lock |
+//! | this transaction's pessimistic lock | success | the lock goes, without a version (tikv#14557) |
+//! | this transaction's commit | success | none |
+//! | its rollback, or nothing of it | `txn_lock_not_found` | none |
+
+use esker_model::{RegionId, Timestamp};
+use esker_mutants::broken;
+use esker_rpc::proto::kvrpcpb::*;
+
+use crate::txn::key::Key;
+use crate::txn::key_error::{abort, aborted};
+use crate::txn::reader::Outcome;
+use crate::txn::scheduler::Work;
+use crate::{Storage, StorageError};
+
+pub(crate) async fn commit(
+    storage: &Storage,
+    request: CommitRequest,
+) -> Result<CommitResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let start_ts = Timestamp(request.start_version);
+    let commit_ts = checked(storage, target.region, start_ts, request.commit_version).await?;
+    let keys = Key::sorted(&target, &request.keys)?;
+    storage
+        .settle_txn(target, start_ts, keys, move |work, key| {
+            commit_key(work, key, start_ts, commit_ts)
+        })
+        .await?;
+    Ok(CommitResponse { commit_version: commit_ts.0, ..Default::default() })
+}
+
+/// The commit timestamp of a request.
+pub(super) async fn checked(
+    storage: &Storage,
+    region: RegionId,
+    start_ts: Timestamp,
+    commit_ts: u64,
+) -> Result<Timestamp, StorageError> {
+    if start_ts == Timestamp::ZERO || commit_ts <= start_ts.0 {
+        let why = format!("a transaction cannot start at {} and commit at {commit_ts}", start_ts.0);
+        return Err(abort(why).into());
+    }
+    storage.checked(region, commit_ts).await
+}
+
+pub(super) fn commit_key(
+    work: &mut Work<'_>,
+    key: &Key,
+    start_ts: Timestamp,
+    commit_ts: Timestamp,
+) -> Result<(), StorageError> {
+    match work.reader.own_lock(key, start_ts)? {
+        // Nothing was checked for it: a version might take the place of another's.
+        Some(lock) if lock.is_pessimistic() && !broken!(PessimisticLockIsNotCommitted) => {}
+        Some(lock) if commit_ts < lock.min_commit_ts && !broken!(CommitHeedsPush) => {
+            let expired = CommitTsExpired {
+                start_ts: start_ts.0,
+                attempted_commit_ts: commit_ts.0,
+                key: key.plain.clone(),
+                min_commit_ts: lock.min_commit_ts.0,
+            };
+            return Err(KeyError { commit_ts_expired: Some(expired), ..KeyError::default() }.into());
+        }
+        Some(lock) => work.changes.commit(work.reader, key, &lock, commit_ts)?,
+        None => {
+            return match work.reader.outcome(key, start_ts)? {
+                Outcome::Committed(_) => Ok(()),
+                Outcome::RolledBack | Outcome::Open => Err(KeyError {
+                    retryable: format!(
+                        "TxnLockNotFound: {}",
+                        aborted(start_ts, key, "has no lock").abort
+                    ),
+                    txn_lock_not_found: Some(TxnLockNotFound { key: key.plain.clone() }),
+                    ..KeyError::default()
+                }
+                .into()),
+            };
+        }
+    }
+    work.changes.unlock(key);
+    Ok(())
+}

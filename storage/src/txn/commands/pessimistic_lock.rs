@@ -1,0 +1,328 @@
+//! `KvPessimisticLock`: locks keys before their values are known, all or none. The locks go through Raft like
+//! any write, so no change of leader or of the region loses one.
+//!
+//! | the key has | answer |
+//! |---|---|
+//! | another's lock | the request waits, and is then decided again; `locked` or `deadlock` if that is in vain |
+//! | no lock, and an older transaction waits for it | the request waits behind that one |
+//! | this transaction's pessimistic lock | success; its `for_update_ts` never goes back (tikv#19864) |
+//! | this transaction's prewritten lock, or its rollback | `abort` |
+//! | a commit after `for_update_ts` | `conflict`; in the mode `ForceLock` it is locked at that commit |
+//! | the same, and this transaction's commit | `conflict` in either mode: the request is stale (tidb#43540) |
+//! | a value, and is to have none | `already_exist` |
+//! | no value, with `lock_only_if_exists` | success without a lock |
+//!
+//! The rollbacks of others are no conflict. So a request that waited for a transaction which failed gets the lock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::room::{Claim, MAX_ANSWER_BYTES, Room, SMALL_VALUE_BYTES};
+use esker_rpc::service::Caller;
+use tokio::time::Instant;
+
+use crate::target::Target;
+use crate::txn::apart;
+use crate::txn::key::Key;
+use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::reader::Outcome;
+use crate::txn::record::{Lock, LockKind};
+use crate::txn::scheduler::{Needs, Work};
+use crate::txn::waits::{Waiter, Woken};
+use crate::{Storage, StorageError};
+
+/// The longest wait of one request, and that of a request which names none. Its client then looks whether the
+/// holder is alive, and asks again.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+struct Locking {
+    lock: Lock,
+    /// For each key.
+    must_be_new: Vec<bool>,
+    returns_values: bool,
+    tells_existence: bool,
+    only_if_exists: bool,
+    forces: bool,
+}
+
+/// What came of one key.
+#[derive(Default)]
+struct Got {
+    value: Option<Bytes>,
+    /// The commit in spite of which it was locked.
+    conflict: Option<Timestamp>,
+}
+
+/// What came of one attempt.
+enum Attempt {
+    Locked(Vec<Got>, Room),
+    Waits(Claim),
+}
+
+pub(crate) async fn pessimistic_lock(
+    storage: &Storage,
+    request: PessimisticLockRequest,
+    caller: Caller,
+) -> Result<(PessimisticLockResponse, Room), StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    storage.checked(target.region, request.start_version).await?;
+    storage.checked(target.region, request.for_update_ts.max(request.min_commit_ts)).await?;
+    let (keys, locking) = Locking::of(&target, &request)?;
+    let (locking, is_first) = (Arc::new(locking), request.is_first_lock);
+    let patience = match u64::try_from(request.wait_timeout) {
+        Ok(0) => MAX_WAIT,
+        Ok(ms) => Duration::from_millis(ms).min(MAX_WAIT),
+        Err(_) => Duration::ZERO,
+    };
+    drop(request);
+    let waiter = storage.txn().waits.waiter(
+        locking.lock.start_ts,
+        is_first,
+        storage.store().clock().wall_ms(),
+    );
+    let claim = storage.claim(caller.connection);
+    match lock_or_wait(storage, target, keys.into(), &locking, (waiter, patience), claim).await {
+        Ok((got, room)) => Ok((locking.response(got), room)),
+        // Clients in this mode expect a result for their key.
+        Err(StorageError::Key(error)) if locking.forces => {
+            let failed = PessimisticLockKeyResultType::LockResultFailed.into();
+            let results = vec![PessimisticLockKeyResult { r#type: failed, ..Default::default() }];
+            Ok((
+                PessimisticLockResponse { errors: vec![*error], results, ..Default::default() },
+                Room::default(),
+            ))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn lock_or_wait(
+    storage: &Storage,
+    target: Target,
+    keys: Arc<[Key]>,
+    locking: &Arc<Locking>,
+    (waiter, patience): (Arc<Waiter>, Duration),
+    mut claim: Claim,
+) -> Result<(Vec<Got>, Room), StorageError> {
+    let until = Instant::now() + patience;
+    let bytes = keys.len() * locking.lock.primary.len();
+    let needs = Needs { bytes, safe_point: true, space: true, ..Needs::default() };
+    // The leader has changed, or the region has: the next attempt tells the client where to wait.
+    let has_moved = || {
+        let region = storage.store().delegates().get(target.region);
+        let is_here = region.is_some_and(|region| {
+            region.leads() && region.descriptor().epoch.is_same_range(target.context.epoch)
+        });
+        !is_here || storage.store().is_stopped()
+    };
+    loop {
+        let (locking, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
+        let attempt = storage.execute(target, keys.clone(), needs, move |work| {
+            locking.decide(work, queued.as_deref(), claim)
+        });
+        match attempt.await? {
+            Attempt::Locked(got, room) => return Ok((got, room)),
+            Attempt::Waits(unused) => claim = unused,
+        }
+        if let Woken::Deadlock(deadlock) = waiter.wait(until, has_moved).await {
+            return Err(KeyError { deadlock: Some(*deadlock), ..KeyError::default() }.into());
+        }
+    }
+}
+
+impl Locking {
+    fn of(
+        target: &Target,
+        request: &PessimisticLockRequest,
+    ) -> Result<(Vec<Key>, Locking), StorageError> {
+        let forces = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
+        let is_other = |mutation: &Mutation| mutation.op != i32::from(Op::PessimisticLock);
+        let faults = [
+            (
+                request.mutations.iter().any(is_other),
+                "it has another operation than PessimisticLock",
+            ),
+            (
+                request.for_update_ts < request.start_version,
+                "its for_update_ts is before its start",
+            ),
+            (
+                request.lock_only_if_exists && !request.return_values,
+                "lock_only_if_exists needs return_values",
+            ),
+            (forces && request.mutations.len() != 1, "the mode ForceLock is for one key"),
+        ];
+        if let Some((_, why)) = faults.iter().find(|(is_fault, _)| *is_fault) {
+            return Err(abort(format!("the pessimistic lock is refused: {why}")).into());
+        }
+        let keys = request.mutations.iter().map(|mutation| Key::new(target, &mutation.key));
+        let primary = Key::new(target, &request.primary_lock)?.plain;
+        let locking = Locking {
+            lock: Lock {
+                for_update_ts: Timestamp(request.for_update_ts),
+                min_commit_ts: Timestamp(request.min_commit_ts),
+                ..Lock::new(
+                    LockKind::Pessimistic,
+                    primary,
+                    Timestamp(request.start_version),
+                    request.lock_ttl,
+                )
+            },
+            must_be_new: request
+                .mutations
+                .iter()
+                .map(|one| one.assertion() == Assertion::NotExist)
+                .collect(),
+            returns_values: request.return_values,
+            tells_existence: request.check_existence,
+            only_if_exists: request.lock_only_if_exists,
+            forces,
+        };
+        Ok((keys.collect::<Result<_, _>>()?, locking))
+    }
+
+    /// `waiter` is there while the request may wait. It joins the queue under the latch, so that it misses no
+    /// release.
+    fn decide(
+        &self,
+        mut work: Work<'_>,
+        waiter: Option<&Waiter>,
+        mut claim: Claim,
+    ) -> Result<Attempt, StorageError> {
+        let start_ts = self.lock.start_ts;
+        if start_ts <= work.safe_point {
+            return Err(too_old(start_ts, work.safe_point).into());
+        }
+        let mut own = Vec::with_capacity(work.keys.len());
+        for key in work.keys {
+            match work.reader.lock(key)? {
+                Some(lock) if lock.start_ts != start_ts => {
+                    return match waiter.is_some_and(|waiter| waiter.join(key, Some(lock.start_ts)))
+                    {
+                        true => Ok(Attempt::Waits(claim)),
+                        false => Err(locked(&key.plain, &lock).into()),
+                    };
+                }
+                Some(lock) if !lock.is_pessimistic() => {
+                    return Err(aborted(start_ts, key, "has a prewritten lock already").into());
+                }
+                None if waiter.is_some_and(|waiter| {
+                    waiter.is_behind_others(key) && waiter.join(key, None)
+                }) =>
+                {
+                    return Ok(Attempt::Waits(claim));
+                }
+                lock => own.push(lock),
+            }
+        }
+        let (mut all, mut bytes) = (Vec::with_capacity(own.len()), 0);
+        for ((key, own), must_be_new) in work.keys.iter().zip(own).zip(&self.must_be_new) {
+            let got = self.lock_key(&mut work, key, own, *must_be_new)?;
+            bytes += got.value.as_ref().map_or(0, Bytes::len);
+            if bytes > MAX_ANSWER_BYTES {
+                return Err(abort(
+                    "the values are too large for one answer: lock fewer keys at once".into(),
+                )
+                .into());
+            }
+            if bytes > SMALL_VALUE_BYTES && !claim.reach(bytes) {
+                return Err(StorageError::NoRoom);
+            }
+            all.push(got);
+        }
+        Ok(Attempt::Locked(
+            all,
+            if bytes > SMALL_VALUE_BYTES { claim.keep(bytes) } else { Room::default() },
+        ))
+    }
+
+    fn lock_key(
+        &self,
+        work: &mut Work<'_>,
+        key: &Key,
+        own: Option<Lock>,
+        must_be_new: bool,
+    ) -> Result<Got, StorageError> {
+        let Lock { start_ts, for_update_ts, ref primary, .. } = self.lock;
+        if own.is_none() && work.reader.is_rolled_back(key, start_ts)? {
+            return Err(aborted(start_ts, key, "is rolled back").into());
+        }
+        apart::check_not_raw(work.reader, key, work.now_s)?;
+        let mut versions = work.reader.versions(key, Timestamp::MAX);
+        // Also under its own lock: the statement would go on with a stale value (tikv#10570).
+        let newer = versions
+            .next_commit()?
+            .filter(|commit| commit.ts > for_update_ts && !broken!(LockSeesConflict));
+        let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
+        let reads = self.returns_values || self.tells_existence || must_be_new || newer.is_some();
+        let put = if reads { versions.next_put()? } else { None };
+        if let Some(newer) = newer {
+            let is_forced = self.forces
+                && !(must_be_new && put.is_some() || self.only_if_exists && put.is_none())
+                && (work.reader.outcome(key, start_ts)? == Outcome::Open
+                    || broken!(StaleForceLockIsRefused));
+            if !is_forced {
+                let loser = Loser { start_ts, primary };
+                return Err(loser
+                    .conflict(&key.plain, newer.span(), Reason::PessimisticRetry)
+                    .into());
+            }
+        }
+        if reads {
+            work.shared.memory.raise(for_update_ts);
+        }
+        if let Some(put) = put {
+            if must_be_new {
+                return Err(already_exists(key).into());
+            }
+            let is_returned = self.returns_values || newer.is_some();
+            got.value = Some(if is_returned { versions.value(put)? } else { Bytes::new() });
+        }
+        let mut lock = self.lock.clone();
+        if let Some(conflict) = got.conflict {
+            // No commit may take the place of that one.
+            (lock.for_update_ts, lock.with_conflict) = (conflict, true);
+            lock.min_commit_ts = lock.min_commit_ts.max(conflict.next());
+        }
+        match own {
+            Some(own)
+                if own.for_update_ts >= lock.for_update_ts && !broken!(OlderLockIsIgnored) => {}
+            Some(own) => {
+                let (ttl_ms, min_commit_ts) =
+                    (lock.ttl_ms.max(own.ttl_ms), lock.min_commit_ts.max(own.min_commit_ts));
+                work.changes.lock(key, Lock { ttl_ms, min_commit_ts, ..lock });
+            }
+            None if self.only_if_exists && put.is_none() => {}
+            None => work.changes.lock(key, lock),
+        }
+        Ok(got)
+    }
+
+    fn response(&self, all: Vec<Got>) -> PessimisticLockResponse {
+        let mut response = PessimisticLockResponse::default();
+        for Got { value, conflict } in all {
+            if self.forces {
+                let kind = match conflict {
+                    Some(_) => PessimisticLockKeyResultType::LockResultLockedWithConflict,
+                    None => PessimisticLockKeyResultType::LockResultNormal,
+                };
+                response.results.push(PessimisticLockKeyResult {
+                    r#type: kind.into(),
+                    existence: value.is_some(),
+                    value: value.unwrap_or_default(),
+                    locked_with_conflict_ts: conflict.map_or(0, |ts| ts.0),
+                    skip_resolving_lock: false,
+                });
+            } else if self.returns_values || self.tells_existence {
+                response.not_founds.push(value.is_none());
+                response.values.extend(self.returns_values.then(|| value.unwrap_or_default()));
+            }
+        }
+        response
+    }
+}

@@ -1,0 +1,42 @@
+//! `KVPessimisticRollback`: releases pessimistic locks, of the given keys or else of the whole region.
+//!
+//! | the key has | effect |
+//! |---|---|
+//! | this transaction's pessimistic lock, taken at the request's `for_update_ts` or before | it goes, and leaves no record |
+//! | anything else | none: a later statement may have locked it again, or prewritten it |
+
+use std::sync::Arc;
+
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::proto::kvrpcpb::{PessimisticRollbackRequest, PessimisticRollbackResponse};
+
+use crate::txn::key::Key;
+use crate::txn::record::Lock;
+use crate::txn::scheduler::Work;
+use crate::{Storage, StorageError};
+
+pub(crate) async fn pessimistic_rollback(
+    storage: &Storage,
+    request: PessimisticRollbackRequest,
+) -> Result<PessimisticRollbackResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let start_ts = storage.checked(target.region, request.start_version).await?;
+    let up_to = Timestamp(request.for_update_ts);
+    let is_released = move |lock: &Lock| {
+        let is_later = lock.for_update_ts > up_to && !broken!(LaterLockIsNotReleased);
+        lock.start_ts == start_ts && lock.is_pessimistic() && !is_later
+    };
+    let release = move |work: &mut Work<'_>, key: &Key| {
+        if work.reader.lock(key)?.as_ref().is_some_and(is_released) {
+            work.changes.unlock(key);
+        }
+        Ok(())
+    };
+    if request.keys.is_empty() {
+        storage.settle_region(target, is_released, release).await?;
+    } else {
+        storage.settle(target, &Key::sorted(&target, &request.keys)?, &Arc::new(release)).await?;
+    }
+    Ok(PessimisticRollbackResponse::default())
+}

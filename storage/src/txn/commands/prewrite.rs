@@ -1,0 +1,457 @@
+//! `KvPrewrite`: the first phase of a commit. It locks keys and stores their values, all or none.
+//!
+//! | the key has | optimistic, or constraint check | pessimistic check | no check |
+//! |---|---|---|---|
+//! | this transaction's prewritten lock | success, as it was then | the same | the same |
+//! | another's lock | `locked` | `abort`: the own one is lost | `locked` |
+//! | no lock | as below | `abort`, likewise | as below |
+//! | this transaction's pessimistic lock | as below; optimistic: `abort` | success | as below |
+//! | this transaction's rollback | `conflict` | `abort` | `conflict` |
+//! | a record after `start_ts` | `conflict` | `abort` | `abort` if it is a commit after `for_update_ts` |
+//! | a value, and is to have none | `already_exist` | the same | the same |
+//! | this transaction's commit | success with its timestamp, and nothing is written | the same | the same |
+//!
+//! With `use_async_commit` the locks get a `min_commit_ts` above every read so far. With `try_one_pc` the keys
+//! are committed at that timestamp at once. Where it is above `max_commit_ts`, they get ordinary locks.
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
+use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+use esker_rpc::proto::kvrpcpb::*;
+
+use crate::target::Target;
+use crate::txn::apart;
+use crate::txn::key::Key;
+use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::reader::{Outcome, Versions};
+use crate::txn::record::{Lock, LockKind, MAX_SHORT_VALUE_BYTES, WriteKind};
+use crate::txn::scheduler::{Needs, Work};
+use crate::{Storage, StorageError};
+
+/// Locks of others that one answer names.
+const MAX_LOCKS_TOLD: usize = 256;
+
+/// What is to be done to one key.
+struct Change {
+    /// `None` for a key that is only checked.
+    kind: Option<LockKind>,
+    value: Bytes,
+    must_be_new: bool,
+    assertion: Assertion,
+    check: Check,
+    /// What the `for_update_ts` of its pessimistic lock must be.
+    locked_at: Option<Timestamp>,
+}
+
+/// What protects a key against the writes of others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// Nothing so far: it conflicts with whatever came after the transaction's start.
+    SinceStart(Reason),
+    /// Its pessimistic lock.
+    Locked,
+    /// The pessimistic lock of another key.
+    Skipped,
+}
+
+struct Prewrite {
+    /// One for each key.
+    changes: Vec<Change>,
+    /// What all its locks have in common.
+    lock: Lock,
+    secondaries: Vec<Bytes>,
+    is_async: bool,
+    tries_one_phase: bool,
+    max_commit_ts: Timestamp,
+    assertions: AssertionLevel,
+}
+
+/// What the check of a key has found.
+enum Found {
+    /// It may be prewritten, over this pessimistic lock.
+    Ready(Option<Lock>),
+    /// It was prewritten by an earlier attempt.
+    Prewritten(Lock),
+}
+
+pub(crate) async fn prewrite(
+    storage: &Storage,
+    request: PrewriteRequest,
+) -> Result<PrewriteResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    storage.checked(target.region, request.start_version).await?;
+    storage
+        .checked(
+            target.region,
+            request.start_version.max(request.for_update_ts).max(request.min_commit_ts),
+        )
+        .await?;
+    let (keys, prewrite) = Prewrite::of(&target, request)?;
+    let values = prewrite.changes.iter().map(|change| change.value.len());
+    let needs = Needs {
+        bytes: values.chain(prewrite.secondaries.iter().map(Bytes::len)).sum::<usize>()
+            + keys.len() * prewrite.lock.primary.len(),
+        safe_point: true,
+        max_ts: prewrite.is_async || prewrite.tries_one_phase,
+        space: prewrite.changes.iter().any(|change| change.kind == Some(LockKind::Put)),
+        time: false,
+    };
+    storage.execute(target, keys, needs, move |work| prewrite.decide(work)).await
+}
+
+fn refused(why: &str) -> StorageError {
+    abort(format!("the prewrite is refused: {why}")).into()
+}
+
+impl Change {
+    fn of(mutation: Mutation, check: Check) -> Result<Change, StorageError> {
+        let (kind, must_be_new) = match Op::try_from(mutation.op) {
+            Ok(Op::Put) => (Some(LockKind::Put), false),
+            Ok(Op::Insert) => (Some(LockKind::Put), true),
+            Ok(Op::Del) => (Some(LockKind::Delete), false),
+            Ok(Op::Lock) => (Some(LockKind::Lock), false),
+            Ok(Op::CheckNotExists) => (None, true),
+            _ => return Err(refused(&format!("operation {} cannot be prewritten", mutation.op))),
+        };
+        let assertion = mutation.assertion();
+        let value = match kind {
+            // A slice would hold the whole message that it came in.
+            Some(LockKind::Put) => Bytes::copy_from_slice(&mutation.value),
+            _ => Bytes::new(),
+        };
+        Ok(Change { kind, value, must_be_new, assertion, check, locked_at: None })
+    }
+}
+
+impl Prewrite {
+    fn of(target: &Target, request: PrewriteRequest) -> Result<(Vec<Key>, Prewrite), StorageError> {
+        let keys = request.mutations.iter().map(|mutation| Key::new(target, &mutation.key));
+        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        let mut sorted: Vec<&Bytes> = keys.iter().map(|key| &key.plain).collect();
+        sorted.sort_unstable();
+        if sorted.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err(refused("it has a key twice"));
+        }
+        // Other requests of a transaction are for other keys than its primary. `tikv-client` names the
+        // secondaries in those, too, so only a commit in one phase is known to have all keys.
+        let primary = Key::new(target, &request.primary_lock)?.plain;
+        if request.try_one_pc && sorted.binary_search(&&primary).is_err() {
+            return Err(refused("its primary is not among its keys"));
+        }
+        let check = |at: usize| {
+            let action = request
+                .pessimistic_actions
+                .get(at)
+                .map(|action| PessimisticAction::try_from(*action));
+            match action {
+                _ if request.for_update_ts == 0 => Check::SinceStart(Reason::Optimistic),
+                Some(Ok(PessimisticAction::DoPessimisticCheck)) => Check::Locked,
+                Some(Ok(PessimisticAction::SkipPessimisticCheck)) | None => Check::Skipped,
+                Some(_) => Check::SinceStart(Reason::LazyUniquenessCheck),
+            }
+        };
+        let assertions = request.assertion_level();
+        let changes = request.mutations.into_iter().enumerate();
+        let changes = changes.map(|(at, mutation)| Change::of(mutation, check(at)));
+        let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+        for constraint in request.for_update_ts_constraints {
+            let change = changes.get_mut(constraint.index as usize);
+            let change =
+                change.ok_or_else(|| refused("it has a constraint for a key that it lacks"))?;
+            change.locked_at = Some(Timestamp(constraint.expected_for_update_ts));
+        }
+        let lock = Lock {
+            for_update_ts: Timestamp(request.for_update_ts),
+            txn_size: request.txn_size,
+            min_commit_ts: Timestamp(request.min_commit_ts),
+            ..Lock::new(LockKind::Put, primary, Timestamp(request.start_version), request.lock_ttl)
+        };
+        let prewrite = Prewrite {
+            changes,
+            lock,
+            secondaries: request
+                .secondaries
+                .iter()
+                .map(|key| Bytes::copy_from_slice(key))
+                .collect(),
+            is_async: request.use_async_commit,
+            tries_one_phase: request.try_one_pc,
+            max_commit_ts: Some(Timestamp(request.max_commit_ts))
+                .filter(|ts| ts.0 != 0)
+                .unwrap_or(Timestamp::MAX),
+            assertions,
+        };
+        Ok((keys, prewrite))
+    }
+
+    fn decide(self, work: Work<'_>) -> Result<PrewriteResponse, StorageError> {
+        let (mut found, mut errors, mut failed_assertion) = (Vec::new(), Vec::new(), None);
+        for (key, change) in work.keys.iter().zip(&self.changes) {
+            let error = match self.check(&work, key, change) {
+                Ok(state) => {
+                    found.push(state);
+                    continue;
+                }
+                Err(StorageError::Key(error)) => *error,
+                Err(error) => return Err(error),
+            };
+            // A key that is only checked has no record of the transaction.
+            let telling = if change.kind.is_some() { std::slice::from_ref(key) } else { work.keys };
+            if let Some(response) = self.as_committed(&work, telling)? {
+                return Ok(response);
+            }
+            if error.assertion_failed.is_some() {
+                // A conflict on another key may be its reason.
+                failed_assertion.get_or_insert(error);
+            } else if error.locked.is_none() {
+                return Err(error.into());
+            } else if errors.len() < MAX_LOCKS_TOLD {
+                errors.push(error);
+            }
+        }
+        match failed_assertion {
+            _ if !errors.is_empty() => Ok(PrewriteResponse { errors, ..Default::default() }),
+            Some(error) => Err(error.into()),
+            None => self.write(work, found),
+        }
+    }
+
+    /// The answer to an attempt that comes after the commit, which others may have carried out. An error
+    /// would tell the client that its transaction has failed (tikv#10600, tikv#12369).
+    fn as_committed(
+        &self,
+        work: &Work<'_>,
+        keys: &[Key],
+    ) -> Result<Option<PrewriteResponse>, StorageError> {
+        for key in keys.iter().filter(|_| !broken!(PrewriteFindsOwnCommit)) {
+            if let Outcome::Committed(commit_ts) = work.reader.outcome(key, self.lock.start_ts)? {
+                let one_pc_commit_ts = if self.tries_one_phase { commit_ts.0 } else { 0 };
+                return Ok(Some(PrewriteResponse {
+                    min_commit_ts: commit_ts.0,
+                    one_pc_commit_ts,
+                    ..Default::default()
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    fn check(&self, work: &Work<'_>, key: &Key, change: &Change) -> Result<Found, StorageError> {
+        let start_ts = self.lock.start_ts;
+        let is_pessimistic = self.lock.for_update_ts != Timestamp::ZERO;
+        let own = match work.reader.lock(key)? {
+            Some(lock) if lock.start_ts == start_ts && !lock.is_pessimistic() => {
+                return Ok(Found::Prewritten(lock));
+            }
+            Some(lock) if lock.start_ts == start_ts && is_pessimistic => Some(lock),
+            Some(lock) if lock.start_ts == start_ts => {
+                return Err(
+                    aborted(start_ts, key, "is optimistic, and has a pessimistic lock").into()
+                );
+            }
+            // No lock is lost by accident here. Whoever has ended this one may take the transaction for
+            // rolled back, and do that to its other keys (tikv#7980).
+            _ if change.check == Check::Locked && !broken!(LostLockAborts) => {
+                return Err(self.lost_lock(key));
+            }
+            Some(lock) => {
+                // A pessimistic transaction does not wait here, where no deadlock would be found.
+                let ttl_ms = if is_pessimistic { 0 } else { lock.ttl_ms };
+                return Err(locked(&key.plain, &Lock { ttl_ms, ..lock }).into());
+            }
+            None => None,
+        };
+        // Its rollback, or what it conflicts with, may be gone.
+        if start_ts <= work.safe_point && !broken!(OldTransactionIsRefused) {
+            return Err(too_old(start_ts, work.safe_point).into());
+        }
+        if change.kind == Some(LockKind::Put) {
+            apart::check_not_raw(work.reader, key, work.now_s)?;
+        }
+        // The lock was lost, and a stale request has taken it again.
+        if own.as_ref().zip(change.locked_at).is_some_and(|(own, at)| own.for_update_ts != at) {
+            return Err(self.lost_lock(key));
+        }
+        // A lock that is left over from another statement has checked nothing for this one (tidb#40114).
+        let is_safe =
+            own.is_some() && (change.check == Check::Locked || broken!(LeftoverLockChecksNothing));
+        let is_asserted = change.assertion != Assertion::None
+            && (self.assertions == AssertionLevel::Strict
+                || self.assertions == AssertionLevel::Fast && !is_safe);
+        if is_safe && !change.must_be_new && !is_asserted {
+            return Ok(Found::Ready(own));
+        }
+        let mut versions = work.reader.versions(key, Timestamp::MAX);
+        if !is_safe {
+            self.check_conflicts(work, key, change.check, &mut versions)?;
+        }
+        if change.must_be_new {
+            // It is a read, which a later commit at an earlier timestamp would make wrong.
+            work.shared.memory.raise(start_ts);
+            if versions.next_put()?.is_some() {
+                return Err(already_exists(key).into());
+            }
+        }
+        if is_asserted {
+            self.check_assertion(key, change.assertion, &mut versions)?;
+        }
+        Ok(Found::Ready(own))
+    }
+
+    fn check_conflicts(
+        &self,
+        work: &Work<'_>,
+        key: &Key,
+        check: Check,
+        versions: &mut Versions<'_>,
+    ) -> Result<(), StorageError> {
+        let Lock { start_ts, ref primary, for_update_ts, .. } = self.lock;
+        let loser = Loser { start_ts, primary };
+        let Some(newest) = versions.here()?.filter(|newest| newest.ts >= start_ts) else {
+            return Ok(());
+        };
+        let is_rolled_back =
+            work.reader.is_rolled_back(key, start_ts)? && !broken!(PrewriteSeesOwnRollback);
+        match check {
+            Check::Locked => Ok(()),
+            _ if is_rolled_back => {
+                Err(loser.conflict(&key.plain, (start_ts, start_ts), Reason::SelfRolledBack).into())
+            }
+            Check::SinceStart(reason) if newest.ts > start_ts && !broken!(PrewriteSeesConflict) => {
+                Err(loser.conflict(&key.plain, newest.span(), reason).into())
+            }
+            Check::SinceStart(_) => Ok(()),
+            // In every attempt, or one after the commit would commit again (tikv#11187).
+            Check::Skipped => match versions.next_commit()? {
+                Some(commit)
+                    if commit.ts > for_update_ts && !broken!(RetriedPrewriteCommitsOnce) =>
+                {
+                    Err(self.lost_lock(key))
+                }
+                _ => Ok(()),
+            },
+        }
+    }
+
+    fn check_assertion(
+        &self,
+        key: &Key,
+        assertion: Assertion,
+        versions: &mut Versions<'_>,
+    ) -> Result<(), StorageError> {
+        let last = versions.next_change()?;
+        if last.is_some_and(|last| last.write.kind == WriteKind::Put)
+            == (assertion == Assertion::Exist)
+        {
+            return Ok(());
+        }
+        let (start_ts, commit_ts) = last.map(|last| last.span()).unwrap_or_default();
+        let failed = AssertionFailed {
+            start_ts: self.lock.start_ts.0,
+            key: key.plain.clone(),
+            assertion: assertion.into(),
+            existing_start_ts: start_ts.0,
+            existing_commit_ts: commit_ts.0,
+        };
+        Err(KeyError { assertion_failed: Some(failed), ..KeyError::default() }.into())
+    }
+
+    fn lost_lock(&self, key: &Key) -> StorageError {
+        // Clients know the error by its first word.
+        let lost = aborted(self.lock.start_ts, key, "has lost its pessimistic lock");
+        abort(format!("PessimisticLockNotFound: {}", lost.abort)).into()
+    }
+
+    /// The timestamp at which the keys can commit without an oracle; `None` where they get ordinary locks.
+    fn compute_commit_ts(&self, work: &mut Work<'_>, found: &[Found]) -> Option<Timestamp> {
+        let (mut least, mut stored, mut keys) =
+            (self.lock.min_commit_ts, Timestamp::ZERO, Vec::new());
+        least = least.max(self.lock.start_ts.max(self.lock.for_update_ts).next());
+        for (key, found) in work.keys.iter().zip(found) {
+            match found {
+                // An earlier attempt has fallen back, and others may have seen that (tikv#9884).
+                Found::Prewritten(lock) if !lock.is_async && !broken!(FallbackIsRemembered) => {
+                    return None;
+                }
+                Found::Prewritten(lock) => stored = stored.max(lock.min_commit_ts),
+                Found::Ready(own) => {
+                    if let Some(own) = own {
+                        least = least.max(own.min_commit_ts).max(own.for_update_ts.next());
+                    }
+                    keys.push(key.clone());
+                }
+            }
+        }
+        // Whoever finds the locks computes the commit timestamp from them alone. So the client must hear of no
+        // other: a key that is only checked has no lock.
+        let mut ready =
+            found.iter().zip(&self.changes).filter(|(found, _)| matches!(found, Found::Ready(_)));
+        if !ready.any(|(_, change)| change.kind.is_some()) {
+            return Some(if stored == Timestamp::ZERO {
+                self.lock.start_ts.next()
+            } else {
+                stored
+            });
+        }
+        let published =
+            work.shared.memory.publish(keys, Lock { min_commit_ts: least, ..self.lock.clone() });
+        let commit_ts = published.min_commit_ts().max(stored);
+        if commit_ts > self.max_commit_ts {
+            return None;
+        }
+        work.changes.published = Some(published);
+        Some(commit_ts)
+    }
+
+    fn write(
+        mut self,
+        mut work: Work<'_>,
+        found: Vec<Found>,
+    ) -> Result<PrewriteResponse, StorageError> {
+        let is_new = found.iter().all(|found| matches!(found, Found::Ready(_)));
+        let is_one_phase = self.tries_one_phase && is_new;
+        let computed = (is_one_phase || self.is_async)
+            .then(|| self.compute_commit_ts(&mut work, &found))
+            .flatten();
+        for ((key, change), found) in work.keys.iter().zip(self.changes).zip(found) {
+            let (Some(kind), Found::Ready(own)) = (change.kind, found) else { continue };
+            let mut lock = Lock { kind, ..self.lock.clone() };
+            if let Some(own) = &own {
+                lock.ttl_ms = lock.ttl_ms.max(own.ttl_ms);
+                lock.min_commit_ts = lock.min_commit_ts.max(own.min_commit_ts);
+                lock.for_update_ts = lock.for_update_ts.max(own.for_update_ts);
+            }
+            match kind {
+                LockKind::Put if change.value.len() > MAX_SHORT_VALUE_BYTES => {
+                    work.changes.put_long_value(key, lock.start_ts, change.value);
+                }
+                LockKind::Put => lock.short_value = Some(change.value),
+                _ => {}
+            }
+            match computed {
+                Some(commit_ts) if is_one_phase => {
+                    work.changes.commit(work.reader, key, &lock, commit_ts)?;
+                    if own.is_some() {
+                        work.changes.unlock(key);
+                    }
+                    continue;
+                }
+                Some(commit_ts) => {
+                    (lock.is_async, lock.min_commit_ts) = (true, commit_ts);
+                    if key.plain == lock.primary {
+                        lock.secondaries = std::mem::take(&mut self.secondaries);
+                    }
+                }
+                None => {}
+            }
+            work.changes.lock(key, lock);
+        }
+        let computed = computed.map_or(0, |ts| ts.0);
+        Ok(match is_one_phase {
+            true => PrewriteResponse { one_pc_commit_ts: computed, ..Default::default() },
+            false => PrewriteResponse { min_commit_ts: computed, ..Default::default() },
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! `KvResolveLock`: ends the locks of transactions whose outcome the caller knows.
+//!
+//! | the request has | it is for |
+//! |---|---|
+//! | `keys` | these keys of one transaction |
+//! | `txn_infos` | all locks of these transactions in the region |
+//! | neither | all locks of one transaction in the region |
+//!
+//! A lock is committed or rolled back as by those requests. One that is gone is no error. A pessimistic lock
+//! of a transaction that is committed goes without a version.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use esker_model::Timestamp;
+use esker_rpc::proto::kvrpcpb::{ResolveLockRequest, ResolveLockResponse, TxnInfo};
+
+use super::commit::{self, commit_key};
+use super::rollback::{must_roll_back, roll_back};
+use crate::txn::key::Key;
+use crate::txn::record::Lock;
+use crate::txn::scheduler::Work;
+use crate::{Storage, StorageError};
+
+/// By start timestamp: the commit timestamp, or nothing for a rollback.
+type Outcomes = HashMap<Timestamp, Option<Timestamp>>;
+
+pub(crate) async fn resolve_lock(
+    storage: &Storage,
+    request: ResolveLockRequest,
+) -> Result<ResolveLockResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let mut told = request.txn_infos;
+    if told.is_empty() || request.start_version != 0 {
+        told.push(TxnInfo { txn: request.start_version, status: request.commit_version });
+    }
+    let mut outcomes = Outcomes::new();
+    for TxnInfo { txn, status } in told {
+        let start_ts = storage.checked(target.region, txn).await?;
+        let commit_ts = match status {
+            0 => None,
+            _ => Some(commit::checked(storage, target.region, start_ts, status).await?),
+        };
+        outcomes.insert(start_ts, commit_ts);
+    }
+    let outcomes = Arc::new(outcomes);
+    let known = outcomes.clone();
+    let settle = move |work: &mut Work<'_>, key: &Key| resolve(work, key, &outcomes);
+    if request.keys.is_empty() {
+        storage
+            .settle_region(target, move |lock: &Lock| known.contains_key(&lock.start_ts), settle)
+            .await?;
+    } else {
+        storage.settle(target, &Key::sorted(&target, &request.keys)?, &Arc::new(settle)).await?;
+    }
+    Ok(ResolveLockResponse::default())
+}
+
+fn resolve(work: &mut Work<'_>, key: &Key, outcomes: &Outcomes) -> Result<(), StorageError> {
+    let Some(lock) = work.reader.lock(key)? else { return Ok(()) };
+    match outcomes.get(&lock.start_ts) {
+        Some(Some(commit_ts)) => commit_key(work, key, lock.start_ts, *commit_ts),
+        Some(None) if lock.is_pessimistic() => roll_back(work, key, lock.start_ts, false).map(drop),
+        Some(None) => must_roll_back(work, key, lock.start_ts),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,103 @@
+//! `KvBatchRollback`, and `KvCleanup`, its older form for one key whose lock may still be alive.
+//!
+//! | the key has | answer | effect |
+//! |---|---|---|
+//! | this transaction's commit | `abort`; cleanup: its timestamp | none |
+//! | this transaction's lock, which is alive at cleanup's `current_ts` | `locked` | none |
+//! | its lock of an async commit, at a cleanup | as after that commit was ended | the store ends it on all keys: it may have been acknowledged |
+//! | this transaction's lock | success | a rollback takes its place, and its value goes |
+//! | nothing of it | success | a rollback, by which a late prewrite fails |
+
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::proto::kvrpcpb::*;
+
+use crate::txn::key::Key;
+use crate::txn::key_error::{aborted, locked};
+use crate::txn::reader::Outcome;
+use crate::txn::scheduler::{Needs, Work};
+use crate::{Storage, StorageError};
+
+pub(crate) async fn batch_rollback(
+    storage: &Storage,
+    request: BatchRollbackRequest,
+) -> Result<BatchRollbackResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let start_ts = storage.checked(target.region, request.start_version).await?;
+    let keys = Key::sorted(&target, &request.keys)?;
+    storage
+        .settle_txn(target, start_ts, keys, move |work, key| must_roll_back(work, key, start_ts))
+        .await?;
+    Ok(BatchRollbackResponse::default())
+}
+
+pub(crate) async fn cleanup(
+    storage: &Storage,
+    request: CleanupRequest,
+) -> Result<CleanupResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let start_ts = storage.checked(target.region, request.start_version).await?;
+    let now = storage.checked_bound(target.region, request.current_ts).await?;
+    let key = Key::new(&target, &request.key)?;
+    let clean = || {
+        storage.execute(target, [key.clone()], Needs::default(), move |mut work| {
+            let key = &work.keys[0];
+            match work.reader.own_lock(key, start_ts)? {
+                Some(lock) if now != Timestamp::ZERO && !lock.has_expired(now) => {
+                    Err(locked(&key.plain, &lock).into())
+                }
+                Some(lock) if lock.is_async && !broken!(CleanupKeepsAsyncCommit) => {
+                    Ok(Err(lock.info(&key.plain)))
+                }
+                _ => roll_back(&mut work, key, start_ts, true).map(Ok),
+            }
+        })
+    };
+    let mut cleaned = clean().await?;
+    if let Err(lock) = cleaned {
+        storage.end_async_commit(target, lock).await?;
+        cleaned = clean().await?;
+    }
+    let cleaned =
+        cleaned.map_err(|lock| KeyError { locked: Some(Box::new(lock)), ..KeyError::default() })?;
+    let commit_version = cleaned.map_or(0, |commit_ts| commit_ts.0);
+    Ok(CleanupResponse { commit_version, ..Default::default() })
+}
+
+/// Rolls a key back. It is an error if the key is committed.
+pub(super) fn must_roll_back(
+    work: &mut Work<'_>,
+    key: &Key,
+    start_ts: Timestamp,
+) -> Result<(), StorageError> {
+    match roll_back(work, key, start_ts, false)? {
+        Some(commit_ts) => {
+            Err(aborted(start_ts, key, &format!("is committed at {}", commit_ts.0)).into())
+        }
+        None => Ok(()),
+    }
+}
+
+/// Rolls a key back, unless it is committed: then this returns when. `decides` says whether the caller
+/// concludes from the rollback that the whole transaction has failed.
+pub(super) fn roll_back(
+    work: &mut Work<'_>,
+    key: &Key,
+    start_ts: Timestamp,
+    decides: bool,
+) -> Result<Option<Timestamp>, StorageError> {
+    let lock = work.reader.own_lock(key, start_ts)?;
+    // Also beside a lock: its value would be that of the version (tikv#19891).
+    if let Outcome::Committed(commit_ts) = work.reader.outcome(key, start_ts)? {
+        if lock.is_some_and(|lock| lock.is_pessimistic()) {
+            work.changes.unlock(key);
+        }
+        return Ok(Some(commit_ts));
+    }
+    match lock {
+        Some(lock) => work.changes.roll_back(work.reader, key, &lock, decides)?,
+        None if broken!(MissingLockLeavesRollback) => {}
+        None => work.changes.note_rollback(work.reader, key, start_ts, decides)?,
+    }
+    Ok(None)
+}

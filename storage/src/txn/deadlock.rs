@@ -1,0 +1,177 @@
+//! Cycles of transactions that wait for each other.
+//!
+//! There is no detector that keeps a graph. A store on which a request has waited for some milliseconds asks all
+//! stores which transactions wait there, and looks for cycles in their answers. Of each cycle the wait that began
+//! last is refused, by the store that has it. So no role has to move with a region (tikv#6126), no wait is
+//! remembered after its end, and no message queues (tikv#19846).
+//!
+//! The answers are of slightly different moments. So a cycle may be found that a timeout has just ended: that
+//! costs a retry, and nothing else. A cycle through a store that does not answer ends with its waits.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use esker_model::StoreId;
+use esker_mutants::broken;
+use esker_rpc::proto::deadlock::WaitForEntry;
+use esker_rpc::proto::kvrpcpb::{Deadlock, GetLockWaitInfoRequest, GetLockWaitInfoResponse};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use crate::{Storage, StorageError};
+
+/// Most waits are over sooner, and cost no message.
+const SUSPECT_AFTER: Duration = Duration::from_millis(10);
+/// The pause between two looks, while there are such waits.
+const LOOK_AFTER: Duration = Duration::from_millis(20);
+/// How long a look waits for the last store, and for placement.
+const ANSWER_WITHIN: Duration = Duration::from_millis(200);
+/// How long a list of the stores is used.
+const STORES_KNOWN_FOR: Duration = Duration::from_secs(2);
+
+/// `GetLockWaitInfo`: which transactions wait on this store, and for which.
+pub(crate) async fn lock_wait_info(
+    storage: &Storage,
+    request: GetLockWaitInfoRequest,
+) -> Result<GetLockWaitInfoResponse, StorageError> {
+    storage.check_cluster(request.context.as_ref())?;
+    Ok(GetLockWaitInfoResponse { entries: storage.txn().waits.entries(), ..Default::default() })
+}
+
+impl Storage {
+    /// Ends the deadlocks that are this store's to end, for ever.
+    pub(crate) async fn detect_deadlocks(&self) {
+        let waits = &self.txn().waits;
+        let (mut stores, mut known_until) = (Vec::new(), Instant::now());
+        loop {
+            let Some(since) = waits.suspect_since().filter(|_| !broken!(DeadlockIsFound)) else {
+                waits.joined.notified().await;
+                continue;
+            };
+            if since.elapsed() < SUSPECT_AFTER {
+                sleep_until(since + SUSPECT_AFTER).await;
+                continue;
+            }
+            if known_until <= Instant::now() {
+                if let Ok(Ok(known)) = timeout(ANSWER_WITHIN, self.shared.cluster.stores()).await {
+                    stores = known;
+                }
+                known_until = Instant::now() + STORES_KNOWN_FOR;
+            }
+            self.look_for_cycles(&stores).await;
+            sleep(LOOK_AFTER).await;
+        }
+    }
+
+    async fn look_for_cycles(&self, stores: &[StoreId]) {
+        let (waits, until) = (&self.txn().waits, Instant::now() + ANSWER_WITHIN);
+        let others = stores.iter().filter(|store| **store != self.store().store_id());
+        let mut answers: FuturesUnordered<_> =
+            others.map(|store| self.ask(*store, GetLockWaitInfoRequest::default())).collect();
+        let mut elsewhere = Vec::new();
+        let mut refused = HashSet::new();
+        // After each answer, so that a slow store holds up no cycle among the others.
+        loop {
+            for cycle in cycles(&waits.entries(), &elsewhere) {
+                let victim = cycle[cycle.len() - 1].clone();
+                if refused.insert(victim.txn) && waits.refuse(&victim, deadlock(cycle)) {
+                    metrics::counter!("esker_txn_deadlocks_total").increment(1);
+                }
+            }
+            match timeout_at(until, answers.next()).await {
+                Ok(Some(answer)) => {
+                    elsewhere.extend(answer.into_iter().flat_map(|answer| answer.entries))
+                }
+                Ok(None) | Err(_) => return,
+            }
+        }
+    }
+}
+
+/// The answer to the last wait of a cycle.
+fn deadlock(cycle: Vec<WaitForEntry>) -> Deadlock {
+    let (blocked, victim) = (&cycle[cycle.len() - 2], &cycle[cycle.len() - 1]);
+    Deadlock {
+        lock_ts: victim.wait_for_txn,
+        lock_key: victim.key.clone(),
+        // The key of the victim for which another waits.
+        deadlock_key_hash: blocked.key_hash,
+        deadlock_key: blocked.key.clone(),
+        wait_chain: cycle,
+    }
+}
+
+/// The cycles whose last wait is one of `here`. Each begins with the transaction that this one waits for.
+///
+/// The waits are taken in the order in which they began, on which all stores agree. One that would close a cycle
+/// is left out, wherever it is.
+fn cycles(here: &[WaitForEntry], elsewhere: &[WaitForEntry]) -> Vec<Vec<WaitForEntry>> {
+    let all =
+        here.iter().map(|entry| (entry, true)).chain(elsewhere.iter().map(|entry| (entry, false)));
+    let mut all: Vec<_> = all.filter(|(entry, _)| entry.txn != entry.wait_for_txn).collect();
+    all.sort_unstable_by_key(|(entry, _)| (entry.since_us, entry.txn, entry.key_hash));
+    let (mut graph, mut found) = (HashMap::<u64, Vec<&WaitForEntry>>::new(), Vec::new());
+    for (entry, is_here) in all {
+        match path(&graph, entry.wait_for_txn, entry.txn) {
+            None => graph.entry(entry.txn).or_default().push(entry),
+            Some(path) if is_here => found.push(path.into_iter().chain([entry]).cloned().collect()),
+            Some(_) => {}
+        }
+    }
+    found
+}
+
+/// The waits that lead from one transaction to another, in a graph without cycles.
+fn path<'a>(
+    graph: &HashMap<u64, Vec<&'a WaitForEntry>>,
+    from: u64,
+    to: u64,
+) -> Option<Vec<&'a WaitForEntry>> {
+    let (mut reached_by, mut open) = (HashMap::new(), vec![from]);
+    while let Some(txn) = open.pop() {
+        for entry in graph.get(&txn).into_iter().flatten() {
+            if reached_by.insert(entry.wait_for_txn, *entry).is_none() {
+                open.push(entry.wait_for_txn);
+            }
+        }
+    }
+    let backwards = std::iter::successors(reached_by.get(&to), |entry| reached_by.get(&entry.txn));
+    let mut path: Vec<_> = backwards.copied().collect();
+    path.reverse();
+    (!path.is_empty()).then_some(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn the_stores_together_end_every_cycle_and_refuse_no_wait_that_is_in_none(
+            waits in prop::collection::vec((0..6u64, 0..6u64, 0..4u64, any::<bool>()), 0..14),
+        ) {
+            let (mut one, mut other) = (Vec::new(), Vec::new());
+            for (key_hash, (txn, wait_for_txn, since_us, is_here)) in (0..).zip(waits) {
+                let entry = WaitForEntry { txn, wait_for_txn, since_us, key_hash, ..Default::default() };
+                if is_here { one.push(entry) } else { other.push(entry) }
+            }
+            let found = [cycles(&one, &other), cycles(&other, &one)].concat();
+            for cycle in &found {
+                let next = cycle.iter().cycle().skip(1);
+                prop_assert!(cycle.iter().zip(next).all(|(wait, next)| wait.wait_for_txn == next.txn));
+            }
+            let mut left = [one, other].concat();
+            left.retain(|entry| !found.iter().any(|cycle| cycle.last() == Some(entry)));
+            // What waits for nothing ends, and then what waited for it.
+            left.retain(|entry| entry.txn != entry.wait_for_txn);
+            for _ in 0..6 {
+                let waiting: HashSet<u64> = left.iter().map(|entry| entry.txn).collect();
+                left.retain(|entry| waiting.contains(&entry.wait_for_txn));
+            }
+            prop_assert_eq!(left, []);
+        }
+    }
+}

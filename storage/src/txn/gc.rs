@@ -1,0 +1,223 @@
+//! Garbage collection: the removal of what no read at the safe point or after it can see.
+//!
+//! | of a key's records at the safe point or before it | |
+//! |---|---|
+//! | the newest put, unless a delete is newer | stays |
+//! | the newest delete | goes after all that is older, or an old value would be back (tikv#8339) |
+//! | all others, with their long values | go |
+//!
+//! A region's leader removes them by its log, under the latches of their keys. So replicas stay alike, and no
+//! command rewrites a record that is gone.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_model::{LogIndex, RegionId, Timestamp};
+use esker_mutants::broken;
+use esker_raftstore::state::bounds;
+use esker_raftstore::{Mutation, RegionSnapshot};
+use esker_rpc::proto::kvrpcpb::{GcRequest, GcResponse};
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+
+use super::key::{self, Key};
+use super::key_error::abort;
+use super::record::{Write, WriteKind};
+use super::scheduler::{Needs, Work};
+use crate::sweep::{self, Led, ROUND};
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// Keys of one command, and about the bytes of its entry.
+const MAX_KEYS: usize = 128;
+const MAX_COMMAND_BYTES: usize = 256 << 10;
+
+/// Records that are read in one view.
+const MAX_READ: usize = 1 << 14;
+
+/// Regions that are collected at the same time.
+const AT_ONCE: usize = 4;
+
+/// Every so many rounds the regions are looked at although the safe point is the same: others may be led here now.
+const ROUNDS_BETWEEN_LOOKS: u64 = 10;
+
+/// What is known of a region that was collected. While that holds, it is not read again.
+#[derive(Clone, Copy)]
+struct Collected {
+    version: u64,
+    /// How far its log was before.
+    index: LogIndex,
+    /// For which safe point, and the first one for which more may go.
+    safe_point: Timestamp,
+    next: Timestamp,
+}
+
+impl Collected {
+    fn holds(&self, led: &Led, safe_point: Timestamp) -> bool {
+        let is_unwritten = self.index == led.index && safe_point < self.next;
+        self.version == led.target.context.epoch.version
+            && (self.safe_point == safe_point || is_unwritten)
+    }
+}
+
+/// What a look at a part of a region has found.
+struct Garbage {
+    keys: Vec<Key>,
+    /// Where to go on.
+    rest: Option<Bytes>,
+    /// The oldest record above the safe point.
+    next: Timestamp,
+}
+
+impl Storage {
+    /// Follows placement's safe point, for ever.
+    pub(crate) async fn collect_garbage(&self) {
+        let (mut known, mut last) = (HashMap::<RegionId, Collected>::new(), Timestamp::ZERO);
+        for round in 0u64.. {
+            sleep(ROUND).await;
+            if !self.txn().is_used() {
+                continue;
+            }
+            let Ok(safe_point) = self.learn_safe_point(RegionId(0)).await else { continue };
+            if safe_point == Timestamp::ZERO
+                || safe_point == last && round % ROUNDS_BETWEEN_LOOKS != 0
+            {
+                continue;
+            }
+            last = safe_point;
+            known.retain(|region, _| self.store().delegates().get(*region).is_some());
+            let mut due = self.led();
+            due.retain(|led| {
+                !known.get(&led.target.region).is_some_and(|known| known.holds(led, safe_point))
+            });
+            let collect = |led: Led| async move {
+                let Led { target, index, .. } = led;
+                // What fails is tried again, here or by the next leader.
+                let next = self.collect_region(target, safe_point).await.ok()?;
+                Some((
+                    target.region,
+                    Collected { version: target.context.epoch.version, index, safe_point, next },
+                ))
+            };
+            let collected: Vec<_> =
+                stream::iter(due).map(collect).buffer_unordered(AT_ONCE).collect().await;
+            known.extend(collected.into_iter().flatten());
+        }
+    }
+
+    /// Returns the first safe point for which more may go.
+    async fn collect_region(
+        &self,
+        target: Target,
+        safe_point: Timestamp,
+    ) -> Result<Timestamp, StorageError> {
+        let (mut from, mut next) = (Some(Bytes::new()), Timestamp::MAX);
+        while let Some(start) = from {
+            let look = move |view: &RegionSnapshot| find(view, &start, safe_point);
+            let garbage = self.sweep_step(target, sweep::KEEPING_UP, look).await?;
+            (from, next) = (garbage.rest, next.min(garbage.next));
+            let mut keys: Arc<[Key]> = garbage.keys.into();
+            while !keys.is_empty() {
+                let needs = Needs { time: true, ..Needs::default() };
+                let removal = self
+                    .execute(target, keys.clone(), needs, move |work| collect(work, safe_point));
+                let done = sweep::in_time(target, removal).await?;
+                keys = keys[done..].into();
+            }
+        }
+        Ok(next)
+    }
+}
+
+/// The next keys that have something to remove.
+fn find(
+    view: &RegionSnapshot,
+    from: &[u8],
+    safe_point: Timestamp,
+) -> Result<Garbage, StorageError> {
+    let (start, end) = bounds(&view.descriptor().range);
+    let mut records = view.uncounted().iter_uncached(Cf::Write, start, end);
+    records.seek(from.max(start));
+    let mut garbage = Garbage { keys: Vec::new(), rest: None, next: Timestamp::MAX };
+    // The key whose put stays.
+    let (mut kept, mut read) = (Vec::new(), 0);
+    while records.valid()? {
+        let (stored, ts) = key::parts(records.key())?;
+        if kept != stored && (read >= MAX_READ || garbage.keys.len() >= MAX_KEYS) {
+            garbage.rest = Some(Bytes::copy_from_slice(records.key()));
+            break;
+        }
+        read += 1;
+        if ts > safe_point {
+            garbage.next = garbage.next.min(ts);
+        } else if kept != stored && Write::decode(stored, records.value())?.0.kind == WriteKind::Put
+        {
+            stored.clone_into(&mut kept);
+        } else {
+            let key = Key::of_stored(stored)?;
+            records.seek(&key.at(Timestamp::ZERO));
+            garbage.keys.push(key);
+            continue;
+        }
+        records.next();
+    }
+    Ok(garbage)
+}
+
+/// Removes what fits into one command. Returns how many keys are done.
+fn collect(work: Work<'_>, safe_point: Timestamp) -> Result<usize, StorageError> {
+    let Work { keys, reader, changes, .. } = work;
+    changes.mutations.push(Mutation::Collected { key: keys[0].stored.clone(), safe_point });
+    let (mut bytes, mut done) = (0, 0);
+    'keys: for key in keys {
+        let (mut versions, mut newest) = (reader.versions(key, safe_point), None);
+        while let Some(version) = versions.here()? {
+            if bytes > MAX_COMMAND_BYTES {
+                break 'keys;
+            }
+            let is_delete = version.write.kind == WriteKind::Delete;
+            if newest.is_none()
+                && version.write.changes_data()
+                && !broken!(CollectionKeepsNewestPut)
+            {
+                newest = Some(version);
+                if is_delete && broken!(DeleteIsCollectedLast) {
+                    changes.remove(Cf::Write, key, version.ts);
+                }
+            } else {
+                changes.remove(Cf::Write, key, version.ts);
+                if version.write.kind == WriteKind::Put && versions.short_value()?.is_none() {
+                    changes.remove(Cf::Value, key, version.write.start_ts);
+                }
+                bytes += 2 * key.stored.len() + 32;
+            }
+            versions.advance();
+        }
+        if let Some(delete) = newest.filter(|newest| newest.write.kind == WriteKind::Delete) {
+            changes.remove(Cf::Write, key, delete.ts);
+        }
+        done += 1;
+    }
+    metrics::counter!("esker_txn_collected_records_total")
+        .increment(changes.mutations.len() as u64 - 1);
+    Ok(done)
+}
+
+/// `KvGC`: collects one region now. Only placement moves the safe point, because only it knows the barriers.
+pub(crate) async fn gc(storage: &Storage, request: GcRequest) -> Result<GcResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    storage.txn().set_used();
+    let (asked, safe_point) =
+        (Timestamp(request.safe_point), storage.learn_safe_point(target.region).await?);
+    if asked > safe_point {
+        let why = format!(
+            "the GC safe point is {}, not {}: move it at placement first",
+            safe_point.0, asked.0
+        );
+        return Err(abort(why).into());
+    }
+    storage.collect_region(target, asked).await?;
+    Ok(GcResponse::default())
+}

@@ -1,0 +1,96 @@
+//! The keys under which the records of a transaction's key are stored.
+//!
+//! | family | key | holds |
+//! |---|---|---|
+//! | `lock` | the key's memcomparable form | its lock |
+//! | `write` | that, and the commit timestamp | a version; a rollback has its start timestamp |
+//! | `value` | that, and the start timestamp | a long value |
+//!
+//! Timestamps are inverted, so that the newest record of a key comes first.
+
+use bytes::Bytes;
+use esker_model::{KeyRange, Region, Timestamp, memcomparable};
+use esker_rpc::convert::bound;
+use esker_rpc::display_key;
+
+use super::apart;
+use crate::StorageError;
+use crate::keys::KeyLayout;
+use crate::target::{Target, check_key};
+
+const TIMESTAMP_BYTES: usize = 8;
+
+/// A key of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    /// As its client knows it.
+    pub plain: Bytes,
+    pub stored: Bytes,
+}
+
+impl Key {
+    /// A key of a request. It holds nothing of the message that it came in.
+    ///
+    /// # Errors
+    /// When it is empty, too long, or a raw key.
+    pub fn new(target: &Target, plain: &Bytes) -> Result<Key, StorageError> {
+        apart::check_transactional_space(target.layout, plain)?;
+        let stored = KeyLayout::Memcomparable.stored(plain)?;
+        Ok(Key { plain: Bytes::copy_from_slice(plain), stored })
+    }
+
+    /// The keys of a request, in order and each once.
+    pub fn sorted(target: &Target, plain: &[Bytes]) -> Result<Vec<Key>, StorageError> {
+        let keys = plain.iter().map(|key| Key::new(target, key));
+        let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
+        keys.sort_unstable();
+        keys.dedup();
+        Ok(keys)
+    }
+
+    /// The key that is stored so, without a timestamp.
+    pub fn of_stored(stored: &[u8]) -> Result<Key, StorageError> {
+        let plain = memcomparable::decode(stored).ok_or_else(|| no_key(stored))?;
+        Ok(Key { plain: plain.into(), stored: Bytes::copy_from_slice(stored) })
+    }
+
+    pub fn at(&self, ts: Timestamp) -> Vec<u8> {
+        at(&self.stored, ts)
+    }
+
+    /// Checks that the region has all records of this key.
+    pub fn check_in(&self, region: &Region) -> Result<(), StorageError> {
+        check_key(region, &self.stored)?;
+        match region.range.end().is_some_and(|end| end.starts_with(&self.stored)) {
+            false => Ok(()),
+            true => Err(StorageError::Refused(format!(
+                "region {} was cut for raw keys in the middle of key {}: merge it with the next one",
+                region.id,
+                display_key(&self.plain)
+            ))),
+        }
+    }
+}
+
+/// The key of a record with this timestamp. No record has [`Timestamp::ZERO`], so that comes after all
+/// records of the key.
+pub(super) fn at(stored: &[u8], ts: Timestamp) -> Vec<u8> {
+    [stored, &(!ts.0).to_be_bytes()].concat()
+}
+
+/// The two parts of the key of a record.
+pub(super) fn parts(record: &[u8]) -> Result<(&[u8], Timestamp), StorageError> {
+    let (stored, ts) =
+        record.split_last_chunk::<TIMESTAMP_BYTES>().ok_or_else(|| no_key(record))?;
+    Ok((stored, Timestamp(!u64::from_be_bytes(*ts))))
+}
+
+/// The stored form of a client's range, where an empty key is no bound; `None` for a range without keys.
+pub(super) fn range(lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
+    let layout = KeyLayout::Memcomparable;
+    KeyRange::new(layout.bound(lower), bound(layout.bound(upper))).ok()
+}
+
+pub(super) fn no_key(stored: &[u8]) -> StorageError {
+    StorageError::Damaged(format!("{} is no key of a transaction", display_key(stored)))
+}

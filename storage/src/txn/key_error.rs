@@ -1,0 +1,82 @@
+//! Why a request was not carried out for a key, in the terms that clients act on.
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+use esker_rpc::proto::kvrpcpb::*;
+
+use super::key::Key;
+use super::record::Lock;
+use crate::StorageError;
+
+impl From<KeyError> for StorageError {
+    fn from(error: KeyError) -> Self {
+        StorageError::Key(Box::new(error))
+    }
+}
+
+/// The transaction cannot go on.
+pub(crate) fn abort(why: String) -> KeyError {
+    KeyError { abort: why, ..KeyError::default() }
+}
+
+pub(super) fn locked(key: &Bytes, lock: &Lock) -> KeyError {
+    KeyError { locked: Some(Box::new(lock.info(key))), ..KeyError::default() }
+}
+
+/// The transaction that meets a conflict.
+#[derive(Clone, Copy)]
+pub(super) struct Loser<'a> {
+    pub start_ts: Timestamp,
+    pub primary: &'a Bytes,
+}
+
+impl Loser<'_> {
+    /// The other transaction started at `start_ts`, and has a record at `commit_ts`.
+    pub fn conflict(
+        self,
+        key: &Bytes,
+        (start_ts, commit_ts): (Timestamp, Timestamp),
+        reason: Reason,
+    ) -> KeyError {
+        metrics::counter!("esker_txn_conflicts_total").increment(1);
+        KeyError {
+            retryable: format!(
+                "write conflict on key {} with transaction {}: run the transaction again",
+                display_key(key),
+                start_ts.0
+            ),
+            conflict: Some(WriteConflict {
+                start_ts: self.start_ts.0,
+                conflict_ts: start_ts.0,
+                conflict_commit_ts: commit_ts.0,
+                key: key.clone(),
+                primary: self.primary.clone(),
+                reason: reason.into(),
+            }),
+            ..KeyError::default()
+        }
+    }
+}
+
+pub(super) fn already_exists(key: &Key) -> KeyError {
+    KeyError { already_exist: Some(AlreadyExist { key: key.plain.clone() }), ..KeyError::default() }
+}
+
+pub(super) fn txn_not_found(start_ts: Timestamp, primary: &Key) -> KeyError {
+    let not_found = TxnNotFound { start_ts: start_ts.0, primary_key: primary.plain.clone() };
+    KeyError { txn_not_found: Some(not_found), ..KeyError::default() }
+}
+
+/// What is wrong with a transaction on one key, as the end of a sentence.
+pub(super) fn aborted(start_ts: Timestamp, key: &Key, what: &str) -> KeyError {
+    abort(format!("transaction {} {what} on key {}", start_ts.0, display_key(&key.plain)))
+}
+
+pub(super) fn too_old(ts: Timestamp, safe_point: Timestamp) -> KeyError {
+    abort(format!(
+        "timestamp {} is too old: versions up to the GC safe point {} may be gone; begin a new transaction",
+        ts.0, safe_point.0
+    ))
+}

@@ -1,0 +1,98 @@
+//! One command at a time on each key, in the order in which they came.
+//!
+//! A latch exists only while it is held, so keys share none but by the collision of a hash of 64 bits. A
+//! region that cannot commit holds up no other.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+const SHARDS: usize = 32;
+
+/// For each latch that is held, the commands that wait for it.
+type Shard = Mutex<HashMap<u64, VecDeque<oneshot::Sender<()>>>>;
+
+#[derive(Default)]
+pub(super) struct Latches([Shard; SHARDS]);
+
+/// Latches, which are released when this is dropped.
+pub(super) struct Held<'a> {
+    latches: &'a Latches,
+    hashes: Vec<u64>,
+}
+
+/// The same in every process.
+pub(super) fn hash(key: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(key);
+    hasher.finish()
+}
+
+impl Latches {
+    fn shard(&self, hash: u64) -> &Shard {
+        &self.0[hash as usize % SHARDS]
+    }
+
+    /// Waits for the latches of these hashes. All commands take theirs in the same order, so none waits
+    /// in a circle. The future must be run to its end: a latch may have been passed to it already.
+    pub async fn acquire(&self, mut hashes: Vec<u64>) -> Held<'_> {
+        hashes.sort_unstable();
+        hashes.dedup();
+        for hash in &hashes {
+            let turn = match self.shard(*hash).lock().entry(*hash) {
+                Entry::Vacant(free) => {
+                    free.insert(VecDeque::new());
+                    continue;
+                }
+                Entry::Occupied(mut held) => {
+                    let (passed, turn) = oneshot::channel();
+                    held.get_mut().push_back(passed);
+                    turn
+                }
+            };
+            // A sender is dropped only after it has sent.
+            let _ = turn.await;
+        }
+        Held { latches: self, hashes }
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        for hash in &self.hashes {
+            let mut shard = self.latches.shard(*hash).lock();
+            let Entry::Occupied(mut latch) = shard.entry(*hash) else { continue };
+            match latch.get_mut().pop_front() {
+                Some(next) => drop(next.send(())),
+                None => drop(latch.remove()),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn commands_on_a_key_go_in_the_order_in_which_they_came_and_others_pass() {
+        let latches = Latches::default();
+        let first = latches.acquire(vec![2, 1, 2]).now_or_never().expect("they are free");
+        let (mut second, mut third) =
+            (pin!(latches.acquire(vec![2, 3])), pin!(latches.acquire(vec![2])));
+        assert!((&mut second).now_or_never().is_none() && (&mut third).now_or_never().is_none());
+        assert!(latches.acquire(vec![2 + SHARDS as u64]).now_or_never().is_some());
+        drop(first);
+        assert!((&mut third).now_or_never().is_none());
+        drop(second.now_or_never().expect("it is next"));
+        drop(third.now_or_never().expect("it is last"));
+        assert!(latches.0.iter().all(|shard| shard.lock().is_empty()));
+    }
+}

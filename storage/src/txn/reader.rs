@@ -1,0 +1,172 @@
+//! The records of one key, as a view has them.
+
+use bytes::Bytes;
+use esker_engine::{Cf, KvIter, KvSnapshot};
+use esker_model::Timestamp;
+use esker_rpc::display_key;
+
+use super::key::{self, Key};
+use super::record::{Lock, Write, WriteKind};
+use crate::StorageError;
+
+/// Reads records of keys that the caller knows to be in the view's region.
+#[derive(Clone, Copy)]
+pub(super) struct Reader<'a>(pub &'a KvSnapshot);
+
+/// What the records of a key say of one transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Committed(Timestamp),
+    RolledBack,
+    Open,
+}
+
+/// A record, and the timestamp at which it is stored.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Version {
+    pub ts: Timestamp,
+    pub write: Write,
+}
+
+impl Version {
+    /// When its transaction started and ended.
+    pub fn span(self) -> (Timestamp, Timestamp) {
+        (self.write.start_ts, self.ts)
+    }
+}
+
+/// A place among the records of one key, which goes from newer ones to older ones.
+pub(super) struct Versions<'a> {
+    reader: Reader<'a>,
+    key: &'a Key,
+    records: KvIter,
+}
+
+impl<'a> Reader<'a> {
+    pub fn lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
+        self.0.get_with(Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?.transpose()
+    }
+
+    /// The lock, if it is that of this transaction.
+    pub fn own_lock(self, key: &Key, start_ts: Timestamp) -> Result<Option<Lock>, StorageError> {
+        Ok(self.lock(key)?.filter(|lock| lock.start_ts == start_ts))
+    }
+
+    /// The record at exactly this timestamp, with its short value.
+    pub fn write_at(
+        self,
+        key: &Key,
+        ts: Timestamp,
+    ) -> Result<Option<(Write, Option<Bytes>)>, StorageError> {
+        let found = self.0.get_with(Cf::Write, &key.at(ts), |stored| {
+            let (write, value) = Write::decode(&key.stored, stored)?;
+            Ok((write, value.map(Bytes::copy_from_slice)))
+        });
+        found?.transpose()
+    }
+
+    pub fn is_rolled_back(self, key: &Key, start_ts: Timestamp) -> Result<bool, StorageError> {
+        Ok(self.write_at(key, start_ts)?.is_some_and(|(write, _)| write.rolls_back()))
+    }
+
+    /// The records at this timestamp and before it.
+    pub fn versions(self, key: &'a Key, from: Timestamp) -> Versions<'a> {
+        let mut records = self.0.iter(Cf::Write, &key.stored, Some(&key.at(Timestamp::ZERO)));
+        records.seek(&key.at(from));
+        Versions { reader: self, key, records }
+    }
+
+    pub fn outcome(self, key: &'a Key, start_ts: Timestamp) -> Result<Outcome, StorageError> {
+        // Newer commits of others do not hide it (tikv#12369).
+        let mut versions = self.versions(key, Timestamp::MAX);
+        while let Some(Version { ts, write }) =
+            versions.here()?.filter(|found| found.ts >= start_ts)
+        {
+            if ts == start_ts && write.rolls_back() {
+                return Ok(Outcome::RolledBack);
+            }
+            if write.start_ts == start_ts {
+                return Ok(Outcome::Committed(ts));
+            }
+            versions.advance();
+        }
+        Ok(Outcome::Open)
+    }
+
+    /// Lends the value of a put to `visit`: the short one if there is one, or else the long one.
+    pub fn with_value<T>(
+        self,
+        stored: &[u8],
+        start_ts: Timestamp,
+        short: Option<&[u8]>,
+        visit: impl FnOnce(&[u8]) -> T,
+    ) -> Result<T, StorageError> {
+        match short {
+            Some(value) => Ok(visit(value)),
+            None => self.0.get_with(Cf::Value, &key::at(stored, start_ts), visit)?.ok_or_else(|| {
+                StorageError::Damaged(format!(
+                    "the value that transaction {} wrote under {} is missing; was its range deleted meanwhile?",
+                    start_ts.0,
+                    display_key(stored)
+                ))
+            }),
+        }
+    }
+}
+
+impl Versions<'_> {
+    /// The record here; `None` behind the last one.
+    pub fn here(&self) -> Result<Option<Version>, StorageError> {
+        if !self.records.valid()? {
+            return Ok(None);
+        }
+        let (stored, ts) = key::parts(self.records.key())?;
+        Ok(Some(Version { ts, write: Write::decode(stored, self.records.value())?.0 }))
+    }
+
+    /// The short value of the record here.
+    pub fn short_value(&self) -> Result<Option<&[u8]>, StorageError> {
+        Ok(Write::decode(&self.key.stored, self.records.value())?.1)
+    }
+
+    /// The value of the put here.
+    pub fn value(&self, put: Version) -> Result<Bytes, StorageError> {
+        let (stored, start_ts) = (&self.key.stored, put.write.start_ts);
+        self.reader.with_value(stored, start_ts, self.short_value()?, Bytes::copy_from_slice)
+    }
+
+    /// Goes on from a record to the next older one.
+    pub fn advance(&mut self) {
+        self.records.next();
+    }
+
+    /// Goes on to a record that is no rollback, unless it is at one.
+    pub fn next_commit(&mut self) -> Result<Option<Version>, StorageError> {
+        loop {
+            match self.here()? {
+                Some(found) if found.write.is_rollback() => self.advance(),
+                found => return Ok(found),
+            }
+        }
+    }
+
+    /// Goes on to a put or a delete, unless it is at one.
+    pub fn next_change(&mut self) -> Result<Option<Version>, StorageError> {
+        loop {
+            match self.next_commit()? {
+                Some(Version {
+                    ts,
+                    write: Write { kind: WriteKind::Lock { last_change }, .. },
+                }) => {
+                    self.records.seek(&self.key.at(last_change.min(ts.previous())));
+                }
+                found => return Ok(found),
+            }
+        }
+    }
+
+    /// The same, and returns the put; `None` where the key has no value.
+    pub fn next_put(&mut self) -> Result<Option<Version>, StorageError> {
+        Ok(self.next_change()?.filter(|found| found.write.kind == WriteKind::Put))
+    }
+}

@@ -1,0 +1,193 @@
+//! The requests of transactions that read, and what every read at a timestamp does around its view.
+//!
+//! | it is asked | before the view | the view |
+//! |---|---|---|
+//! | of the leader | `max_ts` is raised, and memory locks are awaited | under the lease |
+//! | with `replica_read` | the leader is asked to do that (tikv#8669) | as far as the leader's log is then |
+//! | with `stale_read`, of a follower | nothing: its timestamp must be closed | the replica's own |
+//!
+//! Afterwards its timestamp is compared with the safe point.
+
+pub mod get;
+pub mod inspect;
+pub mod read_index;
+pub mod scan;
+pub mod scan_lock;
+
+use bytes::Bytes;
+use esker_model::{PeerId, RegionId, Timestamp};
+use esker_mutants::broken;
+use esker_raftstore::RequestError;
+use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+use esker_rpc::proto::kvrpcpb::{Context, IsolationLevel, KeyError, KeyRange};
+
+use super::key_error::{Loser, locked, too_old};
+use super::memory::Span;
+use super::reader::Version;
+use super::record::Lock;
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// How one request reads.
+#[derive(Clone)]
+struct Reading {
+    ts: Timestamp,
+    level: IsolationLevel,
+    /// Transactions whose locks its client has found to be no obstacle, and those that it has found
+    /// committed at its timestamp or before. Both are in order.
+    resolved: Vec<u64>,
+    committed: Vec<u64>,
+    tells_commit_ts: bool,
+    place: Place,
+}
+
+/// The replica that answers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Leader,
+    /// Any, after the leader was asked.
+    Replica,
+    /// This one, at a closed timestamp.
+    Closed(RegionId, PeerId),
+}
+
+/// What a lock means for a read.
+enum Met {
+    /// Its transaction commits after the read, or not at all.
+    Passed,
+    /// Its transaction is committed, and the lock has the value.
+    Committed,
+    Blocks(Box<KeyError>),
+}
+
+impl Reading {
+    fn meet(&self, key: &Bytes, lock: &Lock) -> Result<Met, StorageError> {
+        let is_among = |known: &[u64]| known.binary_search(&lock.start_ts.0).is_ok();
+        if !lock.changes_data() || self.level == IsolationLevel::Rc || is_among(&self.resolved) {
+            return Ok(Met::Passed);
+        }
+        if self.level == IsolationLevel::RcCheckTs {
+            return Ok(Met::Blocks(Box::new(self.conflict(key, (lock.start_ts, Timestamp::ZERO)))));
+        }
+        // A primary that is locked is not committed, so the newest version is the one before. That is not so for an
+        // async commit (tikv#8589), and a follower may not have applied the commit yet (tidb#43583).
+        let is_open_primary = self.ts == Timestamp::MAX
+            && lock.primary == key
+            && (!lock.is_async || broken!(NewestReadHeedsAsyncLock))
+            && (self.place == Place::Leader || broken!(NewestReadOnReplicaHeedsLock));
+        if lock.start_ts.max(lock.min_commit_ts) > self.ts
+            || is_open_primary
+            || broken!(ReadHeedsLock)
+        {
+            return Ok(Met::Passed);
+        }
+        match self.place {
+            _ if is_among(&self.committed) => Ok(Met::Committed),
+            // The lock may be long gone at the leader.
+            Place::Closed(region, peer) => Err(RequestError::DataIsNotReady {
+                region,
+                peer,
+                safe_ts: lock.start_ts.previous(),
+            }
+            .into()),
+            Place::Leader | Place::Replica => Ok(Met::Blocks(Box::new(locked(key, lock)))),
+        }
+    }
+
+    /// The timestamp of the first version that the read must look at.
+    fn first_seen(&self) -> Timestamp {
+        if self.level == IsolationLevel::RcCheckTs { Timestamp::MAX } else { self.ts }
+    }
+
+    /// Why a version at [`first_seen`](Self::first_seen) or before it keeps the key from being read, if it does.
+    fn is_stale(&self, key: &Bytes, version: Version) -> Option<KeyError> {
+        (version.ts > self.ts && !version.write.is_rollback())
+            .then(|| self.conflict(key, version.span()))
+    }
+
+    fn conflict(&self, key: &Bytes, other: (Timestamp, Timestamp)) -> KeyError {
+        Loser { start_ts: self.ts, primary: &Bytes::new() }.conflict(key, other, Reason::RcCheckTs)
+    }
+
+    /// What a pair says of the commit of its value.
+    fn told(&self, commit_ts: Timestamp) -> u64 {
+        if self.tells_commit_ts { commit_ts.0 } else { 0 }
+    }
+}
+
+impl Storage {
+    /// Does what must come before the view of a read at `version`. Afterwards `target` leads to that view.
+    async fn begin_read(
+        &self,
+        target: &mut Target,
+        (context, version, tells_commit_ts): (Context, u64, bool),
+        span: Span<'_>,
+    ) -> Result<Reading, StorageError> {
+        let level = context.isolation_level();
+        let Context { resolved_locks: mut resolved, committed_locks: mut committed, .. } = context;
+        resolved.sort_unstable();
+        committed.sort_unstable();
+        // A lock does not say when its transaction committed.
+        if tells_commit_ts {
+            committed.clear();
+        }
+        let (region, ts) = (target.region, Timestamp(version));
+        let mut reading =
+            Reading { ts, level, resolved, committed, tells_commit_ts, place: Place::Leader };
+        self.txn().set_used();
+        // A leader serves it like any other, so that it does not fail for ever (tikv#14122).
+        if context.stale_read
+            && version != 0
+            && let Some(peer) = self.aim_at_closed(target, ts)?
+        {
+            reading.place = Place::Closed(region, peer);
+            return Ok(reading);
+        }
+        if ts != Timestamp::MAX {
+            self.checked(region, version).await?;
+        }
+        if target.context.replica_read {
+            reading.place = Place::Replica;
+        }
+        match reading.place {
+            _ if level == IsolationLevel::Rc => {}
+            Place::Replica if broken!(ReplicaReadAsksLeader) => {}
+            Place::Replica => Box::pin(self.announce_read(*target, ts, span)).await?,
+            _ => self.txn().memory.before_read(ts, span).await.map_err(StorageError::Key)?,
+        }
+        Ok(reading)
+    }
+
+    /// Checks that the view of a read, which is done, lacked no version at its timestamp.
+    async fn end_read(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
+        match self.safe_point(region).await? {
+            safe_point if ts < safe_point && !broken!(OldReadIsRefused) => {
+                Err(too_old(ts, safe_point).into())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Span<'_> {
+    /// As the protocol has it, in the keys of clients. A bound that is no such key becomes none.
+    fn to_ranges(self) -> Vec<KeyRange> {
+        let plain =
+            |stored: &Bytes| esker_model::memcomparable::decode(stored).unwrap_or_default().into();
+        match self {
+            Span::Keys(keys) => {
+                let next = |key: &Bytes| [key, &[0][..]].concat().into();
+                keys.iter()
+                    .map(|key| KeyRange { start_key: key.plain.clone(), end_key: next(&key.plain) })
+                    .collect()
+            }
+            Span::Ranges(ranges) => ranges
+                .iter()
+                .map(|range| KeyRange {
+                    start_key: plain(range.start()),
+                    end_key: range.end().map(plain).unwrap_or_default(),
+                })
+                .collect(),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! `KvGet` and `KvBatchGet`: the values of keys at a timestamp.
+//!
+//! A key without a value is left out of a batch. A key that is locked is a pair with an error, and the others are
+//! returned. A memory lock that does not go fails the whole request, so that no key goes missing (tikv#9069).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_raftstore::RegionSnapshot;
+use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::room::{Room, SMALL_VALUE_BYTES};
+use esker_rpc::service::Caller;
+
+use super::{Met, Reading};
+use crate::pairs::Pairs;
+use crate::reads::{Read, Turn};
+use crate::target::Target;
+use crate::txn::apart;
+use crate::txn::key::Key;
+use crate::txn::memory::Span;
+use crate::txn::reader::Reader;
+use crate::txn::record::{Lock, LockKind, WriteKind};
+use crate::{Storage, StorageError};
+
+/// Lends the value of a key, and its commit timestamp, to `visit`.
+fn find<T>(
+    view: &RegionSnapshot,
+    reading: &Reading,
+    key: &Key,
+    visit: impl FnOnce(&[u8], Timestamp) -> T,
+) -> Result<Option<T>, StorageError> {
+    key.check_in(view.descriptor())?;
+    let reader = Reader(view.uncounted());
+    // This one is counted, for placement's picture of the load.
+    let lock =
+        view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
+    if let Some(lock) = lock.transpose()? {
+        match reading.meet(&key.plain, &lock)? {
+            Met::Passed => {}
+            Met::Blocks(error) => return Err(StorageError::Key(error)),
+            Met::Committed if lock.kind == LockKind::Delete => return Ok(None),
+            Met::Committed => {
+                let visit = |value: &[u8]| Some(visit(value, Timestamp::ZERO));
+                return reader.with_value(
+                    &key.stored,
+                    lock.start_ts,
+                    lock.short_value.as_deref(),
+                    visit,
+                );
+            }
+        }
+    }
+    let mut versions = reader.versions(key, reading.first_seen());
+    let Some(newest) = versions.next_commit()? else { return Ok(None) };
+    if let Some(error) = reading.is_stale(&key.plain, newest) {
+        return Err(error.into());
+    }
+    let put =
+        if newest.write.kind == WriteKind::Put { Some(newest) } else { versions.next_put()? };
+    let Some(put) = put else { return Ok(None) };
+    reader.with_value(&key.stored, put.write.start_ts, versions.short_value()?, |value| {
+        Some(visit(value, put.ts))
+    })
+}
+
+pub(crate) async fn get(
+    storage: &Storage,
+    request: GetRequest,
+    caller: Caller,
+) -> Result<(GetResponse, Room), StorageError> {
+    let mut target = storage.target(request.context.as_ref())?;
+    let keys = [Key::new(&target, &request.key)?];
+    let asked = (request.context.unwrap_or_default(), request.version, request.need_commit_ts);
+    let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
+    let found = {
+        let view = storage.view(target).await?;
+        let found = find(&view, &reading, &keys[0], |value, ts| {
+            (Bytes::copy_from_slice(value), reading.told(ts))
+        })?;
+        if found.is_none() {
+            apart::check_not_raw(Reader(view.uncounted()), &keys[0], storage.now_s())?;
+        }
+        found
+    };
+    let (mut found, mut room) = (found, Room::default());
+    if let Some(size) =
+        found.as_ref().map(|(value, _)| value.len()).filter(|size| *size > SMALL_VALUE_BYTES)
+    {
+        let mut claim = storage.claim(caller.connection.clone());
+        if claim.reach(size) {
+            room = claim.keep(size);
+        } else {
+            // The value takes no room while its request waits for some.
+            drop(found.take());
+            let mut pairs;
+            (pairs, room) =
+                Box::pin(read_all(storage, target, caller, reading.clone(), keys.into())).await?;
+            found = match pairs.pop() {
+                Some(KvPair { error: Some(error), .. }) => return Err(StorageError::Key(error)),
+                pair => pair.map(|pair| (pair.value, pair.commit_ts)),
+            };
+        }
+    }
+    storage.end_read(target.region, reading.ts).await?;
+    let not_found = found.is_none();
+    let (value, commit_ts) = found.unwrap_or_default();
+    Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, room))
+}
+
+/// Gets that are under way.
+struct Gets {
+    view: RegionSnapshot,
+    reading: Arc<Reading>,
+    keys: Arc<[Key]>,
+    /// The key that is next.
+    next: usize,
+    found: Pairs,
+}
+
+impl Read for Gets {
+    type Answer = Vec<KvPair>;
+
+    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Vec<KvPair>>, StorageError> {
+        let Gets { view, reading, keys, next, found } = self;
+        let mut bytes = 0;
+        while let Some(key) = keys.get(*next) {
+            if turn.is_over(bytes) {
+                return Ok(None);
+            }
+            *next += 1;
+            let added = find(view, reading, key, |value, commit_ts| {
+                bytes = value.len();
+                turn.add_pair(key.plain.len(), value.len())?;
+                found.push(&key.plain, value).commit_ts = reading.told(commit_ts);
+                Ok::<(), StorageError>(())
+            });
+            match added {
+                Err(StorageError::Key(error)) => found.push_error(turn, &key.plain, error)?,
+                added => drop(added?.transpose()?),
+            }
+        }
+        Ok(Some(std::mem::take(found).into_vec()))
+    }
+}
+
+async fn read_all(
+    storage: &Storage,
+    target: Target,
+    caller: Caller,
+    reading: Reading,
+    keys: Arc<[Key]>,
+) -> Result<(Vec<KvPair>, Room), StorageError> {
+    let reading = Arc::new(reading);
+    let begin = |view, _| Gets {
+        view,
+        reading: reading.clone(),
+        keys: keys.clone(),
+        next: 0,
+        found: Pairs::default(),
+    };
+    storage.read(target, caller.connection, begin).await
+}
+
+pub(crate) async fn batch_get(
+    storage: &Storage,
+    request: BatchGetRequest,
+    caller: Caller,
+) -> Result<(BatchGetResponse, Room), StorageError> {
+    let mut target = storage.target(request.context.as_ref())?;
+    let keys =
+        request.keys.iter().map(|key| Key::new(&target, key)).collect::<Result<Arc<[Key]>, _>>()?;
+    let asked = (request.context.unwrap_or_default(), request.version, request.need_commit_ts);
+    let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
+    let ts = reading.ts;
+    let (pairs, room) = read_all(storage, target, caller, reading, keys).await?;
+    storage.end_read(target.region, ts).await?;
+    Ok((BatchGetResponse { pairs, ..Default::default() }, room))
+}

@@ -1,0 +1,138 @@
+//! `MvccGetByKey` and `MvccGetByStartTs`: all that is stored of one key, for an operator.
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_model::Timestamp;
+use esker_raftstore::RegionSnapshot;
+use esker_raftstore::state::bounds;
+use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::room::Room;
+use esker_rpc::service::Caller;
+
+use crate::reads::{Read, Turn};
+use crate::target::Target;
+use crate::txn::key::{self, Key};
+use crate::txn::reader::{Reader, Version};
+use crate::txn::record::{Lock, Write, WriteKind};
+use crate::{Storage, StorageError};
+
+/// Of a key with more records, the newest ones are shown. The same for its long values.
+const MAX_RECORDS_SHOWN: usize = 10_000;
+const MAX_VALUE_BYTES_SHOWN: usize = 16 << 20;
+
+/// A look at one key. It is bounded, and takes one turn.
+struct Look(RegionSnapshot, Key);
+
+impl Read for Look {
+    type Answer = MvccInfo;
+    const MAY_BE_SHORT: bool = false;
+
+    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<MvccInfo>, StorageError> {
+        let Look(view, key) = self;
+        key.check_in(view.descriptor())?;
+        let reader = Reader(view.uncounted());
+        let mut info = MvccInfo { lock: reader.lock(key)?.map(shown), ..MvccInfo::default() };
+        let mut versions = reader.versions(key, Timestamp::MAX);
+        while let Some(Version { ts, write }) =
+            versions.here()?.filter(|_| info.writes.len() < MAX_RECORDS_SHOWN)
+        {
+            let short_value = Bytes::copy_from_slice(versions.short_value()?.unwrap_or_default());
+            turn.add_pair(0, short_value.len())?;
+            info.writes.push(MvccWrite {
+                r#type: write.op().into(),
+                start_ts: write.start_ts.0,
+                commit_ts: ts.0,
+                short_value,
+                has_overlapped_rollback: write.has_overlapped_rollback,
+                last_change_ts: if let WriteKind::Lock { last_change } = write.kind {
+                    last_change.0
+                } else {
+                    0
+                },
+                ..MvccWrite::default()
+            });
+            versions.advance();
+        }
+        let (mut values, mut bytes) =
+            (reader.0.iter(Cf::Value, &key.stored, Some(&key.at(Timestamp::ZERO))), 0);
+        values.seek_to_first();
+        while bytes < MAX_VALUE_BYTES_SHOWN && values.valid()? {
+            let value = Bytes::copy_from_slice(values.value());
+            turn.add_pair(0, value.len())?;
+            bytes += value.len();
+            info.values.push(MvccValue { start_ts: key::parts(values.key())?.1.0, value });
+            values.next();
+        }
+        Ok(Some(info))
+    }
+}
+
+fn shown(lock: Lock) -> MvccLock {
+    MvccLock {
+        r#type: lock.op().into(),
+        start_ts: lock.start_ts.0,
+        primary: lock.primary,
+        short_value: lock.short_value.unwrap_or_default(),
+        ttl: lock.ttl_ms,
+        for_update_ts: lock.for_update_ts.0,
+        txn_size: lock.txn_size,
+        use_async_commit: lock.is_async,
+        secondaries: lock.secondaries,
+        ..MvccLock::default()
+    }
+}
+
+async fn look(
+    storage: &Storage,
+    target: Target,
+    caller: Caller,
+    key: &Key,
+) -> Result<(MvccInfo, Room), StorageError> {
+    storage.read(target, caller.connection, |view, _| Look(view, key.clone())).await
+}
+
+pub(crate) async fn by_key(
+    storage: &Storage,
+    request: MvccGetByKeyRequest,
+    caller: Caller,
+) -> Result<(MvccGetByKeyResponse, Room), StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let (info, room) = look(storage, target, caller, &Key::new(&target, &request.key)?).await?;
+    Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, room))
+}
+
+/// The first key of the region that a transaction has locked, or else the first that it has written.
+fn first_key(view: &RegionSnapshot, start_ts: Timestamp) -> Result<Option<Key>, StorageError> {
+    let (start, end) = bounds(&view.descriptor().range);
+    for cf in [Cf::Lock, Cf::Write] {
+        let mut records = view.uncounted().iter_uncached(cf, start, end);
+        records.seek_to_first();
+        while records.valid()? {
+            let (at, record) = (records.key(), records.value());
+            let (stored, found) = match cf {
+                Cf::Lock => (at, Lock::decode(at, record)?.start_ts),
+                _ => (key::parts(at)?.0, Write::decode(at, record)?.0.start_ts),
+            };
+            if found == start_ts {
+                return Key::of_stored(stored).map(Some);
+            }
+            records.next();
+        }
+    }
+    Ok(None)
+}
+
+pub(crate) async fn by_start_ts(
+    storage: &Storage,
+    request: MvccGetByStartTsRequest,
+    caller: Caller,
+) -> Result<(MvccGetByStartTsResponse, Room), StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let view = storage.view(target).await?;
+    let found = storage
+        .survey(target.region, move || first_key(&view, Timestamp(request.start_ts)))
+        .await?;
+    let Some(key) = found else { return Ok(Default::default()) };
+    let (info, room) = look(storage, target, caller, &key).await?;
+    Ok((MvccGetByStartTsResponse { key: key.plain, info: Some(info), ..Default::default() }, room))
+}

@@ -1,0 +1,73 @@
+//! `ReadIndex`: the leader's part of a read on another replica.
+//!
+//! The leader does what it would do before a read of its own, and then confirms that it leads. Every async commit
+//! that it proposed at that timestamp or before is applied by then, and every later one, also of a later leader,
+//! commits after it.
+
+use esker_model::Timestamp;
+use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::{RequestContext, RequestError};
+use esker_rpc::proto::kvrpcpb::{KeyError, ReadIndexRequest, ReadIndexResponse};
+use tokio::time::timeout;
+
+use crate::target::{Target, context_of};
+use crate::txn::key;
+use crate::txn::memory::Span;
+use crate::{Storage, StorageError};
+
+pub(crate) async fn read_index(
+    storage: &Storage,
+    request: ReadIndexRequest,
+) -> Result<ReadIndexResponse, StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let ts = storage.checked_bound(target.region, request.start_ts).await?;
+    let ranges: Vec<_> = request
+        .ranges
+        .iter()
+        .filter_map(|range| key::range(&range.start_key, &range.end_key))
+        .collect();
+    let locked = storage.txn().memory.before_read(ts, Span::Ranges(&ranges)).await.err();
+    let context = RequestContext { replica_read: false, ..target.context };
+    let view = storage.view(Target { context, ..target }).await?;
+    let read_index = storage.store().status(view.descriptor().id).await?.commit.0;
+    Ok(ReadIndexResponse {
+        read_index,
+        locked: locked.and_then(|error| error.locked),
+        region_error: None,
+    })
+}
+
+impl Storage {
+    /// Has the region's leader do its part of a read on this replica.
+    pub(super) async fn announce_read(
+        &self,
+        target: Target,
+        ts: Timestamp,
+        span: Span<'_>,
+    ) -> Result<(), StorageError> {
+        let region = target.region;
+        let replica =
+            self.store().delegates().get(region).ok_or(RequestError::RegionNotFound(region))?;
+        let context = Some(context_of(region, target.context.epoch));
+        let request = ReadIndexRequest { context, start_ts: ts.0, ranges: span.to_ranges() };
+        let response = match replica.leader() {
+            Some(leader) => timeout(2 * HOLD_PATIENCE, self.ask(leader, request))
+                .await
+                .ok()
+                .and_then(Result::ok),
+            None => None,
+        };
+        match response {
+            Some(ReadIndexResponse { region_error: None, locked: None, .. }) => Ok(()),
+            Some(ReadIndexResponse { region_error: None, locked, .. }) => {
+                Err(KeyError { locked, ..KeyError::default() }.into())
+            }
+            // This replica may know better what is wrong with the request than that it failed.
+            _ => Err(self
+                .view(target)
+                .await
+                .err()
+                .unwrap_or(RequestError::ReadIndexNotReady(region).into())),
+        }
+    }
+}

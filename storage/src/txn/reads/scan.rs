@@ -1,0 +1,360 @@
+//! `KvScan`: the pairs of a range at a timestamp, upwards or downwards, as far as it lies in the region.
+//!
+//! A key that is locked is a pair with an error, and the scan goes on. A scan reads a stretch of versions first,
+//! and then the locks of that stretch alone. Locks come and go all the time: to look for the next one behind the
+//! last pair could mean to pass very many that are deleted.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_engine::Cf;
+use esker_model::{KeyRange, Timestamp, memcomparable};
+use esker_raftstore::state::bounds;
+use esker_raftstore::{Manner, RegionIter, RegionSnapshot};
+use esker_rpc::proto::kvrpcpb::{KvPair, ScanRequest, ScanResponse};
+use esker_rpc::room::Room;
+use esker_rpc::service::Caller;
+
+use super::{Met, Reading};
+use crate::pairs::Pairs;
+use crate::reads::{Read, Turn};
+use crate::txn::key::{self, Key};
+use crate::txn::memory::Span;
+use crate::txn::reader::{Reader, Version};
+use crate::txn::record::{Lock, LockKind, Write, WriteKind};
+use crate::{Storage, StorageError};
+
+/// Records of one key that are passed one by one. Past more of them a seek is faster.
+const STEPS_BEFORE_SEEK: usize = 8;
+
+/// Pairs of one stretch. Where only samples are wanted, that bounds what is read and dropped.
+const MAX_STRETCH: usize = 1 << 10;
+
+struct Shape {
+    reading: Reading,
+    limit: usize,
+    key_only: bool,
+    is_reverse: bool,
+    /// Every so many pairs one is returned.
+    step: usize,
+}
+
+/// A scan that is under way.
+struct Scan {
+    view: RegionSnapshot,
+    shape: Arc<Shape>,
+    /// What is not read yet.
+    rest: Option<KeyRange>,
+    found: Vec<KvPair>,
+    /// Pairs that were seen, also those that are no samples.
+    seen: usize,
+    /// The pairs of the present stretch.
+    stretch: Pairs,
+    /// The present key, as it is stored and as its client knows it.
+    stored: Vec<u8>,
+    plain: Vec<u8>,
+}
+
+impl Read for Scan {
+    type Answer = Vec<KvPair>;
+
+    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Vec<KvPair>>, StorageError> {
+        while self.found.len() < self.shape.limit
+            && let Some(range) = self.rest.take()
+        {
+            let (stretch, mut is_over) = self.read_versions(turn, &range)?;
+            let pairs = self.stretch.take();
+            let (mut pairs, stopped_at) = self.with_locks(turn, &stretch, pairs)?;
+            if let Some(key) = stopped_at {
+                (self.rest, is_over) =
+                    (cut_behind(&range, &key.stored, self.shape.is_reverse).1, true);
+            }
+            if self.shape.step > 1 {
+                self.keep_samples(turn, &mut pairs);
+            }
+            pairs.truncate(self.shape.limit - self.found.len());
+            match self.found.is_empty() {
+                true => self.found = pairs,
+                false => self.found.append(&mut pairs),
+            }
+            if is_over {
+                return Ok(None);
+            }
+        }
+        Ok(Some(std::mem::take(&mut self.found)))
+    }
+}
+
+/// The part of a range that is read when a key is done, and the rest.
+fn cut_behind(
+    range: &KeyRange,
+    stored: &[u8],
+    is_reverse: bool,
+) -> (Option<KeyRange>, Option<KeyRange>) {
+    let cut =
+        Bytes::from(if is_reverse { stored.to_vec() } else { key::at(stored, Timestamp::ZERO) });
+    let below = KeyRange::new(range.start().clone(), Some(cut.clone())).ok();
+    let above = KeyRange::new(cut, range.end().cloned()).ok();
+    if is_reverse { (above, below) } else { (below, above) }
+}
+
+impl Scan {
+    /// Reads the versions of the next keys. Returns the range that it has covered, and whether the turn is over.
+    fn read_versions(
+        &mut self,
+        turn: &mut Turn,
+        range: &KeyRange,
+    ) -> Result<(KeyRange, bool), StorageError> {
+        let is_reverse = self.shape.is_reverse;
+        let wanted =
+            (self.shape.limit - self.found.len()).saturating_mul(self.shape.step).min(MAX_STRETCH);
+        let Some(mut records) = self.view.iter(Cf::Write, range, turn.manner()) else {
+            return Ok((range.clone(), false));
+        };
+        if is_reverse {
+            records.seek_to_last()
+        } else {
+            records.seek_to_first()
+        }
+        while records.valid()? {
+            self.stored.clear();
+            self.stored.extend_from_slice(key::parts(records.key())?.0);
+            let bytes = match is_reverse {
+                true => self.read_downwards(turn, &mut records)?,
+                false => self.read_upwards(turn, &mut records)?,
+            };
+            let is_over = turn.is_over(bytes);
+            if is_over || self.stretch.len() >= wanted {
+                let read;
+                (read, self.rest) = cut_behind(range, &self.stored, is_reverse);
+                return Ok((read.ok_or_else(|| key::no_key(&self.stored))?, is_over));
+            }
+            if !is_reverse {
+                self.pass_key(&mut records)?;
+            }
+        }
+        Ok((range.clone(), false))
+    }
+
+    /// The timestamp of the record here, if it is one of the present key.
+    fn here(&self, records: &RegionIter) -> Result<Option<Timestamp>, StorageError> {
+        if !records.valid()? {
+            return Ok(None);
+        }
+        let (stored, ts) = key::parts(records.key())?;
+        Ok((stored == self.stored).then_some(ts))
+    }
+
+    /// Goes from newer records to older ones, until one says what the key has. Returns the bytes that it read.
+    fn read_upwards(
+        &mut self,
+        turn: &mut Turn,
+        records: &mut RegionIter,
+    ) -> Result<usize, StorageError> {
+        let (mut from, mut steps) = (self.shape.reading.first_seen(), 0);
+        while let Some(ts) = self.here(records)? {
+            if ts <= from {
+                let (write, short) = Write::decode(&self.stored, records.value())?;
+                if self.take(turn, Version { ts, write }, short)? {
+                    return Ok(records.value().len());
+                }
+                from = match write.kind {
+                    WriteKind::Lock { last_change } => last_change.min(ts.previous()),
+                    _ => ts.previous(),
+                };
+            }
+            steps += 1;
+            match steps < STEPS_BEFORE_SEEK || from == ts.previous() {
+                true => records.next(),
+                false => records.seek(&key::at(&self.stored, from)),
+            }
+        }
+        Ok(0)
+    }
+
+    /// Goes on to the first record of the next key.
+    fn pass_key(&self, records: &mut RegionIter) -> Result<(), StorageError> {
+        for _ in 0..STEPS_BEFORE_SEEK {
+            if self.here(records)?.is_none() {
+                return Ok(());
+            }
+            records.next();
+        }
+        records.seek(&key::at(&self.stored, Timestamp::ZERO));
+        Ok(())
+    }
+
+    /// The same from the oldest record of the key. Afterwards it is at the oldest record of the key before.
+    fn read_downwards(
+        &mut self,
+        turn: &mut Turn,
+        records: &mut RegionIter,
+    ) -> Result<usize, StorageError> {
+        let (reading, mut newest) = (&self.shape.reading, None);
+        for _ in 0..STEPS_BEFORE_SEEK {
+            let Some(ts) = self.here(records)? else { break };
+            let (write, short) = Write::decode(&self.stored, records.value())?;
+            let tells = write.changes_data() || ts > reading.ts && !write.is_rollback();
+            if ts <= reading.first_seen() && tells {
+                newest = Some((Version { ts, write }, short.map(<[u8]>::to_vec)));
+            }
+            records.prev();
+        }
+        if self.here(records)?.is_some() {
+            records.seek(&key::at(&self.stored, reading.first_seen()));
+            let bytes = self.read_upwards(turn, records)?;
+            records.seek_for_prev(&self.stored);
+            return Ok(bytes);
+        }
+        let Some((version, short)) = newest else { return Ok(0) };
+        self.take(turn, version, short.as_deref())?;
+        Ok(short.map_or(0, |short| short.len()))
+    }
+
+    /// Adds the pair that a record of the present key stands for. Returns whether no older record matters.
+    fn take(
+        &mut self,
+        turn: &mut Turn,
+        version: Version,
+        short: Option<&[u8]>,
+    ) -> Result<bool, StorageError> {
+        let Shape { reading, key_only, .. } = &*self.shape;
+        let is_newer = version.ts > reading.ts;
+        if version.write.is_rollback() || !is_newer && version.write.kind != WriteKind::Put {
+            return Ok(version.write.kind == WriteKind::Delete);
+        }
+        if !memcomparable::decode_into(&self.stored, &mut self.plain) {
+            return Err(key::no_key(&self.stored));
+        }
+        let (plain, stretch) = (&self.plain, &mut self.stretch);
+        if is_newer && let Some(error) = reading.is_stale(&Bytes::copy_from_slice(plain), version) {
+            return stretch.push_error(turn, plain, Box::new(error)).map(|()| true);
+        }
+        let short = if *key_only { Some(&[][..]) } else { short };
+        Reader(self.view.uncounted()).with_value(
+            &self.stored,
+            version.write.start_ts,
+            short,
+            |value| {
+                turn.add_pair(plain.len(), value.len())?;
+                stretch.push(plain, value).commit_ts = reading.told(version.ts);
+                Ok(true)
+            },
+        )?
+    }
+
+    /// The pairs of a stretch as its locks leave them. Where the turn is over before all locks are read, these
+    /// are the pairs up to the key that is returned.
+    fn with_locks(
+        &mut self,
+        turn: &mut Turn,
+        stretch: &KeyRange,
+        pairs: Vec<KvPair>,
+    ) -> Result<(Vec<KvPair>, Option<Key>), StorageError> {
+        let ((start, end), view) = (bounds(stretch), self.view.uncounted());
+        let mut locks = match turn.manner() {
+            Manner::Briefly => view.iter_briefly(Cf::Lock, start, end),
+            Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
+        };
+        let Shape { reading, key_only, is_reverse, limit, step } = &*self.shape;
+        if *is_reverse {
+            locks.seek_to_last()
+        } else {
+            locks.seek_to_first()
+        }
+        if !locks.valid()? {
+            return Ok((pairs, None));
+        }
+        // With as many the scan is done, whatever else the stretch has.
+        let enough = (limit - self.found.len()).saturating_mul(*step);
+        let (mut pairs, merged) = (pairs.into_iter().peekable(), &mut self.stretch);
+        while merged.len() < enough && locks.valid()? {
+            let (key, lock) =
+                (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
+            let is_before = |pair: &KvPair| {
+                if *is_reverse { pair.key > key.plain } else { pair.key < key.plain }
+            };
+            merged.extend(std::iter::from_fn(|| pairs.next_if(is_before)));
+            let met = reading.meet(&key.plain, &lock)?;
+            if !matches!(met, Met::Passed) {
+                pairs.next_if(|pair| pair.key == key.plain);
+            }
+            match met {
+                Met::Blocks(error) => merged.push_error(turn, &key.plain, error)?,
+                Met::Committed if lock.kind == LockKind::Put => {
+                    let short = if *key_only { Some(&[][..]) } else { lock.short_value.as_deref() };
+                    Reader(view).with_value(&key.stored, lock.start_ts, short, |value| {
+                        turn.add_pair(key.plain.len(), value.len())
+                            .map(|()| merged.push(&key.plain, value))
+                            .map(drop)
+                    })??;
+                }
+                Met::Committed | Met::Passed => {}
+            }
+            if turn.is_over(locks.value().len()) {
+                merged.extend(pairs.next_if(|pair| pair.key == key.plain).into_iter());
+                pairs.for_each(|pair| turn.remove_pair(pair.key.len(), pair.value.len()));
+                return Ok((merged.take(), Some(key)));
+            }
+            if *is_reverse { locks.prev() } else { locks.next() }
+        }
+        merged.extend(pairs);
+        Ok((merged.take(), None))
+    }
+
+    /// Drops the pairs between two samples, so that they take no memory. An error is never dropped.
+    fn keep_samples(&mut self, turn: &mut Turn, pairs: &mut Vec<KvPair>) {
+        pairs.retain_mut(|pair| {
+            let is_sample = self.seen.is_multiple_of(self.shape.step) || pair.error.is_some();
+            self.seen += 1;
+            match is_sample {
+                true => {
+                    (pair.key, pair.value) =
+                        (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value))
+                }
+                false => turn.remove_pair(pair.key.len(), pair.value.len()),
+            }
+            is_sample
+        });
+    }
+}
+
+pub(crate) async fn scan(
+    storage: &Storage,
+    request: ScanRequest,
+    caller: Caller,
+) -> Result<(ScanResponse, Room), StorageError> {
+    let mut target = storage.target(request.context.as_ref())?;
+    let range = match request.reverse {
+        true => key::range(&request.end_key, &request.start_key),
+        false => key::range(&request.start_key, &request.end_key),
+    };
+    // Writers in other regions are no reason to wait. A region that is not known so is not read.
+    let known = storage.store().delegates().get(target.region).map(|known| known.descriptor());
+    let part = match known.filter(|known| known.epoch.is_same_range(target.context.epoch)) {
+        Some(known) => range.as_ref().and_then(|range| range.intersection(&known.range)),
+        None => range.clone(),
+    };
+    let asked = (request.context.unwrap_or_default(), request.version, false);
+    let reading = storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await?;
+    let shape = Arc::new(Shape {
+        reading,
+        limit: request.limit as usize,
+        key_only: request.key_only,
+        is_reverse: request.reverse,
+        step: request.sample_step.max(1) as usize,
+    });
+    let begin = |view: RegionSnapshot, _| Scan {
+        rest: range.as_ref().and_then(|range| range.intersection(&view.descriptor().range)),
+        view,
+        shape: shape.clone(),
+        found: Vec::new(),
+        seen: 0,
+        stretch: Pairs::default(),
+        stored: Vec::new(),
+        plain: Vec::new(),
+    };
+    let (pairs, room) = storage.read(target, caller.connection, begin).await?;
+    storage.end_read(target.region, shape.reading.ts).await?;
+    Ok((ScanResponse { pairs, ..Default::default() }, room))
+}

@@ -1,0 +1,104 @@
+//! `KvScanLock`: the locks of transactions that started at a timestamp or before, of every kind, in key order.
+//!
+//! Whoever collects garbage resolves these first. So no lock that it has missed may commit at that timestamp or
+//! before: the scan is a read at it, on the leader.
+
+use std::sync::Arc;
+
+use esker_engine::Cf;
+use esker_model::{KeyRange, Timestamp};
+use esker_raftstore::state::bounds;
+use esker_raftstore::{Manner, RegionSnapshot, RequestContext};
+use esker_rpc::proto::kvrpcpb::{LockInfo, ScanLockRequest, ScanLockResponse};
+use esker_rpc::room::{ConnectionRoom, Room};
+use esker_rpc::service::Caller;
+
+use crate::reads::{Read, Turn};
+use crate::target::Target;
+use crate::txn::key::{self, Key};
+use crate::txn::memory::Span;
+use crate::txn::record::Lock;
+use crate::{Storage, StorageError};
+
+/// A search for locks that is under way.
+struct Locks<F> {
+    view: RegionSnapshot,
+    /// What is not read yet.
+    rest: Option<KeyRange>,
+    limit: usize,
+    wanted: F,
+    found: Vec<(Key, LockInfo)>,
+}
+
+impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
+    type Answer = Vec<(Key, LockInfo)>;
+
+    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Self::Answer>, StorageError> {
+        let Some(range) = self.rest.take() else {
+            return Ok(Some(std::mem::take(&mut self.found)));
+        };
+        let ((start, end), view) = (bounds(&range), self.view.uncounted());
+        let mut locks = match turn.manner() {
+            Manner::Briefly => view.iter_briefly(Cf::Lock, start, end),
+            Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
+        };
+        locks.seek_to_first();
+        while self.found.len() < self.limit && locks.valid()? {
+            let (key, lock) =
+                (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
+            let behind = turn.is_over(locks.value().len()).then(|| key.at(Timestamp::ZERO));
+            if (self.wanted)(&lock) {
+                let info = lock.info(&key.plain);
+                turn.add_pair(
+                    2 * key.stored.len(),
+                    size_of::<LockInfo>() + prost::Message::encoded_len(&info),
+                )?;
+                self.found.push((key, info));
+            }
+            if let Some(behind) = behind {
+                self.rest = range.intersection(&KeyRange::from(bytes::Bytes::from(behind)));
+                return Ok(None);
+            }
+            locks.next();
+        }
+        Ok(Some(std::mem::take(&mut self.found)))
+    }
+}
+
+impl Storage {
+    /// The first locks that are `wanted` in the part of a range that lies in the region.
+    pub(in crate::txn) async fn locks(
+        &self,
+        target: Target,
+        range: KeyRange,
+        limit: usize,
+        wanted: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
+        connection: Option<Arc<ConnectionRoom>>,
+    ) -> Result<(Vec<(Key, LockInfo)>, Room), StorageError> {
+        let begin = |view: RegionSnapshot, _| {
+            let rest = range.intersection(&view.descriptor().range);
+            Locks { view, rest, limit, wanted: wanted.clone(), found: Vec::new() }
+        };
+        let context = RequestContext { replica_read: false, ..target.context };
+        self.read(Target { context, ..target }, connection, begin).await
+    }
+}
+
+pub(crate) async fn scan_lock(
+    storage: &Storage,
+    request: ScanLockRequest,
+    caller: Caller,
+) -> Result<(ScanLockResponse, Room), StorageError> {
+    let target = storage.target(request.context.as_ref())?;
+    let up_to: Timestamp = storage.checked_bound(target.region, request.max_version).await?;
+    let Some(range) = key::range(&request.start_key, &request.end_key) else {
+        return Ok(Default::default());
+    };
+    let span = Span::Ranges(std::slice::from_ref(&range));
+    storage.txn().memory.before_read(up_to, span).await.map_err(StorageError::Key)?;
+    let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
+    let wanted = move |lock: &Lock| lock.start_ts <= up_to;
+    let (locks, room) = storage.locks(target, range, limit, wanted, caller.connection).await?;
+    let locks = locks.into_iter().map(|(_, info)| info).collect();
+    Ok((ScanLockResponse { locks, ..Default::default() }, room))
+}

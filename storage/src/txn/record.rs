@@ -1,0 +1,339 @@
+//! Locks and versions, and their stored forms. Each begins with the number of its format.
+
+use bytes::{BufMut, Bytes};
+use esker_model::Timestamp;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::{LockInfo, Op};
+use prost::Message;
+
+use crate::StorageError;
+
+/// Raw values begin with 0 or 1.
+const FORMAT: u8 = 0x80;
+
+/// A value up to this size lies in its lock and in its version. It is written twice then, and read with
+/// one look instead of two.
+pub(super) const MAX_SHORT_VALUE_BYTES: usize = 2 << 10;
+
+/// What a lock is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockKind {
+    Put = 1,
+    Delete = 2,
+    /// Prewritten, and changes nothing.
+    Lock = 3,
+    /// Not prewritten yet.
+    Pessimistic = 4,
+}
+
+/// The claim of one transaction on a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Lock {
+    pub kind: LockKind,
+    /// The key whose fate is that of the transaction, as clients know it.
+    pub primary: Bytes,
+    pub start_ts: Timestamp,
+    /// Milliseconds from the start timestamp until others may roll the transaction back.
+    pub ttl_ms: u64,
+    /// Zero in an optimistic transaction.
+    pub for_update_ts: Timestamp,
+    pub txn_size: u64,
+    /// The transaction commits at this timestamp or later. Zero where its client would not try a later one.
+    pub min_commit_ts: Timestamp,
+    /// The transaction is committed when all its locks are written.
+    pub is_async: bool,
+    /// Its other keys, on the primary of an async commit.
+    pub secondaries: Vec<Bytes>,
+    pub short_value: Option<Bytes>,
+    /// A pessimistic lock that was taken although the key has a version after the request's timestamp.
+    pub with_conflict: bool,
+}
+
+/// A [`Lock`] after the format's number. It changes by adding fields.
+#[derive(Message)]
+struct StoredLock {
+    #[prost(uint32, tag = "1")]
+    kind: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    primary: Bytes,
+    #[prost(fixed64, tag = "3")]
+    start_ts: u64,
+    #[prost(uint64, tag = "4")]
+    ttl_ms: u64,
+    #[prost(fixed64, tag = "5")]
+    for_update_ts: u64,
+    #[prost(uint64, tag = "6")]
+    txn_size: u64,
+    #[prost(fixed64, tag = "7")]
+    min_commit_ts: u64,
+    #[prost(bool, tag = "8")]
+    is_async: bool,
+    #[prost(bytes = "bytes", repeated, tag = "9")]
+    secondaries: Vec<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "10")]
+    short_value: Option<Bytes>,
+    #[prost(bool, tag = "11")]
+    with_conflict: bool,
+}
+
+impl Lock {
+    /// A lock without anything that is optional.
+    pub fn new(kind: LockKind, primary: Bytes, start_ts: Timestamp, ttl_ms: u64) -> Lock {
+        Lock {
+            kind,
+            primary,
+            start_ts,
+            ttl_ms,
+            for_update_ts: Timestamp::ZERO,
+            txn_size: 0,
+            min_commit_ts: Timestamp::ZERO,
+            is_async: false,
+            secondaries: Vec::new(),
+            short_value: None,
+            with_conflict: false,
+        }
+    }
+
+    pub fn is_pessimistic(&self) -> bool {
+        self.kind == LockKind::Pessimistic
+    }
+
+    /// Whether its commit changes what readers see.
+    pub fn changes_data(&self) -> bool {
+        matches!(self.kind, LockKind::Put | LockKind::Delete)
+    }
+
+    pub fn has_long_value(&self) -> bool {
+        self.kind == LockKind::Put && self.short_value.is_none()
+    }
+
+    /// Only milliseconds count. At [`Timestamp::MAX`] every lock has expired.
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        now == Timestamp::MAX
+            || self.start_ts.physical().saturating_add(self.ttl_ms) < now.physical()
+    }
+
+    pub fn op(&self) -> Op {
+        match self.kind {
+            LockKind::Put => Op::Put,
+            LockKind::Delete => Op::Del,
+            LockKind::Lock => Op::Lock,
+            LockKind::Pessimistic => Op::PessimisticLock,
+        }
+    }
+
+    /// As clients see it, on the key that they know as `key`.
+    pub fn info(&self, key: &Bytes) -> LockInfo {
+        // The parts of a lock that was read share their memory with its value.
+        let own = |part: &Bytes| Bytes::copy_from_slice(part);
+        LockInfo {
+            primary_lock: own(&self.primary),
+            lock_version: self.start_ts.0,
+            key: key.clone(),
+            lock_ttl: self.ttl_ms,
+            txn_size: self.txn_size,
+            lock_type: self.op().into(),
+            lock_for_update_ts: self.for_update_ts.0,
+            use_async_commit: self.is_async,
+            min_commit_ts: self.min_commit_ts.0,
+            secondaries: self.secondaries.iter().map(own).collect(),
+            ..LockInfo::default()
+        }
+    }
+
+    pub fn encode(self) -> Bytes {
+        let stored = StoredLock {
+            kind: self.kind as u32,
+            primary: self.primary,
+            start_ts: self.start_ts.0,
+            ttl_ms: self.ttl_ms,
+            for_update_ts: self.for_update_ts.0,
+            txn_size: self.txn_size,
+            min_commit_ts: self.min_commit_ts.0,
+            is_async: self.is_async,
+            secondaries: self.secondaries,
+            short_value: self.short_value,
+            with_conflict: self.with_conflict,
+        };
+        let mut out = Vec::with_capacity(1 + stored.encoded_len());
+        out.push(FORMAT);
+        stored.encode(&mut out).expect("a buffer that grows is never full");
+        out.into()
+    }
+
+    /// The lock that is stored under `key`.
+    pub fn decode(key: &[u8], stored: &[u8]) -> Result<Lock, StorageError> {
+        let damaged = || malformed("lock", key);
+        let message = stored.strip_prefix(&[FORMAT]).ok_or_else(damaged)?;
+        let stored = StoredLock::decode(Bytes::copy_from_slice(message)).map_err(|_| damaged())?;
+        let kinds = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
+        Ok(Lock {
+            kind: kinds.into_iter().find(|kind| *kind as u32 == stored.kind).ok_or_else(damaged)?,
+            primary: stored.primary,
+            start_ts: Timestamp(stored.start_ts),
+            ttl_ms: stored.ttl_ms,
+            for_update_ts: Timestamp(stored.for_update_ts),
+            txn_size: stored.txn_size,
+            min_commit_ts: Timestamp(stored.min_commit_ts),
+            is_async: stored.is_async,
+            secondaries: stored.secondaries,
+            short_value: stored.short_value,
+            with_conflict: stored.with_conflict,
+        })
+    }
+}
+
+/// What became of a transaction on one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    Put,
+    Delete,
+    /// A version without data: readers go past it, and writers conflict with it.
+    Lock {
+        /// The newest put or delete before it, or zero. So a reader jumps over a key that is locked again
+        /// and again (tikv#7024).
+        last_change: Timestamp,
+    },
+    /// Stored at the start timestamp, so that a late request of the transaction fails.
+    Rollback {
+        /// It stays until it is below the safe point.
+        is_protected: bool,
+    },
+}
+
+/// A version or a rollback, without its value.
+///
+/// ```text
+/// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | last_change: u64, of a lock | the short value
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Write {
+    pub kind: WriteKind,
+    pub start_ts: Timestamp,
+    /// It also stands for the rollback of the transaction that started at its commit timestamp. Commit
+    /// timestamps that are computed are not unique (tikv#8349).
+    pub has_overlapped_rollback: bool,
+}
+
+const HAS_SHORT_VALUE: u8 = 1;
+const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
+const IS_PROTECTED: u8 = 4;
+
+impl Write {
+    pub fn changes_data(&self) -> bool {
+        matches!(self.kind, WriteKind::Put | WriteKind::Delete)
+    }
+
+    pub fn is_rollback(&self) -> bool {
+        matches!(self.kind, WriteKind::Rollback { .. })
+    }
+
+    /// Whether the transaction that started at the timestamp of this record is rolled back.
+    pub fn rolls_back(&self) -> bool {
+        self.is_rollback() || self.has_overlapped_rollback
+    }
+
+    pub fn op(&self) -> Op {
+        match self.kind {
+            WriteKind::Put => Op::Put,
+            WriteKind::Delete => Op::Del,
+            WriteKind::Lock { .. } => Op::Lock,
+            WriteKind::Rollback { .. } => Op::Rollback,
+        }
+    }
+
+    pub fn encode(&self, short_value: Option<&[u8]>) -> Bytes {
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let flags = flag(short_value.is_some(), HAS_SHORT_VALUE)
+            | flag(self.has_overlapped_rollback, HAS_OVERLAPPED_ROLLBACK)
+            | flag(self.kind == WriteKind::Rollback { is_protected: true }, IS_PROTECTED);
+        let (kind, last_change) = match self.kind {
+            WriteKind::Put => (b'P', None),
+            WriteKind::Delete => (b'D', None),
+            WriteKind::Lock { last_change } => (b'L', Some(last_change)),
+            WriteKind::Rollback { .. } => (b'R', None),
+        };
+        let value = short_value.unwrap_or_default();
+        let mut out = Vec::with_capacity(11 + last_change.map_or(0, |_| 8) + value.len());
+        out.put_slice(&[FORMAT, kind, flags]);
+        out.put_u64(self.start_ts.0);
+        last_change.into_iter().for_each(|ts| out.put_u64(ts.0));
+        out.put_slice(value);
+        out.into()
+    }
+
+    /// The record that is stored under `key`, and its short value.
+    pub fn decode<'a>(
+        key: &[u8],
+        stored: &'a [u8],
+    ) -> Result<(Write, Option<&'a [u8]>), StorageError> {
+        Write::parse(stored).ok_or_else(|| malformed("version", key))
+    }
+
+    fn parse(stored: &[u8]) -> Option<(Write, Option<&[u8]>)> {
+        let [FORMAT, kind, flags, rest @ ..] = stored else { return None };
+        let (start_ts, rest) = rest.split_first_chunk()?;
+        let kind = match kind {
+            b'P' => WriteKind::Put,
+            b'D' => WriteKind::Delete,
+            b'L' => {
+                WriteKind::Lock { last_change: Timestamp(u64::from_be_bytes(*rest.first_chunk()?)) }
+            }
+            b'R' => WriteKind::Rollback { is_protected: flags & IS_PROTECTED != 0 },
+            _ => return None,
+        };
+        let write = Write {
+            kind,
+            start_ts: Timestamp(u64::from_be_bytes(*start_ts)),
+            has_overlapped_rollback: flags & HAS_OVERLAPPED_ROLLBACK != 0,
+        };
+        Some((write, (flags & HAS_SHORT_VALUE != 0).then_some(rest)))
+    }
+}
+
+fn malformed(what: &str, key: &[u8]) -> StorageError {
+    StorageError::Damaged(format!("the {what} under {} is malformed", display_key(key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn records_read_back_as_they_were_written(
+            value: Option<Vec<u8>>, keys: Vec<Vec<u8>>, numbers: [u64; 5], flags: [bool; 2],
+        ) {
+            let [start_ts, other, third, ..] = numbers.map(Timestamp);
+            let lock = Lock {
+                for_update_ts: other,
+                min_commit_ts: third,
+                txn_size: numbers[3],
+                is_async: flags[0],
+                with_conflict: flags[1],
+                secondaries: keys.into_iter().map(Bytes::from).collect(),
+                short_value: value.clone().map(Bytes::from),
+                ..Lock::new(LockKind::Put, "p".into(), start_ts, numbers[4])
+            };
+            prop_assert_eq!(Lock::decode(b"k", &lock.clone().encode()).ok(), Some(lock));
+            for (kind, value) in [
+                (WriteKind::Put, value.as_deref()),
+                (WriteKind::Delete, None),
+                (WriteKind::Lock { last_change: other }, None),
+                (WriteKind::Rollback { is_protected: flags[0] }, None),
+            ] {
+                let write = Write { kind, start_ts, has_overlapped_rollback: flags[1] };
+                let stored = write.encode(value);
+                prop_assert_eq!(Write::parse(&stored), Some((write, value)));
+            }
+        }
+
+        #[test]
+        fn whatever_is_stored_makes_no_panic(stored: Vec<u8>) {
+            let stored = [&[FORMAT][..], &stored].concat();
+            let _ = (Lock::decode(b"k", &stored), Write::parse(&stored));
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The way of a command: latches, a view, its decision, one write, and its answer.
+//!
+//! A command holds the latches of its keys from before its view until its write is applied. So the view has
+//! every earlier command of this leader on these keys. It has those of earlier leaders anyway, and the write
+//! demands the view's term, so that none of another leader comes between.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_model::Timestamp;
+use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_mutants::broken;
+use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::{ReadDelegate, RegionSnapshot, RequestContext, RequestError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{sleep, timeout};
+
+use super::Transactions;
+use super::changes::Changes;
+use super::key::Key;
+use super::latches::{self, Latches};
+use super::reader::Reader;
+use crate::target::Target;
+use crate::{Storage, StorageError};
+
+/// Bytes of the commands that are under way, and what each counts for at least.
+const MAX_UNDER_WAY_BYTES: usize = 128 << 20;
+const COMMAND_BYTES: usize = 4 << 10;
+
+/// Keys of a command that must be atomic, and so cannot be divided.
+pub(super) const MAX_KEYS_PER_COMMAND: usize = 1 << 15;
+
+/// A command with more keys decides on a thread that may be blocked.
+const FEW_KEYS: usize = 64;
+
+/// How often a command whose write is not answered looks whether this store still leads.
+const LOOK_AFTER: Duration = Duration::from_millis(250);
+
+pub(super) struct Scheduler {
+    latches: Latches,
+    under_way: Arc<Semaphore>,
+}
+
+impl Default for Scheduler {
+    fn default() -> Self {
+        Scheduler {
+            latches: Latches::default(),
+            under_way: Arc::new(Semaphore::new(MAX_UNDER_WAY_BYTES)),
+        }
+    }
+}
+
+/// What a command needs besides its latches.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Needs {
+    /// The size of its values.
+    pub bytes: usize,
+    /// It takes locks, so it must know the safe point.
+    pub safe_point: bool,
+    /// It computes a commit timestamp.
+    pub max_ts: bool,
+    /// It is refused on a full disk. What ends a transaction is not, because locks keep readers out.
+    pub space: bool,
+    /// It may read much although it has few keys.
+    pub time: bool,
+}
+
+/// What a command decides with.
+pub(super) struct Work<'a> {
+    pub keys: &'a [Key],
+    pub reader: Reader<'a>,
+    pub changes: &'a mut Changes,
+    pub shared: &'a Transactions,
+    /// Zero unless it was asked for.
+    pub safe_point: Timestamp,
+    /// The store's clock, in seconds since 1970.
+    pub now_s: u64,
+}
+
+/// The decision of a command. After an error nothing is written.
+pub(super) trait Decide<A>:
+    FnOnce(Work<'_>) -> Result<A, StorageError> + Send + 'static
+{
+}
+
+impl<A, F: FnOnce(Work<'_>) -> Result<A, StorageError> + Send + 'static> Decide<A> for F {}
+
+impl Storage {
+    /// Carries out a command on these keys, and returns what `decide` did when its changes are applied.
+    pub(super) async fn execute<A: Send + 'static>(
+        &self,
+        target: Target,
+        keys: impl Into<Arc<[Key]>>,
+        needs: Needs,
+        decide: impl FnOnce(Work<'_>) -> Result<A, StorageError> + Send + 'static,
+    ) -> Result<A, StorageError> {
+        let keys = keys.into();
+        let room = self.room_for_command(target, &keys, needs).await?;
+        let context = RequestContext { replica_read: false, tag: None, ..target.context };
+        let (storage, target) = (self.clone(), Target { context, ..target });
+        // The caller may go away, or cease to look, while the write is under way. Its latches must
+        // neither go nor stay with it.
+        let (mut done, answer) = oneshot::channel();
+        tokio::spawn(async move {
+            let outcome = storage.under_latches(target, keys, needs, decide, &mut done).await;
+            drop((room, storage));
+            let _ = done.send(outcome);
+        });
+        answer.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
+    }
+
+    async fn room_for_command(
+        &self,
+        target: Target,
+        keys: &[Key],
+        needs: Needs,
+    ) -> Result<OwnedSemaphorePermit, RequestError> {
+        let size = needs.bytes + keys.iter().map(|key| key.stored.len()).sum::<usize>();
+        if size > MAX_COMMAND_BYTES || keys.len() > MAX_KEYS_PER_COMMAND {
+            let (size, limit) = (size.max(MAX_COMMAND_BYTES + 1) as u64, MAX_COMMAND_BYTES as u64);
+            return Err(RequestError::EntryTooLarge { region: target.region, size, limit });
+        }
+        let bytes = (COMMAND_BYTES + size + size_of_val(keys)) as u32;
+        let room = &self.txn().scheduler.under_way;
+        if let Ok(taken) = room.clone().try_acquire_many_owned(bytes) {
+            return Ok(taken);
+        }
+        let taken = timeout(HOLD_PATIENCE, room.clone().acquire_many_owned(bytes)).await;
+        taken.ok().and_then(Result::ok).ok_or_else(|| RequestError::ServerIsBusy {
+            reason: "too many commands of transactions are under way".into(),
+        })
+    }
+
+    async fn under_latches<A: Send + 'static>(
+        &self,
+        target: Target,
+        keys: Arc<[Key]>,
+        needs: Needs,
+        decide: impl Decide<A>,
+        caller: &mut oneshot::Sender<Result<A, StorageError>>,
+    ) -> Result<A, StorageError> {
+        let region = target.region;
+        let latched = keys.iter().filter(|_| !broken!(CommandsTakeLatches));
+        let hashes = latched.map(|key| latches::hash(&key.stored)).collect();
+        let latches = self.txn().scheduler.latches.acquire(hashes).await;
+        if caller.is_closed() {
+            return Err(RequestError::StaleCommand(region).into());
+        }
+        let view = self.view(target).await?;
+        let term = view.term().ok_or(RequestError::NotLeader { region, leader: None })?;
+        if target.context.term.is_some_and(|asked| asked != term) {
+            return Err(RequestError::StaleCommand(region).into());
+        }
+        keys.iter().try_for_each(|key| key.check_in(view.descriptor()))?;
+        if needs.max_ts {
+            self.sync_max_ts(&view, term).await?;
+        }
+        let leader = view.delegate().clone();
+        let (answer, changes) = self.decide(view, keys, needs, decide).await?;
+        let Changes { mutations, holders, published } = changes;
+        if mutations.is_empty() {
+            return Ok(answer);
+        }
+        // In this order: the next command may publish the same keys.
+        let held = (published, latches);
+        let term = Some(term).filter(|_| !broken!(WriteDemandsTermOfView));
+        let context = RequestContext { term, uses_reserve: !needs.space, ..target.context };
+        let mut write = pin!(self.store().write(region, context, mutations));
+        tokio::select! {
+            biased;
+            written = &mut write => {
+                written?;
+                self.txn().waits.holders_changed(&holders);
+                return Ok(answer);
+            }
+            () = self.deposed(&leader) => drop(held),
+        }
+        // The outcome may be unknown here for long. No later term has a view that lacks this write, if it
+        // happens. So the commands and reads behind it can go, and hear that another store leads.
+        tokio::select! {
+            biased;
+            written = write => written.map(|_| answer).map_err(Into::into),
+            () = caller.closed() => Err(RequestError::Undetermined(region).into()),
+        }
+    }
+
+    async fn decide<A: Send + 'static>(
+        &self,
+        view: RegionSnapshot,
+        keys: Arc<[Key]>,
+        needs: Needs,
+        decide: impl Decide<A>,
+    ) -> Result<(A, Changes), StorageError> {
+        let region = view.descriptor().id;
+        let safe_point =
+            if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
+        let is_short = keys.len() <= FEW_KEYS && !needs.time;
+        let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
+        let work = move || {
+            let (mut changes, reader) = (Changes::default(), Reader(view.uncounted()));
+            let work = Work {
+                keys: &keys,
+                reader,
+                changes: &mut changes,
+                shared: &shared,
+                safe_point,
+                now_s,
+            };
+            decide(work).map(|answer| (answer, changes))
+        };
+        if is_short { work() } else { self.read_long(region, work).await }
+    }
+
+    /// Completes when this store has ceased to lead the region.
+    async fn deposed(&self, region: &ReadDelegate) {
+        loop {
+            sleep(LOOK_AFTER).await;
+            if !region.leads() && !region.holds_lease(self.store().clock().now()) {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,261 @@
+//! Requests that wait for the lock of a key, the oldest transaction first.
+//!
+//! A waiter is given no lock here. It is woken, and its request is decided again. It keeps its place until that
+//! request ends, and while the key is free, younger transactions queue behind it. Nothing of this outlives a
+//! leader: its waiters are sent to the next one, where their age gives them the same order.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::proto::deadlock::WaitForEntry;
+use esker_rpc::proto::kvrpcpb::Deadlock;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::key::Key;
+use super::latches::hash;
+
+/// Requests that wait on one store. A further one is told of the lock at once.
+pub(super) const MAX_WAITERS: usize = 1 << 14;
+
+/// A waiter that was woken and went without the lock has met a conflict, as a rule. So long the others wait for
+/// it to come back with a later timestamp.
+const COMES_BACK_WITHIN: Duration = Duration::from_millis(20);
+
+/// How often a waiter looks whether its region is still led here.
+const LOOK_AFTER: Duration = Duration::from_millis(50);
+
+/// The start of a waiter's transaction, and a number that tells its requests apart.
+type Age = (Timestamp, u64);
+
+#[derive(Default)]
+pub(super) struct Waits {
+    /// By stored key. No queue is empty.
+    queues: Mutex<HashMap<Bytes, Queue>>,
+    /// The waiters in all queues.
+    count: AtomicUsize,
+    numbers: AtomicU64,
+    /// Told when a waiter comes that may be in a deadlock.
+    pub joined: Notify,
+}
+
+struct Queue {
+    plain: Bytes,
+    /// While there is none, the first waiter has been woken, or is about to be.
+    holder: Option<Timestamp>,
+    waiters: BTreeMap<Age, Arc<Bell>>,
+}
+
+/// What others know of a waiter.
+struct Bell {
+    since: Instant,
+    /// The same by the wall clock, in milliseconds since 1970.
+    since_ms: u64,
+    /// Its transaction has no lock yet, so nobody waits for it.
+    is_first: bool,
+    signal: Mutex<Signal>,
+    rung: Notify,
+}
+
+#[derive(Default)]
+enum Signal {
+    #[default]
+    None,
+    Released,
+    /// The waiter before it has left: it is its turn from this time on.
+    Passed(Instant),
+    Deadlock(Box<Deadlock>),
+}
+
+/// One request. It leaves its queue when this is dropped.
+pub(super) struct Waiter {
+    waits: Arc<Waits>,
+    age: Age,
+    bell: Arc<Bell>,
+    /// The stored key in whose queue it is.
+    key: Mutex<Option<Bytes>>,
+}
+
+/// Why a wait is over.
+pub(super) enum Woken {
+    /// The request is to be decided again.
+    Again,
+    Deadlock(Box<Deadlock>),
+}
+
+impl Bell {
+    fn ring(&self, signal: Signal) {
+        let mut known = self.signal.lock();
+        if !matches!(*known, Signal::Deadlock(_)) {
+            *known = signal;
+            self.rung.notify_one();
+        }
+    }
+}
+
+impl Queue {
+    fn wake_first(&self, signal: Signal) {
+        let mut waiters = self.waiters.values();
+        let first = if broken!(OldestWaiterIsWoken) { waiters.next_back() } else { waiters.next() };
+        if let Some(first) = first {
+            first.ring(signal);
+        }
+    }
+
+    fn set_holder(&mut self, holder: Option<Timestamp>) {
+        if std::mem::replace(&mut self.holder, holder).is_some() && holder.is_none() {
+            self.wake_first(Signal::Released);
+        }
+    }
+}
+
+impl Waits {
+    /// A request of a transaction, which is in no queue yet.
+    pub fn waiter(
+        self: &Arc<Self>,
+        start_ts: Timestamp,
+        is_first: bool,
+        since_ms: u64,
+    ) -> Arc<Waiter> {
+        let (signal, rung) = Default::default();
+        let bell = Arc::new(Bell { since: Instant::now(), since_ms, is_first, signal, rung });
+        let age = (start_ts, self.numbers.fetch_add(1, SeqCst));
+        Arc::new(Waiter { waits: self.clone(), age, bell, key: Mutex::new(None) })
+    }
+
+    /// Takes what a command has done to locks, while it still has their latches.
+    pub fn holders_changed(&self, holders: &[(Bytes, Option<Timestamp>)]) {
+        if self.count.load(SeqCst) == 0 {
+            return;
+        }
+        let mut queues = self.queues.lock();
+        for (key, holder) in holders {
+            if let Some(queue) = queues.get_mut(key) {
+                queue.set_holder(*holder);
+            }
+        }
+    }
+
+    /// Which transaction waits for which.
+    pub fn entries(&self) -> Vec<WaitForEntry> {
+        let mut entries = Vec::new();
+        for queue in self.queues.lock().values() {
+            let Some(holder) = queue.holder else { continue };
+            let others = queue.waiters.iter().filter(|((start_ts, _), _)| *start_ts != holder);
+            entries.extend(others.map(|((start_ts, _), bell)| WaitForEntry {
+                txn: start_ts.0,
+                wait_for_txn: holder.0,
+                key_hash: hash(&queue.plain),
+                key: queue.plain.clone(),
+                wait_time: bell.since.elapsed().as_millis() as u64,
+                since_us: bell.since_ms * 1_000,
+                ..WaitForEntry::default()
+            }));
+        }
+        entries.sort_unstable_by_key(|entry| (entry.since_us, entry.txn, entry.key_hash));
+        entries
+    }
+
+    /// Since when the longest of the waits lasts that may be in a deadlock.
+    pub fn suspect_since(&self) -> Option<Instant> {
+        let queues = self.queues.lock();
+        let bells = queues.values().flat_map(|queue| queue.waiters.values());
+        bells.filter(|bell| !bell.is_first).map(|bell| bell.since).min()
+    }
+
+    /// Ends the wait of an entry, if it still is one. Returns whether it was.
+    pub fn refuse(&self, entry: &WaitForEntry, deadlock: Deadlock) -> bool {
+        let (queues, start_ts) = (self.queues.lock(), Timestamp(entry.txn));
+        let queue = queues.get(&esker_model::memcomparable::encode(&entry.key));
+        let queue = queue.filter(|queue| queue.holder == Some(Timestamp(entry.wait_for_txn)));
+        let waiter = queue.and_then(|queue| {
+            queue.waiters.range((start_ts, 0)..=(start_ts, u64::MAX)).next_back()
+        });
+        waiter.map(|(_, bell)| bell.ring(Signal::Deadlock(Box::new(deadlock)))).is_some()
+    }
+}
+
+impl Waiter {
+    /// Whether an older transaction waits for this key.
+    pub fn is_behind_others(&self, key: &Key) -> bool {
+        self.waits.count.load(SeqCst) > 0
+            && self.waits.queues.lock().get(&key.stored).is_some_and(|queue| {
+                queue.waiters.first_key_value().is_some_and(|(first, _)| first.0 < self.age.0)
+            })
+    }
+
+    /// Queues for a key whose latch the caller has, and whose lock this transaction holds. Returns whether there
+    /// was room.
+    pub fn join(&self, key: &Key, holder: Option<Timestamp>) -> bool {
+        let (mut queues, mut at) = (self.waits.queues.lock(), self.key.lock());
+        if let Some(other) = at.take_if(|at| *at != key.stored) {
+            self.leave(&mut queues, &other);
+        }
+        if at.is_none() {
+            if self.waits.count.load(SeqCst) >= MAX_WAITERS {
+                return false;
+            }
+            self.waits.count.fetch_add(1, SeqCst);
+            *at = Some(key.stored.clone());
+            metrics::counter!("esker_txn_lock_waits_total").increment(1);
+        }
+        *self.bell.signal.lock() = Signal::None;
+        let new = || Queue { plain: key.plain.clone(), holder, waiters: BTreeMap::new() };
+        let queue = queues.entry(key.stored.clone()).or_insert_with(new);
+        queue.waiters.insert(self.age, self.bell.clone());
+        queue.set_holder(holder);
+        // Those that it was to wait for have left meanwhile.
+        if holder.is_none() && queue.waiters.keys().next() == Some(&self.age) {
+            self.bell.ring(Signal::Released);
+        }
+        if !self.bell.is_first {
+            self.waits.joined.notify_one();
+        }
+        true
+    }
+
+    fn leave(&self, queues: &mut HashMap<Bytes, Queue>, key: &Bytes) {
+        let Some(queue) = queues.get_mut(key) else { return };
+        let was_first = queue.waiters.keys().next() == Some(&self.age);
+        queue.waiters.remove(&self.age);
+        self.waits.count.fetch_sub(1, SeqCst);
+        if queue.waiters.is_empty() {
+            queues.remove(key);
+        } else if was_first && queue.holder.is_none() {
+            let was_released = matches!(*self.bell.signal.lock(), Signal::Released);
+            let pause = if was_released { COMES_BACK_WITHIN } else { Duration::ZERO };
+            queue.wake_first(Signal::Passed(Instant::now() + pause));
+        }
+    }
+
+    /// Waits for its turn, until this time at most, and only for as long as the region has not moved.
+    pub async fn wait(&self, until: Instant, has_moved: impl Fn() -> bool) -> Woken {
+        loop {
+            let until = match &*self.bell.signal.lock() {
+                Signal::None => until,
+                Signal::Released => return Woken::Again,
+                Signal::Passed(from) => until.min(*from),
+                Signal::Deadlock(deadlock) => return Woken::Deadlock(deadlock.clone()),
+            };
+            let now = Instant::now();
+            if until <= now || has_moved() {
+                return Woken::Again;
+            }
+            let _ = timeout_at(until.min(now + LOOK_AFTER), self.bell.rung.notified()).await;
+        }
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        if let Some(key) = self.key.get_mut().take() {
+            self.leave(&mut self.waits.queues.lock(), &key);
+        }
+    }
+}
