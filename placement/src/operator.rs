@@ -9,7 +9,9 @@
 //! to be merged, its neighbour gets no operator either.
 //!
 //! An operator that cannot go on ends, and says why: the region is no longer as it was, a store is lost, its
-//! leader does not do what it is ordered to do, or its time is over.
+//! leader does not do what it is ordered to do, or its time is over. Another replica may lead than when the
+//! operator was planned. If that one is to lose its vote and no voter can take over, a repair ends and is planned
+//! anew. Any other operator gives the new votes first.
 //!
 //! Flows in: operators, reports, the time. Flows out: orders for regions' leaders, and how
 //! operators ended.
@@ -26,8 +28,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use esker_model::{
-    Action, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, ReplicaCounts, Role, StoreId,
-    Time,
+    Action, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, ReplicaCounts, Role, Seat,
+    StoreId, Time,
 };
 use esker_mutants::broken;
 
@@ -38,6 +40,8 @@ const MERGE_WITHIN_MS: u64 = 30_000;
 const COPY_WITHIN_MS: u64 = 10 * 60_000;
 /// So many bytes of the replica give it another millisecond: a large one would be copied in vain again and again.
 const COPIED_IN_A_MS: u64 = 4 << 10;
+/// Why an operator ends whose region has other members than it was planned for.
+const CHANGED: &str = "somebody else changed its members";
 
 /// Why an operator exists, as far as limits and timeouts are concerned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -325,14 +329,27 @@ impl Operator {
                 }
                 Progress::Impossible(why) => return Advance::Ended(Status::Cancelled(why)),
                 _ if self.is_late(now) => return Advance::Ended(Status::Timeout),
-                Progress::Wait => return Advance::Wait,
+                // What it waits for may have gone with a member.
+                Progress::Wait if !self.has_its_members(step, &report.region) => {
+                    return Advance::Ended(Status::Cancelled(CHANGED.to_owned()));
+                }
+                Progress::Wait => match step.detour(report) {
+                    None => return Advance::Wait,
+                    // The checker plans anew at once. The replica that was to go leads, so it may be well again.
+                    Some(_) if self.kind == OperatorKind::Replica => {
+                        let leader = Seat::from(report.leader);
+                        let why =
+                            format!("replica {leader} leads, and no other voter can take over");
+                        return Advance::Ended(Status::Cancelled(why));
+                    }
+                    Some(steps) => drop(self.steps.splice(self.current..=self.current, steps)),
+                },
                 // The learner that nobody needed may be a voter now.
                 Progress::Send(_)
                     if self.is_changed(step, &report.region)
                         && !broken!(OperatorKnowsItsMembers) =>
                 {
-                    let why = "somebody else changed its members".to_owned();
-                    return Advance::Ended(Status::Cancelled(why));
+                    return Advance::Ended(Status::Cancelled(CHANGED.to_owned()));
                 }
                 Progress::Send(action) => return Advance::Send(action),
             }
@@ -378,6 +395,14 @@ impl Operator {
         // Each replica that was added before this one counts as one change.
         let conf_ver = self.conf_ver + self.current as u64;
         members(region) != self.members || adds && region.epoch.conf_ver != conf_ver
+    }
+
+    /// Whether the region has the members of before a step, or those of after it: a step may wait for what it has
+    /// ordered.
+    fn has_its_members(&self, step: &Step, region: &Region) -> bool {
+        let (present, mut after) = (members(region), self.members.clone());
+        step.take_effect(&mut after);
+        present == self.members || present == after || broken!(OperatorKnowsItsMembers)
     }
 
     /// Whether it gives way to the repair of its region. One that only moves the leader is over in a moment.
@@ -434,4 +459,75 @@ pub(crate) enum Advance {
     Send(Action),
     Wait,
     Ended(Status),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{ReportBuilder, obey, peer_id, report};
+
+    fn seat(store: u64) -> Seat {
+        Seat { peer: peer_id(1, store), store: StoreId(store) }
+    }
+
+    /// These voters with data, a witness on store 3, and a learner on store 4.
+    fn region(voters: &[u64]) -> ReportBuilder {
+        report(1, "", "").voters(voters).witness(3).with(4, Role::Learner)
+    }
+
+    /// Gives the place of the voter on store 1 to the learner. It was planned while store 2 led.
+    fn replacement(kind: OperatorKind) -> Operator {
+        let votes = Exchange { promote: vec![seat(4)], demote: vec![seat(1)], heir: None };
+        let steps = vec![Step::Exchange(votes), Step::LeaveJoint, Step::Remove(seat(1))];
+        let planned = region(&[1, 2]).leader(2).build();
+        Operator::plan(&planned, kind, "for the test".to_owned(), steps, Time(0))
+    }
+
+    fn cancelled(why: &str) -> Advance {
+        Advance::Ended(Status::Cancelled(why.to_owned()))
+    }
+
+    #[test]
+    fn an_operator_does_not_wait_for_a_heir_that_somebody_else_has_removed() {
+        for kind in [OperatorKind::Replica, OperatorKind::Admin] {
+            let alone = region(&[1]).conf_ver(2).build();
+            assert_eq!(replacement(kind).advance(&alone, Time(0)), cancelled(CHANGED));
+        }
+    }
+
+    #[test]
+    fn a_repair_ends_when_the_replica_that_is_to_go_leads_and_no_voter_can_take_over() {
+        let why = "replica 101 on store 1 leads, and no other voter can take over";
+        for now in [region(&[1, 2]).down(2, 30), region(&[1, 2]).pending(2)] {
+            let next = replacement(OperatorKind::Replica).advance(&now.build(), Time(0));
+            assert_eq!(next, cancelled(why));
+        }
+    }
+
+    #[test]
+    fn any_other_operator_gives_the_new_vote_first_and_has_that_voter_take_over() {
+        let mut operator = replacement(OperatorKind::Admin);
+        let unfilled = region(&[1, 2]).down(2, 30).pending(4).build();
+        assert_eq!(operator.advance(&unfilled, Time(0)), Advance::Wait);
+        let mut now = region(&[1, 2]).down(2, 30).build();
+        // Promote, hand over, demote, remove.
+        for _ in 0..4 {
+            let next = operator.advance(&now, Time(0));
+            let Advance::Send(action) = next else { panic!("{next:?}: {operator}") };
+            obey(&mut now, &action);
+        }
+        assert_eq!(operator.advance(&now, Time(0)), Advance::Ended(Status::Success));
+        let stores: Vec<_> = now.region.peers.iter().map(|peer| peer.store.0).collect();
+        assert_eq!((stores, now.leader.store.0), (vec![2, 3, 4], 4));
+    }
+
+    #[test]
+    fn a_witness_that_the_operator_has_added_itself_is_waited_for() {
+        let three = || report(1, "", "").voters(&[1, 2, 3]);
+        let (why, steps) = ("for the test".to_owned(), vec![Step::AddWitness(seat(4))]);
+        let mut operator =
+            Operator::plan(&three().build(), OperatorKind::Admin, why, steps, Time(0));
+        let added = three().witness(4).pending(4).conf_ver(2).build();
+        assert_eq!(operator.advance(&added, Time(0)), Advance::Wait);
+    }
 }

@@ -127,6 +127,23 @@ impl Step {
         }
     }
 
+    /// The steps that do the same, if this one only waits because the leader is to lose its vote and no voter can take
+    /// over. The learners get their votes first, and then one of them can.
+    pub(super) fn detour(&self, report: &RegionReport) -> Option<Vec<Step>> {
+        let Self::Exchange(votes) = self else { return None };
+        let (leader, successor) = (Seat::from(report.leader), *votes.promote.first()?);
+        if !votes.demote.contains(&leader)
+            || !votes.is_ready(report)
+            || votes.heir(report).is_some()
+        {
+            return None;
+        }
+        let others = votes.demote.iter().copied().filter(|seat| *seat != leader).collect();
+        let first = Exchange { promote: votes.promote.clone(), demote: others, heir: None };
+        let last = Exchange { promote: Vec::new(), demote: vec![leader], heir: Some(successor) };
+        Some(vec![Self::Exchange(first), Self::LeaveJoint, Self::Exchange(last)])
+    }
+
     /// Compares the step with the report of the region's leader.
     pub fn progress(&self, report: &RegionReport) -> Progress {
         let region = &report.region;
@@ -218,9 +235,7 @@ impl Exchange {
         if given > 0 || left < self.demote.len() {
             return Progress::Impossible("some of its votes changed in another way".to_owned());
         }
-        let is_ready = self.promote.iter().all(|seat| report.is_caught_up(seat.peer))
-            && can_decide(report, 0, &self.promote, &self.demote);
-        if region.in_joint() || !is_ready {
+        if !self.is_ready(report) {
             return Progress::Wait;
         }
         let leads = |seat: &Seat| seat.peer == report.leader.id;
@@ -233,6 +248,13 @@ impl Exchange {
         let promote = self.promote.iter().map(|seat| PeerChange::AddVoter(*seat));
         let demote = self.demote.iter().map(|seat| PeerChange::AddLearner(*seat));
         Progress::Send(Action::ChangePeers(promote.chain(demote).collect()))
+    }
+
+    /// Whether the votes could change now, whichever voter leads.
+    fn is_ready(&self, report: &RegionReport) -> bool {
+        !report.region.in_joint()
+            && self.promote.iter().all(|seat| report.is_caught_up(seat.peer))
+            && can_decide(report, 0, &self.promote, &self.demote)
     }
 
     /// A voter that keeps its vote, and could lead at once.
