@@ -3,7 +3,8 @@
 //! It begins when two stores differ by more than the tolerance in how much of their shares they lead, and
 //! by two leaders at least. Then it goes on until they differ by half of that. The store that is furthest
 //! from the middle has its turn: one with too many gives leaders away, and one with too few gets some. Of
-//! the regions that could change their leaders, the one moves that evens out most.
+//! the regions that could change their leaders, the one moves that evens out most. When half of a round has gone to
+//! stores for which nothing can be done, the rest of it is for a few stores that are others each time.
 //!
 //! A transfer that is under way counts as done, so that two rounds do not both move a leader for
 //! the same difference. A region whose leader was moved is left alone for a while.
@@ -42,7 +43,8 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     // The leaders that move change nothing about it.
     let middle = round.shares.middle(measure);
     let mut spent = Spent::of(&round.shares);
-    for _ in 0..MAX_REGIONS / sample {
+    let (looks, mut in_vain) = (MAX_REGIONS / sample, 0);
+    for _ in 0..looks {
         if round.proposed.len() >= batch {
             break;
         }
@@ -52,7 +54,14 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
                 let why = reason(&round, &best);
                 round.transfer(best, OperatorKind::Leader, &why);
             }
-            None => spent.mark(end),
+            None => {
+                spent.mark(end);
+                in_vain += 1;
+                // The next round would look at the same stores first. Each of the others takes up to two looks.
+                if in_vain == looks / 2 {
+                    spent.pass_over(&round.out_of_turn(looks / 4));
+                }
+            }
         }
     }
     round.proposed
@@ -98,6 +107,13 @@ impl Spent {
         match (least.0 - middle).abs() > (most.0 - middle).abs() {
             true => gets.or(gives),
             false => gives.or(gets),
+        }
+    }
+
+    /// Leaves out the stores at these places.
+    fn pass_over(&mut self, places: &[bool]) {
+        for (at, _) in places.iter().enumerate().filter(|(_, is_out)| **is_out) {
+            (self.givers[at], self.getters[at]) = (true, true);
         }
     }
 
@@ -249,6 +265,25 @@ mod tests {
         // What is left of the difference is left alone.
         scene.wait(120_000);
         assert_eq!(scene.balance_and_obey(), 0);
+    }
+
+    #[test]
+    fn many_stores_for_which_nothing_can_be_done_keep_no_others_waiting() {
+        const STORES: u64 = 163;
+        let mut scene = Scene::new([13, 10, 7]);
+        scene.stores = stores(STORES, NOW);
+        // Of the other stores, half lead twenty regions that have no other replica, and half have nothing.
+        let alone = (4..=STORES).step_by(2).flat_map(|store| [store; 20]);
+        for (id, store) in (100..).step_by(2).zip(alone) {
+            scene.regions.report(Scene::region(id).voters(&[store]).build()).unwrap();
+        }
+        // Two rounds a second, for a minute.
+        for _ in 0..120 {
+            scene.obey(scene.balance());
+            scene.now = scene.now.plus_millis(500);
+            scene.stores = stores(STORES, scene.now);
+        }
+        assert_eq!(scene.led(), [10, 10, 10]);
     }
 
     #[test]

@@ -356,7 +356,8 @@ impl<'a> Replicas<'a> {
         let (witnesses, wanted) = (self.witnesses(), self.wanted_witnesses);
         let differs = self.voters.len() == self.wanted && witnesses != wanted;
         let kind = if witnesses < wanted { ReplicaKind::Witness } else { ReplicaKind::Voter };
-        (differs && self.fit.rule_of_kinds().is_some()).then_some(kind)
+        // A second witness is from an earlier release.
+        (differs && (self.fit.rule_of_kinds().is_some() || witnesses > 1)).then_some(kind)
     }
 
     /// Adds a replica if there are too few voters or learners, or if a voter has to be replaced.

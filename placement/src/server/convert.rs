@@ -5,7 +5,7 @@ pub mod rules;
 
 use std::collections::HashSet;
 
-use esker_model::{Order, Region, RegionReport, StoreId, Time};
+use esker_model::{Order, Region, RegionReport, ReplicaCounts, StoreId, Time};
 use esker_rpc::convert;
 use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use thiserror::Error;
@@ -215,7 +215,16 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
     for wire::ChosenRange { keys, counts } in message.ranges {
         let keys = keys.unwrap_or_default();
         let range = convert::key_range(keys.start_key, keys.end_key)?;
-        chosen.set(&range, Some(counts.unwrap_or_default().try_into()?));
+        let mut counts = ReplicaCounts::try_from(counts.unwrap_or_default())?;
+        // An earlier release let persons choose several.
+        if counts.witnesses > 1 {
+            tracing::warn!(
+                ?range,
+                "a region has one witness at most: the others that were chosen are voters now"
+            );
+            counts = ReplicaCounts { voters: counts.votes() - 1, witnesses: 1, ..counts };
+        }
+        chosen.set(&range, Some(counts));
     }
     Ok(chosen)
 }
@@ -315,5 +324,16 @@ mod tests {
         let store = metapb::Store { id: 1, labels: labels_of, ..Default::default() };
         assert!(store_descriptor(store.clone()).is_err(), "a new one is refused");
         assert_eq!(stored_descriptor(store).unwrap().labels, labels("zone=a,host=x"));
+    }
+
+    #[test]
+    fn stored_numbers_with_several_witnesses_keep_one_and_all_their_votes() {
+        let counts = |voters, witnesses| ReplicaCounts { voters, learners: 1, witnesses };
+        let all = crate::testing::range("", "");
+        for (stored, read) in [(counts(3, 2), counts(4, 1)), (counts(2, 1), counts(2, 1))] {
+            let mut chosen = ChosenReplicas::default();
+            chosen.set(&all, Some(stored));
+            assert_eq!(chosen_replicas(chosen_message(&chosen)).unwrap().of(&all), Some(&read));
+        }
     }
 }

@@ -499,3 +499,15 @@ proptest! {
         prop_assert_eq!(used, all.min(3));
     }
 }
+
+#[test]
+fn a_second_witness_makes_place_for_a_voter_with_data_also_where_there_is_no_rule() {
+    let mut config = ScheduleConfig::default();
+    let chosen = esker_model::ReplicaCounts { voters: 4, learners: 0, witnesses: 1 };
+    config.choose(&esker_model::KeyRange::all(), chosen);
+    let region = || report(1, "", "").voters(&[1, 2, 3]).witness(4).witness(5);
+    let first = checked_by(&config, &stores(6, NOW), region());
+    assert!(first.ends_with("add learner 7777 on store 6, promote 7777 on store 6"), "{first}");
+    let then = checked_by(&config, &stores(6, NOW), region().with(6, Role::Voter));
+    assert!(then.ends_with("remove 105 on store 5"), "{then}");
+}
