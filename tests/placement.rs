@@ -17,6 +17,8 @@ use common::operator::Operator;
 use common::process::{self, PATIENCE, Process, free_address};
 use common::{alone, eventually};
 use esker_client::{AdminClient, KvClient, PlacementClient};
+use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
+use esker_rpc::proto::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest, kv_client};
 use esker_rpc::proto::pdpb::GetMembersRequest;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use futures_util::future::try_join_all;
@@ -423,4 +425,41 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     operator.kv().put("one", "again").await.expect("a write");
     let longest = draws.stop().await;
     assert!(longest < WITHIN, "a timestamp took {longest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before_the_leader_died() {
+    const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
+    let _alone = alone().await;
+    let mut placed = Placed::start().await;
+    let (leader, follower) = placed.leader();
+    let urls: Vec<_> =
+        placed.members.iter().map(|member| format!("http://{}", member.address)).collect();
+    let mut members = ClusterClient::connect(urls[follower].clone()).await.expect("it listens");
+    let listed = members.member_list(MemberListRequest::default()).await.expect("the members");
+    let listed = listed.into_inner().members;
+    let is_listed = |url: &String| {
+        listed.iter().any(|member| !member.name.is_empty() && member.client_ur_ls == [url.as_str()])
+    };
+    assert!(listed.len() == MEMBERS && urls.iter().all(is_listed), "{listed:?}");
+    let connect = async |member: usize| {
+        kv_client::KvClient::connect(urls[member].clone()).await.expect("it listens")
+    };
+    let put = PutRequest { key: KEY.into(), value: "42".into(), lease: 0 };
+    connect(follower).await.put(put).await.expect("it is passed on");
+
+    placed.members[leader].kill().await;
+    for member in (0..MEMBERS).filter(|member| *member != leader) {
+        let mut client = connect(member).await;
+        let found = eventually("another member leads", PATIENCE, async || {
+            let answer = client.range(RangeRequest { key: KEY.into(), ..Default::default() }).await;
+            answer.map_err(|status| {
+                assert_eq!(status.code(), tonic::Code::Unavailable, "it is not repeated: {status}");
+                said(status)
+            })
+        })
+        .await;
+        let values: Vec<_> = found.into_inner().kvs.into_iter().map(|pair| pair.value).collect();
+        assert_eq!(values, ["42"]);
+    }
 }

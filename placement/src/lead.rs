@@ -31,6 +31,7 @@ use tonic::Status;
 use tracing::{debug, warn};
 
 use crate::cluster::Cluster;
+use crate::etcd::EtcdPairs;
 use crate::global_config::GlobalConfig;
 use crate::ids::{IdAllocator, IdError};
 use crate::keyspaces::Keyspaces;
@@ -123,6 +124,8 @@ pub struct Lead {
     /// Held from the check of a durable change until memory shows it, so that two conflicting
     /// changes never both pass their check.
     pub facts: tokio::sync::Mutex<Facts>,
+    /// The same for the pairs of etcd's protocol.
+    pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
     /// Held by the task that has key spaces cut, because others would ask for the same cuts.
     pub cutting: tokio::sync::Mutex<()>,
     streams: Mutex<HashMap<StoreId, OrderStream>>,
@@ -497,6 +500,7 @@ mod tests {
             heard: watch::Sender::new(0),
             bootstrapped: AtomicBool::new(true),
             facts: tokio::sync::Mutex::default(),
+            etcd: Arc::new(EtcdPairs::resume(Vec::new()).into()),
             cutting: tokio::sync::Mutex::default(),
             streams: Mutex::default(),
             ended: watch::Sender::new(false),

@@ -27,12 +27,13 @@
 //! | [`map`], [`rules`], [`operator`], [`schedule`], [`cluster`] | the cluster as known, what it is to be like, and what to do about it | none, the time is an argument |
 //! | [`ids`], [`timestamp`] | sequences with a durable window | none |
 //! | [`pace`] | how time goes on in timestamps, whatever the clocks do | none |
-//! | [`keyspaces`], [`global_config`] | the key spaces, and the settings that clients share | none |
+//! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
 //! | [`state`] | what is durable, and the key space that it is in | behind a trait |
 //! | [`lead`] | one term of office: loads, keeps windows, schedules, ends | yes |
 //! | [`server`] | gRPC and HTTP | yes |
 
 pub mod cluster;
+pub mod etcd;
 pub mod global_config;
 pub mod ids;
 pub mod keyspaces;

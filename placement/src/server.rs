@@ -1,5 +1,6 @@
 //! The placement driver on the wire: the gRPC services `pdpb.PD`,
-//! `keyspacepb.Keyspace` and `esker.PlacementAdmin`, and the HTTP pages that tools read.
+//! `keyspacepb.Keyspace` and `esker.PlacementAdmin`, a part of etcd's, and the HTTP pages that tools read.
+//! Requests for the last two are passed on to the leader.
 //!
 //! A member that does not lead answers `GetMembers` with the leader's address (`server/roll.rs`), and
 //! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
@@ -12,6 +13,7 @@ mod admin;
 pub(crate) mod checks;
 mod control;
 pub(crate) mod convert;
+mod etcd;
 mod gc;
 mod global_config;
 mod headers;
@@ -38,6 +40,8 @@ use esker_model::Clock;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::members_server::MembersServer;
 use esker_rpc::proto::esker::placement_admin_server::PlacementAdminServer;
+use esker_rpc::proto::etcdserverpb::cluster_server::ClusterServer;
+use esker_rpc::proto::etcdserverpb::kv_server::KvServer;
 use esker_rpc::proto::keyspacepb::keyspace_server::KeyspaceServer;
 use esker_rpc::proto::pdpb;
 use esker_rpc::proto::pdpb::pd_server::PdServer;
@@ -52,6 +56,7 @@ use crate::schedule::ScheduleConfig;
 use crate::state::{DamagedState, MemberInfo, ReplicatedState};
 
 pub use admin::AdminService;
+pub use etcd::EtcdService;
 pub use keyspace::KeyspaceService;
 pub use pd::PdService;
 pub use roll::MembersService;
@@ -65,6 +70,11 @@ const REFUSAL_PATIENCE: Duration = Duration::from_millis(250);
 /// fails every request at once when its stream is gone, and opens a new stream only when it last
 /// connected more than a second ago.
 pub(crate) const MIN_STREAM_LIFE: Duration = Duration::from_millis(1_100);
+
+/// How long the leader may take until its response to a request that was passed on begins.
+const PASSED_ON_WITHIN: Duration = Duration::from_secs(10);
+/// Marks a request that another member has passed on. It is not passed on again.
+const PASSED_ON: &str = "esker-passed-on";
 
 /// How a member of the placement driver runs.
 #[derive(Clone, Debug)]
@@ -194,6 +204,11 @@ impl Shared {
         self.state.members().into_iter().find(|member| member.id == leader)
     }
 
+    /// The same, if that is another member.
+    pub fn other_leader(&self) -> Option<MemberInfo> {
+        self.leader().filter(|leader| leader.id != self.state.me())
+    }
+
     /// Gives a response its header.
     pub fn answer<R: ResponseWithHeader>(
         &self,
@@ -297,6 +312,16 @@ impl PlacementServer {
     /// The service `keyspacepb.Keyspace`. Clients expect it at the same address.
     pub fn keyspace_service(&self) -> KeyspaceServer<KeyspaceService> {
         KeyspaceServer::new(KeyspaceService::new(Arc::clone(&self.shared)))
+    }
+
+    /// The service `etcdserverpb.KV`. TiKV's Go clients expect it at the same address.
+    pub fn etcd_kv_service(&self) -> KvServer<EtcdService> {
+        KvServer::new(EtcdService::new(Arc::clone(&self.shared)))
+    }
+
+    /// The service `etcdserverpb.Cluster`, for the same clients.
+    pub fn etcd_cluster_service(&self) -> ClusterServer<EtcdService> {
+        ClusterServer::new(EtcdService::new(Arc::clone(&self.shared)))
     }
 
     /// The service `esker.Members`, which the other members call at the same address.

@@ -4,7 +4,7 @@
 //! Durable are the cluster's id, whether it is bootstrapped, the stores, the bounds of the windows
 //! of ids and timestamps, the GC safe points, the rules for replicas, how many replicas operators have
 //! chosen for some regions, what persons have decided of the schedulers, the key spaces, and the settings
-//! that clients share. Heartbeats are not durable. Of the regions there are [`records`], on which nothing
+//! and pairs that clients share. Heartbeats are not durable. Of the regions there are [`records`], on which nothing
 //! rests: see [`crate::map`].
 
 pub mod records;
@@ -12,7 +12,7 @@ pub mod records;
 use bytes::Bytes;
 use esker_model::MemberId;
 use esker_mutants::broken;
-use esker_rpc::proto::{esker as wire, keyspacepb, metapb};
+use esker_rpc::proto::{esker as wire, keyspacepb, metapb, mvccpb};
 use futures_util::future::BoxFuture;
 use prost::Message;
 use thiserror::Error;
@@ -128,6 +128,7 @@ const EXTERNAL_TIMESTAMP: &[u8] = b"pd/external_timestamp";
 const KEYSPACE: &[u8] = b"pd/keyspace/";
 const CONFIG_REVISION: &[u8] = b"pd/global_config/revision";
 const CONFIG_ITEM: &[u8] = b"pd/global_config/item/";
+const ETCD_PAIR: &[u8] = b"pd/etcd/";
 
 /// The prefix under which the cluster's id alone is found.
 pub const CLUSTER_ID_PREFIX: &[u8] = CLUSTER_ID;
@@ -173,6 +174,8 @@ pub struct DurableState {
     /// The settings that clients share, and the number of their last change.
     pub global_config: Vec<(String, Bytes)>,
     pub config_revision: u64,
+    /// What clients have put by etcd's protocol.
+    pub etcd: Vec<mvccpb::KeyValue>,
 }
 
 /// One durable fact to be written.
@@ -197,6 +200,7 @@ pub enum Fact {
     ConfigRevision(u64),
     /// `None` for a setting that is gone.
     ConfigItem(String, Option<Bytes>),
+    EtcdPair(mvccpb::KeyValue),
 }
 
 impl Fact {
@@ -234,6 +238,7 @@ impl Fact {
                 put(&[KEYSPACE, &id].concat(), &keyspace.encode_to_vec())
             }
             Self::ConfigRevision(revision) => put(CONFIG_REVISION, &revision.to_be_bytes()),
+            Self::EtcdPair(pair) => put(&[ETCD_PAIR, &pair.key].concat(), &pair.encode_to_vec()),
             Self::ConfigItem(name, value) => {
                 let key = [CONFIG_ITEM, name.as_bytes()].concat();
                 match value {
@@ -314,6 +319,10 @@ impl DurableState {
                         keyspacepb::KeyspaceMeta::decode(Bytes::copy_from_slice(payload))
                             .map_err(|error| error.to_string())?;
                     self.keyspaces.push(keyspace);
+                } else if key.starts_with(ETCD_PAIR) {
+                    let pair = mvccpb::KeyValue::decode(Bytes::copy_from_slice(payload))
+                        .map_err(|error| error.to_string())?;
+                    self.etcd.push(pair);
                 } else if let Some(name) = key.strip_prefix(CONFIG_ITEM) {
                     let name = std::str::from_utf8(name).map_err(|error| error.to_string())?;
                     self.global_config.push((name.to_owned(), Bytes::copy_from_slice(payload)));
@@ -366,6 +375,7 @@ mod tests {
         let rules = wire::PlacementRules { site: Some(Default::default()), ..Default::default() };
         let keyspace = keyspacepb::KeyspaceMeta { id: Some(3), ..Default::default() };
         let (setting, value) = ("/global/config/a".to_owned(), Bytes::from_static(b"1"));
+        let pair = mvccpb::KeyValue { key: "k".into(), mod_revision: 2, ..Default::default() };
         let facts = [
             Fact::ClusterId(7),
             Fact::Bootstrapped,
@@ -383,6 +393,7 @@ mod tests {
             Fact::Keyspace(keyspace.clone()),
             Fact::ConfigRevision(12),
             Fact::ConfigItem(setting.clone(), Some(value.clone())),
+            Fact::EtcdPair(pair.clone()),
         ];
         let pairs = facts
             .into_iter()
@@ -408,6 +419,7 @@ mod tests {
             keyspaces: vec![keyspace],
             global_config: vec![(setting, value)],
             config_revision: 12,
+            etcd: vec![pair],
         };
         assert_eq!(DurableState::decode(pairs), Ok(expected));
     }

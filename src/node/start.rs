@@ -333,6 +333,8 @@ fn serve(
         routes = routes
             .add_service(placement.pd_service())
             .add_service(placement.keyspace_service())
+            .add_service(placement.etcd_kv_service())
+            .add_service(placement.etcd_cluster_service())
             .add_service(placement.members_service())
             .add_service(placement.admin_service());
         http = http.merge(placement.http());

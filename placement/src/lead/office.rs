@@ -17,6 +17,7 @@ use tracing::{debug, info, warn};
 
 use super::{Counters, Facts, Lead, departures, memory};
 use crate::cluster::Cluster;
+use crate::etcd::EtcdPairs;
 use crate::global_config::GlobalConfig;
 use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
@@ -210,6 +211,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Lead, OfficeError> {
             global_config: GlobalConfig::resume(durable.global_config, durable.config_revision),
             changes: watch::Sender::new(0),
         }),
+        etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
         cutting: tokio::sync::Mutex::default(),
         streams: Mutex::default(),
         ended: watch::Sender::new(false),

@@ -193,3 +193,12 @@ pub fn turn_away(why: &dyn std::fmt::Display) {
         tracing::info!(times, "turned a caller away: {why}");
     }
 }
+
+/// The same for what a client or a command of this cluster has asked for.
+pub fn decline(why: &dyn std::fmt::Display) {
+    static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
+    let times = REFUSALS.lock().failed(Instant::now());
+    if let Some(times) = times {
+        tracing::info!(times, "declined a request: {why}");
+    }
+}

@@ -6,7 +6,8 @@
 //! - A **barrier** is what they call the safe point of a service: it keeps versions from a time on.
 //! - The **transactions' safe point**, before which no transaction may read, is that of the service
 //!   `gc_worker`. It never passes a barrier.
-//! - The **GC safe point**, up to which versions may be removed, follows it.
+//! - The **GC safe point**, up to which versions may be removed, follows it. Older clients move it alone,
+//!   and then it stops at a barrier, too.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,6 +42,12 @@ fn barriers(services: &Services, now_s: i64) -> Vec<(&[u8], &ServiceSafePoint)> 
         .collect();
     barriers.sort_unstable_by_key(|(id, _)| *id);
     barriers
+}
+
+/// How far a safe point may move that is to reach `target`: up to the first barrier before it.
+pub(super) fn allowed(facts: &Facts, target: u64, now_s: i64) -> u64 {
+    let held = barriers(&facts.services, now_s).into_iter().map(|(_, point)| point.safe_point);
+    held.filter(|_| !broken!(BarrierHolds)).fold(target, u64::min)
 }
 
 fn barrier_message(id: &[u8], point: &ServiceSafePoint, now_s: i64) -> pdpb::GcBarrierInfo {

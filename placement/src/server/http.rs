@@ -25,7 +25,6 @@ mod stores;
 mod walk;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{DefaultBodyLimit, Request, State};
@@ -37,16 +36,12 @@ use esker_rpc::members::pass_on;
 use serde_json::Value;
 
 use self::problem::Problem;
-use super::{Refusal, Shared, pd};
+use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, pd};
 use crate::lead::Lead;
 use crate::state::MemberInfo;
 
 /// The most bytes of a request's body.
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// How long the leader may take until its response begins.
-const PASSED_ON_WITHIN: Duration = Duration::from_secs(10);
-/// Marks a request that another member has passed on. It is not passed on again.
-const PASSED_ON: &str = "esker-passed-on";
 
 /// The lead, for a page that only the leader has.
 type Led = Extension<Arc<Lead>>;
@@ -77,8 +72,7 @@ pub(super) fn router(shared: Arc<Shared>) -> Router {
 
 /// Has a page made with this member's lead, or by the member that leads.
 async fn led(State(shared): State<Arc<Shared>>, mut request: Request, next: Next) -> Response {
-    let is_other = |leader: &MemberInfo| leader.id != shared.state.me();
-    if let Some(leader) = shared.leader().filter(is_other) {
+    if let Some(leader) = shared.other_leader() {
         return elsewhere(&shared, leader, request).await;
     }
     let made = pd::led(&shared, |lead| {

@@ -120,22 +120,36 @@ pub async fn get_region_by_id(
     Ok(found(&report))
 }
 
-/// A limit from the wire. Zero and less mean as many as one answer may hold.
+/// A limit from the wire. Zero and less mean all. One region more than an answer holds shows that there are
+/// too many.
 fn limit_of(limit: i32) -> usize {
     match usize::try_from(limit) {
-        Ok(limit) if limit > 0 => limit.min(MAX_SCAN),
-        _ => MAX_SCAN,
+        Ok(limit) if limit > 0 => limit.min(MAX_SCAN + 1),
+        _ => MAX_SCAN + 1,
     }
 }
 
-/// Scans when no gap is left, or when the patience ends, whatever is known by then.
-async fn scan(lead: &Lead, ranges: &[KeyRange], limit: usize) -> Vec<Arc<RegionReport>> {
+/// Scans when no gap is left, or when the patience ends, whatever is known by then. Refuses if more is asked for
+/// than one answer holds: a caller takes fewer regions than it has asked for to be all.
+async fn scan(
+    lead: &Lead,
+    ranges: &[KeyRange],
+    limit: usize,
+) -> Result<Vec<Arc<RegionReport>>, Refusal> {
     let whole =
         look_until(lead, PATIENCE, |cluster| cluster.regions_in(ranges, limit, true).ok()).await;
-    match whole {
+    let found = match whole {
         Some(whole) => whole,
         None => lead.cluster.read().regions_in(ranges, limit, false).unwrap_or_default(),
+    };
+    if found.len() > MAX_SCAN {
+        let why = format!(
+            "there are more than {MAX_SCAN} regions for one answer: ask for at most so many at a time"
+        );
+        checks::decline(&why);
+        return Err(Refusal::invalid(why));
     }
+    Ok(found)
 }
 
 pub async fn scan_regions(
@@ -147,7 +161,7 @@ pub async fn scan_regions(
         // An empty range holds no region. Clients do ask for one.
         return Ok(pdpb::ScanRegionsResponse::default());
     };
-    let reports = scan(&lead, &[range], limit_of(request.limit)).await;
+    let reports = scan(&lead, &[range], limit_of(request.limit)).await?;
     Ok(pdpb::ScanRegionsResponse {
         region_metas: reports.iter().map(|report| (&report.region).into()).collect(),
         leaders: reports.iter().map(|report| report.leader.into()).collect(),
@@ -178,7 +192,7 @@ pub async fn batch_scan_regions(
         return Err(Refusal::invalid("the ranges overlap or are not in key order"));
     }
     let limit = limit_of(request.limit);
-    let reports = scan(&lead, &ranges, limit).await;
+    let reports = scan(&lead, &ranges, limit).await?;
     if request.contain_all_key_range {
         let cluster = lead.cluster.read();
         if let Err(gap) = cluster.regions_in(&ranges, limit, true) {

@@ -4,6 +4,7 @@
 //! [`crate::rules::layers`], of which those are made by which placement works.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use esker_rpc::proto::esker as wire;
 use prost::Message as _;
 use thiserror::Error;
 
-use super::{Refusal, convert};
+use super::{Refusal, checks, convert};
 use crate::cluster::Cluster;
 use crate::lead::Lead;
 use crate::map::{Site, SiteError};
@@ -359,10 +360,14 @@ pub async fn set_rule(
     lead: Arc<Lead>,
     request: wire::SetRuleRequest,
 ) -> Result<wire::SetRuleResponse, Refusal> {
-    let rule =
-        convert::rules::rule(request.rule.unwrap_or_default()).map_err(convert::Malformed::from)?;
+    let log = |why: &dyn Display| checks::decline(&format_args!("a rule was not set: {why}"));
+    let rule = convert::rules::rule(request.rule.unwrap_or_default());
+    let rule = rule.map_err(convert::Malformed::from).inspect_err(|why| log(why))?;
     let labels = request.location_labels;
     let refusal = change(&lead, |wanted, view| wanted.set(view, rule, labels)).await?;
+    if let Some(why) = &refusal {
+        log(why);
+    }
     Ok(wire::SetRuleResponse { refusal: refusal.unwrap_or_default(), ..Default::default() })
 }
 
@@ -372,6 +377,9 @@ pub async fn remove_rule(
 ) -> Result<wire::RemoveRuleResponse, Refusal> {
     let name = request.name;
     let refusal = change(&lead, |wanted, _| wanted.remove(&name).map(|()| Vec::new())).await?;
+    if let Some(why) = &refusal {
+        checks::decline(&format_args!("a rule was not removed: {why}"));
+    }
     Ok(wire::RemoveRuleResponse { refusal: refusal.unwrap_or_default(), ..Default::default() })
 }
 

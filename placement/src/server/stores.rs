@@ -321,16 +321,19 @@ pub async fn get_gc_safe_point(
     })
 }
 
-/// Moves the safe point forward. An older one changes nothing. Returns the safe point that holds.
+/// Moves the safe point forward, as far as the safe points of services allow. An older one changes nothing.
+/// Returns the safe point that holds.
 pub async fn update_gc_safe_point(
     lead: Arc<Lead>,
     request: pdpb::UpdateGcSafePointRequest,
 ) -> Result<pdpb::UpdateGcSafePointResponse, Refusal> {
     checks::safe_point(request.safe_point, lead.time_ms())?;
     let mut facts = lead.facts.lock().await;
-    if request.safe_point > facts.gc_safe_point {
-        lead.commit(vec![Fact::GcSafePoint(request.safe_point)]).await?;
-        facts.gc_safe_point = request.safe_point;
+    // Some clients do not ask the services first, and stores would remove what those need.
+    let safe_point = gc::allowed(&facts, request.safe_point, lead.time_s());
+    if safe_point > facts.gc_safe_point {
+        lead.commit(vec![Fact::GcSafePoint(safe_point)]).await?;
+        facts.gc_safe_point = safe_point;
     }
     Ok(pdpb::UpdateGcSafePointResponse {
         new_safe_point: facts.gc_safe_point,
@@ -381,7 +384,7 @@ pub async fn update_service_gc_safe_point(
         }
     } else {
         let smallest = services.values().map(|point| point.safe_point).min();
-        let floor = smallest.unwrap_or(facts.gc_safe_point);
+        let floor = smallest.unwrap_or(0).max(facts.gc_safe_point);
         if request.safe_point >= floor {
             if services.len() >= MAX_GC_SERVICES && !services.contains_key(&id) {
                 return Err(Refusal::invalid(format!(
@@ -410,7 +413,8 @@ fn smallest(facts: &Facts, now_s: i64) -> pdpb::UpdateServiceGcSafePointResponse
         Some((id, point)) => pdpb::UpdateServiceGcSafePointResponse {
             service_id: id.clone().into(),
             ttl: point.expires_at_s.saturating_sub(now_s),
-            min_safe_point: point.safe_point,
+            // A caller that asked for less than this knows that it is not kept.
+            min_safe_point: point.safe_point.max(facts.gc_safe_point),
             ..Default::default()
         },
         None => pdpb::UpdateServiceGcSafePointResponse {

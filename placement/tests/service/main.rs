@@ -2,6 +2,7 @@
 //! and damage.
 
 mod door;
+mod etcd;
 mod group;
 mod members;
 mod pages;

@@ -304,3 +304,33 @@ async fn the_end_of_an_office_ends_its_streams() {
     let ended = next_order(&mut orders).await.unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
 }
+
+#[tokio::test]
+async fn more_regions_than_one_answer_holds_are_refused_and_not_cut_short() {
+    const MOST: usize = 16_384;
+    let (_, _, mut pd) = bootstrapped().await;
+    pd.alloc(20_000).await;
+    let keys: Vec<Bytes> = (0..MOST).map(|number| format!("{number:05}").into()).collect();
+    let parts = cut(&region_message(2, &[(3, 1)], 1), &keys, 10);
+    let (reports, _orders) = report(&mut pd, &parts[0]).await;
+    for part in &parts[1..] {
+        reports.send(heartbeat(&pd, part, 0)).await.unwrap();
+    }
+    // The last one is heard of last.
+    while error_of(&pd.region_of(b"z").await.header).is_some() {}
+    let mut client = pd.client.clone();
+    for (start, limit, found) in [
+        ("", 0, None),
+        ("", 1_000_000_000, None),
+        ("", MOST as i32, Some(MOST)),
+        ("00000", 0, Some(MOST)),
+        ("16380", 1_000_000_000, Some(4)),
+    ] {
+        let (header, start_key) = (pd.header(), start.into());
+        let request = pdpb::ScanRegionsRequest { header, start_key, limit, ..Default::default() };
+        let answer = client.scan_regions(request).await.unwrap().into_inner();
+        let refusal = error_of(&answer.header).map(|(kind, _)| kind);
+        let expected = found.map_or((0, Some(pdpb::ErrorType::InvalidValue)), |all| (all, None));
+        assert_eq!((answer.regions.len(), refusal), expected, "{limit} from `{start}`");
+    }
+}

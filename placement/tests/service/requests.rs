@@ -211,6 +211,39 @@ async fn nothing_is_collected_that_a_barrier_keeps() {
     assert_eq!(moved.new_txn_safe_point, 30);
 }
 
+/// Asks for a service's safe point, and returns the smallest of all.
+async fn hold(pd: &mut Served, service: &'static str, ttl: i64, safe_point: u64) -> u64 {
+    let (header, service_id) = (pd.header(), service.into());
+    let request = pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
+    pd.client.update_service_gc_safe_point(request).await.unwrap().into_inner().min_safe_point
+}
+
+/// Asks for the GC safe point as older clients do, and returns the one that holds.
+async fn collect(pd: &mut Served, safe_point: u64) -> u64 {
+    let request = pdpb::UpdateGcSafePointRequest { header: pd.header(), safe_point };
+    pd.client.update_gc_safe_point(request).await.unwrap().into_inner().new_safe_point
+}
+
+#[tokio::test]
+async fn a_client_that_asks_no_service_collects_nothing_that_one_keeps_until_its_time_is_over() {
+    let (_, clock, mut pd) = alone().await;
+    assert_eq!(hold(&mut pd, "backup", 100, 20).await, 20);
+    for (seconds, passed, safe_point) in [(99, 99, 20), (2, 101, 30)] {
+        clock.advance_moment(seconds * 1_000);
+        clock.set_wall_ms(NOON + passed * 1_000);
+        assert_eq!(collect(&mut pd, 30).await, safe_point, "after {passed} s");
+    }
+}
+
+#[tokio::test]
+async fn no_service_is_promised_what_may_be_collected_already() {
+    let (group, _, mut pd) = alone().await;
+    assert_eq!(hold(&mut pd, "gc_worker", i64::MAX, 10).await, 10);
+    assert_eq!(collect(&mut pd, 30).await, 30);
+    assert_eq!(hold(&mut pd, "backup", 100, 20).await, 30);
+    assert_eq!(group.count(b"pd/gc/service/backup"), 0);
+}
+
 #[tokio::test]
 async fn a_clock_that_leaps_ends_no_barrier() {
     const YEAR: u64 = 365 * 24 * 3_600_000;

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use esker_model::Clock;
 use esker_placement::{MemberId, MemberInfo, PlacementConfig, PlacementServer, ReplicatedState};
 use esker_rpc::proto::esker::placement_admin_client::PlacementAdminClient;
+use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
+use esker_rpc::proto::etcdserverpb::kv_client::KvClient;
 use esker_rpc::proto::keyspacepb::keyspace_client::KeyspaceClient;
 use esker_rpc::proto::metapb;
 use esker_rpc::proto::pdpb;
@@ -40,6 +42,8 @@ pub struct Served {
     pub address: SocketAddr,
     pub client: PdClient<Channel>,
     pub keyspaces: KeyspaceClient<Channel>,
+    pub etcd: KvClient<Channel>,
+    pub etcd_members: ClusterClient<Channel>,
     pub admin: PlacementAdminClient<Channel>,
     pub task: JoinSet<Result<(), esker_placement::DamagedState>>,
     _serving: JoinSet<()>,
@@ -60,6 +64,8 @@ impl Served {
         task.spawn(server.run());
         let router = tonic::service::Routes::new(server.pd_service())
             .add_service(server.keyspace_service())
+            .add_service(server.etcd_kv_service())
+            .add_service(server.etcd_cluster_service())
             .add_service(server.members_service())
             .add_service(server.admin_service())
             .into_axum_router()
@@ -78,6 +84,8 @@ impl Served {
             address,
             client: PdClient::new(channel.clone()),
             keyspaces: KeyspaceClient::new(channel.clone()),
+            etcd: KvClient::new(channel.clone()),
+            etcd_members: ClusterClient::new(channel.clone()),
             admin: PlacementAdminClient::new(channel),
             task,
             _serving: serving,

@@ -1,0 +1,209 @@
+//! The gRPC services `etcdserverpb.KV` and `etcdserverpb.Cluster`, as far as TiKV's Go clients need them.
+//! What the pairs promise is in [`crate::etcd`].
+//!
+//! etcd's clients ask any member, and never look for the leader. So a member that does not lead passes a
+//! call on to the leader, once. Every read is linearizable.
+
+use std::error::Error as _;
+use std::future::Future;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use esker_mutants::broken;
+use esker_rpc::channel::describe;
+use esker_rpc::proto::etcdserverpb as wire;
+use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
+use esker_rpc::proto::etcdserverpb::cluster_server::Cluster;
+use esker_rpc::proto::etcdserverpb::kv_client::KvClient;
+use esker_rpc::proto::etcdserverpb::kv_server::Kv;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use super::{PASSED_ON, PASSED_ON_WITHIN, Shared, pd};
+use crate::etcd::PutError;
+use crate::lead::{Lead, LeadError};
+use crate::state::Fact;
+
+/// etcd's clients know these refusals by their texts.
+const NO_KEY: &str = "etcdserver: key is not provided";
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+
+/// etcd's services over one member of the placement driver.
+pub struct EtcdService {
+    shared: Arc<Shared>,
+}
+
+impl EtcdService {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self { shared }
+    }
+
+    /// Answers a call with this member's lead by `here`, or has the member that leads answer it by `there`.
+    async fn led<Q, R, H, T>(
+        &self,
+        request: Request<Q>,
+        here: impl FnOnce(Arc<Lead>, Q) -> H + Send,
+        there: impl FnOnce(Channel, Request<Q>) -> T + Send,
+    ) -> Result<Response<R>, Status>
+    where
+        Q: Send,
+        R: Send,
+        H: Future<Output = Result<R, Status>> + Send,
+        T: Future<Output = Result<Response<R>, Status>> + Send,
+    {
+        let shared = &*self.shared;
+        let was_passed_on = request.metadata().contains_key(PASSED_ON);
+        let request = request.into_inner();
+        let Some(leader) = shared.other_leader() else {
+            return pd::led(shared, |lead| here(lead, request)).await?.map(Response::new);
+        };
+        if was_passed_on {
+            // The members do not agree yet on which of them leads.
+            return Err(shared.not_leader());
+        }
+        let address = &leader.address;
+        let silent =
+            |why| Status::unavailable(format!("the leader does not answer: {address}: {why}"));
+        let channel = shared.config.dialer.connect_lazy(address);
+        let channel = channel.map_err(|error| silent(error.to_string()))?;
+        let mut onward = Request::new(request);
+        onward.metadata_mut().insert(PASSED_ON, MetadataValue::from_static("1"));
+        // The metadata of what comes back is about the connection between the members.
+        match tokio::time::timeout(PASSED_ON_WITHIN, there(channel, onward)).await {
+            Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
+            // The connection has failed. Clients repeat a read only after `UNAVAILABLE`.
+            Ok(Err(status)) if status.source().is_some() => Err(silent(describe(&status))),
+            Ok(Err(status)) => Err(Status::new(status.code(), status.message())),
+            Err(_) => Err(silent(format!("nothing within {PASSED_ON_WITHIN:?}"))),
+        }
+    }
+
+    fn header(&self, lead: &Lead, revision: i64) -> Option<wire::ResponseHeader> {
+        let (cluster_id, member_id) = (lead.cluster_id, self.shared.state.me().0);
+        Some(wire::ResponseHeader { cluster_id, member_id, revision, raft_term: lead.term })
+    }
+
+    async fn read(
+        &self,
+        lead: Arc<Lead>,
+        request: wire::RangeRequest,
+    ) -> Result<wire::RangeResponse, Status> {
+        if request.key.is_empty() {
+            return Err(Status::invalid_argument(NO_KEY));
+        }
+        let pairs = lead.etcd.lock().await;
+        let revision = pairs.revision();
+        // Zero and less mean the latest.
+        if request.revision > 0 && request.revision != revision {
+            let why = if request.revision < revision { COMPACTED } else { FUTURE };
+            return Err(Status::out_of_range(why));
+        }
+        let found = || pairs.range(&request.key, &request.range_end);
+        let limit = match usize::try_from(request.limit) {
+            _ if request.count_only => 0,
+            Ok(limit @ 1..) => limit,
+            _ => usize::MAX,
+        };
+        let mut kvs: Vec<_> = found().take(limit).cloned().collect();
+        if request.keys_only {
+            kvs.iter_mut().for_each(|pair| pair.value = Bytes::new());
+        }
+        let count = found().count();
+        Ok(wire::RangeResponse {
+            header: self.header(&lead, revision),
+            more: !request.count_only && kvs.len() < count,
+            count: i64::try_from(count).unwrap_or(i64::MAX),
+            kvs,
+        })
+    }
+
+    async fn write(
+        &self,
+        lead: Arc<Lead>,
+        request: wire::PutRequest,
+    ) -> Result<wire::PutResponse, Status> {
+        if request.lease != 0 {
+            return Err(Status::unimplemented("placement has no leases: put the key without one"));
+        }
+        let mut pairs = Arc::clone(&lead.etcd).lock_owned().await;
+        let pair = pairs.plan(&request.key, &request.value).map_err(|refused| match refused {
+            PutError::Key { size: 0 } => Status::invalid_argument(NO_KEY),
+            PutError::Full => Status::resource_exhausted(refused.to_string()),
+            _ => Status::invalid_argument(refused.to_string()),
+        })?;
+        let header = self.header(&lead, pair.mod_revision);
+        // It goes on if the caller hangs up. Otherwise a pair could be durable and not in memory, and the
+        // next put would have the same revision.
+        let put = tokio::spawn(async move {
+            if !broken!(EtcdPutIsDurable) {
+                lead.commit(vec![Fact::EtcdPair(pair.clone())]).await?;
+            }
+            pairs.apply(pair);
+            Ok(())
+        });
+        let done: Result<(), LeadError> =
+            put.await.map_err(|error| Status::internal(error.to_string()))?;
+        done.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(wire::PutResponse { header })
+    }
+
+    /// Clients take the URLs of all members that have names and are no learners for their endpoints. Every member
+    /// answers, also one without a vote, so none is called a learner.
+    async fn members(&self, lead: Arc<Lead>) -> Result<wire::MemberListResponse, Status> {
+        let members = self.shared.state.members();
+        let members = members.iter().map(pd::member_message).map(|member| wire::Member {
+            id: member.member_id,
+            name: member.name,
+            peer_ur_ls: member.peer_urls,
+            client_ur_ls: member.client_urls,
+            is_learner: false,
+        });
+        let (members, revision) = (members.collect(), lead.etcd.lock().await.revision());
+        Ok(wire::MemberListResponse { header: self.header(&lead, revision), members })
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for EtcdService {
+    async fn range(
+        &self,
+        request: Request<wire::RangeRequest>,
+    ) -> Result<Response<wire::RangeResponse>, Status> {
+        let there = |leader: Channel, request: Request<wire::RangeRequest>| async move {
+            KvClient::new(leader).range(request).await
+        };
+        self.led(request, |lead, request| self.read(lead, request), there).await
+    }
+
+    async fn put(
+        &self,
+        request: Request<wire::PutRequest>,
+    ) -> Result<Response<wire::PutResponse>, Status> {
+        let there = |leader: Channel, request: Request<wire::PutRequest>| async move {
+            KvClient::new(leader).put(request).await
+        };
+        self.led(request, |lead, request| self.write(lead, request), there).await
+    }
+
+    async fn txn(
+        &self,
+        _: Request<wire::TxnRequest>,
+    ) -> Result<Response<wire::TxnResponse>, Status> {
+        Err(Status::unimplemented("placement has none of etcd's transactions: use Range and Put"))
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for EtcdService {
+    async fn member_list(
+        &self,
+        request: Request<wire::MemberListRequest>,
+    ) -> Result<Response<wire::MemberListResponse>, Status> {
+        let there = |leader: Channel, request: Request<wire::MemberListRequest>| async move {
+            ClusterClient::new(leader).member_list(request).await
+        };
+        self.led(request, |lead, _| self.members(lead), there).await
+    }
+}
