@@ -98,8 +98,7 @@ async fn a_store_whose_disk_is_gone_is_removed_by_force_and_another_one_is_repla
 #[tokio::test(flavor = "multi_thread")]
 async fn a_check_of_the_rules_tells_of_regions_on_a_dead_store_and_that_no_other_store_is_free() {
     let mut nodes = Nodes::start(3).await;
-    let lost = nodes.stores[2];
-    nodes.processes.remove(2).kill().await;
+    let (lost, doomed) = (nodes.stores[2], nodes.processes.remove(2));
     let says = async |what: &str| {
         eventually(what, PATIENCE, async || {
             let checked = nodes.run(&words("rule check".to_owned())).await;
@@ -107,7 +106,10 @@ async fn a_check_of_the_rules_tells_of_regions_on_a_dead_store_and_that_no_other
         })
         .await
     };
-    says("regions with a replica that does not answer: ").await;
+    says("all rules are met").await;
+    doomed.kill().await;
+    let checked = says("regions with a replica that does not answer: ").await;
+    assert!(!checked.output.contains("all rules are met"), "{checked:?}");
     eventually("it has been silent for long enough", PATIENCE, async || {
         let finished = nodes.run(&words(format!("store remove {lost} --force"))).await;
         if finished.status.success() { Ok(()) } else { Err(finished.errors) }
@@ -168,6 +170,15 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
         assert_eq!(finished.status.code(), Some(1), "{line}: {finished:?}");
         assert_eq!(finished.errors, format!("error: {expected}\n"), "{line}");
     }
+    // Three commands about rules were refused.
+    let lines = eventually("placement has logged a refusal", PATIENCE, async || {
+        let log = nodes.processes[0].log();
+        match log.matches("declined a request: a rule was not ").count() {
+            0 => Err(log),
+            lines => Ok(lines),
+        }
+    });
+    assert_eq!(lines.await, 1);
 
     nodes.json(&words(format!("store label {id} zone=d"))).await;
     let rule = "rule set eu --from eu/ --to eu0 --voters 1:zone=d";

@@ -15,6 +15,7 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::Text;
 use super::output::{print, print_json};
+use super::store::silent::disconnected;
 
 /// Shows and changes rules: how many replicas regions have, and on which stores
 #[derive(Debug, Args)]
@@ -33,7 +34,7 @@ enum RuleCommand {
     /// The rule `default` holds for the keys that no other rule has.
     #[command(after_help = "Example:\n  esker rule list --json")]
     List,
-    /// Says which stores are missing for the rules, and how many regions are not yet as the rules want
+    /// Says that all rules are met, or which stores are missing and how many regions are not as the rules want
     ///
     /// The exit status is 1 if a rule cannot be met.
     #[command(after_help = "Example:\n  esker rule check")]
@@ -150,8 +151,14 @@ impl RuleArguments {
             RuleCommand::Set(arguments) => arguments.execute(&admin).await?,
             RuleCommand::Remove { name } => admin.remove_rule(&name).await?,
         }
-        let rules = RulesView::try_from(admin.placement().rules(true).await?)
+        let mut rules = RulesView::try_from(admin.placement().rules(true).await?)
             .map_err(|malformed| CliError::Server(malformed.into()))?;
+        if is_check {
+            let silent = disconnected(&admin.placement().store_states().await?);
+            let knows_all = admin.placement().map_faults().await?.holes.is_empty();
+            let regions = admin.regions().await?.into_iter().map(|found| found.region);
+            rules.check(silent, &regions.collect::<Vec<_>>(), knows_all);
+        }
         if json {
             print_json(&rules)?
         } else {

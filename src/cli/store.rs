@@ -1,6 +1,7 @@
 //! `esker store`: the processes that hold replicas, what is set of them, and how they leave the cluster.
 
 mod leaving;
+pub mod silent;
 
 use std::str::FromStr;
 

@@ -139,6 +139,7 @@ impl AdminClient {
     /// # Errors
     /// [`ClientError::NotTransferred`] when the time is over, [`ClientError::NoReplica`] if store
     /// `to` has no replica, [`ClientError::ReplicaDown`] if its replica is known to be silent,
+    /// [`ClientError::Declined`] if it is a witness,
     /// [`ClientError::NoSuchRegion`], [`ClientError::RegionRefused`] with the leader's reason, and
     /// those of [`AdminClient::store`]. After [`ClientError::ChangeUnknown`] and
     /// [`ClientError::NoAnswer`] the replica may become the leader.
@@ -154,6 +155,14 @@ impl AdminClient {
         loop {
             let found = self.region(region).await?;
             self.check_replica(&found.region, to).await?;
+            if found.region.peer_on(to).is_some_and(|peer| peer.witness) {
+                return Err(ClientError::Declined {
+                    what: format!("store {to} cannot lead region {region}"),
+                    reason:
+                        "its replica is a witness, which holds no data: choose a store with a voter"
+                            .to_owned(),
+                });
+            }
             if found.leader.is_some_and(|leader| leader.store == to) {
                 return Ok(());
             }

@@ -353,6 +353,19 @@ async fn a_transfer_that_does_not_happen_is_not_reported_as_done() {
 }
 
 #[tokio::test]
+async fn leadership_is_not_asked_for_where_the_replica_is_a_witness() {
+    let (admin, script) = serve(one_region()).await;
+    script.lock().regions[0].region.as_mut().expect("a region").peers[2].is_witness = true;
+    let error = admin.transfer_leader(RegionId(2), StoreId(3), PATIENCE).await.expect_err("never");
+    assert_eq!(
+        error.to_string(),
+        "store 3 cannot lead region 2: its replica is a witness, which holds no data: choose a store \
+         with a voter"
+    );
+    assert_eq!(script.lock().changes, 0);
+}
+
+#[tokio::test]
 async fn leadership_is_not_asked_for_where_the_replica_is_silent() {
     let (admin, script) = serve(one_region()).await;
     let down = pdpb::PeerStats { peer: Some(peer(3)), down_seconds: 12 };

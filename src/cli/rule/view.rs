@@ -1,7 +1,7 @@
 //! The printed form of rules.
 
 use esker_model::labels::Constraint;
-use esker_model::{ReplicaCounts, ReplicaKind};
+use esker_model::{Region, ReplicaCounts, ReplicaKind};
 use esker_rpc::convert::Malformed;
 use esker_rpc::proto::esker as wire;
 use esker_rpc::text::Printable;
@@ -9,6 +9,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::key::Text;
 use crate::cli::output::{Align, table};
+use crate::cli::store::silent::silent_stores;
 use crate::cli::view::duration;
 
 /// All rules as placement knows them.
@@ -31,6 +32,22 @@ pub struct RulesView {
     is_partial: bool,
     /// For so many milliseconds no replica moves to a better place, because the stores have changed.
     moves_begin_in_ms: u64,
+    /// Only after a check.
+    #[serde(flatten)]
+    checked: Option<Checked>,
+}
+
+/// What a check finds beside that.
+#[derive(Debug, Serialize)]
+struct Checked {
+    /// Stores that do not answer, and still count as places for replicas.
+    silent_stores: Vec<u64>,
+    /// Regions with a witness where a voter with data is wanted.
+    regions_with_unwanted_witness: Vec<u64>,
+    /// Whether placement knows the regions of all keys.
+    knows_all_regions: bool,
+    /// Whether every rule can be met, and every region is known to be as its rule wants.
+    all_met: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -126,6 +143,7 @@ impl TryFrom<wire::RulesResponse> for RulesView {
             silent_regions: answer.silent_regions,
             is_partial: answer.is_partial,
             moves_begin_in_ms: answer.moves_begin_in_ms,
+            checked: None,
         })
     }
 }
@@ -134,6 +152,37 @@ impl RulesView {
     /// How many rules cannot be met.
     pub fn unmet(&self) -> usize {
         self.rules.iter().filter(|rule| !rule.missing.is_empty()).count()
+    }
+
+    /// Takes in what a check looks at beside the rules: the stores that are disconnected, and the regions that
+    /// placement knows.
+    pub fn check(&mut self, silent_stores: Vec<u64>, regions: &[Region], knows_all_regions: bool) {
+        let has_too_many = |region: &&Region| {
+            let witnesses = region.peers.iter().filter(|peer| peer.witness).count();
+            witnesses > 0 && witnesses > self.witnesses_at(region.range.start())
+        };
+        let unwanted: Vec<_> =
+            regions.iter().filter(has_too_many).map(|region| region.id.0).collect();
+        let counted = self.unsettled_regions + self.stranded_regions + self.silent_regions;
+        let is_sure = knows_all_regions && !self.is_partial;
+        self.checked = Some(Checked {
+            all_met: is_sure && self.unmet() == 0 && counted == 0 && unwanted.is_empty(),
+            silent_stores,
+            regions_with_unwanted_witness: unwanted,
+            knows_all_regions,
+        });
+    }
+
+    /// How many witnesses the region is to have that begins at a key.
+    fn witnesses_at(&self, key: &[u8]) -> usize {
+        let has =
+            |start: &Text, end: &Text| *start.0 <= *key && (end.0.is_empty() || *key < *end.0);
+        if let Some(chosen) = self.chosen.iter().find(|of| has(&of.start_key, &of.end_key)) {
+            return chosen.witnesses;
+        }
+        let rule = self.rules.iter().find(|rule| has(&rule.start_key, &rule.end_key));
+        let parts = rule.into_iter().flat_map(|rule| &rule.replicas);
+        parts.filter(|part| part.kind == ReplicaKind::Witness).map(|part| part.count).sum()
     }
 
     /// A table for people, and below it what is missing.
@@ -184,7 +233,31 @@ impl RulesView {
         if self.is_partial {
             text += "\nthere was no time to look at all regions, so more of them may not be as the rules want";
         }
+        for line in self.checked.iter().flat_map(Checked::lines) {
+            text += &format!("\n{line}");
+        }
         text
+    }
+}
+
+impl Checked {
+    fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if let all @ [first, ..] = &self.regions_with_unwanted_witness[..] {
+            lines.push(format!(
+                "regions with a witness in the place of a voter, and so with a copy less: {}, such as region \
+                 {first}; where placement does not change that, add a voter and remove the witness",
+                all.len()
+            ));
+        }
+        lines.extend(silent_stores(&self.silent_stores));
+        if !self.knows_all_regions {
+            lines.push("placement does not know all regions: see `esker region list`".to_owned());
+        }
+        if self.all_met {
+            lines.push("all rules are met".to_owned());
+        }
+        lines
     }
 }
 
@@ -308,6 +381,42 @@ mod tests {
             assert!(text.contains(told), "{text}");
         }
         assert!(!text.contains("placement changes"), "{text}");
+    }
+
+    /// What a check says below the table where all rules can be met. There are regions from `""`, `t` and `x` on, of
+    /// which the one at a place has a witness, and so many are known.
+    fn checked(mut view: RulesView, silent: &[u64], witness_at: usize, known: usize) -> String {
+        use esker_model::{KeyRange, Peer, PeerId, RegionId, StoreId};
+        let bounds = [("", Some("t")), ("t", Some("x")), ("x", None)].into_iter().enumerate();
+        let regions = bounds.map(|(at, (start, end))| Region {
+            range: KeyRange::new(start.into(), end.map(Into::into)).expect("a range"),
+            peers: vec![Peer { witness: at == witness_at, ..Peer::voter(PeerId(9), StoreId(1)) }],
+            ..Region::uninitialized(RegionId(at as u64 + 1))
+        });
+        view.rules[0].missing.clear();
+        view.chosen[0].witnesses = 1;
+        view.check(silent.to_vec(), &regions.take(known).collect::<Vec<_>>(), known == 3);
+        view.text().split_once("stores are: zone\n").expect("it says something").1.to_owned()
+    }
+
+    #[test]
+    fn a_check_says_that_all_rules_are_met_only_if_that_is_known_of_every_region() {
+        assert_eq!(checked(view(), &[], 1, 3), "all rules are met", "the witness was chosen");
+        for told in [
+            checked(view(), &[], 1, 2),
+            checked(RulesView { is_partial: true, ..view() }, &[], 1, 3),
+            checked(RulesView { unsettled_regions: 1, ..view() }, &[], 1, 3),
+        ] {
+            assert!(!told.contains("are met"), "{told}");
+        }
+    }
+
+    #[test]
+    fn a_check_tells_of_a_witness_in_the_place_of_a_voter_and_of_stores_that_do_not_answer() {
+        let told = checked(view(), &[4, 7], 0, 3);
+        let lines: Vec<_> = told.lines().collect();
+        assert!(lines[0].contains("a copy less: 1, such as region 1;"), "{told}");
+        assert!(lines[1].starts_with("stores 4, 7 do not answer") && lines.len() == 2, "{told}");
     }
 
     #[test]

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use esker_client::{AdminClient, ClientError};
+use esker_client::AdminClient;
 use esker_model::{RegionId, StoreId};
 use esker_rpc::proto::{esker as wire, metapb};
 use indicatif::HumanBytes;
 use tokio::time::sleep;
 
+use super::silent::{disconnected, silent_stores};
 use crate::cli::error::CliError;
 use crate::cli::output::{note, progress};
 
@@ -59,26 +60,40 @@ fn left(store: StoreId, state: &wire::StoreState) -> String {
     }
 }
 
+/// How far a store is, as one line. Names the other stores that do not answer: a replica that is to go to one of them, or
+/// that needs one for a majority, waits.
+fn told(store: StoreId, state: &wire::StoreState, all: &[wire::StoreState]) -> String {
+    let mut silent = disconnected(all);
+    silent.retain(|other| *other != store.0);
+    match silent_stores(&silent).filter(|_| state.replicas > 0) {
+        Some(silent) => format!("{}; {silent}", left(store, state)),
+        None => left(store, state),
+    }
+}
+
 /// Waits until a store is a tombstone, however long that takes. Draws how much is left on it. Where there is no
 /// terminal, a line says so now and then.
 pub async fn wait(admin: &AdminClient, store: StoreId) -> Result<(), CliError> {
     let bar = progress();
-    let mut told = Instant::now();
+    let mut noted = Instant::now();
     // When nothing hindered it last.
     let mut well = Instant::now();
     let ended = loop {
-        let hindrance = match admin.store_state(store).await {
-            // Its record was removed, too.
-            Err(ClientError::NoStore { .. }) => break Ok(()),
+        let hindrance = match admin.placement().store_states().await {
             Err(error) => Some(CliError::from(error)),
-            Ok(state) => {
-                let left = left(store, &state);
-                if bar.is_hidden() && told.elapsed() >= TELL_EVERY {
-                    note(&left);
-                    told = Instant::now();
+            Ok(all) => {
+                let is_meant = |state: &&wire::StoreState| {
+                    state.store.as_ref().is_some_and(|known| known.id == store.0)
+                };
+                // Its record may have been removed, too.
+                let Some(state) = all.iter().find(is_meant) else { break Ok(()) };
+                let line = told(store, state, &all);
+                if bar.is_hidden() && noted.elapsed() >= TELL_EVERY {
+                    note(&line);
+                    noted = Instant::now();
                 }
-                bar.set_message(left);
-                match stage(&state) {
+                bar.set_message(line);
+                match stage(state) {
                     Stage::Gone => break Ok(()),
                     Stage::Stays => break Err(CliError::StoreStays(store)),
                     Stage::Hindered(region) => Some(CliError::StoreHindered { store, region }),
@@ -114,6 +129,31 @@ mod tests {
             let told = left(StoreId(4), &state);
             assert!(told.ends_with(expected), "{told}");
         }
+    }
+
+    #[test]
+    fn a_person_who_waits_hears_which_other_stores_do_not_answer() {
+        use metapb::StoreState::{Offline, Tombstone, Up};
+        use wire::StoreLiveness::{Alive, Disconnected};
+        let known =
+            |id, state: metapb::StoreState, liveness: wire::StoreLiveness| wire::StoreState {
+                store: Some(metapb::Store { id, state: state.into(), ..Default::default() }),
+                liveness: liveness.into(),
+                replicas: 7,
+                ..Default::default()
+            };
+        let mut all = vec![
+            known(4, Offline, Disconnected),
+            known(5, Up, Alive),
+            known(6, Tombstone, Disconnected),
+        ];
+        assert_eq!(told(StoreId(4), &all[0], &all), "store 4: 7 replicas are left (0 B)");
+        all.push(known(7, Up, Disconnected));
+        assert_eq!(
+            told(StoreId(4), &all[0], &all),
+            "store 4: 7 replicas are left (0 B); store 7 does not answer, and replicas that need it \
+             wait: start it, or another store"
+        );
     }
 
     #[test]

@@ -1,0 +1,26 @@
+//! Stores that are disconnected. They still count as places for replicas, so what needs them waits.
+
+use esker_rpc::proto::{esker as wire, metapb};
+
+/// The ids of the stores of the cluster that do not answer, and are not taken for down yet.
+pub fn disconnected(all: &[wire::StoreState]) -> Vec<u64> {
+    let silent = all.iter().filter(|state| state.liveness() == wire::StoreLiveness::Disconnected);
+    let stores = silent.filter_map(|state| state.store.as_ref());
+    let is_there = |store: &&metapb::Store| store.state() != metapb::StoreState::Tombstone;
+    stores.filter(is_there).map(|store| store.id).collect()
+}
+
+/// What a person is told of such stores. `None` if there are none.
+pub fn silent_stores(stores: &[u64]) -> Option<String> {
+    let ids: Vec<_> = stores.iter().map(u64::to_string).collect();
+    match &ids[..] {
+        [] => None,
+        [one] => Some(format!(
+            "store {one} does not answer, and replicas that need it wait: start it, or another store"
+        )),
+        several => Some(format!(
+            "stores {} do not answer, and replicas that need them wait: start them, or other stores",
+            several.join(", ")
+        )),
+    }
+}
