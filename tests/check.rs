@@ -68,15 +68,18 @@ async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
     nodes.pop().expect("it runs").terminate().await;
     lose_a_pair(&folder(NODES - 1).join("store/kv"));
     nodes.push(start(NODES - 1));
-    let checked = eventually("all replicas answer", PATIENCE, async || {
-        operator.whole(NODES, PATIENCE).await;
-        let checked = check().await;
-        match checked.errors.contains("is damaged on") {
-            true => Ok(checked),
-            false => Err(format!("{checked:?}")),
-        }
+    // Only the first check can name it. If the leader has not heard of the replica again, that check ends without
+    // it, and its checksum has it replaced all the same when it comes. Placement may not know that it was away.
+    operator.kv().put("afterwards", "anything").await.expect("a write");
+    eventually("the leader hears of all replicas", PATIENCE, async || {
+        let leader = operator.whole(NODES, PATIENCE).await.remove(0).leader.ok_or("no leader")?;
+        let known = operator.replica(region.id.0, leader.store.0, false).await?;
+        let follow = known.progress.iter().filter(|peer| peer.match_index == known.last_index);
+        if follow.count() == NODES { Ok(()) } else { Err(format!("{known:?}")) }
     })
     .await;
+    let checked = check().await;
+    assert!(checked.errors.contains("is damaged on"), "{checked:?}");
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
     assert!(checked.errors.contains(&format!("store {victim}:")), "{checked:?}");
     for (store, found) in findings(&checked) {
