@@ -1,0 +1,144 @@
+//! Requests that make no sense: an error that clients understand, nothing written, and nothing held.
+
+use std::time::{Duration, Instant};
+
+use esker_model::Timestamp;
+use esker_model::limits::{MAX_COMMAND_BYTES, MAX_KEY_BYTES};
+
+use crate::harness::*;
+
+/// No lock, latch or memory lock is left on the key "k", and its commit has an ordinary timestamp.
+#[track_caller]
+fn holds_nothing(c: &Stores, s: &At) {
+    assert_eq!((s.locked(), s.waits(), s.value("k", c.ts())), (String::new(), vec![], NONE.into()));
+    s.ok(c.begin("k").one_phase(&[put("k", "1")]));
+    assert_eq!(s.value("k", c.ts()), "1");
+}
+
+#[test]
+fn a_raw_key_is_refused_to_transactions_and_the_reverse() {
+    let (c, s) = Stores::one();
+    s.ok(raw_put("raw", 0));
+    s.aborts(c.begin("k").one_phase(&[put("k", "1"), put("raw", "1")]), "use a raw client");
+    s.aborts(c.pessimistic("k").lock(&["k", "raw"]), "use a raw client");
+    s.aborts(get("raw", c.ts()), "use a raw client");
+    holds_nothing(&c, &s);
+    s.aborts(raw_put("k", 0), "use a transaction");
+    s.aborts(RawGetRequest { key: bytes("k"), ..Default::default() }, "use a transaction");
+    let swap = RawCasRequest { key: bytes("k"), previous_not_exist: true, ..Default::default() };
+    s.aborts(swap, "use a transaction");
+    for cf in ["lock", "write"] {
+        s.fails(RawPutRequest { cf: cf.into(), ..raw_put("other", 0) }, "abort");
+    }
+
+    let v2 = s.with(|context| context.api_version = ApiVersion::V2.into());
+    v2.aborts(c.begin("r\0\0\0k").prewrite(&[put("r\0\0\0k", "1")]), "use a raw client");
+    v2.aborts(raw_put("x\0\0\0k", 0), "use a transaction");
+    v2.ok(c.begin("x\0\0\0k").prewrite(&[put("x\0\0\0k", "1")]));
+}
+
+#[test]
+fn timestamps_of_zero_and_of_the_future_are_refused() {
+    let (c, s) = Stores::one();
+    let (good, future) = (c.pessimistic("k"), c.ts() + Timestamp::new(3_600_000, 0).0);
+    for (ts, words) in [(0, "is 0"), (future, "ahead"), (MAX - 1, "ahead")] {
+        let t = Txn { start: ts, for_update: ts, ..good.clone() };
+        s.aborts(get("k", ts), words);
+        s.aborts(batch_get(&["k"], ts), words);
+        s.aborts(scan(ts), words);
+        s.aborts(t.lock(&["k"]), words);
+        s.aborts(good.at(ts).lock(&["k"]), words);
+        s.aborts(t.prewrite(&[put("k", "1")]), words);
+        s.aborts(t.one_phase(&[put("k", "1")]), words);
+        s.aborts(t.unlock(&["k"]), words);
+        s.aborts(t.rollback(&["k"]), words);
+        s.aborts(t.cleanup("k", 0), words);
+        s.aborts(t.status(c.ts()), words);
+        s.aborts(t.secondaries(&["k"]), words);
+        s.aborts(t.resolve(0), words);
+        s.fails(t.commit(&["k"], c.ts()), "abort");
+        s.fails(t.beat(TTL), "txn_not_found");
+    }
+    s.aborts(good.commit(&["k"], future), "ahead");
+    s.aborts(good.commit(&["k"], MAX), "ahead");
+    s.aborts(good.resolve(future), "ahead");
+    s.aborts(good.status(future), "ahead");
+    s.aborts(good.at(future).one_phase(&[put("k", "1")]), "ahead");
+    s.aborts(
+        PrewriteRequest { min_commit_ts: future, ..good.one_phase(&[put("k", "1")]) },
+        "ahead",
+    );
+    s.aborts(ScanLockRequest { max_version: future, ..Default::default() }, "ahead");
+    holds_nothing(&c, &s);
+}
+
+#[test]
+fn a_commit_is_after_its_start() {
+    let (c, s) = Stores::one();
+    let t = c.begin("k");
+    s.ok(t.prewrite(&[put("k", "1")]));
+    for commit_ts in [t.start - 1, t.start] {
+        s.aborts(t.commit(&["k"], commit_ts), "cannot start at");
+        s.aborts(t.resolve(commit_ts), "cannot start at");
+    }
+    s.aborts(t.commit(&["k"], 0), "cannot start at");
+    s.ok(t.rollback(&["k"]));
+    holds_nothing(&c, &s);
+}
+
+#[test]
+fn a_request_that_contradicts_itself_is_refused() {
+    let (c, s) = Stores::one();
+    let (t, k) = (c.pessimistic("elsewhere"), || put("k", "1"));
+    s.aborts(t.one_phase(&[k()]), "primary is not among its keys");
+    s.aborts(t.with_primary("").prewrite(&[k()]), "empty");
+    s.aborts(t.prewrite(&[k(), k()]), "twice");
+    s.aborts(t.prewrite(&[k(), put("", "1")]), "empty");
+    s.aborts(t.prewrite(&[op(Op::Rollback, "k")]), "cannot be prewritten");
+    s.aborts(PessimisticLockRequest { mutations: vec![k()], ..t.lock(&[]) }, "another operation");
+    s.aborts(t.at(t.start - 1).lock(&["k"]), "before its start");
+    s.aborts(
+        PessimisticLockRequest { lock_only_if_exists: true, ..t.lock(&["k"]) },
+        "return_values",
+    );
+    holds_nothing(&c, &s);
+}
+
+#[test]
+fn what_is_too_large_is_refused_as_a_whole() {
+    let (c, s) = Stores::one();
+    let (t, before) = (c.begin("k"), s.last());
+    let many = (1..100_000).map(|number| put(&number.to_string(), "1"));
+    let many: Vec<_> = many.chain([put("k", "1")]).collect();
+    let large = |size| [put("k", &"v".repeat(size))];
+    // The last one is too large only with what the store adds to it.
+    for mutations in [&many[..], &large(MAX_COMMAND_BYTES + 1), &large(MAX_COMMAND_BYTES - 16)] {
+        for request in [t.prewrite(mutations), t.one_phase(mutations)] {
+            let error = s.refuses(request);
+            assert!(error.raft_entry_too_large.is_some(), "{error:?}");
+        }
+    }
+    assert_eq!(s.last(), before);
+    let key = "k".repeat(MAX_KEY_BYTES + 1);
+    s.fails(t.prewrite(&[put("k", "1"), put(&key, "1")]), "abort");
+    s.fails(get(&key, t.start), "abort");
+    holds_nothing(&c, &s);
+    c.put(&key[1..], &"v".repeat(MAX_COMMAND_BYTES - (64 << 10)));
+    assert_eq!(s.value(&key[1..], c.ts()).len(), MAX_COMMAND_BYTES - (64 << 10));
+}
+
+#[test]
+fn a_wait_of_a_year_ends_after_a_second() {
+    let (c, s) = Stores::one();
+    let (holder, began) = (c.pessimistic("k"), Instant::now());
+    s.ok(holder.lock(&["k"]));
+    let wait = |wait_timeout| {
+        s.queue(PessimisticLockRequest { wait_timeout, ..c.pessimistic("k").lock(&["k"]) })
+    };
+    for waiting in [wait(365 * 24 * 3_600_000), wait(i64::MAX)] {
+        assert_eq!(waiting.fails("locked").locked.unwrap().lock_version, holder.start);
+    }
+    assert!(began.elapsed() >= Duration::from_secs(1));
+    s.ok(holder.unlock(&["k"]));
+    holds_nothing(&c, &s);
+}

@@ -1,0 +1,9 @@
+//! The bugs that TiKV and TiDB are known to have had, each by its name. Where one cannot arise in Esker as it did
+//! there, its test is of the behaviour that it broke.
+
+mod a_retries;
+mod b_rollbacks;
+mod c_pessimistic;
+mod d_async_commit;
+mod e_reads;
+mod f_collection;

@@ -1,0 +1,83 @@
+//! Rollbacks that get lost, and rollbacks that damage a commit.
+
+use crate::harness::*;
+
+#[test]
+fn b1_tikv_7364_the_rollback_that_decided_a_transaction_is_not_collapsed() {
+    let (c, s) = Stores::one();
+    let t = c.pessimistic("p");
+    assert_eq!(s.ok(t.status(c.ts())).action(), Action::LockNotExistRollback);
+    s.ok(c.begin("x").rollback(&["p"]));
+    // With this lock it would commit its primary, although its other keys are rolled back.
+    s.aborts(t.lock(&["p"]), "is rolled back");
+
+    // The same where a rollback was there before somebody relied on it.
+    let t = c.pessimistic("q");
+    s.ok(t.rollback(&["q"]));
+    assert_eq!(s.ok(t.status(c.ts())).action(), Action::NoAction);
+    s.ok(c.begin("x").rollback(&["q"]));
+    s.aborts(t.lock(&["q"]), "is rolled back");
+}
+
+#[test]
+fn b2_tikv_5575_the_rollback_of_a_primary_is_not_collapsed_and_that_of_a_secondary_is() {
+    let (c, s) = Stores::one();
+    let (t, later) = (c.pessimistic("p"), c.begin("x"));
+    s.ok(t.lock(&["p", "s"]));
+    s.ok(t.rollback(&["p", "s"]));
+    s.ok(later.rollback(&["p", "s"]));
+    s.aborts(t.lock(&["p"]), "is rolled back");
+    assert_eq!(s.records("s"), [(Op::Rollback, later.start)]);
+}
+
+#[test]
+fn b3_tikv_8349_a_commit_keeps_the_rollback_that_has_its_timestamp() {
+    let (c, s) = Stores::one();
+    let (t, failed) = (c.begin("k"), c.pessimistic("k"));
+    s.ok(t.prewrite(&[put("k", "1")]));
+    s.ok(failed.status(c.ts()));
+    s.ok(t.commit(&["k"], failed.start));
+    assert_eq!(s.value("k", c.ts()), "1");
+    s.aborts(failed.lock(&["k"]), "is rolled back");
+    s.conflicts(failed.at(0).prewrite(&[put("k", "2")]), Reason::SelfRolledBack);
+    assert_eq!(s.idle(t.status(c.ts())).commit_version, failed.start);
+    assert_eq!(s.idle(failed.status(c.ts())).commit_version, 0);
+}
+
+#[test]
+fn b4_tikv_16634_a_rollback_keeps_the_commit_that_has_its_timestamp_and_time_goes_on() {
+    let (c, s) = Stores::three();
+    for (key, value) in [("short", "1".to_owned()), ("long", long("1"))] {
+        let failed = Txn { start: c.put(key, &value), ..c.begin(key) };
+        assert_eq!(s.ok(failed.status(c.ts())).action(), Action::LockNotExistRollback);
+        assert_eq!(s.value(key, c.ts()), value);
+        s.conflicts(failed.prewrite(&[put(key, "2")]), Reason::SelfRolledBack);
+    }
+    let now = c.ts();
+    c.await_followers(&s);
+    c.close(&[1, 2]);
+    assert!(s.on(2).safe_ts() > now);
+    assert_eq!(s.stale(2).value("short", now), "1");
+}
+
+#[test]
+fn b5_gc_fence_a_rollback_at_a_collected_commit_revives_no_value() {
+    let (c, s) = Stores::three();
+    let failed = Txn { start: c.put("k", "deleted"), ..c.begin("k") };
+    let deleted = c.commit(&[op(Op::Del, "k")]);
+    // The rollback has read the put, and is not applied, when collection comes.
+    c.world.hold(1);
+    let rollback = s.propose(failed.status(c.ts()));
+    c.world.set_safe_point(deleted);
+    let collection = s.start(GcRequest { safe_point: deleted, context: None });
+    s.value("k", c.ts());
+    c.world.heal();
+    rollback.ok();
+    collection.ok();
+    // And one comes afterwards.
+    s.ok(failed.status(c.ts()));
+    for store in 1..=3 {
+        assert_eq!(s.replica(store).value("k", c.ts()), NONE);
+    }
+    assert_eq!(s.records("k"), [(Op::Rollback, failed.start)]);
+}

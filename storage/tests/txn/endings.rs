@@ -1,0 +1,124 @@
+//! `KvCommit`, `KvBatchRollback`, `KvCleanup` and `KvResolveLock`.
+
+use crate::harness::*;
+
+#[test]
+fn a_commit_may_come_twice_and_never_after_a_rollback() {
+    let (c, s) = Stores::one();
+    let (t, failed) = (c.begin("a"), c.begin("b"));
+    s.ok(t.prewrite(&[put("a", "1")]));
+    s.ok(failed.prewrite(&[put("b", &long("1"))]));
+    let commit_ts = c.ts();
+    let error = s.fails(t.commit(&["a", "b"], commit_ts), "txn_lock_not_found");
+    assert!(error.txn_lock_not_found.unwrap().key == "b" && !error.retryable.is_empty());
+    s.ok(t.commit(&["a"], commit_ts));
+    c.put("a", "2");
+    s.idle(t.commit(&["a"], commit_ts));
+    s.aborts(t.rollback(&["a", "c"]), "is committed");
+
+    s.ok(failed.rollback(&["b"]));
+    s.idle(failed.rollback(&["b"]));
+    s.fails(failed.commit(&["b"], c.ts()), "txn_lock_not_found");
+    assert_eq!((s.value("b", c.ts()), c.stored(1, Cf::Value)), (NONE.into(), vec![]));
+}
+
+#[test]
+fn a_rollback_leaves_anothers_lock_alone() {
+    let (c, s) = Stores::one();
+    let (failed, t) = (c.begin("k"), c.begin("k"));
+    s.ok(t.prewrite(&[put("k", "1")]));
+    s.ok(failed.rollback(&["k"]));
+    s.ok(t.commit(&["k"], c.ts()));
+    assert_eq!(s.value("k", c.ts()), "1");
+}
+
+#[test]
+fn a_cleanup_heeds_the_time_to_live_and_tells_of_a_commit() {
+    let (c, s) = Stores::one();
+    let t = c.begin("a");
+    s.ok(t.prewrite(&[put("a", "1"), put("b", "1"), put("c", "1")]));
+    c.world.pass_ms(TTL);
+    s.fails(t.cleanup("a", c.ts()), "locked");
+    s.ok(t.cleanup("b", 0));
+    c.world.pass_ms(1);
+    s.ok(t.cleanup("a", c.ts()));
+    let commit_ts = s.ok(t.commit(&["c"], c.ts())).commit_version;
+    assert_eq!(s.idle(t.cleanup("c", 0)).commit_version, commit_ts);
+    assert_eq!(shown(&s.ok(scan(c.ts())).pairs), "c=1");
+}
+
+#[test]
+fn locks_are_resolved_by_key_by_transaction_or_by_list_in_one_region() {
+    let (c, _) = Stores::one();
+    let (s, right) = c.split("z");
+    let [one, two, three] = ["a", "d", "f"].map(|primary| c.begin(primary));
+    s.ok(one.prewrite(&[put("a", "1"), put("b", "1"), put("c", "1")]));
+    right.ok(one.prewrite(&[put("z", "1")]));
+    s.ok(two.prewrite(&[put("d", "2"), put("e", "2")]));
+    s.ok(three.prewrite(&[put("f", "3")]));
+    s.ok(c.pessimistic("g").lock(&["g"]));
+    let commit_ts = c.ts();
+    s.ok(ResolveLockRequest { keys: keys(&["a", "d", "gone"]), ..one.resolve(commit_ts) });
+    assert_eq!(s.locked(), "b c d e f g");
+    s.ok(one.resolve(commit_ts));
+    s.idle(one.resolve(commit_ts));
+    assert_eq!((s.locked(), right.locked()), ("d e f g".into(), "z".into()));
+    let txn_infos =
+        vec![TxnInfo { txn: two.start, status: 0 }, TxnInfo { txn: three.start, status: c.ts() }];
+    s.ok(ResolveLockRequest { txn_infos, ..Default::default() });
+    assert_eq!(
+        (s.locked(), shown(&s.ok(scan(c.ts())).pairs)),
+        ("g".into(), "a=1 b=1 c=1 f=3".into())
+    );
+}
+
+#[test]
+fn thousands_of_keys_are_committed_rolled_back_resolved_and_released() {
+    const KEYS: usize = 3_000;
+    let (c, s) = Stores::one();
+    let names: Vec<String> = (0..KEYS).map(|number| format!("k{number:04}")).collect();
+    let all: Vec<&str> = names.iter().map(String::as_str).collect();
+    let prewritten = |value: &str| {
+        let t = c.begin(all[KEYS - 1]);
+        s.ok(t.prewrite(&all.iter().map(|key| put(key, value)).collect::<Vec<_>>()));
+        t
+    };
+    let all_are = |value: &str| {
+        let pairs = s.ok(scan(c.ts())).pairs;
+        assert_eq!(pairs.iter().filter(|pair| pair.value == value).count(), KEYS, "{value}");
+        assert_eq!(s.locked(), "");
+    };
+    s.ok(prewritten("committed").commit(&all, c.ts()));
+    all_are("committed");
+    s.ok(prewritten("rolled back").rollback(&all));
+    all_are("committed");
+    s.ok(prewritten("resolved").resolve(c.ts()));
+    all_are("resolved");
+    s.ok(prewritten("rolled back").resolve(0));
+    all_are("resolved");
+    let t = c.pessimistic(all[0]);
+    s.ok(t.lock(&all));
+    s.ok(t.unlock(&[]));
+    all_are("resolved");
+
+    // The primary is the last key. Where it refuses, no other key is touched.
+    let t = prewritten("too late");
+    s.ok(t.status(MAX));
+    s.fails(t.commit(&all, c.ts()), "txn_lock_not_found");
+    s.ok(t.rollback(&all));
+    let t = prewritten("decided");
+    s.ok(t.commit(&[all[KEYS - 1]], c.ts()));
+    s.aborts(t.rollback(&all), "is committed");
+}
+
+#[test]
+fn what_could_be_prewritten_is_not_too_large_to_be_rolled_back() {
+    let (c, s) = Stores::one();
+    let names: Vec<String> = (0..250).map(|number| format!("{number:8192}")).collect();
+    let all: Vec<&str> = names.iter().map(String::as_str).collect();
+    s.ok(c.begin("").rollback(&all));
+    let t = c.begin("p");
+    s.ok(t.prewrite(&all.iter().map(|key| put(key, &long("1"))).collect::<Vec<_>>()));
+    s.ok(t.rollback(&all));
+    assert_eq!((c.stored(1, Cf::Lock).len(), c.stored(1, Cf::Write).len()), (0, all.len()));
+}

@@ -1,0 +1,351 @@
+//! Stores with threads and engines in memory, whose leaders change only when a test says so.
+//!
+//! An election timeout is longer than a test, and [`Stores::elect`] moves the clock past it. Requests and a store's
+//! upkeep run on the test's thread, while the test waits for something.
+
+mod at;
+mod requests;
+mod world;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+pub use bytes::Bytes;
+pub use esker_engine::Cf;
+use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
+use esker_model::{Epoch, Peer, PeerId, Region, RegionId, StoreId, memcomparable};
+use esker_raftstore::state::{bootstrap_region, bounds};
+use esker_raftstore::{Admin, Parts, RegionStatus, RunningStore, Store, StoreConfig};
+pub use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
+pub use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+pub use esker_rpc::proto::kvrpcpb::*;
+use esker_storage::{ReadLimits, Storage};
+use futures_util::FutureExt;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
+
+pub use self::at::{At, Told, kind};
+pub use self::requests::*;
+pub use self::world::Fate;
+use self::world::{Link, World};
+
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What has not happened by then never will. No election comes by itself in this time.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+struct Machine {
+    running: RunningStore,
+    log: LogEngine,
+    upkeep: Option<JoinHandle<()>>,
+}
+
+pub struct Stores {
+    pub world: Arc<World>,
+    config: StoreConfig,
+    disks: BTreeMap<u64, MemoryEnv>,
+    machines: RefCell<BTreeMap<u64, Machine>>,
+    runtime: Rc<Runtime>,
+}
+
+/// Runs requests and upkeep until something holds.
+#[track_caller]
+fn until(runtime: &Runtime, what: &str, holds: &mut dyn FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < PATIENCE, "it never happens that {what}");
+        runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
+    }
+}
+
+impl Stores {
+    /// One store with one region, and where its requests go.
+    pub fn one() -> (Stores, At) {
+        Stores::with(1, |_| {})
+    }
+
+    /// Three stores with one region, which store 1 leads.
+    pub fn three() -> (Stores, At) {
+        Stores::with(3, |_| {})
+    }
+
+    pub fn with(count: u64, adjust: fn(&mut StoreConfig)) -> (Stores, At) {
+        let mut config = StoreConfig {
+            workers: 1,
+            apply_workers: 1,
+            election_timeout: ELECTION_TIMEOUT,
+            heartbeat_interval: Duration::from_millis(10),
+            idle_regions_rest: false,
+            // A write during which the clock is moved is no slow one.
+            slow_disk: 100 * ELECTION_TIMEOUT,
+            stalled_disk: 100 * ELECTION_TIMEOUT,
+            check_round: Duration::ZERO,
+            ..StoreConfig::default()
+        };
+        adjust(&mut config);
+        let stores = Stores {
+            world: Arc::default(),
+            config,
+            disks: (1..=count).map(|store| (store, MemoryEnv::new())).collect(),
+            machines: RefCell::default(),
+            runtime: Builder::new_current_thread().enable_time().build().unwrap().into(),
+        };
+        let first = Region {
+            id: RegionId(9),
+            range: esker_model::KeyRange::all(),
+            epoch: Epoch::FIRST,
+            peers: (1..=count).map(|id| Peer::voter(PeerId(10 + id), StoreId(id))).collect(),
+        };
+        (1..=count).for_each(|store| stores.open(store, Some(&first)));
+        stores.elect();
+        let leader = stores.transfer("", 1);
+        stores.await_followers(&leader);
+        (stores, leader)
+    }
+
+    fn open(&self, id: u64, first: Option<&Region>) {
+        let (store, options) = (StoreId(id), EngineOptions::in_memory(self.disks[&id].clone()));
+        let kv = KvEngine::open(Path::new("/kv"), &options).unwrap();
+        let log = LogEngine::open(Path::new("/log"), &options).unwrap();
+        if let Some(first) = first {
+            bootstrap_region(&kv, &log, store, first).unwrap();
+        }
+        let link = Arc::new(Link { world: self.world.clone(), store: id });
+        let opened = Store::open(Parts {
+            store,
+            kv,
+            log: log.clone(),
+            snapshots: "/snap".into(),
+            config: StoreConfig { seed: id, ..self.config.clone() },
+            outbox: link.clone(),
+            clock: self.world.clock.clone(),
+        });
+        let running = opened.unwrap().start().unwrap();
+        let storage = Storage::new(running.handle().clone(), 1, link, ReadLimits::default());
+        self.world.storages.write().insert(id, storage);
+        self.machines.borrow_mut().insert(id, Machine { running, log, upkeep: None });
+    }
+
+    /// Ends a store without a flush.
+    pub fn kill(&self, store: u64) {
+        let Machine { running, log, upkeep } = self.machines.borrow_mut().remove(&store).unwrap();
+        upkeep.inspect(JoinHandle::abort);
+        self.world.storages.write().remove(&store);
+        let kv = running.handle().engine().clone();
+        drop(running);
+        self.until("its engines are let go", || kv.holders() == 1 && log.holders() == 1);
+        kv.close_like_a_crash();
+    }
+
+    pub fn restart(&self, store: u64) {
+        self.open(store, None);
+    }
+
+    pub fn storage(&self, store: u64) -> Storage {
+        self.world.storage(store).expect("the store runs")
+    }
+
+    pub fn run<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    #[track_caller]
+    pub fn until(&self, what: &str, mut holds: impl FnMut() -> bool) {
+        until(&self.runtime, what, &mut holds);
+    }
+
+    /// From now on all stores do what they do without being asked.
+    pub fn start_upkeep(&self) {
+        for (store, machine) in self.machines.borrow_mut().iter_mut() {
+            machine.upkeep = Some(self.runtime.spawn(self.storage(*store).upkeep()));
+        }
+    }
+
+    /// The first round of the upkeep of these stores, one after the other: each closes a timestamp, and asks the
+    /// leaders what they have closed.
+    pub fn close(&self, stores: &[u64]) {
+        let _inside = self.runtime.enter();
+        for store in stores {
+            assert_eq!(self.storage(*store).upkeep().now_or_never(), None);
+        }
+    }
+
+    /// A timestamp of placement.
+    pub fn ts(&self) -> u64 {
+        self.world.timestamp()
+    }
+
+    /// An optimistic transaction with this primary.
+    pub fn begin(&self, primary: &str) -> Txn {
+        Txn { start: self.ts(), for_update: 0, primary: bytes(primary) }
+    }
+
+    pub fn pessimistic(&self, primary: &str) -> Txn {
+        let txn = self.begin(primary);
+        txn.at(txn.start)
+    }
+
+    /// Commits mutations of one region in two phases, and returns when.
+    #[track_caller]
+    pub fn commit(&self, mutations: &[Mutation]) -> u64 {
+        let keys: Vec<Bytes> = mutations.iter().map(|mutation| mutation.key.clone()).collect();
+        let txn = Txn { primary: keys[0].clone(), ..self.begin("") };
+        let leader = self.at(&text(&keys[0]));
+        leader.ok(txn.prewrite(mutations));
+        leader.ok(CommitRequest { keys, ..txn.commit(&[], self.ts()) }).commit_version
+    }
+
+    #[track_caller]
+    pub fn put(&self, key: &str, value: &str) -> u64 {
+        self.commit(&[put(key, value)])
+    }
+
+    /// Moves the safe point, and collects the region of this key.
+    pub fn collect(&self, key: &str, safe_point: u64) {
+        self.world.set_safe_point(safe_point);
+        self.at(key).ok(GcRequest { safe_point, context: None });
+    }
+
+    /// The keys of a column family in a store's engine.
+    pub fn stored(&self, store: u64, cf: Cf) -> Vec<Bytes> {
+        let (storage, all) = (self.storage(store), esker_model::KeyRange::all());
+        let (start, end) = bounds(&all);
+        let (mut pairs, mut keys) =
+            (storage.store().engine().snapshot().iter(cf, start, end), vec![]);
+        pairs.seek_to_first();
+        while pairs.valid().unwrap() {
+            keys.push(Bytes::copy_from_slice(pairs.key()));
+            pairs.next();
+        }
+        keys
+    }
+
+    fn replica(&self, store: u64, key: &str) -> Option<At> {
+        let (key, storage) = (memcomparable::encode(key.as_bytes()), self.storage(store));
+        let regions = storage.store().delegates().descriptors();
+        let region =
+            regions.iter().find(|region| region.is_initialized() && region.contains(&key))?;
+        Some(At::new(self.runtime.clone(), self.world.clone(), store, region.clone()))
+    }
+
+    /// The replica on this store of the region that has this key.
+    #[track_caller]
+    pub fn on(&self, store: u64, key: &str) -> At {
+        self.until("the store has the key", || self.replica(store, key).is_some());
+        self.replica(store, key).unwrap()
+    }
+
+    /// The leader of the region that has this key.
+    #[track_caller]
+    pub fn at(&self, key: &str) -> At {
+        let mut leader = None;
+        self.until("the key has a leader", || {
+            let stores = self.world.reachable();
+            leader =
+                stores.iter().filter_map(|store| self.replica(*store, key)).find(At::has_lease);
+            leader.is_some()
+        });
+        leader.unwrap()
+    }
+
+    /// Lets time pass until each region has a leader among the stores that run and are not cut off.
+    pub fn elect(&self) {
+        let storages: Vec<_> = self.world.reachable().iter().map(|id| self.storage(*id)).collect();
+        self.until("all regions have leaders", || {
+            let mut are_led = true;
+            for region in storages[0].store().delegates().descriptors() {
+                // Asking wakes the worker, which then sees the time.
+                let leads = |storage: &Storage| {
+                    let status = self.run(async { storage.store().status(region.id).await });
+                    status.is_ok_and(|status| status.leader == Some(status.peer.id))
+                };
+                are_led &= storages.iter().filter(|storage| leads(storage)).count() > 0;
+            }
+            if !are_led {
+                self.world.clock.skip(ELECTION_TIMEOUT / 20);
+            }
+            are_led
+        });
+    }
+
+    /// Has this store lead the region of this key.
+    #[track_caller]
+    pub fn transfer(&self, key: &str, to: u64) -> At {
+        let leader = self.at(key);
+        if leader.store != to {
+            self.await_followers(&leader);
+            let peer = leader.region.peer_on(StoreId(to)).map(|peer| peer.id);
+            self.admin(&leader, Admin::TransferLeader(peer));
+            self.until("it leads", || self.replica(to, key).is_some_and(|at| at.has_lease()));
+        }
+        self.on(to, key)
+    }
+
+    /// Cuts the region before this key, and returns both parts.
+    #[track_caller]
+    pub fn split(&self, key: &str) -> (At, At) {
+        let leader = self.at(key);
+        leader.ok(SplitRegionRequest { split_keys: keys(&[key]), ..Default::default() });
+        self.await_regions(leader.store);
+        let before = memcomparable::decode(leader.region.range.start()).unwrap_or_default();
+        (self.at(&text(&before)), self.at(key))
+    }
+
+    /// Begins to merge two regions that one store leads.
+    pub fn begin_merge(&self, source: &At, target: &At) {
+        self.await_followers(source);
+        self.admin(source, Admin::Merge { into: target.region.id });
+    }
+
+    /// The region of `source` goes into that of `target`.
+    pub fn merge(&self, source: &str, target: &str) -> At {
+        let into = self.at(target);
+        self.begin_merge(&self.transfer(source, into.store), &into);
+        self.until("they are merged", || self.at(target).region.range != into.region.range);
+        self.at(source)
+    }
+
+    #[track_caller]
+    fn admin(&self, leader: &At, admin: Admin) {
+        let (storage, region) = (self.storage(leader.store), &leader.region);
+        self.run(async { storage.store().admin(region.id, region.epoch, admin).await }).unwrap();
+    }
+
+    /// Until the stores that get messages have as many regions as this one.
+    fn await_regions(&self, store: u64) {
+        let count = |store: u64| self.storage(store).store().delegates().count();
+        let all = self.world.listening();
+        self.until("all know the regions", || {
+            all.iter().all(|other| count(*other) == count(store))
+        });
+    }
+
+    /// Until the followers that get messages know their leader and have applied what is committed, and it knows that.
+    #[track_caller]
+    pub fn await_followers(&self, leader: &At) {
+        for store in self.world.listening() {
+            let (follower, peer) =
+                (leader.on(store), leader.region.peer_on(StoreId(store)).unwrap());
+            self.until("the follower is as far", || {
+                let led = leader.status().expect("it leads");
+                let is_known =
+                    led.progress.iter().all(|of| of.peer != peer.id || of.matched >= led.commit);
+                let follows = |status: RegionStatus| {
+                    status.applied >= led.commit && status.leader == led.leader
+                };
+                is_known && follower.status().is_some_and(follows)
+            });
+        }
+    }
+}
+
+impl Drop for Stores {
+    fn drop(&mut self) {
+        // Each of them holds the world.
+        self.world.storages.write().clear();
+    }
+}

@@ -1,0 +1,305 @@
+//! Where requests go, and what is expected of their answers.
+
+use std::fmt::Debug;
+use std::marker::PhantomData;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use esker_model::{LogIndex, Region};
+use esker_raftstore::RegionStatus;
+use esker_rpc::proto::errorpb;
+use esker_rpc::proto::kvrpcpb::*;
+use esker_rpc::service::{Caller, Procedure, Reply, Request, ScanHabit, StoreService};
+use esker_storage::Storage;
+use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::requests::*;
+use super::world::World;
+use super::{PATIENCE, until};
+
+/// A response, and what it says of failures. A text counts as `abort`.
+pub trait Told: Debug {
+    fn region_error(&self) -> Option<&errorpb::Error>;
+    fn errors(&self) -> Vec<KeyError>;
+
+    /// Whether it has no error of either kind.
+    fn is_ok(&self) -> bool {
+        self.region_error().is_none() && self.errors().is_empty()
+    }
+}
+
+macro_rules! told {
+    ($($($response:ident)+ => |$it:ident| $errors:expr;)+) => {
+        $($(impl Told for $response {
+            fn region_error(&self) -> Option<&errorpb::Error> {
+                self.region_error.as_deref()
+            }
+
+            fn errors(&self) -> Vec<KeyError> {
+                let $it = self;
+                $errors
+            }
+        })+)+
+    };
+}
+
+told! {
+    GetResponse BatchGetResponse ScanResponse CommitResponse CleanupResponse BatchRollbackResponse
+    ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
+    CheckSecondaryLocksResponse => |it| it.error.as_deref().cloned().into_iter().collect();
+    PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse SplitRegionResponse
+        => |it| it.errors.clone();
+    RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
+    MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| said(&it.error);
+    ReadIndexResponse StoreSafeTsResponse => |_it| Vec::new();
+}
+
+fn said(text: &str) -> Vec<KeyError> {
+    let error = KeyError { abort: text.into(), ..KeyError::default() };
+    Some(error).filter(|_| !text.is_empty()).into_iter().collect()
+}
+
+/// The name of the field that clients act on.
+pub fn kind(error: &KeyError) -> &'static str {
+    let kinds = [
+        (error.locked.is_some(), "locked"),
+        (error.conflict.is_some(), "conflict"),
+        (error.already_exist.is_some(), "already_exist"),
+        (error.deadlock.is_some(), "deadlock"),
+        (error.commit_ts_expired.is_some(), "commit_ts_expired"),
+        (error.txn_not_found.is_some(), "txn_not_found"),
+        (error.assertion_failed.is_some(), "assertion_failed"),
+        (error.primary_mismatch.is_some(), "primary_mismatch"),
+        (error.txn_lock_not_found.is_some(), "txn_lock_not_found"),
+        (!error.abort.is_empty(), "abort"),
+    ];
+    let set: Vec<_> = kinds.into_iter().filter(|(is_set, _)| *is_set).collect();
+    assert_eq!(set.len(), 1, "{error:?}");
+    set[0].1
+}
+
+/// One replica, as a client knows it at one time.
+#[derive(Clone)]
+pub struct At {
+    runtime: Rc<Runtime>,
+    world: Arc<World>,
+    pub store: u64,
+    pub region: Arc<Region>,
+    pub context: Context,
+    habit: ScanHabit,
+}
+
+/// A request that is under way.
+pub struct Pending<P>(Rc<Runtime>, JoinHandle<Reply>, PhantomData<P>);
+
+#[track_caller]
+fn reply(runtime: &Runtime, task: JoinHandle<Reply>) -> Reply {
+    runtime.block_on(async { timeout(PATIENCE, task).await }).expect("an answer").unwrap()
+}
+
+impl<P: Procedure<Response: Told>> Pending<P> {
+    pub fn is_over(&self) -> bool {
+        self.1.is_finished()
+    }
+
+    #[track_caller]
+    pub fn answer(self) -> P::Response {
+        let response = P::response(reply(&self.0, self.1)).expect("the answer to its request");
+        assert!(response.region_error().is_none() || response.errors().is_empty(), "{response:?}");
+        response
+    }
+
+    #[track_caller]
+    pub fn ok(self) -> P::Response {
+        let response = self.answer();
+        assert!(response.is_ok(), "{response:?}");
+        response
+    }
+
+    /// Its first error, which is of this [`kind`].
+    #[track_caller]
+    pub fn fails(self, expected: &str) -> KeyError {
+        let response = self.answer();
+        let error = response.errors().into_iter().next();
+        assert_eq!(error.as_ref().map(kind), Some(expected), "{response:?}");
+        error.unwrap()
+    }
+
+    /// Its region error.
+    #[track_caller]
+    pub fn refused(self) -> errorpb::Error {
+        let response = self.answer();
+        assert!(response.region_error().is_some(), "{response:?}");
+        response.region_error().cloned().unwrap()
+    }
+}
+
+impl At {
+    pub(super) fn new(
+        runtime: Rc<Runtime>,
+        world: Arc<World>,
+        store: u64,
+        region: Arc<Region>,
+    ) -> At {
+        let region_epoch = Some(region.epoch.into());
+        let context = Context { region_id: region.id.0, region_epoch, ..Context::default() };
+        At { runtime, world, store, region, context, habit: ScanHabit::default() }
+    }
+
+    /// The same region on another store.
+    pub fn on(&self, store: u64) -> At {
+        At { store, ..self.clone() }
+    }
+
+    pub fn with(&self, adjust: impl FnOnce(&mut Context)) -> At {
+        let mut other = self.clone();
+        adjust(&mut other.context);
+        other
+    }
+
+    /// For reads on this store that ask the leader.
+    pub fn replica(&self, store: u64) -> At {
+        self.on(store).with(|context| context.replica_read = true)
+    }
+
+    /// For reads on this store that do not.
+    pub fn stale(&self, store: u64) -> At {
+        self.on(store).with(|context| context.stale_read = true)
+    }
+
+    /// For the requests of `tikv-client` 0.4, which a store knows by their headers.
+    pub fn of_version_0_4(&self) -> At {
+        At { habit: ScanHabit::StopsOrWraps, ..self.clone() }
+    }
+
+    fn storage(&self) -> Storage {
+        self.world.storage(self.store).expect("the store runs")
+    }
+
+    pub fn has_lease(&self) -> bool {
+        self.storage().store().holds_lease(self.region.id)
+    }
+
+    pub fn status(&self) -> Option<RegionStatus> {
+        let storage = self.storage();
+        self.runtime.block_on(async { storage.store().status(self.region.id).await.ok() })
+    }
+
+    /// The last entry of its log.
+    pub fn last(&self) -> LogIndex {
+        self.status().expect("the region is there").last
+    }
+
+    fn spawn(&self, request: Request) -> JoinHandle<Reply> {
+        let answer = self.storage().handle(request, Caller { scans: self.habit, connection: None });
+        self.runtime.spawn(async { answer.await.expect("a response").reply })
+    }
+
+    pub fn start<P: Procedure>(&self, mut request: P) -> Pending<P> {
+        request.set_context(self.context.clone());
+        Pending(self.runtime.clone(), self.spawn(request.into()), PhantomData)
+    }
+
+    /// Returns when the request has an entry in the log.
+    #[track_caller]
+    pub fn propose<P: Procedure>(&self, request: P) -> Pending<P> {
+        let (before, pending) = (self.last(), self.start(request));
+        until(&self.runtime, "it is proposed", &mut || self.last() > before);
+        pending
+    }
+
+    /// Returns when the request waits for a lock.
+    #[track_caller]
+    pub fn queue(&self, request: PessimisticLockRequest) -> Pending<PessimisticLockRequest> {
+        let (txn, pending) = (request.start_version, self.start(request));
+        until(&self.runtime, "it waits", &mut || self.waits().iter().any(|wait| wait.0 == txn));
+        pending
+    }
+
+    /// Which transactions wait on this store, and for which.
+    pub fn waits(&self) -> Vec<(u64, u64)> {
+        let entries = self.ok(GetLockWaitInfoRequest::default()).entries;
+        entries.iter().map(|entry| (entry.txn, entry.wait_for_txn)).collect()
+    }
+
+    #[track_caller]
+    pub fn send<P: Procedure<Response: Told>>(&self, request: P) -> P::Response {
+        self.start(request).answer()
+    }
+
+    #[track_caller]
+    pub fn ok<P: Procedure<Response: Told>>(&self, request: P) -> P::Response {
+        self.start(request).ok()
+    }
+
+    /// It succeeds, and writes nothing.
+    #[track_caller]
+    pub fn idle<P: Procedure<Response: Told>>(&self, request: P) -> P::Response {
+        let (before, response) = (self.last(), self.ok(request));
+        assert_eq!(self.last(), before, "it has written");
+        response
+    }
+
+    /// It gets an error of this [`kind`], and writes nothing.
+    #[track_caller]
+    pub fn fails<P: Procedure<Response: Told>>(&self, request: P, kind: &str) -> KeyError {
+        let (before, error) = (self.last(), self.start(request).fails(kind));
+        assert_eq!(self.last(), before, "it has written");
+        error
+    }
+
+    /// It is aborted with these words, and writes nothing.
+    #[track_caller]
+    pub fn aborts<P: Procedure<Response: Told>>(&self, request: P, words: &str) {
+        let said = self.fails(request, "abort").abort;
+        assert!(said.contains(words), "{said}");
+    }
+
+    /// It meets a conflict for this reason, and writes nothing.
+    #[track_caller]
+    pub fn conflicts<P: Procedure<Response: Told>>(&self, request: P, why: write_conflict::Reason) {
+        assert_eq!(self.fails(request, "conflict").conflict.unwrap().reason(), why);
+    }
+
+    /// Its region error.
+    #[track_caller]
+    pub fn refuses<P: Procedure<Response: Told>>(&self, request: P) -> errorpb::Error {
+        self.start(request).refused()
+    }
+
+    /// The value of a key; [`NONE`] where it has none.
+    #[track_caller]
+    pub fn value(&self, key: &str, ts: u64) -> String {
+        let found = self.ok(get(key, ts));
+        if found.not_found { NONE.into() } else { text(&found.value) }
+    }
+
+    #[track_caller]
+    pub fn show(&self, key: &str) -> MvccInfo {
+        self.ok(MvccGetByKeyRequest { key: bytes(key), context: None }).info.unwrap()
+    }
+
+    /// The kinds and timestamps of a key's records, the newest first.
+    #[track_caller]
+    pub fn records(&self, key: &str) -> Vec<(Op, u64)> {
+        self.show(key).writes.iter().map(|write| (write.r#type(), write.commit_ts)).collect()
+    }
+
+    #[track_caller]
+    pub fn locks(&self) -> Vec<LockInfo> {
+        self.ok(ScanLockRequest { max_version: u64::MAX, ..Default::default() }).locks
+    }
+
+    /// The keys that are locked.
+    #[track_caller]
+    pub fn locked(&self) -> String {
+        self.locks().iter().map(|lock| text(&lock.key)).collect::<Vec<_>>().join(" ")
+    }
+
+    /// `GetStoreSafeTS` of all keys.
+    pub fn safe_ts(&self) -> u64 {
+        self.ok(StoreSafeTsRequest::default()).safe_ts
+    }
+}

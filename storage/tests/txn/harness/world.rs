@@ -1,0 +1,269 @@
+//! What is around the stores: their clock, their network, and placement.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use esker_model::{
+    Clock, NewRegion, Peer, PeerId, Region, RegionId, RegionReport, StoreId, SystemClock, Term,
+    Time, Timestamp,
+};
+use esker_raftstore::{Envelope, Outbox, RegionSnapshotSource, SnapshotReceiver};
+use esker_rpc::proto::kvrpcpb::LockInfo;
+use esker_rpc::service::{Caller, Reply, Request, StoreService};
+use esker_storage::Storage;
+use esker_storage::cluster::{Asked, Cluster};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::oneshot;
+
+/// Placement's first timestamp, and the gap between two. A test can name timestamps in the gaps.
+const FIRST_MS: u64 = 1_700_000_000_000;
+const GAP: u64 = 10;
+
+/// The system's clock, and the time that a test has skipped.
+pub struct SkippingClock(SystemClock, AtomicU64);
+
+impl Default for SkippingClock {
+    fn default() -> Self {
+        SkippingClock(SystemClock::new(), AtomicU64::new(0))
+    }
+}
+
+impl SkippingClock {
+    pub fn skip(&self, time: Duration) {
+        self.1.fetch_add(time.as_millis() as u64, SeqCst);
+    }
+}
+
+impl Clock for SkippingClock {
+    fn now(&self) -> Time {
+        Time(self.0.now().0 + self.1.load(SeqCst) * 1_000_000)
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.0.wall_ms() + self.1.load(SeqCst)
+    }
+}
+
+/// What becomes of the messages of Raft from one store to another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// They arrive when the network heals. Requests between stores pass.
+    Held,
+    /// Requests are lost, too.
+    Lost,
+}
+
+#[derive(Default)]
+struct Network {
+    fates: BTreeMap<(u64, u64), Fate>,
+    held: Vec<Envelope>,
+}
+
+#[derive(Default)]
+pub struct World {
+    pub clock: Arc<SkippingClock>,
+    pub(super) storages: RwLock<BTreeMap<u64, Storage>>,
+    network: Mutex<Network>,
+    /// Placement's time since its first timestamp. It passes only when a test says so.
+    passed: AtomicU64,
+    safe_point: AtomicU64,
+    ids: AtomicU64,
+    pub placement_is_away: AtomicBool,
+    /// What the answer to the next store that asks for a timestamp waits for.
+    pub delay: Mutex<Option<oneshot::Receiver<()>>>,
+    /// The lock of an async commit that a store wants to have ended, and how it hears that it is.
+    pub to_end: Mutex<Option<(LockInfo, oneshot::Sender<()>)>>,
+    /// Requests that stores have sent each other, and snapshots that have arrived.
+    pub asked: AtomicU64,
+    pub snapshots: AtomicU64,
+}
+
+impl World {
+    pub(super) fn storage(&self, store: u64) -> Option<Storage> {
+        self.storages.read().get(&store).cloned()
+    }
+
+    pub(super) fn timestamp(&self) -> u64 {
+        Timestamp::new(FIRST_MS, 0).0 + self.passed.fetch_add(GAP, SeqCst) + GAP
+    }
+
+    /// Moves placement's time.
+    pub fn pass_ms(&self, ms: u64) {
+        self.passed.fetch_add(Timestamp::new(ms, 0).0, SeqCst);
+    }
+
+    pub fn set_safe_point(&self, ts: u64) {
+        self.safe_point.store(ts, SeqCst);
+    }
+
+    pub fn set_fate(&self, from: u64, to: u64, fate: Fate) {
+        self.network.lock().fates.insert((from, to), fate);
+    }
+
+    /// Holds the messages from and to this store. What a leader proposes is not applied, and a follower lags.
+    pub fn hold(&self, store: u64) {
+        self.isolate(store, Fate::Held);
+    }
+
+    pub fn cut(&self, store: u64) {
+        self.isolate(store, Fate::Lost);
+    }
+
+    fn isolate(&self, store: u64, fate: Fate) {
+        let others = (1..=3).filter(|other| *other != store);
+        let links = others.flat_map(|other| [((store, other), fate), ((other, store), fate)]);
+        self.network.lock().fates.extend(links);
+    }
+
+    pub fn heal(&self) {
+        self.network.lock().fates.retain(|_, fate| *fate == Fate::Held);
+        self.release();
+    }
+
+    /// Lets the messages pass that are held, and none that are lost.
+    pub fn release(&self) {
+        let mut network = self.network.lock();
+        network.fates.retain(|_, fate| *fate == Fate::Lost);
+        let held = std::mem::take(&mut network.held);
+        drop(network);
+        held.into_iter().for_each(|message| self.deliver(message));
+    }
+
+    /// The stores that run and are not cut off.
+    pub(super) fn reachable(&self) -> Vec<u64> {
+        self.stores_but(|fate| fate == Fate::Lost)
+    }
+
+    /// The stores that run and get messages.
+    pub(super) fn listening(&self) -> Vec<u64> {
+        self.stores_but(|_| true)
+    }
+
+    fn stores_but(&self, is_meant: fn(Fate) -> bool) -> Vec<u64> {
+        let fates = self.network.lock().fates.clone();
+        let is_alone = |store: u64| {
+            fates.iter().filter(|((_, to), fate)| *to == store && is_meant(**fate)).count() == 2
+        };
+        self.storages.read().keys().copied().filter(|store| !is_alone(*store)).collect()
+    }
+
+    fn fate(&self, from: u64, to: u64) -> Option<Fate> {
+        self.network.lock().fates.get(&(from, to)).copied()
+    }
+
+    fn deliver(&self, message: Envelope) {
+        if let Some(storage) = self.storage(message.address.to.store.0) {
+            storage.store().raft_message(message.into_wire());
+        }
+    }
+
+    fn carry(&self, message: Envelope, mut source: RegionSnapshotSource) -> Option<()> {
+        let (from, to) = (message.address.from.store.0, message.address.to.store.0);
+        let storage = self.storage(to).filter(|_| self.fate(from, to).is_none())?;
+        let (kv, stem) = (storage.store().engine().clone(), self.id().to_string());
+        let mut receiver = SnapshotReceiver::new(kv, Path::new("/snap"), stem);
+        while let Some(block) = source.next_block().ok()? {
+            receiver.block(block.cf, block.pairs).ok()?;
+        }
+        storage.store().snapshot_received(message.into_wire(), receiver.finish().ok()?).ok()?;
+        self.snapshots.fetch_add(1, SeqCst);
+        Some(())
+    }
+
+    fn id(&self) -> u64 {
+        100 + self.ids.fetch_add(1, SeqCst)
+    }
+
+    fn placement(&self) -> Result<(), String> {
+        match self.placement_is_away.load(SeqCst) {
+            true => Err("placement is away".into()),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The world as one store sees it.
+pub(super) struct Link {
+    pub world: Arc<World>,
+    pub store: u64,
+}
+
+impl Outbox for Link {
+    fn send(&self, message: Envelope) {
+        let mut network = self.world.network.lock();
+        match network.fates.get(&(self.store, message.address.to.store.0)) {
+            None => {
+                // The receiver may answer on this thread.
+                drop(network);
+                self.world.deliver(message);
+            }
+            Some(Fate::Held) => network.held.push(message),
+            Some(Fate::Lost) => {}
+        }
+    }
+
+    fn send_snapshot(&self, message: Envelope, source: RegionSnapshotSource) {
+        let (world, store, address) = (self.world.clone(), self.store, message.address);
+        std::thread::spawn(move || {
+            let is_delivered = world.carry(message, source).is_some();
+            if let Some(sender) = world.storage(store) {
+                sender.store().snapshot_sent(address.region, address.to.id, is_delivered);
+            }
+        });
+    }
+
+    fn report_region(&self, _: RegionReport) {}
+    fn report_split(&self, _: Vec<Region>) {}
+    fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
+}
+
+impl Cluster for Link {
+    fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>> {
+        let new = |_| NewRegion {
+            id: RegionId(self.world.id()),
+            peers: region.peers.iter().map(|_| PeerId(self.world.id())).collect(),
+        };
+        Box::pin(ready(Ok((0..count).map(new).collect())))
+    }
+
+    fn timestamp(&self) -> Asked<'_, Timestamp> {
+        let ts = self.world.placement().map(|()| Timestamp(self.world.timestamp()));
+        let delay = self.world.delay.lock().take();
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                let _ = delay.await;
+            }
+            ts
+        })
+    }
+
+    fn safe_point(&self) -> Asked<'_, Timestamp> {
+        let safe_point = Timestamp(self.world.safe_point.load(SeqCst));
+        Box::pin(ready(self.world.placement().map(|()| safe_point)))
+    }
+
+    fn stores(&self) -> Asked<'_, Vec<StoreId>> {
+        Box::pin(ready(Ok(self.world.storages.read().keys().copied().map(StoreId).collect())))
+    }
+
+    fn end_async_commit(&self, lock: LockInfo) -> Asked<'_, ()> {
+        let (done, ended) = oneshot::channel();
+        *self.world.to_end.lock() = Some((lock, done));
+        Box::pin(async { ended.await.map_err(|_| "nobody has ended it".into()) })
+    }
+
+    fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply> {
+        self.world.asked.fetch_add(1, SeqCst);
+        let is_lost = self.world.fate(self.store, store.0) == Some(Fate::Lost);
+        let storage = self.world.storage(store.0).filter(|_| !is_lost);
+        Box::pin(async move {
+            let Some(storage) = storage else { return std::future::pending().await };
+            let answered = storage.handle(request, Caller::default()).await;
+            answered.map(|answered| answered.reply).map_err(|status| status.to_string())
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! A leader is killed when it has proposed a command and not answered it.
+
+use esker_rpc::service::Procedure;
+
+use crate::harness::*;
+
+/// The command is proposed twice by leaders that are then killed. The first entry reaches nobody, and leaves no trace.
+/// The second one reaches the others, and is carried out as a whole. Returns the answer to the third attempt.
+#[track_caller]
+fn killed_twice<P>(c: &Stores, keys: &[&str], request: P) -> P::Response
+where
+    P: Procedure<Response: Told> + Clone,
+{
+    let state = || keys.iter().map(|key| c.at(key).show(key)).collect::<Vec<_>>();
+    let before = state();
+    for survives in [false, true] {
+        let s = c.at(keys[0]);
+        c.await_followers(&s);
+        let others = || (1..=3).filter(|other| *other != s.store);
+        match survives {
+            true => others().for_each(|other| c.world.set_fate(other, s.store, Fate::Lost)),
+            false => c.world.cut(s.store),
+        }
+        let unanswered = s.propose(request.clone());
+        c.until("they have it", || {
+            !survives || others().all(|other| s.on(other).last() == s.last())
+        });
+        c.kill(s.store);
+        let error = unanswered.refused();
+        assert!(error.undetermined_result.is_some(), "{error:?}");
+        c.world.heal();
+        c.elect();
+        c.restart(s.store);
+        for (before, after) in before.iter().zip(state()) {
+            assert_eq!(*before != after, survives, "{after:?}");
+        }
+    }
+    let (s, after) = (c.at(keys[0]), state());
+    let response = s.ok(request);
+    assert_eq!(state(), after, "the third attempt has changed something");
+    c.await_followers(&s);
+    for cf in Cf::TRANSACTIONAL {
+        assert!((2..=3).all(|store| c.stored(store, cf) == c.stored(1, cf)));
+    }
+    response
+}
+
+const BOTH: &[&str] = &["a", "b"];
+
+fn both() -> [Mutation; 2] {
+    [put("a", "1"), put("b", &long("1"))]
+}
+
+#[track_caller]
+fn is_committed(c: &Stores, commit_ts: u64) {
+    assert_eq!(shown(&c.at("a").ok(scan(commit_ts - 1)).pairs), "");
+    assert_eq!(shown(&c.at("a").ok(scan(commit_ts)).pairs), format!("a=1 b={}", long("1")));
+}
+
+#[test]
+fn in_each_step_of_a_pessimistic_transaction() {
+    let (c, _) = Stores::three();
+    let t = c.pessimistic("a");
+    killed_twice(&c, BOTH, t.lock(BOTH));
+    killed_twice(&c, BOTH, t.unlock(BOTH));
+    c.at("a").ok(t.lock(BOTH));
+    assert_eq!(killed_twice(&c, &["a"], t.beat(2 * TTL)).lock_ttl, 2 * TTL);
+    killed_twice(&c, BOTH, t.prewrite(&both()));
+    is_committed(&c, killed_twice(&c, BOTH, t.commit(BOTH, c.ts())).commit_version);
+}
+
+#[test]
+fn in_a_commit_of_one_phase_and_in_the_removal_of_its_versions() {
+    let (c, _) = Stores::three();
+    is_committed(&c, killed_twice(&c, BOTH, c.begin("a").one_phase(&both())).one_pc_commit_ts);
+    let safe_point = c.commit(&both());
+    c.world.set_safe_point(safe_point);
+    killed_twice(&c, BOTH, GcRequest { safe_point, context: None });
+    killed_twice(&c, BOTH, DeleteRangeRequest::default());
+}
+
+#[test]
+fn in_an_async_commit_and_its_resolution() {
+    let (c, _) = Stores::three();
+    let t = c.begin("a");
+    let commit_ts = killed_twice(&c, BOTH, t.prewrite_async(&both(), &["b"])).min_commit_ts;
+    assert_eq!(c.at("b").ok(t.secondaries(&["b"])).locks[0].min_commit_ts, commit_ts);
+    killed_twice(&c, BOTH, t.resolve(commit_ts));
+    is_committed(&c, commit_ts);
+}
+
+#[test]
+fn in_each_kind_of_rollback() {
+    let (c, s) = Stores::three();
+    let t = c.begin("p");
+    s.ok(t.prewrite(&[put("p", "1"), put("q", "1")]));
+    s.ok(t.prewrite(&both()));
+    let status = killed_twice(&c, &["p"], t.status(MAX));
+    assert_eq!((status.lock_ttl, status.commit_version), (0, 0));
+    killed_twice(&c, &["q"], t.cleanup("q", 0));
+    killed_twice(&c, BOTH, t.rollback(BOTH));
+    assert_eq!(killed_twice(&c, &["missing"], t.secondaries(&["missing"])), Default::default());
+    assert_eq!(shown(&c.at("a").ok(scan(c.ts())).pairs), "");
+}

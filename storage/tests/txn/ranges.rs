@@ -1,0 +1,139 @@
+//! Regions' bounds, ranges that are deleted, and what operators are shown.
+
+use esker_model::memcomparable;
+use esker_storage::split::cuts;
+
+use crate::harness::*;
+
+#[test]
+fn a_region_answers_for_its_own_keys_alone() {
+    let (c, whole) = Stores::one();
+    c.commit(&[put("a", "1"), put("m", "1"), put("z", "1")]);
+    let (left, right) = c.split("m");
+    let (t, now) = (c.pessimistic("a"), c.ts());
+    for reverse in [false, true] {
+        assert_eq!(shown(&left.ok(ScanRequest { reverse, ..scan(now) }).pairs), "a=1");
+    }
+    assert_eq!(shown(&right.ok(ScanRequest { reverse: true, ..scan(now) }).pairs), "z=1 m=1");
+    let errors = [
+        left.refuses(get("m", now)),
+        left.refuses(batch_get(&["a", "m"], now)),
+        left.refuses(t.lock(&["a", "m"])),
+        left.refuses(t.prewrite(&[put("a", "2"), put("m", "2")])),
+        left.refuses(t.rollback(&["a", "m"])),
+        right.refuses(t.status(now)),
+    ];
+    assert!(errors.iter().all(|error| error.key_not_in_region.is_some()), "{errors:?}");
+    assert!(whole.refuses(scan(now)).epoch_not_match.is_some());
+    assert!(whole.refuses(t.resolve(0)).epoch_not_match.is_some());
+    assert_eq!((c.stored(1, Cf::Lock).len(), c.stored(1, Cf::Write).len()), (0, 3));
+}
+
+#[test]
+fn no_cut_lies_among_the_versions_of_a_key() {
+    let (c, s) = Stores::one();
+    for key in ["a", "a", "b", "b", "b", "exactly8"] {
+        c.put(key, "1");
+    }
+    let (storage, records) = (c.storage(1), c.stored(1, Cf::Write));
+    let whole = ["a", "b", "exactly8"].map(|key| memcomparable::encode(key.as_bytes()));
+    assert_eq!(cuts(storage.store(), &s.region, records.clone()), whole);
+    let among = storage.split_at(s.region.id, s.region.epoch, vec![records[3].clone()]);
+    assert!(format!("{:?}", c.run(among)).contains("among the versions"));
+    // The first key of a region is no place to cut it.
+    assert!(cuts(storage.store(), &c.split("exactly8").1.region, records).is_empty());
+}
+
+#[test]
+fn raw_keys_that_are_cut_beside_transactions_get_regions_of_their_own() {
+    let (c, s) = Stores::one();
+    let (storage, raw) = (c.storage(1), keys(&["chunks/1", "chunks/2"]));
+    assert_eq!(cuts(storage.store(), &s.region, raw.clone()), raw);
+    c.commit(&[put("a", "1"), put("z", "1")]);
+    let fenced = cuts(storage.store(), &s.region, raw.clone());
+    assert_eq!(fenced[1..3], raw);
+    c.run(storage.split_at(s.region.id, s.region.epoch, fenced)).unwrap();
+    let (a, z) = (c.at("a"), c.at("z"));
+    for bound in [a.region.range.end().unwrap(), z.region.range.start()] {
+        assert!(memcomparable::decode(bound).is_some(), "{bound:?}");
+    }
+    assert_eq!([a.value("a", c.ts()), z.value("z", c.ts())], ["1", "1"]);
+}
+
+/// Gives each key a version, a lock and two long values.
+fn fill(c: &Stores, keys: &[&str]) {
+    for key in keys {
+        c.put(key, &long("1"));
+        c.at(key).ok(c.begin(key).prewrite(&[put(key, &long("2"))]));
+    }
+}
+
+/// Whether the store has all records of these keys, and no others.
+fn has_only(c: &Stores, store: u64, keys: &[&str]) -> bool {
+    [(Cf::Lock, 1), (Cf::Write, 1), (Cf::Value, 2)].into_iter().all(|(cf, each)| {
+        let plain =
+            |key: &Bytes| memcomparable::decode(&key[..memcomparable::length(key).unwrap()]);
+        let stored = c.stored(store, cf).into_iter().map(|key| text(&plain(&key).unwrap()));
+        stored.eq(keys.iter().flat_map(|key| vec![*key; each]))
+    })
+}
+
+#[test]
+fn a_range_is_deleted_with_its_locks_as_far_as_it_lies_in_the_region() {
+    let (c, _) = Stores::one();
+    let (left, _) = c.split("m");
+    left.ok(raw_put("c-raw", 0));
+    fill(&c, &["a", "b", "c", "d", "z"]);
+    let range = |start, end| DeleteRangeRequest {
+        start_key: bytes(start),
+        end_key: bytes(end),
+        ..Default::default()
+    };
+    left.idle(DeleteRangeRequest { notify_only: true, ..range("", "") });
+    left.aborts(range("d", "b"), "after its end");
+    left.ok(range("b", "d"));
+    assert!(has_only(&c, 1, &["a", "d", "z"]));
+    left.ok(range("b", ""));
+    assert!(has_only(&c, 1, &["a", "z"]));
+    assert_eq!(c.stored(1, Cf::Default), ["c-raw"]);
+}
+
+#[test]
+fn a_range_is_destroyed_on_all_replicas_by_a_store_that_leads_none_of_it() {
+    let (c, _) = Stores::three();
+    c.split("m");
+    let (left, right) = (c.transfer("a", 1), c.transfer("z", 2));
+    fill(&c, &["a", "b", "x", "z"]);
+    c.await_followers(&right);
+    let range = |start, end| UnsafeDestroyRangeRequest {
+        start_key: bytes(start),
+        end_key: bytes(end),
+        context: None,
+    };
+    let any = left.on(3).with(|context| *context = Context::default());
+    any.start(range("b", "")).fails("abort");
+    any.ok(range("b", "z"));
+    c.until("it is gone", || (1..=3).all(|store| has_only(&c, store, &["a", "z"])));
+}
+
+#[test]
+fn an_operator_is_shown_all_of_a_key_and_finds_one_by_its_transaction() {
+    let (c, s) = Stores::one();
+    let [done, failed, open] = ["b", "b", "b"].map(|key| c.begin(key));
+    s.ok(done.prewrite(&[put("b", &long("1"))]));
+    s.ok(done.commit(&["b"], done.start + 1));
+    s.ok(failed.rollback(&["b"]));
+    s.ok(open.prewrite(&[put("b", "2"), put("c", "2")]));
+    c.commit(&[put("a", "1"), put("b\0", &long("3"))]);
+    let info = s.show("b");
+    assert_eq!(s.records("b"), [(Op::Rollback, failed.start), (Op::Put, done.start + 1)]);
+    assert_eq!(info.values, [MvccValue { start_ts: done.start, value: bytes(&long("1")) }]);
+    let lock = info.lock.clone().unwrap();
+    assert_eq!((lock.start_ts, lock.short_value), (open.start, bytes("2")));
+    let found = |start_ts| s.ok(MvccGetByStartTsRequest { start_ts, context: None });
+    for t in [done, failed, open] {
+        let found = found(t.start);
+        assert_eq!((found.key, found.info), (bytes("b"), Some(info.clone())));
+    }
+    assert_eq!(found(c.ts()), MvccGetByStartTsResponse::default());
+}

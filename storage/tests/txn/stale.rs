@@ -1,0 +1,140 @@
+//! Reads at closed timestamps, and `GetStoreSafeTS`.
+
+use std::time::Duration;
+
+use crate::harness::*;
+
+/// The timestamp up to which the replica says that it is ready, when it is not for this one.
+#[track_caller]
+fn is_not_ready(replica: &At, key: &str, ts: u64) -> u64 {
+    let error = replica.refuses(get(key, ts));
+    let told = error.data_is_not_ready.as_ref().unwrap_or_else(|| panic!("{error:?}"));
+    assert!(told.region_id == replica.region.id.0 && told.safe_ts < ts, "{error:?}");
+    told.safe_ts
+}
+
+#[test]
+fn a_follower_serves_what_is_closed_without_its_leader_and_nothing_later() {
+    let (c, s) = Stores::three();
+    let (old, new) = (c.put("k", "old"), c.put("k", "new"));
+    c.await_followers(&s);
+    assert_eq!(is_not_ready(&s.stale(2), "k", old), 0);
+    c.close(&[1, 2]);
+    c.world.cut(1);
+    let follower = s.stale(2);
+    assert_eq!([follower.value("k", old), follower.value("k", new)], ["old", "new"]);
+    let closed = is_not_ready(&follower, "k", c.ts());
+    assert_eq!(shown(&follower.ok(scan(closed)).pairs), "k=new");
+    assert_eq!(shown(&follower.ok(batch_get(&["k"], closed)).pairs), "k=new");
+    assert_eq!(is_not_ready(&follower, "k", closed + 1), closed);
+    assert_eq!(is_not_ready(&follower, "k", MAX), closed);
+}
+
+#[test]
+fn nothing_commits_at_a_timestamp_that_is_closed() {
+    let (c, s) = Stores::three();
+    let t = c.begin("k");
+    s.ok(c.begin("before").one_phase(&[put("before", "1")]));
+    c.await_followers(&s);
+    c.close(&[1, 2]);
+    let closed = s.on(2).safe_ts();
+    assert_eq!(s.stale(2).value("k", closed), NONE);
+    assert!(s.ok(t.one_phase(&[put("k", "1")])).one_pc_commit_ts > closed);
+
+    // And nothing is closed above a commit that is not applied.
+    c.world.hold(1);
+    let proposed = s.propose(c.begin("l").one_phase(&[put("l", "1")]));
+    c.close(&[1, 2]);
+    c.world.heal();
+    assert!(proposed.ok().one_pc_commit_ts > s.on(2).safe_ts());
+}
+
+#[test]
+fn a_follower_that_lags_stays_at_the_timestamp_that_it_has_the_entries_for() {
+    let (c, s) = Stores::three();
+    let old = c.put("k", "old");
+    c.await_followers(&s);
+    c.close(&[1, 3]);
+    c.world.hold(3);
+    let new = c.put("k", "new");
+    for _ in 0..2 {
+        c.close(&[1, 3]);
+        is_not_ready(&s.stale(3), "k", new);
+        assert_eq!(s.stale(3).value("k", old), "old");
+    }
+    c.world.heal();
+    c.await_followers(&s);
+    assert_eq!(s.stale(3).value("k", new), "new");
+}
+
+#[test]
+fn a_store_closes_nothing_more_for_a_region_that_it_has_ceased_to_lead() {
+    let (c, s) = Stores::three();
+    c.put("k", "old");
+    c.await_followers(&s);
+    c.close(&[1, 3]);
+    c.world.hold(3);
+    c.transfer("k", 2);
+    let new = c.put("k", "new");
+    c.close(&[1, 3]);
+    is_not_ready(&s.stale(3), "k", new);
+}
+
+#[test]
+fn what_is_closed_for_a_region_says_nothing_of_the_keys_that_it_takes_over() {
+    let (c, _) = Stores::three();
+    c.put("a", "1");
+    c.split("m");
+    let (left, _) = (c.transfer("a", 1), c.transfer("z", 2));
+    c.await_followers(&left);
+    let t = c.begin("z");
+    c.at("z").ok(t.with_primary("y").one_phase(&[put("y", "1")]));
+    c.close(&[1, 3]);
+    let closed = is_not_ready(&left.stale(3), "a", MAX);
+    assert!(c.at("z").ok(t.one_phase(&[put("z", "1")])).one_pc_commit_ts < closed);
+    let merged = c.merge("z", "a");
+    c.await_followers(&merged);
+    is_not_ready(&merged.stale(3), "z", closed);
+    assert!(left.stale(3).refuses(get("a", closed)).epoch_not_match.is_some());
+    c.close(&[1, 3]);
+    assert_eq!(merged.stale(3).value("z", closed), "1");
+}
+
+#[test]
+fn timestamps_are_closed_for_a_region_that_rests_and_it_rests_on() {
+    let (c, s) = Stores::with(3, |config| config.idle_regions_rest = true);
+    c.put("k", "1");
+    let rests = || (1..=3).all(|store| c.storage(store).store().rests().resting() == 1);
+    c.until("it rests", || {
+        c.world.clock.skip(Duration::from_millis(20));
+        rests()
+    });
+    let now = c.ts();
+    c.start_upkeep();
+    c.until("it is closed", || s.on(2).safe_ts() > now);
+    assert_eq!(s.stale(2).value("k", now), "1");
+    assert!(rests());
+}
+
+#[test]
+fn the_safe_timestamp_of_a_store_is_the_least_of_a_range_and_below_its_locks() {
+    let (c, _) = Stores::three();
+    c.split("m");
+    let (left, right) = (c.transfer("a", 1), c.transfer("z", 2));
+    let safe_ts = |start: &str, end: &str| {
+        let key_range = Some(KeyRange { start_key: bytes(start), end_key: bytes(end) });
+        left.on(3).ok(StoreSafeTsRequest { key_range, context: None }).safe_ts
+    };
+    let t = c.begin("b");
+    left.ok(t.prewrite(&[put("b", "1")]));
+    right.ok(c.pessimistic("z").lock(&["z"]));
+    c.await_followers(&left);
+    c.await_followers(&right);
+    let first = c.ts();
+    c.close(&[1, 3]);
+    assert_eq!((safe_ts("", ""), safe_ts("m", "")), (0, 0));
+    let second = c.ts();
+    c.close(&[2, 3]);
+    assert!((first..second).contains(&safe_ts("c", "")) && safe_ts("m", "") > second);
+    assert_eq!(safe_ts("", ""), t.start - 1);
+}
