@@ -19,6 +19,7 @@ use esker_rpc::proto::kvrpcpb::{Context, RawScanRequest, RawScanResponse};
 use esker_rpc::proto::metapb;
 use esker_rpc::service::{Answered, Caller, Reply, StoreService as _};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::*;
