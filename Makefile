@@ -73,9 +73,10 @@ mutants: prerequisites ## plants every deliberate bug in turn, and demands that 
 bench: prerequisites ## measures whole clusters, beside the machine's limit and etcd; ARGS=--help
 	$(CARGO) bench --profile dev $(OPTIMISED) --bench cluster -- $(ARGS)
 
-parts: prerequisites ## measures one store on this disk, timestamps, and Raft beside other libraries
+parts: prerequisites ## measures one store on this disk, timestamps, transactions, and Raft beside other libraries
 	$(CARGO) bench --profile dev $(OPTIMISED) --bench store
 	$(CARGO) bench --profile dev $(OPTIMISED) --bench timestamps
+	$(CARGO) bench --profile dev $(OPTIMISED) --bench txn
 	$(CARGO) bench $(CONSENSUS_BENCH)
 
 check: ## checks the formatting, clippy's warnings and those of the documentation

@@ -12,6 +12,7 @@
 mod cluster;
 mod config;
 mod error;
+mod gc;
 mod interrupt;
 mod key;
 mod kv;
@@ -26,6 +27,7 @@ mod rule;
 mod scheduler;
 mod serve;
 mod store;
+mod txn;
 mod view;
 mod ycsb;
 
@@ -71,6 +73,8 @@ enum Command {
     Rule(rule::RuleArguments),
     Placement(placement::PlacementArguments),
     Kv(kv::KvArguments),
+    Txn(txn::TxnArguments),
+    Gc(gc::GcArguments),
     Ycsb(ycsb::YcsbArguments),
 }
 
@@ -116,6 +120,8 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::Rule(arguments) => wait_for(arguments.execute()),
         Command::Placement(arguments) => wait_for(arguments.execute()),
         Command::Kv(arguments) => wait_for(arguments.execute()),
+        Command::Txn(arguments) => wait_for(arguments.execute()),
+        Command::Gc(arguments) => wait_for(arguments.execute()),
         Command::Ycsb(arguments) => wait_for(arguments.execute()),
     }
 }

@@ -5,7 +5,7 @@ mod size;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use esker_client::{AdminClient, KvClient, PlacementClient};
+use esker_client::{AdminClient, KvClient, PlacementClient, TxnClient};
 use esker_model::Role;
 use esker_placement::{MemberId, MemberInfo};
 use futures_util::future::{join_all, try_join_all};
@@ -244,6 +244,22 @@ impl Cluster {
     pub async fn local_client(&self) -> Result<KvClient, Error> {
         let stores = self.nodes.iter().filter_map(Node::local_store);
         Ok(KvClient::new(self.placement.clone(), stores))
+    }
+
+    /// A client for transactions that reaches the nodes as [`client`](Self::client) does.
+    ///
+    /// # Errors
+    /// When placement cannot be reached.
+    pub async fn txn_client(&self) -> Result<TxnClient, Error> {
+        self.client().await.map(TxnClient::new)
+    }
+
+    /// A client for transactions that calls the stores as [`local_client`](Self::local_client) does.
+    ///
+    /// # Errors
+    /// None at present. Later versions may return errors.
+    pub async fn local_txn_client(&self) -> Result<TxnClient, Error> {
+        self.local_client().await.map(TxnClient::new)
     }
 
     /// Takes a node out of the cluster, so that the caller can stop it on its own. It runs on until

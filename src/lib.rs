@@ -6,6 +6,7 @@
 //! | run a node in this process, alone or as one of many | [`Node`], with [`NodeConfig`] and [`Roles`] |
 //! | run a whole cluster in this process, for tests and for a first look | [`Cluster`] |
 //! | read and write keys | [`KvClient`], from [`Node::client`] or [`Cluster::client`] |
+//! | read and write keys in transactions | [`TxnClient`], from [`Node::txn_client`] or [`Cluster::txn_client`] |
 //! | look up regions and stores, take ids and timestamps | [`PlacementClient`], from [`Node::placement`] |
 //! | split regions, move their leaders, change the placement members | [`AdminClient`] |
 //! | reach a cluster that runs elsewhere | [`PlacementClient::connect`], and a client made of it |
@@ -81,7 +82,10 @@ pub use error::Error;
 #[doc(inline)]
 pub use esker_client as client;
 #[doc(inline)]
-pub use esker_client::{AdminClient, ClientError, KvClient, PlacementClient};
+pub use esker_client::{
+    AdminClient, ClientError, KvClient, PlacementClient, Snapshot, Transaction, TxnClient,
+    TxnOptions,
+};
 /// The types that stores, placement and clients share, such as regions and ids. It is the crate
 /// `esker_model`.
 #[doc(inline)]

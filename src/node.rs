@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use esker_client::{KvClient, PlacementClient};
+use esker_client::{KvClient, PlacementClient, TxnClient};
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
 use esker_raftstore::StoreHandle;
@@ -223,6 +223,15 @@ impl Node {
     /// None at present. Later versions may return errors.
     pub async fn client(&self) -> Result<KvClient, Error> {
         Ok(KvClient::new(self.placement.clone(), self.local_store()))
+    }
+
+    /// A client for transactions that reaches the stores as [`client`](Self::client) does. Call
+    /// [`TxnClient::flush`] before the node stops.
+    ///
+    /// # Errors
+    /// None at present. Later versions may return errors.
+    pub async fn txn_client(&self) -> Result<TxnClient, Error> {
+        self.client().await.map(TxnClient::new)
     }
 
     /// The node's store, for clients in this process.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{RegionId, StoreId};
+use esker_model::{RegionId, StoreId, Timestamp};
 use esker_rpc::channel::AddressError;
 use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
@@ -18,8 +18,9 @@ use tokio::time::Instant;
 /// | what to do | variants |
 /// |---|---|
 /// | correct the addresses | [`Address`](Self::Address), [`NoEndpoints`](Self::NoEndpoints), [`NoPlacement`](Self::NoPlacement), [`ClusterMismatch`](Self::ClusterMismatch) |
-/// | correct the request | [`Refused`](Self::Refused), [`TooLarge`](Self::TooLarge), [`NoStore`](Self::NoStore), [`NoSuchRegion`](Self::NoSuchRegion), [`NoReplica`](Self::NoReplica), [`KeyOutside`](Self::KeyOutside), [`TopRegion`](Self::TopRegion), [`StoreLives`](Self::StoreLives), and, as the reason in it says, [`RegionRefused`](Self::RegionRefused), [`NotMerged`](Self::NotMerged), [`NotChanged`](Self::NotChanged), [`Misplaced`](Self::Misplaced), [`Declined`](Self::Declined), [`MemberNotChanged`](Self::MemberNotChanged), [`NotRecovered`](Self::NotRecovered) and [`PlacementRefused`](Self::PlacementRefused) |
+/// | correct the request | [`Refused`](Self::Refused), [`TooLarge`](Self::TooLarge), [`AlreadyExists`](Self::AlreadyExists), [`TxnRefused`](Self::TxnRefused), [`NoStore`](Self::NoStore), [`NoSuchRegion`](Self::NoSuchRegion), [`NoReplica`](Self::NoReplica), [`KeyOutside`](Self::KeyOutside), [`TopRegion`](Self::TopRegion), [`StoreLives`](Self::StoreLives), and, as the reason in it says, [`RegionRefused`](Self::RegionRefused), [`NotMerged`](Self::NotMerged), [`NotChanged`](Self::NotChanged), [`Misplaced`](Self::Misplaced), [`Declined`](Self::Declined), [`MemberNotChanged`](Self::MemberNotChanged), [`NotRecovered`](Self::NotRecovered) and [`PlacementRefused`](Self::PlacementRefused) |
 /// | try again later, and look at the cluster if that does not help | [`PlacementUnreachable`](Self::PlacementUnreachable), [`ReplicaDown`](Self::ReplicaDown), [`Deadline`](Self::Deadline), [`NoRegion`](Self::NoRegion), [`NoLeader`](Self::NoLeader) |
+/// | run the whole transaction again: see [`is_retryable`](Self::is_retryable) | [`Conflict`](Self::Conflict), [`Deadlock`](Self::Deadlock), [`LockWaitTimeout`](Self::LockWaitTimeout), [`RolledBack`](Self::RolledBack) |
 /// | find out what happened, then decide | [`OutcomeUnknown`](Self::OutcomeUnknown), and after a change by an operator [`NoAnswer`](Self::NoAnswer), [`ChangeUnknown`](Self::ChangeUnknown), [`NotTransferred`](Self::NotTransferred), [`MemberUnknown`](Self::MemberUnknown) |
 /// | report a bug, or look for a server that is not Esker's | [`PlacementAnswer`](Self::PlacementAnswer) |
 ///
@@ -170,6 +171,73 @@ pub enum ClientError {
         region: RegionId,
         /// The size of the request, or of its entry, in bytes.
         size: u64,
+    },
+
+    /// Another transaction has written or locked the key since this one began.
+    #[error(
+        "key {key} was written or locked by transaction {} after this one began: run the \
+         transaction again",
+        other.0
+    )]
+    Conflict {
+        /// The key that both want.
+        key: String,
+        /// The start timestamp of the other transaction.
+        other: Timestamp,
+    },
+
+    /// Transactions wait for each other's locks in a circle. This one was rolled back, so that the
+    /// others go on.
+    #[error(
+        "deadlock: key {key} is locked by transaction {}, which waits for this one: run the \
+         transaction again",
+        other.0
+    )]
+    Deadlock {
+        /// The key that this transaction asked for.
+        key: String,
+        /// The start timestamp of the transaction that holds its lock.
+        other: Timestamp,
+    },
+
+    /// A transaction that is still alive held a lock for longer than the caller would wait.
+    #[error("key {key} is still locked by transaction {} after {waited:?}: try again", other.0)]
+    LockWaitTimeout {
+        /// The key that is locked.
+        key: String,
+        /// The start timestamp of the transaction that holds the lock.
+        other: Timestamp,
+        /// For how long the client waited.
+        waited: Duration,
+    },
+
+    /// The transaction cannot commit any more. Most often its locks had expired, and another client
+    /// has removed them.
+    #[error("the transaction was rolled back at key {key} ({reason}): run it again")]
+    RolledBack {
+        /// The key at which that was found.
+        key: String,
+        /// What happened.
+        reason: String,
+    },
+
+    /// A key that a transaction inserts has a value.
+    #[error("key {key} exists already: put it to replace its value")]
+    AlreadyExists {
+        /// The key.
+        key: String,
+    },
+
+    /// A store refuses a request of a transaction, and would refuse it again: for a timestamp below
+    /// the safe point, say, or for a key that holds a raw value.
+    #[error("{call} of key {key} was refused: {reason}")]
+    TxnRefused {
+        /// The request, such as `prewrite`.
+        call: &'static str,
+        /// Its first key.
+        key: String,
+        /// The store's reason.
+        reason: String,
     },
 
     /// The client's task has ended, because the runtime in which the client was made has ended.
@@ -380,6 +448,20 @@ pub enum ClientError {
         /// What was said last.
         reason: String,
     },
+}
+
+impl ClientError {
+    /// Whether a transaction failed because of other transactions. It has not committed and never
+    /// will. A new transaction that does everything again, the reads too, may succeed.
+    pub fn is_retryable(&self) -> bool {
+        matches!(
+            self,
+            Self::Conflict { .. }
+                | Self::Deadlock { .. }
+                | Self::LockWaitTimeout { .. }
+                | Self::RolledBack { .. }
+        )
+    }
 }
 
 /// Ids in a list for people.

@@ -20,7 +20,9 @@ mod batch;
 mod cache;
 mod fence;
 mod ops;
+mod replica;
 mod request;
+mod spread;
 mod stores;
 
 use std::collections::HashMap;
@@ -37,6 +39,13 @@ use tokio::time::Instant;
 
 use crate::error::{ClientError, waited_since};
 use crate::placement::PlacementClient;
+
+pub(crate) use attempt::At;
+pub(crate) use cache::Route;
+pub(crate) use fence::{Fence, unknown};
+pub(crate) use ops::after;
+pub(crate) use request::RegionRequest;
+pub(crate) use spread::Spread;
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
 pub use cache::MAX_CACHED_REGIONS;
@@ -130,8 +139,8 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 #[derive(Clone)]
 pub struct KvClient {
     shared: Arc<Shared>,
-    deadline: Duration,
-    scan_page: u32,
+    pub(crate) deadline: Duration,
+    pub(crate) scan_page: u32,
 }
 
 struct Shared {

@@ -3,6 +3,7 @@
 //! | module | what flows in | what flows out |
 //! |---|---|---|
 //! | [`kv`] | operations on keys | their results, from the stores that lead the regions |
+//! | [`txn`] | transactions over any keys | the steps of their commits, to the same stores |
 //! | [`placement`] | calls | answers of the member that leads |
 //! | [`admin`] | questions and changes of an operator | answers of placement and of single stores |
 //! | [`error`] | | what a client can fail with, one line each |
@@ -45,6 +46,7 @@ pub mod admin;
 pub mod error;
 pub mod kv;
 pub mod placement;
+pub mod txn;
 
 pub use admin::AdminClient;
 pub use error::ClientError;
@@ -60,3 +62,4 @@ pub use esker_rpc::proto;
 pub use esker_rpc::service::StoreService;
 pub use kv::KvClient;
 pub use placement::{PlacementClient, RegionInfo};
+pub use txn::{Snapshot, Transaction, TxnClient, TxnOptions};

@@ -106,6 +106,8 @@ pub enum CliError {
     NoTarget { system: &'static str, reason: String },
     #[error("--target rocksdb needs a directory for its data: name one with --dir")]
     NoDirectory,
+    #[error("--mode txn measures Esker by its own client: leave --target out")]
+    StrayMode,
     #[error("--dir is the directory of RocksDB alone: add --target rocksdb, or leave it out")]
     StrayDirectory,
     #[error("cannot open RocksDB in {path}: {reason}", path = .path.display())]
@@ -176,6 +178,7 @@ fn advice(error: &ClientError) -> String {
         ClientError::PlacementUnreachable { .. } | ClientError::PlacementRefused { .. } => {
             "; look at `esker placement members` and try again".into()
         }
+        ClientError::LockWaitTimeout { .. } => "; look at `esker txn locks`".into(),
         ClientError::NoSuchRegion { .. } => ": `esker region list` shows those that exist".into(),
         ClientError::NotTransferred { region, .. } => {
             format!(": look at `esker region show {region}` and try again")

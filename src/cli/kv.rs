@@ -1,8 +1,6 @@
 //! `esker kv`: single keys and ranges, as the raw clients see them.
 
-use std::io::Write as _;
-
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use clap::{Args, Subcommand};
 use esker_model::limits::MAX_KEY_BYTES;
 use serde::Serialize;
@@ -11,13 +9,10 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::{Text, TextError};
 use super::number::whole;
-use super::output::{Align, print, print_json, table};
-
-/// Pairs asked for in one request of a scan.
-const SCAN_PAGE: u32 = 1_000;
+use super::output::{Align, note, print, print_json, table};
 
 /// The most pairs that one command prints, all of which are in memory at once.
-const MAX_PAIRS: u64 = 1_000_000;
+const MAX_PAIRS: u32 = 1_000_000;
 
 /// Reads and writes keys
 ///
@@ -61,34 +56,47 @@ enum KvCommand {
     },
     /// Prints the pairs of a range in the order of their keys
     #[command(after_help = "Example:\n  esker kv scan --from user --to 'user\\xFF' --limit 10")]
-    Scan {
-        /// The first key of the range
-        #[arg(
-            long,
-            value_name = "KEY",
-            default_value = "",
-            hide_default_value = true,
-            allow_hyphen_values = true
-        )]
-        from: Text,
-        /// Where the range ends, exclusive; without it the range has no end
-        #[arg(
-            long,
-            value_name = "KEY",
-            default_value = "",
-            hide_default_value = true,
-            allow_hyphen_values = true
-        )]
-        to: Text,
-        /// The most pairs to print
-        #[arg(long, value_name = "N", default_value_t = 100, allow_negative_numbers = true,
+    Scan(RangeArguments),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RangeArguments {
+    /// The first key of the range
+    #[arg(
+        long,
+        value_name = "KEY",
+        default_value = "",
+        hide_default_value = true,
+        allow_hyphen_values = true
+    )]
+    from: Text,
+    /// Where the range ends, exclusive; without it the range has no end
+    #[arg(
+        long,
+        value_name = "KEY",
+        default_value = "",
+        hide_default_value = true,
+        allow_hyphen_values = true
+    )]
+    to: Text,
+    /// The most rows to print
+    #[arg(long, value_name = "N", default_value_t = 100, allow_negative_numbers = true,
               value_parser = whole(1, MAX_PAIRS))]
-        limit: u64,
-    },
+    pub(super) limit: u32,
+}
+
+impl RangeArguments {
+    pub(super) fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
+        let (from, to) = (self.from.clone(), self.to.clone());
+        if !to.0.is_empty() && from.0 > to.0 {
+            return Err(CliError::EmptyRange { from, to });
+        }
+        Ok((from.0, to.0))
+    }
 }
 
 /// A key under which something can be stored.
-fn stored_key(typed: &str) -> Result<Text, String> {
+pub(super) fn stored_key(typed: &str) -> Result<Text, String> {
     let key: Text = typed.parse().map_err(|error: TextError| error.to_string())?;
     match key.0.len() {
         0 => Err("a key has at least one byte".into()),
@@ -98,9 +106,15 @@ fn stored_key(typed: &str) -> Result<Text, String> {
 }
 
 #[derive(Debug, Serialize)]
-struct Pair {
+pub(super) struct Pair {
     key: Text,
     value: Text,
+}
+
+impl From<(Bytes, Bytes)> for Pair {
+    fn from((key, value): (Bytes, Bytes)) -> Self {
+        Pair { key: Text(key), value: Text(value) }
+    }
 }
 
 /// The JSON for a program when there is nothing else to report.
@@ -114,12 +128,7 @@ impl KvArguments {
         let json = self.cluster.json;
         let kv = self.cluster.kv().await?;
         match self.command {
-            KvCommand::Get { key } => {
-                let Some(value) = kv.get(key.0.clone()).await?.map(Text) else {
-                    return Err(CliError::NoSuchKey(key));
-                };
-                if json { print_json(&Pair { key, value }) } else { print(&value.to_string()) }
-            }
+            KvCommand::Get { key } => print_value(key.clone(), kv.get(key.0).await?, json),
             KvCommand::Put { key, value } => {
                 kv.put(key.0, value.0).await?;
                 print_done(json)
@@ -128,52 +137,35 @@ impl KvArguments {
                 kv.delete(key.0).await?;
                 print_done(json)
             }
-            KvCommand::Scan { from, to, limit } => {
-                if !to.0.is_empty() && from.0 > to.0 {
-                    return Err(CliError::EmptyRange { from, to });
-                }
-                // One more than is printed, to know whether there are more.
-                let most = limit + 1;
-                let mut pairs = Vec::new();
-                let mut start = from.0;
-                while (pairs.len() as u64) < most {
-                    let page = (most - pairs.len() as u64).min(u64::from(SCAN_PAGE)) as u32;
-                    let found = kv.scan(start, to.0.clone(), page).await?;
-                    let full = found.len() as u64 >= u64::from(page);
-                    pairs.extend(
-                        found
-                            .into_iter()
-                            .map(|(key, value)| Pair { key: Text(key), value: Text(value) }),
-                    );
-                    match pairs.last() {
-                        Some(last) if full => start = successor(&last.key.0),
-                        _ => break,
-                    }
-                }
-                let next = if pairs.len() as u64 == most { pairs.pop() } else { None };
-                if json {
-                    return print_json(&pairs);
-                }
-                print(&pair_table(&pairs))?;
-                if let Some(Pair { key, .. }) = next {
-                    // The pairs are printed, whether anybody reads this or not.
-                    let _ = writeln!(
-                        std::io::stderr(),
-                        "there are more pairs: go on with --from '{key}', or give a larger --limit"
-                    );
-                }
-                Ok(())
+            KvCommand::Scan(range) => {
+                let (from, to) = range.bounds()?;
+                let pairs = kv.scan(from, to, range.limit + 1).await?;
+                print_pairs(pairs.into_iter().map(Pair::from).collect(), range.limit, json)
             }
         }
     }
 }
 
-/// The first key after `key`.
-fn successor(key: &Bytes) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.put_u8(0);
-    next.freeze()
+pub(super) fn print_value(key: Text, value: Option<Bytes>, json: bool) -> Result<(), CliError> {
+    let Some(value) = value.map(Text) else { return Err(CliError::NoSuchKey(key)) };
+    if json { print_json(&Pair { key, value }) } else { print(&value.to_string()) }
+}
+
+/// Prints up to `limit` pairs. One pair more says where to go on.
+pub(super) fn print_pairs(mut pairs: Vec<Pair>, limit: u32, json: bool) -> Result<(), CliError> {
+    let next = if pairs.len() > limit as usize { pairs.pop() } else { None };
+    if json {
+        return print_json(&pairs);
+    }
+    print(&pair_table(&pairs))?;
+    if let Some(next) = next {
+        note_more("pairs", &next.key);
+    }
+    Ok(())
+}
+
+pub(super) fn note_more(what: &str, next: &Text) {
+    note(&format!("there are more {what}: go on with --from '{next}', or give a larger --limit"));
 }
 
 fn print_done(json: bool) -> Result<(), CliError> {
@@ -188,11 +180,6 @@ fn pair_table(pairs: &[Pair]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn no_key_lies_between_a_key_and_its_successor() {
-        assert_eq!(successor(&Bytes::from_static(b"a")), Bytes::from_static(b"a\x00"));
-    }
 
     #[test]
     fn pairs_print_one_a_line_with_bytes_escaped() {

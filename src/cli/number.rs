@@ -1,6 +1,9 @@
-//! Whole numbers on the command line.
+//! Whole numbers, times and timestamps on the command line.
+
+use std::time::Duration;
 
 use clap::builder::TypedValueParser;
+use esker_model::Timestamp;
 
 /// A whole number from `least` to `most`.
 pub fn whole<T>(least: T, most: T) -> impl TypedValueParser<Value = T>
@@ -13,4 +16,25 @@ where
         number
             .ok_or_else(|| format!("write a whole number from {} to {}", least.into(), most.into()))
     }
+}
+
+/// A time as a person types it: a whole number and its unit.
+pub fn time(typed: &str) -> Result<Duration, String> {
+    const MOST: Duration = Duration::from_secs(366 * 86_400);
+    let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
+    let parsed = units.into_iter().find_map(|(unit, seconds)| {
+        let number: u64 = typed.strip_suffix(unit)?.parse().ok()?;
+        Some(Duration::from_secs(number.checked_mul(seconds)?))
+    });
+    let parsed = parsed.filter(|time| *time > Duration::ZERO && *time <= MOST);
+    parsed.ok_or_else(|| "write a time up to a year, such as 90s, 30m, 2h or 1d".to_owned())
+}
+
+/// A timestamp of placement's, as one whole number.
+pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
+    let number = typed.parse().ok().filter(|number| (1..u64::MAX).contains(number));
+    number.map(Timestamp).ok_or_else(|| {
+        "a timestamp is a number, as `esker placement tso` and `esker txn show` print them"
+            .to_owned()
+    })
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use esker_client::admin::SplitAt;
 use esker_client::{AdminClient, RegionInfo};
-use esker_model::{Region, RegionId, StoreId};
+use esker_model::{Region, RegionId, StoreId, memcomparable};
 use tokio::time::{sleep, timeout};
 
 use self::check::CheckView;
@@ -63,11 +63,16 @@ enum RegionCommand {
         id: RegionId,
     },
     /// Shows the region that covers a key
-    #[command(after_help = "Example:\n  esker region key 'user42\\x00'")]
+    #[command(
+        after_help = "Examples:\n  esker region key 'user42\\x00'\n  esker region key --txn balance/alice"
+    )]
     Key {
         /// The key, with \xNN for bytes that cannot be typed
         #[arg(value_name = "KEY", allow_hyphen_values = true)]
         key: Text,
+        /// The key is one of transactions, which are stored in another form
+        #[arg(long)]
+        txn: bool,
     },
     /// Compares what the replicas of a region hold
     ///
@@ -84,7 +89,7 @@ enum RegionCommand {
     ///
     /// The last part keeps the id of the region, and the others get new ones.
     #[command(
-        after_help = "Examples:\n  esker region split 2 --key g --key p\n  esker region split 2 --parts 4"
+        after_help = "Examples:\n  esker region split 2 --key g --key p\n  esker region split 2 --parts 4\n  esker region split 2 --txn --key balance/m"
     )]
     Split {
         /// The region
@@ -93,6 +98,9 @@ enum RegionCommand {
         /// Where a new region starts; may be given more than once
         #[arg(long = "key", value_name = "KEY", allow_hyphen_values = true)]
         keys: Vec<Text>,
+        /// The keys are those of transactions, which are stored in another form
+        #[arg(long, requires = "keys")]
+        txn: bool,
         /// How many regions there are to be afterwards [default: 2]
         #[arg(long, value_name = "N", conflicts_with = "keys", allow_negative_numbers = true,
               value_parser = whole(2, MAX_PARTS))]
@@ -156,7 +164,8 @@ impl RegionArguments {
                 faults::note_faults(&admin).await;
                 Ok(())
             }
-            RegionCommand::Key { key } => {
+            RegionCommand::Key { key, txn } => {
+                let key = stored(key, txn);
                 print_regions(&admin, [region_of(&admin, key).await?], json).await
             }
             RegionCommand::Show { id } => {
@@ -172,7 +181,8 @@ impl RegionArguments {
                 }
                 check.verdict()
             }
-            RegionCommand::Split { id, keys, parts } => {
+            RegionCommand::Split { id, keys, txn, parts } => {
+                let keys = keys.into_iter().map(|key| stored(key, txn)).collect();
                 let parts = split(&admin, id, keys, parts.unwrap_or(2)).await?;
                 print_regions(&admin, parts, json).await
             }
@@ -191,6 +201,11 @@ impl RegionArguments {
             RegionCommand::Recover(arguments) => arguments.execute(&admin, json).await,
         }
     }
+}
+
+/// A key as the bounds of regions are compared with it.
+fn stored(key: Text, txn: bool) -> Text {
+    if txn { Text(memcomparable::encode(&key.0)) } else { key }
 }
 
 /// Prints regions, with the numbers of replicas that somebody has chosen for them.

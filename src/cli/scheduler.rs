@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
+use super::number::time;
 use super::output::{Align, print, print_json, table};
 use super::view::duration;
 
@@ -39,7 +40,7 @@ enum SchedulerCommand {
         /// The scheduler, as `esker scheduler list` shows it, or `all`
         name: String,
         /// Resumes it by itself after this time, such as 90s, 30m, 2h or 1d
-        #[arg(long = "for", value_name = "DURATION", value_parser = pause)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = time)]
         time: Option<Duration>,
     },
     /// Has a scheduler go on that was paused
@@ -48,18 +49,6 @@ enum SchedulerCommand {
         /// The scheduler, as `esker scheduler list` shows it, or `all`
         name: String,
     },
-}
-
-/// A time as a person types it: a whole number and its unit.
-fn pause(typed: &str) -> Result<Duration, String> {
-    const MOST: Duration = Duration::from_secs(366 * 86_400);
-    let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
-    let parsed = units.into_iter().find_map(|(unit, seconds)| {
-        let number: u64 = typed.strip_suffix(unit)?.parse().ok()?;
-        Some(Duration::from_secs(number.checked_mul(seconds)?))
-    });
-    let parsed = parsed.filter(|time| *time > Duration::ZERO && *time <= MOST);
-    parsed.ok_or_else(|| "write a time up to a year, such as 90s, 30m, 2h or 1d".to_owned())
 }
 
 /// A scheduler as placement knows it.
@@ -128,10 +117,10 @@ mod tests {
     #[test]
     fn a_pause_is_typed_with_its_unit() {
         for (typed, seconds) in [("90s", 90), ("30m", 1_800), ("2h", 7_200), ("366d", 31_622_400)] {
-            assert_eq!(pause(typed), Ok(Duration::from_secs(seconds)), "{typed}");
+            assert_eq!(time(typed), Ok(Duration::from_secs(seconds)), "{typed}");
         }
         for typed in ["", "5", "m", "0s", "-5m", "1.5h", "367d", "99999999999999999999d", "5 m"] {
-            assert!(pause(typed).is_err(), "{typed}");
+            assert!(time(typed).is_err(), "{typed}");
         }
     }
 

@@ -46,6 +46,8 @@ fn every_command_of_a_cluster_takes_its_address_and_json_at_either_end() {
         "esker config --json show --placement 10.0.0.1:9",
         "esker placement tso --placement 10.0.0.1:9 --json",
         "esker kv get k --placement 10.0.0.1:9 --json",
+        "esker txn get k --placement 10.0.0.1:9 --json",
+        "esker gc --placement 10.0.0.1:9 --json",
         "esker ycsb load --workload a --placement 10.0.0.1:9 --json",
     ] {
         let parsed = parse(line);
@@ -81,6 +83,8 @@ fn keys_may_begin_with_a_dash_everywhere() {
             vec!["kv", "put", key, key],
             vec!["kv", "delete", key],
             vec!["kv", "scan", "--from", key, "--to", key],
+            vec!["txn", "put", key, key],
+            vec!["txn", "locks", "--from", key, "--to", key],
             vec!["region", "key", key],
             vec!["region", "split", "7", "--key", key, "--key", key],
             vec!["rule", "set", "eu", "--voters", "3", "--from", key, "--to", key],

@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use serde::Serialize;
 
-use self::target::Target;
+use self::target::{Mode, Target};
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::number::whole;
@@ -71,6 +71,9 @@ pub struct YcsbArguments {
     /// What is measured
     #[arg(long, global = true, value_enum, default_value_t = Target::Esker, value_name = "SYSTEM")]
     target: Target,
+    /// How Esker's client makes the requests
+    #[arg(long, global = true, value_enum, default_value_t = Mode::Raw)]
+    mode: Mode,
     /// The directory of RocksDB's data, with --target rocksdb
     #[arg(long, global = true, value_name = "DIR")]
     dir: Option<PathBuf>,
@@ -230,7 +233,8 @@ impl YcsbArguments {
         let plan = self.command.plan();
         plan.check()?;
         let json = self.cluster.json;
-        let phases = self.target.measure(&self.cluster, self.dir.as_deref(), &plan).await?;
+        let phases =
+            self.target.measure(self.mode, &self.cluster, self.dir.as_deref(), &plan).await?;
         let outcome = first_failure(&phases);
         if json {
             print_json(&Benchmark { phases })?;

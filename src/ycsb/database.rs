@@ -5,6 +5,7 @@ mod bare;
 mod etcd;
 #[cfg(feature = "tikv-target")]
 mod tikv;
+mod txn;
 
 use std::future::Future;
 

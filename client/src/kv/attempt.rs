@@ -26,7 +26,7 @@ use crate::placement::RegionInfo;
 
 impl KvClient {
     /// Sends the request to the region that holds `key`, until it is answered.
-    pub(super) async fn ask<R: RegionRequest>(
+    pub(crate) async fn ask<R: RegionRequest>(
         &self,
         key: &Bytes,
         request: R,
@@ -42,19 +42,32 @@ impl KvClient {
         key: &Bytes,
         make: impl Fn(&Route) -> R,
     ) -> Result<(Arc<Route>, R::Response), ClientError> {
-        let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
         let mut fence = Fence::default();
+        let asked = self.ask_place(at, &R::place(key), key, make, &mut fence).await;
+        // A step is no outcome. Its transaction knows what the loss of one means.
+        asked.map_err(|error| match R::EFFECT {
+            Effect::Step => error,
+            _ => fence.conclude(R::CALL, key, error),
+        })
+    }
+
+    /// The same for the region that lies `at` a place among the bounds of regions. Errors name `key`.
+    /// Whether an attempt may have been applied is noted in `fence`, and not in the error.
+    pub(crate) async fn ask_place<R: RegionRequest>(
+        &self,
+        at: At,
+        place: &Bytes,
+        key: &Bytes,
+        make: impl Fn(&Route) -> R,
+        fence: &mut Fence,
+    ) -> Result<(Arc<Route>, R::Response), ClientError> {
+        let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
         loop {
-            let asked = self.ask_once(at, key, &make, &mut attempts, &mut fence).await;
-            let ended = match asked {
+            match self.ask_once(at, place, key, &make, &mut attempts, fence).await {
                 Ok(answered) => return Ok(answered),
-                Err(Failure::Final(error)) => error,
-                Err(Failure::Again(retry)) => match attempts.next(retry).await {
-                    Ok(()) => continue,
-                    Err(error) => error,
-                },
-            };
-            return Err(fence.conclude(R::CALL, key, ended));
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Again(retry)) => attempts.next(retry).await?,
+            }
         }
     }
 
@@ -62,14 +75,15 @@ impl KvClient {
     async fn ask_once<R: RegionRequest>(
         &self,
         at: At,
+        place: &Bytes,
         key: &Bytes,
         make: &impl Fn(&Route) -> R,
         attempts: &mut Attempts,
         fence: &mut Fence,
     ) -> Result<(Arc<Route>, R::Response), Failure> {
         let known = match at {
-            At::Key => self.shared.cache.get(key),
-            At::Below => self.shared.cache.get_below(key),
+            At::Key => self.shared.cache.get(place),
+            At::Below => self.shared.cache.get_below(place),
         };
         let route = match known {
             Some(route) => route,
@@ -77,8 +91,8 @@ impl KvClient {
             None => {
                 let lookup = async {
                     match at {
-                        At::Key => self.route(key).await,
-                        At::Below => self.route_below(key).await,
+                        At::Key => self.route(place).await,
+                        At::Below => self.route_below(place).await,
                     }
                 };
                 Box::pin(attempts.look_up(lookup)).await?
@@ -136,9 +150,29 @@ impl KvClient {
         Ok(self.shared.cache.insert(Route::new(found.region, leader)))
     }
 
+    /// Sends one request to the region's leader, after another replica if its context allows that.
+    pub(super) async fn attempt<R: RegionRequest>(
+        &self,
+        route: &Arc<Route>,
+        key: &[u8],
+        mut request: R,
+        mut timeout: Duration,
+        fence: &mut Fence,
+    ) -> Result<R::Response, Failure> {
+        if request.context().as_ref().is_some_and(|asked| asked.stale_read || asked.replica_read) {
+            let started = Instant::now();
+            let asked = Box::pin(self.ask_replica(route, key, &mut request, timeout));
+            if let Some(response) = asked.await {
+                return Ok(response);
+            }
+            timeout = timeout.saturating_sub(started.elapsed());
+        }
+        self.send(route, key, request, timeout, fence).await
+    }
+
     /// Sends one request to where `route` says, once, and not at all if `timeout` is zero. All
     /// attempts of one write share its `fence`.
-    pub(super) async fn attempt<R: RegionRequest>(
+    pub(super) async fn send<R: RegionRequest>(
         &self,
         route: &Arc<Route>,
         key: &[u8],
@@ -185,6 +219,7 @@ impl KvClient {
                 return Err(lost::<R>(key, reason.to_owned()));
             }
         }
+        let asked = request.context().take().unwrap_or_default();
         let context = Context {
             region_id: region.0,
             region_epoch: Some(route.region.epoch.into()),
@@ -192,10 +227,11 @@ impl KvClient {
             api_version: ApiVersion::V1.into(),
             cluster_id: self.shared.placement.cluster_id(),
             write_tag: tag,
-            ..Default::default()
+            is_retry_request: asked.is_retry_request || fence.unknown().is_some(),
+            ..asked
         };
         let may_repeat = match R::EFFECT {
-            Effect::Read | Effect::Settle => true,
+            Effect::Read | Effect::Settle | Effect::Step => true,
             Effect::Write => tag.is_some(),
             Effect::Swap => broken!(SwapIsSentOnce),
         };
@@ -263,7 +299,7 @@ impl KvClient {
         Failure::Again(Retry { wait: Wait::Search, reason })
     }
 
-    fn is_lost(&self, store: StoreId) -> bool {
+    pub(super) fn is_lost(&self, store: StoreId) -> bool {
         self.shared.remote.lost(store).is_some()
     }
 
@@ -357,7 +393,7 @@ impl KvClient {
 
 /// Which region belongs to a key.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum At {
+pub(crate) enum At {
     /// The region that holds the key.
     Key,
     /// The region that holds the keys just below the key.

@@ -17,8 +17,8 @@ pub const MAX_CACHED_REGIONS: usize = 1 << 16;
 
 /// A region and the peer to send its requests to.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Route {
-    pub(super) region: Region,
+pub(crate) struct Route {
+    pub(crate) region: Region,
     pub(super) leader: Peer,
     /// Peers in a row that could not be reached since placement was last asked.
     failures: usize,
@@ -31,7 +31,7 @@ impl Route {
         Route { region, leader, failures: 0, leaderless: None }
     }
 
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.region.contains(key)
     }
 

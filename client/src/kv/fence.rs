@@ -79,8 +79,8 @@ impl Tags {
 }
 
 /// The state of one write over all its attempts. Each attempt makes the same changes to one region.
-#[derive(Debug, Default)]
-pub(super) struct Fence {
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Fence {
     /// Drawn when the write is sent first, because reads need none.
     sequence: Option<u64>,
     /// The region that the write was sent to, and the horizon that went with it.
@@ -118,7 +118,7 @@ impl Fence {
     }
 
     /// Why it is not known whether the write happened; `None` if it is known.
-    pub(super) fn unknown(&self) -> Option<&str> {
+    pub(crate) fn unknown(&self) -> Option<&str> {
         self.unknown.as_deref()
     }
 
@@ -138,7 +138,7 @@ impl Fence {
 }
 
 /// The outcome of a call that ends with `error` after something may have happened.
-pub(super) fn unknown(call: &'static str, key: &[u8], error: ClientError) -> ClientError {
+pub(crate) fn unknown(call: &'static str, key: &[u8], error: ClientError) -> ClientError {
     let reason = match error {
         ClientError::OutcomeUnknown { .. } => return error,
         ClientError::Deadline { waited, reason, .. } => {

@@ -1,8 +1,5 @@
 //! The operations on keys.
 
-use std::future::ready;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,20 +7,16 @@ use esker_model::Region;
 use esker_mutants::broken;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::*;
-use futures_util::{StreamExt, stream};
 
-use super::attempt::{At, check_size};
+use super::attempt::At;
 use super::cache::Route;
 use super::fence::{Fence, unknown};
-use super::request::{Effect, RegionRequest};
-use super::{Attempts, Failure, KvClient, MAX_CONCURRENT_REGIONS};
+use super::request::RegionRequest;
+use super::{Attempts, Failure, KvClient};
 use crate::error::ClientError;
 
 /// Pairs asked for in one request of a scan.
 pub(super) const MAX_SCAN_PAGE: u32 = 1024;
-
-/// Keys and values of one request of a batch, so that it fits in a log entry.
-const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
@@ -387,144 +380,6 @@ impl KvClient {
         }
         Ok(regions)
     }
-
-    /// Sends items to the regions that their keys belong to, several regions at a time, until all
-    /// are answered. Items that a region refuses because it has changed are divided again. A part
-    /// that may have been written is sent again as it was.
-    async fn by_region<T, R>(
-        &self,
-        mut left: Vec<T>,
-        key: fn(&T) -> &Bytes,
-        size: fn(&T) -> usize,
-        make: fn(Vec<T>) -> R,
-    ) -> Result<Vec<R::Response>, ClientError>
-    where
-        T: Clone + Send,
-        R: RegionRequest,
-    {
-        let mut answers = Vec::new();
-        left.sort_by(|a, b| key(a).cmp(key(b)));
-        let Some(first) = left.first().map(|item| key(item).clone()) else {
-            return Ok(answers);
-        };
-        let mut attempts = Attempts::new(R::CALL, first.clone(), self.deadline);
-        // Parts whose outcome is unknown.
-        let mut lost: Vec<Part<T>> = Vec::new();
-        // Whether the call ends as soon as the requests that are under way are answered.
-        let ending = AtomicBool::new(false);
-        while !left.is_empty() || !lost.is_empty() {
-            let dividing = self.divide(R::CALL, &mut left, &mut lost, key, size);
-            let parts = attempts.look_up(dividing).await;
-            let (mut again, mut failed) = (None, None);
-            match parts {
-                Err(Failure::Again(retry)) => again = Some(retry),
-                Err(Failure::Final(error)) => failed = Some(error),
-                Ok(parts) => {
-                    let attempts = &attempts;
-                    let mut asked = stream::iter(parts)
-                        .take_while(|_| ready(!ending.load(Ordering::Relaxed)))
-                        .map(|(route, mut part)| async move {
-                            let first = key(&part.items[0]);
-                            let request = make(part.items.clone());
-                            let fence = &mut part.fence;
-                            // As of now, because a part may have waited for others.
-                            let timeout = attempts.timeout();
-                            let answer = self.attempt(&route, first, request, timeout, fence).await;
-                            (part, answer)
-                        })
-                        .buffer_unordered(MAX_CONCURRENT_REGIONS);
-                    while let Some((part, answer)) = asked.next().await {
-                        match answer {
-                            Ok(answer) => answers.push(answer),
-                            Err(Failure::Final(error)) if R::EFFECT == Effect::Read => {
-                                return Err(error);
-                            }
-                            Err(Failure::Final(error)) => {
-                                // The requests under way are waited for, because nothing may be
-                                // written after an error that promises that nothing was.
-                                ending.store(true, Ordering::Relaxed);
-                                // One part that may have been written outweighs another that was
-                                // refused.
-                                if failed.is_none()
-                                    || matches!(error, ClientError::OutcomeUnknown { .. })
-                                {
-                                    failed = Some(error);
-                                }
-                                lost.extend(part.fence.unknown().is_some().then_some(part));
-                            }
-                            Err(Failure::Again(retry)) => {
-                                // The first, because those that the deadline cuts off say less.
-                                again.get_or_insert(retry);
-                                match part.fence.unknown() {
-                                    Some(_) => lost.push(part),
-                                    None => left.extend(part.items),
-                                }
-                            }
-                        }
-                    }
-                }
-            }
-            if failed.is_none()
-                && let Some(retry) = again
-            {
-                left.sort_by(|a, b| key(a).cmp(key(b)));
-                failed = attempts.next(retry).await.err();
-            }
-            if let Some(error) = failed {
-                let begun = !answers.is_empty() || !lost.is_empty();
-                let begun = begun && !broken!(PartOfBatchIsUnknown);
-                return Err(match R::EFFECT != Effect::Read && begun {
-                    true => unknown(R::CALL, &first, error),
-                    false => error,
-                });
-            }
-        }
-        Ok(answers)
-    }
-
-    /// Divides sorted items into parts, each of one region and of a bounded size. Fails if an item
-    /// alone is too large for a store, before any other item is sent. Also finds the
-    /// current regions of the parts that may have been written. On failure, and when this future is
-    /// dropped, all items stay where they were.
-    async fn divide<T: Clone>(
-        &self,
-        call: &'static str,
-        left: &mut Vec<T>,
-        lost: &mut Vec<Part<T>>,
-        key: fn(&T) -> &Bytes,
-        size: fn(&T) -> usize,
-    ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
-        let mut routes = Vec::with_capacity(lost.len());
-        for part in &*lost {
-            routes.push(self.route(key(&part.items[0])).await?);
-        }
-        let mut parts: Vec<(Arc<Route>, Vec<T>)> = Vec::new();
-        let mut bytes = 0;
-        for item in &*left {
-            let item_size = size(item);
-            if let Some((route, part)) = parts.last_mut()
-                && route.contains(key(item))
-                && bytes + item_size <= MAX_BATCH_BYTES
-            {
-                bytes += item_size;
-                part.push(item.clone());
-                continue;
-            }
-            let route = self.route(key(item)).await?;
-            check_size(call, &route, item_size)?;
-            parts.push((route, vec![item.clone()]));
-            bytes = item_size;
-        }
-        left.clear();
-        let new = |(route, items)| (route, Part { items, fence: Fence::default() });
-        Ok(routes.into_iter().zip(lost.drain(..)).chain(parts.into_iter().map(new)).collect())
-    }
-}
-
-/// Items that go to one region together.
-struct Part<T> {
-    items: Vec<T>,
-    fence: Fence,
 }
 
 /// The lower of two ends, where an empty one means no bound.
@@ -537,7 +392,7 @@ fn lower_end(a: &Bytes, b: &Bytes) -> Bytes {
 }
 
 /// The first key after `key`.
-fn after(key: &Bytes) -> Bytes {
+pub(crate) fn after(key: &Bytes) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);

@@ -1,5 +1,9 @@
 //! The requests that go to one region, and what they have in common.
 
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use esker_model::memcomparable;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Procedure;
@@ -7,7 +11,7 @@ use prost::Message;
 
 /// What a request does to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(crate) enum Effect {
     /// Nothing, so it is repeated as it is.
     Read,
     /// It sets keys to given values. It is repeated under its tag, or not at all.
@@ -16,15 +20,26 @@ pub(super) enum Effect {
     Settle,
     /// Its effect depends on the value that it finds, so it is never repeated.
     Swap,
+    /// A step of a transaction. The store recognises it by the transaction's timestamp, key by key.
+    /// So it is repeated, also in other parts than at first.
+    Step,
 }
 
 /// A request for one region, as the client makes it.
-pub(super) trait RegionRequest: Procedure + Message + Clone {
+pub(crate) trait RegionRequest: Procedure + Message + Clone {
     /// The request's name in errors and logs.
     const CALL: &'static str;
 
     /// Its effect, which decides what is done when an attempt may have been applied.
     const EFFECT: Effect;
+
+    /// Where a key lies among the bounds of regions.
+    fn place(key: &Bytes) -> Cow<'_, Bytes> {
+        Cow::Borrowed(key)
+    }
+
+    /// What the caller has put into the context. An attempt adds the region to it.
+    fn context(&mut self) -> &mut Option<Context>;
 
     fn region_error(response: &mut Self::Response) -> Option<errorpb::Error>;
 
@@ -48,11 +63,19 @@ fn first_pair_error(pairs: &[KvPair]) -> String {
 macro_rules! region_request {
     (
         $request:ident -> $response:ident, $call:literal, $effect:ident, $complaint:expr
-        $(, applied $applied:expr)?
+        $(, applied $applied:expr)? $(; place $place:path)?
     ) => {
         impl RegionRequest for $request {
             const CALL: &'static str = $call;
             const EFFECT: Effect = Effect::$effect;
+
+            $(fn place(key: &Bytes) -> Cow<'_, Bytes> {
+                Cow::Owned($place(key))
+            })?
+
+            fn context(&mut self) -> &mut Option<Context> {
+                &mut self.context
+            }
 
             fn region_error(response: &mut $response) -> Option<errorpb::Error> {
                 response.region_error.take().map(|error| *error)
@@ -95,3 +118,30 @@ region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r
 region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Settle, |r| {
     r.errors.first().map(|error| format!("{error:?}")).unwrap_or_default()
 });
+
+/// A request of a transaction. The errors of its keys are for the transaction to judge.
+macro_rules! transactional {
+    ($request:ident -> $response:ident, $call:literal, $effect:ident) => {
+        transactional!($request -> $response, $call, $effect, |_| String::new());
+    };
+    ($request:ident -> $response:ident, $call:literal, $effect:ident, $complaint:expr) => {
+        region_request!(
+            $request -> $response, $call, $effect, $complaint; place memcomparable::encode
+        );
+    };
+}
+
+transactional!(GetRequest -> GetResponse, "get", Read);
+transactional!(BatchGetRequest -> BatchGetResponse, "batch get", Read);
+transactional!(ScanRequest -> ScanResponse, "scan", Read);
+transactional!(ScanLockRequest -> ScanLockResponse, "scan of locks", Read);
+transactional!(MvccGetByKeyRequest -> MvccGetByKeyResponse, "history", Read, |r| r.error.clone());
+transactional!(PessimisticLockRequest -> PessimisticLockResponse, "lock", Step);
+transactional!(PessimisticRollbackRequest -> PessimisticRollbackResponse, "unlock", Step);
+transactional!(PrewriteRequest -> PrewriteResponse, "prewrite", Step);
+transactional!(CommitRequest -> CommitResponse, "commit", Step);
+transactional!(BatchRollbackRequest -> BatchRollbackResponse, "rollback", Step);
+transactional!(TxnHeartBeatRequest -> TxnHeartBeatResponse, "heartbeat", Step);
+transactional!(CheckTxnStatusRequest -> CheckTxnStatusResponse, "status check", Step);
+transactional!(CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, "lock check", Step);
+transactional!(ResolveLockRequest -> ResolveLockResponse, "lock resolution", Step);

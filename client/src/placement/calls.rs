@@ -98,7 +98,8 @@ macro_rules! call {
     };
 }
 
-// Here, because it uses the macros above.
+// Here, because they use the macros above.
+mod gc;
 mod stores;
 
 // Where a call sets every field of its request, the update syntax is superfluous.

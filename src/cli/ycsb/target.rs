@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use esker_client::KvClient;
+use esker_client::{KvClient, TxnClient};
 use indicatif::BinaryBytes;
 
 use super::super::cluster::ClusterArguments;
@@ -36,10 +36,20 @@ pub enum Target {
     Rocksdb,
 }
 
+/// The requests by which records are read and written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// Raw requests
+    Raw,
+    /// A transaction for each request, on records of their own
+    Txn,
+}
+
 impl Target {
     /// Runs the phases of `plan` against this system.
     pub(super) async fn measure(
         self,
+        mode: Mode,
         cluster: &ClusterArguments,
         directory: Option<&Path>,
         plan: &Plan,
@@ -48,6 +58,9 @@ impl Target {
         if directory.is_some() && self != Target::Rocksdb {
             return Err(CliError::StrayDirectory);
         }
+        if mode == Mode::Txn && self != Target::Esker {
+            return Err(CliError::StrayMode);
+        }
         let json = cluster.json;
         match self {
             Target::Esker => {
@@ -55,7 +68,13 @@ impl Target {
                 if plan.loads {
                     check_stores(&client, plan).await?;
                 }
-                measure(&Arc::new(client), plan, json).await
+                if mode == Mode::Raw {
+                    return measure(&Arc::new(client), plan, json).await;
+                }
+                let client = Arc::new(TxnClient::new(client));
+                let measured = measure(&client, plan, json).await;
+                client.flush().await;
+                measured
             }
             Target::Tikv => tikv(cluster, plan).await,
             Target::Etcd => {

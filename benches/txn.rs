@@ -1,0 +1,173 @@
+//! What transactions cost beside raw requests, on one cluster of three stores in this process.
+//!
+//! All kinds of request take turns in short rounds, with the same clients, so that a machine whose
+//! speed drifts treats them alike. A ratio is the median of those of the rounds. Each client has
+//! keys of its own: this measures the protocol, not conflicts.
+
+use std::time::{Duration, Instant};
+
+use esker::model::memcomparable;
+use esker::{Bytes, ClientError, Cluster, ClusterOptions, TxnClient, TxnOptions};
+use futures_util::future::join_all;
+
+/// That of the binary `esker`, for RocksDB, too.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+const CLIENTS: usize = 64;
+const ROUNDS: usize = 5;
+const LASTS: Duration = Duration::from_millis(800);
+/// Keys of one client, in each of the ranges that are written.
+const KEYS: usize = 100;
+/// Rows of the ranges that are read, and of one scan.
+const ROWS: usize = 10_000;
+const SCANNED: usize = 1_000;
+static VALUE: [u8; 100] = [b'7'; 100];
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    RawPut,
+    Put,
+    BeginPutCommit,
+    WriteTwo,
+    Transfer,
+    RawGet,
+    Get,
+    FreshGet,
+    RawScan,
+    Scan,
+}
+
+/// Each kind with its name, what it is compared with, and the least ratio of throughputs that is
+/// aimed at. A cost of 1.5 raw puts is 0.67 of their throughput.
+const KINDS: [(Kind, &str, Kind, &str); 10] = [
+    (Kind::RawPut, "raw put", Kind::RawPut, ""),
+    (Kind::Put, "one key, one phase: put", Kind::RawPut, "0.67"),
+    (Kind::BeginPutCommit, "one key, one phase: begin, put, commit", Kind::RawPut, "0.67"),
+    (Kind::WriteTwo, "two regions, async commit: 2 puts", Kind::RawPut, ""),
+    (Kind::Transfer, "two regions, async commit: transfer", Kind::RawPut, "0.35"),
+    (Kind::RawGet, "raw get", Kind::RawGet, ""),
+    (Kind::Get, "get of a snapshot", Kind::RawGet, "0.70"),
+    (Kind::FreshGet, "timestamp, then get", Kind::RawGet, ""),
+    (Kind::RawScan, "raw scan of 1,000", Kind::RawScan, ""),
+    (Kind::Scan, "scan of 1,000 of a snapshot", Kind::RawScan, "0.50"),
+];
+
+/// Each range is a region: `a` and `b` are written by transactions and `c` is read by them, `p` and
+/// `q` are written raw and `r` is read raw.
+fn key(range: char, number: usize) -> Bytes {
+    format!("{range}/{number:08}").into()
+}
+
+#[tokio::main]
+async fn main() {
+    let cluster = Cluster::start(ClusterOptions::default()).await.expect("a cluster");
+    let embedded = cluster.local_txn_client().await.expect("a client");
+    load(&embedded).await.expect("the rows are written");
+    cluster.ready().await.expect("the regions have their replicas");
+    println!("{CLIENTS} clients, {ROUNDS} rounds of {LASTS:?}, values of {} bytes", VALUE.len());
+    measure("embedded", &embedded).await;
+    measure("over gRPC", &cluster.txn_client().await.expect("a client")).await;
+    cluster.stop().await;
+}
+
+async fn load(client: &TxnClient) -> Result<(), ClientError> {
+    let bounds = ["b", "c", "p", "q", "r"].map(|bound| memcomparable::encode(bound.as_bytes()));
+    client.kv().split_region(bounds.into()).await?;
+    let mut txn = client.begin_optimistic().await?;
+    for (range, rows) in [('a', CLIENTS * KEYS), ('b', CLIENTS * KEYS), ('c', ROWS)] {
+        for row in 0..rows {
+            txn.put(key(range, row), &VALUE[..]).await?;
+        }
+    }
+    txn.commit().await?;
+    client.flush().await;
+    let raw = (0..ROWS).map(|row| (key('r', row), Bytes::from_static(&VALUE)));
+    client.kv().batch_put(raw.collect()).await
+}
+
+async fn measure(title: &str, client: &TxnClient) {
+    let mut rates = [[0.0; ROUNDS]; KINDS.len()];
+    for round in 0..ROUNDS {
+        for (rates, (kind, ..)) in rates.iter_mut().zip(KINDS) {
+            rates[round] = rate(client, kind).await;
+        }
+    }
+    println!(
+        "\n{title:<40} {:>10} {:>7} {:>14} {:>6}",
+        "a second", "of raw", "least to most", "goal"
+    );
+    for (own, (_, name, base, goal)) in rates.iter().zip(KINDS) {
+        let base = KINDS.iter().position(|(kind, ..)| *kind == base).expect("it is measured");
+        let ratios = sorted(std::array::from_fn(|round| own[round] / rates[base][round]));
+        let (rate, ratio) = (sorted(*own)[ROUNDS / 2], ratios[ROUNDS / 2]);
+        let spread = format!("{:.2} to {:.2}", ratios[0], ratios[ROUNDS - 1]);
+        println!("{name:<40} {rate:>10.0} {ratio:>7.2} {spread:>14} {goal:>6}");
+    }
+}
+
+fn sorted(mut rounds: [f64; ROUNDS]) -> [f64; ROUNDS] {
+    rounds.sort_by(f64::total_cmp);
+    rounds
+}
+
+/// Requests a second of all clients together, with the work that they leave in the background.
+async fn rate(client: &TxnClient, kind: Kind) -> f64 {
+    let began = Instant::now();
+    let clients =
+        (0..CLIENTS).map(|own| tokio::spawn(work(client.clone(), kind, own, began + LASTS)));
+    let done = join_all(clients).await.into_iter();
+    let done: usize = done.map(|done| done.expect("no panic").expect("no request fails")).sum();
+    client.flush().await;
+    done as f64 / began.elapsed().as_secs_f64()
+}
+
+async fn work(
+    client: TxnClient,
+    kind: Kind,
+    own: usize,
+    until: Instant,
+) -> Result<usize, ClientError> {
+    let (kv, value) = (client.kv(), Bytes::from_static(&VALUE));
+    let snapshot = client.snapshot(client.timestamp().await?);
+    let mut done = 0;
+    while Instant::now() < until {
+        let (mine, any) = (own * KEYS + done % KEYS, rand::random_range(0..ROWS - SCANNED));
+        // Single keys go to two regions, as the transfers do.
+        let (raw, versioned) = [('p', 'a'), ('q', 'b')][(own + done) % 2];
+        match kind {
+            Kind::RawPut => kv.put(key(raw, mine), value.clone()).await?,
+            Kind::Put => _ = client.put(key(versioned, mine), value.clone()).await?,
+            Kind::BeginPutCommit => {
+                let mut txn = client.begin_optimistic().await?;
+                txn.put(key(versioned, mine), value.clone()).await?;
+                txn.commit().await?;
+            }
+            Kind::WriteTwo | Kind::Transfer => {
+                let mut txn = client.begin(TxnOptions::default()).await?;
+                let accounts = [key('a', mine), key('b', mine)];
+                if kind == Kind::Transfer {
+                    assert_eq!(txn.batch_get(accounts.clone()).await?.len(), 2);
+                }
+                for account in accounts {
+                    txn.put(account, value.clone()).await?;
+                }
+                txn.commit().await?;
+            }
+            Kind::RawGet => assert!(kv.get(key('r', any)).await?.is_some()),
+            Kind::Get => assert!(snapshot.get(key('c', any)).await?.is_some()),
+            Kind::FreshGet => {
+                let now = client.snapshot(client.timestamp().await?);
+                assert!(now.get(key('c', any)).await?.is_some());
+            }
+            Kind::RawScan => {
+                assert_eq!(kv.scan(key('r', any), "s", SCANNED as u32).await?.len(), SCANNED);
+            }
+            Kind::Scan => {
+                assert_eq!(snapshot.scan(key('c', any), "d", SCANNED as u32).await?.len(), SCANNED);
+            }
+        }
+        done += 1;
+    }
+    Ok(done)
+}

@@ -1,0 +1,54 @@
+//! Reads that another replica than the leader may answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_model::Peer;
+
+use super::KvClient;
+use super::cache::Route;
+use super::fence::Fence;
+use super::request::RegionRequest;
+
+/// How long a replica has for a read before the leader is asked instead.
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl KvClient {
+    /// Asks one replica, once: one in this process if there is one. With `replica_read` in its
+    /// context the request goes to a follower, and with `stale_read` alone to any replica. Returns
+    /// `None` if there is no answer, whatever the reason. `request` is then one for the leader.
+    pub(super) async fn ask_replica<R: RegionRequest>(
+        &self,
+        route: &Route,
+        key: &[u8],
+        request: &mut R,
+        timeout: Duration,
+    ) -> Option<R::Response> {
+        let mut theirs = request.clone();
+        let context = request.context().as_mut()?;
+        let spares_leader = std::mem::take(&mut context.replica_read);
+        if std::mem::take(&mut context.stale_read) {
+            theirs.context().as_mut()?.replica_read = false;
+        }
+        let region = &route.region;
+        let serves = |peer: &&Peer| {
+            !(spares_leader && peer.id == route.leader.id
+                || region.has_witness_on(peer.store)
+                || self.is_lost(peer.store))
+        };
+        let mut peers: Vec<&Peer> = region.peers.iter().filter(serves).collect();
+        let is_local = |peer: &&Peer| self.shared.local.contains_key(&peer.store);
+        if peers.iter().any(is_local) {
+            peers.retain(is_local);
+        }
+        if peers.is_empty() {
+            return None;
+        }
+        let peer = *peers[rand::random_range(0..peers.len())];
+        // This route is not in the cache, so a replica's failure does not change who is taken for
+        // the leader.
+        let route = Arc::new(Route::new(region.clone(), peer));
+        let timeout = REPLICA_TIMEOUT.min(timeout / 2);
+        self.send(&route, key, theirs, timeout, &mut Fence::default()).await.ok()
+    }
+}

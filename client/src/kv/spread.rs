@@ -1,0 +1,200 @@
+//! One operation on many keys: divided by region, sent to several regions at a time, and divided
+//! again when regions change.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use esker_mutants::broken;
+use futures_util::{StreamExt, stream};
+
+use super::attempt::check_size;
+use super::cache::Route;
+use super::fence::{Fence, unknown};
+use super::request::{Effect, RegionRequest};
+use super::{Attempts, Failure, KvClient, MAX_CONCURRENT_REGIONS};
+use crate::error::ClientError;
+
+/// Keys and values of one request of a batch, so that it fits in a log entry.
+const MAX_BATCH_BYTES: usize = 256 << 10;
+
+/// Items that go to one region together.
+pub(crate) struct Part<T> {
+    pub(crate) items: Vec<T>,
+    pub(crate) fence: Fence,
+}
+
+/// What became of the items of an operation. Those that are in none of its parts had no effect, and
+/// never will.
+pub(crate) struct Spread<T, Response> {
+    pub(crate) answered: Vec<(Part<T>, Response)>,
+    /// Parts without an answer, of which an attempt may have been applied.
+    pub(crate) lost: Vec<Part<T>>,
+    /// Why not all items were answered.
+    pub(crate) error: Option<ClientError>,
+}
+
+impl KvClient {
+    /// The answers to all items: see [`spread`](Self::spread). A write of which a part may have
+    /// happened fails with [`ClientError::OutcomeUnknown`].
+    pub(super) async fn by_region<T: Clone + Send, R: RegionRequest>(
+        &self,
+        items: Vec<T>,
+        key: fn(&T) -> &Bytes,
+        size: fn(&T) -> usize,
+        make: fn(Vec<T>) -> R,
+    ) -> Result<Vec<R::Response>, ClientError> {
+        let first = items.iter().map(key).min().cloned().unwrap_or_default();
+        let Spread { answered, lost, error } = self.spread(items, key, size, make).await;
+        let begun = !answered.is_empty() || !lost.is_empty();
+        let begun = begun && !broken!(PartOfBatchIsUnknown);
+        match error {
+            None => Ok(answered.into_iter().map(|(_, answer)| answer).collect()),
+            Some(error) if R::EFFECT != Effect::Read && begun => {
+                Err(unknown(R::CALL, &first, error))
+            }
+            Some(error) => Err(error),
+        }
+    }
+
+    /// Sends items to the regions that their keys belong to, several regions at a time, until all
+    /// are answered. Items that a region refuses because it has changed are divided again.
+    pub(crate) async fn spread<T: Clone + Send, R: RegionRequest>(
+        &self,
+        mut left: Vec<T>,
+        key: fn(&T) -> &Bytes,
+        size: fn(&T) -> usize,
+        make: impl Fn(Vec<T>) -> R,
+    ) -> Spread<T, R::Response> {
+        let mut done = Spread { answered: Vec::new(), lost: Vec::new(), error: None };
+        left.sort_by(|a, b| key(a).cmp(key(b)));
+        let Some(first) = left.first().map(|item| key(item).clone()) else {
+            return done;
+        };
+        let mut attempts = Attempts::new(R::CALL, first, self.deadline);
+        // Whether the call ends as soon as the requests that are under way are answered.
+        let ending = AtomicBool::new(false);
+        while done.error.is_none() && !(left.is_empty() && done.lost.is_empty()) {
+            let dividing = self.divide::<T, R>(&mut left, &mut done.lost, key, size);
+            let mut again = None;
+            let parts = attempts.look_up(dividing).await.unwrap_or_else(|failure| {
+                match failure {
+                    Failure::Again(retry) => again = Some(retry),
+                    Failure::Final(error) => done.error = Some(error),
+                }
+                Vec::new()
+            });
+            let (timing, ending, make) = (&attempts, &ending, &make);
+            let mut asked = stream::iter(parts)
+                .map(|(route, mut part)| async move {
+                    if ending.load(Ordering::Relaxed) {
+                        return (part, None);
+                    }
+                    let first = key(&part.items[0]);
+                    let request = make(part.items.clone());
+                    // As of now, because a part may have waited for others.
+                    let timeout = timing.timeout();
+                    let fence = &mut part.fence;
+                    let answer = self.attempt(&route, first, request, timeout, fence).await;
+                    (part, Some(answer))
+                })
+                .buffer_unordered(MAX_CONCURRENT_REGIONS);
+            while let Some((part, answer)) = asked.next().await {
+                match answer {
+                    Some(Ok(answer)) => {
+                        done.answered.push((part, answer));
+                        continue;
+                    }
+                    Some(Err(Failure::Final(error))) if R::EFFECT == Effect::Read => {
+                        done.error = Some(error);
+                        return done;
+                    }
+                    Some(Err(Failure::Final(error))) => {
+                        // The requests under way are waited for, because nothing may be written
+                        // after an error that promises that nothing was.
+                        ending.store(true, Ordering::Relaxed);
+                        // One part that may have been written outweighs another that was refused.
+                        let is_unknown = matches!(error, ClientError::OutcomeUnknown { .. });
+                        if done.error.is_none() || is_unknown {
+                            done.error = Some(error);
+                        }
+                    }
+                    // The first, because those that the deadline cuts off say less.
+                    Some(Err(Failure::Again(retry))) => _ = again.get_or_insert(retry),
+                    None => {}
+                }
+                match part.fence.unknown() {
+                    Some(_) => done.lost.push(part),
+                    None => left.extend(part.items),
+                }
+            }
+            drop(asked);
+            if done.error.is_none()
+                && let Some(retry) = again
+            {
+                left.sort_by(|a, b| key(a).cmp(key(b)));
+                done.error = attempts.next(retry).await.err();
+            }
+        }
+        done
+    }
+
+    /// Divides sorted items into parts, and finds the current regions of the parts that may have
+    /// been written. Those stay as they were, because their tags stand for them as a whole. Only a
+    /// step of a transaction, which needs no tag, is divided again. On failure, and when this
+    /// future is dropped, all items stay where they were.
+    async fn divide<T: Clone, R: RegionRequest>(
+        &self,
+        left: &mut Vec<T>,
+        lost: &mut Vec<Part<T>>,
+        key: fn(&T) -> &Bytes,
+        size: fn(&T) -> usize,
+    ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
+        let mut parts = Vec::new();
+        for Part { items, fence } in &*lost {
+            if R::EFFECT == Effect::Step {
+                parts.extend(self.cut::<T, R>(items, fence, key, size).await?);
+            } else {
+                let part = Part { items: items.clone(), fence: fence.clone() };
+                parts.push((self.route(&R::place(key(&items[0]))).await?, part));
+            }
+        }
+        parts.extend(self.cut::<T, R>(left, &Fence::default(), key, size).await?);
+        left.clear();
+        lost.clear();
+        Ok(parts)
+    }
+
+    /// Cuts sorted items into parts, each of one region and of a bounded size. Fails if an item
+    /// alone is too large for a store, before any other item is sent.
+    async fn cut<T: Clone, R: RegionRequest>(
+        &self,
+        items: &[T],
+        fence: &Fence,
+        key: fn(&T) -> &Bytes,
+        size: fn(&T) -> usize,
+    ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
+        let mut parts: Vec<(Arc<Route>, Part<T>)> = Vec::new();
+        let mut bytes = 0;
+        for item in items {
+            let (place, item_size) = (R::place(key(item)), size(item));
+            if let Some((route, part)) = parts.last_mut()
+                && route.contains(&place)
+                && bytes + item_size <= MAX_BATCH_BYTES
+            {
+                bytes += item_size;
+                part.items.push(item.clone());
+                continue;
+            }
+            let route = match self.shared.cache.get(&place) {
+                Some(route) => route,
+                // Rare, and large: it would make every request's future as large.
+                None => Box::pin(self.route(&place)).await?,
+            };
+            check_size(R::CALL, &route, item_size)?;
+            parts.push((route, Part { items: vec![item.clone()], fence: fence.clone() }));
+            bytes = item_size;
+        }
+        Ok(parts)
+    }
+}

@@ -1,0 +1,267 @@
+//! Transactions over any keys of a cluster, with snapshot isolation. The client is their coordinator.
+//!
+//! Reads flow in and are answered from the snapshot at the transaction's start. Writes flow in and
+//! are kept here until the commit. Requests flow out by the routes and attempts of [`KvClient`].
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `transaction` | what a transaction has read, written and locked |
+//! | `snapshot`, `walk` | reads at a timestamp, and the way of a scan through the regions |
+//! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
+//! | `commit` | the three kinds of commit, and what is known when one fails |
+//! | `resolve` | what to do about the locks of others |
+//! | `background` | what is left to do when the caller has its answer |
+//! | `inspect`, `gc` | an operator's look at locks and versions, and garbage collection |
+//!
+//! It promises that
+//!
+//! - a transaction takes effect as a whole or not at all, wherever its coordinator stops;
+//! - a commit that fails with any error but [`ClientError::OutcomeUnknown`] has not happened and
+//!   never will;
+//! - the writes of a transaction that failed are never run again. They may depend on reads that
+//!   are out of date, and only the caller can repeat those (tidb#10075).
+
+mod background;
+mod commit;
+mod gc;
+mod inspect;
+mod pessimistic;
+mod resolve;
+mod snapshot;
+mod transaction;
+mod walk;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::KeyError;
+use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+
+use crate::error::ClientError;
+use crate::kv::{KvClient, RegionRequest};
+
+pub use background::MAX_BACKGROUND;
+pub use commit::{MAX_ASYNC_KEY_BYTES, MAX_ASYNC_KEYS};
+pub use gc::Collected;
+pub use inspect::{Change, History, Lock, Version};
+pub use pessimistic::MAX_LOCK_LIFE;
+pub use resolve::Resolved;
+pub use snapshot::Snapshot;
+pub use transaction::Transaction;
+
+/// What a key counts for in the size of a request, beside its bytes. It bounds the keys of one
+/// request, also when they are short.
+const KEY_OVERHEAD: usize = 128;
+
+/// How a transaction locks and commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TxnOptions {
+    /// Whether a key is locked when it is written, and not only at the commit. Transactions that
+    /// want the same key then wait for each other instead of failing. Off by default.
+    pub pessimistic: bool,
+    /// Whether a small transaction is committed as soon as all its keys are prewritten, which saves
+    /// the caller the second phase. On by default.
+    pub async_commit: bool,
+    /// Whether a transaction that fits into one request commits by that request. On by default.
+    pub one_phase: bool,
+    /// Whether an async or one-phase commit does without a fresh timestamp, which saves a request
+    /// to placement. The commit still comes after all that ended before the transaction *began*.
+    /// But a snapshot that was taken while it ran may contain it. Off by default.
+    pub causal: bool,
+    /// How long the locks stay when this client is no longer heard of. Others wait so long for a
+    /// client that has died. 3 s by default.
+    pub lock_ttl: Duration,
+    /// How long one call waits for the locks of others before it locks a key or commits. 10 s by
+    /// default. Reads wait until the client's deadline.
+    pub lock_wait: Duration,
+}
+
+impl Default for TxnOptions {
+    fn default() -> Self {
+        TxnOptions {
+            pessimistic: false,
+            async_commit: true,
+            one_phase: true,
+            causal: false,
+            lock_ttl: Duration::from_secs(3),
+            lock_wait: Duration::from_secs(10),
+        }
+    }
+}
+
+/// A client for transactions. Cheap to clone: clones share the cache and the connections.
+///
+/// ```no_run
+/// # use esker_client::{ClientError, KvClient, TxnClient};
+/// # async fn example(kv: KvClient) -> Result<(), ClientError> {
+/// let client = TxnClient::new(kv);
+/// loop {
+///     let mut txn = client.begin_optimistic().await?;
+///     if let Some(value) = txn.get("inbox/7").await? {
+///         txn.delete("inbox/7").await?;
+///         txn.put("archive/7", value).await?;
+///     }
+///     match txn.commit().await {
+///         // Another transaction came in between. Everything is done again, the read too.
+///         Err(error) if error.is_retryable() => continue,
+///         ended => return ended.map(|_| ()),
+///     }
+/// }
+/// # }
+/// ```
+///
+/// A key is for transactions or for the raw requests of [`KvClient`], never for both.
+#[derive(Clone)]
+pub struct TxnClient {
+    kv: KvClient,
+    background: Arc<background::Background>,
+}
+
+impl TxnClient {
+    /// A client that reaches the stores as `kv` does, with its deadline for each request.
+    pub fn new(kv: KvClient) -> Self {
+        TxnClient { kv, background: Arc::default() }
+    }
+
+    /// The client that carries the requests.
+    pub fn kv(&self) -> &KvClient {
+        &self.kv
+    }
+
+    /// A timestamp from placement. A snapshot at it contains every commit that has returned.
+    pub async fn timestamp(&self) -> Result<Timestamp, ClientError> {
+        self.kv.placement().tso(1).await
+    }
+
+    /// Begins a transaction that finds its conflicts when it commits.
+    pub async fn begin_optimistic(&self) -> Result<Transaction, ClientError> {
+        self.begin(TxnOptions::default()).await
+    }
+
+    /// Begins a transaction that locks each key when it writes it.
+    pub async fn begin_pessimistic(&self) -> Result<Transaction, ClientError> {
+        self.begin(TxnOptions { pessimistic: true, ..TxnOptions::default() }).await
+    }
+
+    /// Begins a transaction.
+    pub async fn begin(&self, options: TxnOptions) -> Result<Transaction, ClientError> {
+        Ok(Transaction::new(self.snapshot(self.timestamp().await?), options))
+    }
+
+    /// The keys as they were at a timestamp, which lies between the safe point and now.
+    pub fn snapshot(&self, at: Timestamp) -> Snapshot {
+        Snapshot::new(self.clone(), at)
+    }
+
+    /// Writes one key in a transaction of its own. Returns and fails as [`Transaction::commit`]
+    /// does, and needs one timestamp less.
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Timestamp, ClientError> {
+        let mut txn = self.begin_at_once().await?;
+        txn.put(key, value).await?;
+        txn.commit().await
+    }
+
+    /// Removes one key in a transaction of its own, as [`put`](Self::put) writes one.
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Timestamp, ClientError> {
+        let mut txn = self.begin_at_once().await?;
+        txn.delete(key).await?;
+        txn.commit().await
+    }
+
+    /// A transaction that begins and commits within one call. Its start is the fresh timestamp that
+    /// a commit needs.
+    async fn begin_at_once(&self) -> Result<Transaction, ClientError> {
+        self.begin(TxnOptions { causal: true, ..TxnOptions::default() }).await
+    }
+
+    /// Waits until nothing is left to do in the background: the second phase of commits that have
+    /// returned, and the release of the locks of transactions that failed or were dropped. A
+    /// process calls this before it ends. Otherwise others wait for those locks to expire.
+    pub async fn flush(&self) {
+        self.background.idle().await;
+    }
+
+    /// Sends a request for keys to each of their regions. Returns the keys of each with its answer.
+    async fn for_keys<R: RegionRequest>(
+        &self,
+        keys: Vec<Bytes>,
+        make: impl Fn(Vec<Bytes>) -> R,
+    ) -> Result<Vec<(Vec<Bytes>, R::Response)>, ClientError> {
+        let spread = self.kv.spread(keys, |key| key, key_size, make).await;
+        match spread.error {
+            Some(error) => Err(error),
+            None => {
+                Ok(spread.answered.into_iter().map(|(part, said)| (part.items, said)).collect())
+            }
+        }
+    }
+
+    /// The same for a request whose answer is an error or nothing.
+    async fn tell<R: RegionRequest>(
+        &self,
+        keys: Vec<Bytes>,
+        make: impl Fn(Vec<Bytes>) -> R,
+        error: fn(R::Response) -> Option<KeyError>,
+    ) -> Result<(), ClientError> {
+        for (keys, answer) in self.for_keys(keys, make).await? {
+            if let Some(error) = error(answer) {
+                return Err(failure(R::CALL, &keys[0], error));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn key_size(key: &Bytes) -> usize {
+    key.len() + KEY_OVERHEAD
+}
+
+/// What the error of a key means for the caller. `key` is named if the error names none.
+fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
+    let rolled_back = |key: &[u8], reason: &str| ClientError::RolledBack {
+        key: display_key(key),
+        reason: reason.to_owned(),
+    };
+    const EXPIRED: &str = "its locks had expired";
+    match error {
+        KeyError { conflict: Some(conflict), .. } => match conflict.reason() {
+            Reason::SelfRolledBack => rolled_back(&conflict.key, EXPIRED),
+            _ => ClientError::Conflict {
+                key: display_key(&conflict.key),
+                other: Timestamp(conflict.conflict_ts),
+            },
+        },
+        KeyError { already_exist: Some(found), .. } => {
+            ClientError::AlreadyExists { key: display_key(&found.key) }
+        }
+        KeyError { deadlock: Some(deadlock), .. } => ClientError::Deadlock {
+            key: display_key(&deadlock.lock_key),
+            other: Timestamp(deadlock.lock_ts),
+        },
+        KeyError { txn_lock_not_found: Some(lost), .. } => rolled_back(&lost.key, EXPIRED),
+        KeyError { retryable, .. } if !retryable.is_empty() => rolled_back(key, &retryable),
+        // The protocol has only a text for these two.
+        KeyError { abort, .. } if LOCK_IS_GONE.iter().any(|name| abort.contains(name)) => {
+            rolled_back(key, EXPIRED)
+        }
+        error => {
+            let reason = if error.abort.is_empty() { format!("{error:?}") } else { error.abort };
+            ClientError::TxnRefused { call, key: display_key(key), reason }
+        }
+    }
+}
+
+/// How a store says that a pessimistic transaction has lost a lock, or was rolled back.
+const LOCK_IS_GONE: [&str; 2] = ["PessimisticLockNotFound", "is rolled back"];
+
+/// A time in whole milliseconds, as the protocol counts it.
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

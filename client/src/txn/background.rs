@@ -1,0 +1,98 @@
+//! Work that goes on when the caller has its answer. None of it is needed for correctness: whoever
+//! meets a lock that was left behind finishes the work.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use esker_model::Timestamp;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use crate::error::ClientError;
+
+/// Transactions of one client that are being finished in the background. Further ones are finished
+/// before their calls return. The locks of further ones that are dropped are left to expire.
+pub const MAX_BACKGROUND: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Background {
+    running: watch::Sender<usize>,
+    /// The commit timestamps of those that have committed, by their start. The next transaction of
+    /// this client often meets their locks, and need not ask what became of them.
+    committed: Mutex<BTreeMap<Timestamp, Timestamp>>,
+}
+
+/// The place of one transaction in the background.
+pub(super) struct Place {
+    background: Arc<Background>,
+    runtime: Handle,
+    start: Timestamp,
+}
+
+impl Background {
+    /// A place for the transaction that began at `start`, if one is free.
+    pub(super) fn place(self: &Arc<Self>, start: Timestamp) -> Option<Place> {
+        let runtime = Handle::try_current().ok()?;
+        let mut is_free = false;
+        // Nobody waits for the number to grow.
+        self.running.send_if_modified(|running| {
+            is_free = *running < MAX_BACKGROUND;
+            *running += usize::from(is_free);
+            false
+        });
+        is_free.then(|| Place { background: Arc::clone(self), runtime, start })
+    }
+
+    /// Finishes a transaction in the background, or now if there is no place.
+    pub(super) async fn finish(
+        self: &Arc<Self>,
+        start: Timestamp,
+        commit: Option<Timestamp>,
+        work: impl Future<Output = Result<(), ClientError>> + Send + 'static,
+    ) {
+        match self.place(start) {
+            Some(place) => {
+                self.committed.lock().extend(commit.map(|commit| (start, commit)));
+                place.run(work);
+            }
+            None => note(start, work.await),
+        }
+    }
+
+    /// When a transaction committed whose locks this client is turning into versions.
+    pub(super) fn commit_of(&self, start: Timestamp) -> Option<Timestamp> {
+        self.committed.lock().get(&start).copied()
+    }
+
+    pub(super) async fn idle(&self) {
+        // The sender is here, so it is not gone.
+        let _ = self.running.subscribe().wait_for(|running| *running == 0).await;
+    }
+}
+
+impl Place {
+    pub(super) fn run(self, work: impl Future<Output = Result<(), ClientError>> + Send + 'static) {
+        self.runtime.clone().spawn(async move {
+            note(self.start, work.await);
+            drop(self);
+        });
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.background.committed.lock().remove(&self.start);
+        self.background.running.send_if_modified(|running| {
+            *running -= 1;
+            *running == 0
+        });
+    }
+}
+
+/// Logs a failure that changes nothing about a transaction's outcome.
+pub(super) fn note(start: Timestamp, ended: Result<(), ClientError>) {
+    if let Err(error) = ended {
+        tracing::debug!(start_ts = start.0, %error, "locks are left for others to resolve");
+    }
+}

@@ -1,0 +1,407 @@
+//! The commit. All keys are *prewritten* at the same time: each gets a lock with its new value.
+//!
+//! | kind | when | committed as soon as |
+//! |---|---|---|
+//! | one phase | all keys fit into one request | that request is applied. It writes versions, and no locks |
+//! | async | few keys, which the primary's lock lists | every key is prewritten. The timestamp is the largest that a store has answered |
+//! | two phases | otherwise, or if a store answers so | the primary's lock is turned into a version, at a fresh timestamp |
+//!
+//! The other locks become versions in the background.
+//!
+//! A request that was lost may be applied at any time. So the outcome is unknown, and nothing is
+//! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if a
+//! store answers with something that every attempt would meet, such as a newer version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use esker_model::{Timestamp, memcomparable};
+use esker_mutants::broken;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
+use esker_rpc::proto::kvrpcpb::{
+    BatchRollbackRequest, CommitRequest, CommitRole, Context, LockInfo, Mutation, Op,
+    PrewriteRequest, PrewriteResponse,
+};
+use tokio::time::Instant;
+
+use super::background::note;
+use super::pessimistic::Locks;
+use super::resolve::{Fate, Patience, Purpose, is_pessimistic};
+use super::transaction::{Entry, lock_ttl};
+use super::{TxnClient, TxnOptions, failure, key_size};
+use crate::error::{ClientError, waited_since};
+use crate::kv::{At, Fence, RegionRequest, Route, Spread, unknown};
+
+/// The keys of an async commit. The primary's lock lists them, and whoever resolves it reads all.
+pub const MAX_ASYNC_KEYS: usize = 256;
+/// The bytes of those keys together.
+pub const MAX_ASYNC_KEY_BYTES: usize = 4 << 10;
+
+/// Keys of the primary's region that are committed in one request with it.
+const MAX_KEYS_WITH_PRIMARY: usize = 256;
+
+pub(super) struct Commit<'a> {
+    client: &'a TxnClient,
+    start: Timestamp,
+    options: TxnOptions,
+    began: Instant,
+    locks: Option<&'a Locks>,
+    /// In key order, and at least one.
+    mutations: Vec<Mutation>,
+    primary: Bytes,
+    is_async: bool,
+    /// Whether a request has asked for a commit in one phase.
+    tried_one_phase: AtomicBool,
+}
+
+/// What is known of the prewrites so far.
+#[derive(Default)]
+struct Progress {
+    /// The keys that are prewritten.
+    written: Vec<Bytes>,
+    /// The keys of requests that were lost, and were not answered with success since.
+    doubted: BTreeSet<Bytes>,
+    /// Whether a request for a commit in one phase was lost.
+    may_be_done: bool,
+    /// Whether a store has answered with an error that every attempt would meet.
+    is_refuted: bool,
+    /// Whether a store has written locks for two phases.
+    has_two_phases: bool,
+    /// The largest timestamp that a store has answered.
+    commit: Timestamp,
+    /// Whether a store has committed all keys.
+    is_done: bool,
+}
+
+impl<'a> Commit<'a> {
+    pub(super) fn new(
+        client: &'a TxnClient,
+        start: Timestamp,
+        options: TxnOptions,
+        began: Instant,
+        entries: BTreeMap<Bytes, Entry>,
+        locks: Option<&'a Locks>,
+    ) -> Self {
+        let is_async = options.async_commit
+            && entries.len() <= MAX_ASYNC_KEYS
+            && entries.keys().map(Bytes::len).sum::<usize>() <= MAX_ASYNC_KEY_BYTES;
+        let mutation = |(key, entry): (Bytes, Entry)| {
+            let (op, value) = match entry.value.flatten() {
+                _ if !entry.is_written => (Op::Lock, Bytes::new()),
+                Some(value) if entry.must_be_new => (Op::Insert, value),
+                Some(value) => (Op::Put, value),
+                None => (Op::Del, Bytes::new()),
+            };
+            Mutation { op: op.into(), key, value, ..Default::default() }
+        };
+        let mutations: Vec<Mutation> = entries.into_iter().map(mutation).collect();
+        let primary = locks.and_then(|locks| locks.primary.as_ref());
+        let primary = primary.unwrap_or(&mutations[0].key).clone();
+        let tried_one_phase = AtomicBool::new(false);
+        Commit {
+            client,
+            start,
+            options,
+            began,
+            locks,
+            mutations,
+            primary,
+            is_async,
+            tried_one_phase,
+        }
+    }
+
+    pub(super) async fn run(self) -> Result<Timestamp, ClientError> {
+        // A pessimistic transaction has its heartbeat already.
+        if self.locks.is_some() {
+            return self.decide().await;
+        }
+        let (primary, ttl) = (self.primary.clone(), self.options.lock_ttl);
+        tokio::select! {
+            biased;
+            ended = pin!(self.decide()) => ended,
+            never = self.client.keep_alive(primary, self.start, ttl) => match never {},
+        }
+    }
+
+    async fn decide(&self) -> Result<Timestamp, ClientError> {
+        let mut progress = Progress::default();
+        if let Err(error) = self.prewrite(&mut progress).await {
+            if self.may_commit(&progress) && !broken!(LostPrewriteIsUnknown) {
+                return Err(unknown(CommitRequest::CALL, &self.primary, error));
+            }
+            return Err(Box::pin(self.roll_back(progress, error)).await);
+        }
+        if progress.is_done {
+            return Ok(progress.commit);
+        }
+        // Without async commit, a store answers a timestamp only if it has found the transaction
+        // committed: by a request for one phase that was lost.
+        let is_decided = !progress.has_two_phases && (self.is_async || progress.may_be_done);
+        let commit = match is_decided {
+            true => progress.commit,
+            false => match Box::pin(self.commit_primary(&mut progress)).await {
+                Ok(commit) => commit,
+                Err(error @ ClientError::OutcomeUnknown { .. }) => return Err(error),
+                Err(error) => return Err(Box::pin(self.roll_back(progress, error)).await),
+            },
+        };
+        if !progress.written.is_empty() {
+            let (client, request) = (self.client.clone(), self.second_phase(commit, is_decided));
+            let rest = async move {
+                let request = |keys| CommitRequest { keys, ..request.clone() };
+                client.tell(progress.written, request, |said| said.error.map(|error| *error)).await
+            };
+            self.client.background.finish(self.start, Some(commit), Box::pin(rest)).await;
+        }
+        Ok(commit)
+    }
+
+    /// Whether the transaction may commit without another request of this client.
+    fn may_commit(&self, progress: &Progress) -> bool {
+        let may_be_whole = progress.written.len() + progress.doubted.len() == self.mutations.len();
+        let by_its_locks = self.is_async && may_be_whole && !progress.has_two_phases;
+        !progress.is_refuted && (progress.may_be_done || by_its_locks)
+    }
+
+    async fn prewrite(&self, progress: &mut Progress) -> Result<(), ClientError> {
+        // A store knows only the reads that it has served. A snapshot that was taken before this
+        // call, and is read later, must not contain the commit either.
+        let stores_choose = self.is_async || self.options.one_phase;
+        // A key may be locked as of a commit at the timestamp that placement gives out next. A commit
+        // above that would be hidden from the transaction that gets it.
+        let is_ahead = self.locks.is_some_and(|locks| locks.for_update > self.start);
+        let asks = !self.options.causal || is_ahead && !broken!(CausalCommitIsNotAhead);
+        let after = match stores_choose && asks && !broken!(CommitIsAfterItsCall) {
+            true => self.client.timestamp().await?,
+            false => self.start,
+        };
+        let least = after.max(self.locks.map_or(self.start, |locks| locks.for_update)).next();
+        let mut patience = Patience::new(self.options.lock_wait);
+        let mut left = self.mutations.clone();
+        loop {
+            let is_retry = !progress.doubted.is_empty();
+            let request = |mutations| self.first_phase(mutations, least, is_retry);
+            let size = |mutation: &Mutation| key_size(&mutation.key) + mutation.value.len();
+            let spread = self.client.kv.spread(left, |mutation| &mutation.key, size, request).await;
+            let locks;
+            (left, locks) = self.note_prewrites(spread, progress)?;
+            if left.is_empty() {
+                return Ok(());
+            }
+            self.get_past(locks, &mut patience).await?;
+        }
+    }
+
+    fn first_phase(
+        &self,
+        mutations: Vec<Mutation>,
+        least: Timestamp,
+        is_retry: bool,
+    ) -> PrewriteRequest {
+        let mut request = PrewriteRequest {
+            context: is_retry.then(|| Context { is_retry_request: true, ..Default::default() }),
+            primary_lock: self.primary.clone(),
+            start_version: self.start.0,
+            lock_ttl: lock_ttl(&self.options, self.began),
+            txn_size: self.mutations.len() as u64,
+            min_commit_ts: least.0,
+            use_async_commit: self.is_async,
+            // No longer when a split has cut the keys apart.
+            try_one_pc: self.options.one_phase && mutations.len() == self.mutations.len(),
+            ..Default::default()
+        };
+        self.tried_one_phase.fetch_or(request.try_one_pc, Ordering::Relaxed);
+        if self.is_async && mutations.iter().any(|mutation| mutation.key == self.primary) {
+            let keys = self.mutations.iter().map(|mutation| &mutation.key);
+            request.secondaries = keys.filter(|key| **key != self.primary).cloned().collect();
+        }
+        if let Some(locks) = self.locks {
+            request.for_update_ts = locks.for_update.0;
+            request.pessimistic_actions =
+                vec![PessimisticAction::DoPessimisticCheck.into(); mutations.len()];
+            // A late request may have taken a lock again that was lost, past a newer version
+            // (tidb#43540). That lock has another timestamp.
+            let expected = |(index, mutation): (u32, &Mutation)| ForUpdateTsConstraint {
+                index,
+                expected_for_update_ts: locks.held[&mutation.key].0,
+            };
+            request.for_update_ts_constraints = (0..).zip(&mutations).map(expected).collect();
+        }
+        PrewriteRequest { mutations, ..request }
+    }
+
+    /// Notes the answers. Returns the mutations that met locks, and those locks.
+    fn note_prewrites(
+        &self,
+        spread: Spread<Mutation, PrewriteResponse>,
+        progress: &mut Progress,
+    ) -> Result<(Vec<Mutation>, Vec<LockInfo>), ClientError> {
+        let Spread { answered, lost, mut error } = spread;
+        let parts = lost.iter().chain(answered.iter().map(|(part, _)| part));
+        for part in parts.filter(|part| part.fence.unknown().is_some()) {
+            progress.doubted.extend(part.items.iter().map(|mutation| mutation.key.clone()));
+        }
+        // A lost request with all keys leaves all of them in doubt, however they were cut later.
+        progress.may_be_done |= self.tried_one_phase.load(Ordering::Relaxed)
+            && progress.written.is_empty()
+            && progress.doubted.len() == self.mutations.len();
+        let (mut left, mut locks) = (Vec::new(), Vec::new());
+        for (part, answer) in answered {
+            if answer.errors.is_empty() {
+                let commit = answer.min_commit_ts.max(answer.one_pc_commit_ts);
+                progress.commit = progress.commit.max(Timestamp(commit));
+                progress.has_two_phases |= commit == 0;
+                progress.is_done |= answer.one_pc_commit_ts != 0;
+                for Mutation { key, .. } in part.items {
+                    progress.doubted.remove(&key);
+                    progress.written.push(key);
+                }
+                continue;
+            }
+            for mut refusal in answer.errors {
+                if let Some(lock) = refusal.locked.take() {
+                    locks.push(*lock);
+                    continue;
+                }
+                let is_lasting = refusal.conflict.is_some() || refusal.already_exist.is_some();
+                if is_lasting || error.is_none() {
+                    error = Some(failure(PrewriteRequest::CALL, &part.items[0].key, refusal));
+                }
+                progress.is_refuted |= is_lasting;
+            }
+            left.extend(part.items);
+        }
+        // The plain locks of this transaction show that it has not committed in one phase.
+        progress.may_be_done &= !progress.has_two_phases;
+        error.map_or(Ok((left, locks)), Err)
+    }
+
+    /// Returns when it is worth prewriting again. A prewrite waits only for older prewrites, so no
+    /// circle of waits can form. Any other holder that is alive would commit after this
+    /// transaction's start, which is a conflict.
+    async fn get_past(
+        &self,
+        locks: Vec<LockInfo>,
+        patience: &mut Patience,
+    ) -> Result<(), ClientError> {
+        let conflict = |lock: &LockInfo| ClientError::Conflict {
+            key: display_key(&lock.key),
+            other: Timestamp(lock.lock_version),
+        };
+        let (mut awaited, mut gone) = (None, None);
+        for met in self.client.resolve(locks, Purpose::Write).await? {
+            match met.fate {
+                Fate::Alive
+                    if is_pessimistic(&met.lock) || met.lock.lock_version > self.start.0 =>
+                {
+                    return Err(conflict(&met.lock));
+                }
+                Fate::Alive => awaited = Some(met.lock),
+                _ => gone = Some(met.lock),
+            }
+        }
+        match (awaited, gone) {
+            (Some(lock), _) => patience.pause(&lock).await,
+            (None, Some(lock)) if !patience.goes_on() => patience.check(&lock),
+            _ => Ok(()),
+        }
+    }
+
+    fn second_phase(&self, commit: Timestamp, use_async_commit: bool) -> CommitRequest {
+        CommitRequest {
+            start_version: self.start.0,
+            commit_version: commit.0,
+            primary_key: self.primary.clone(),
+            use_async_commit,
+            ..Default::default()
+        }
+    }
+
+    /// Commits the primary, and keys of its region with it. Leaves the others in `progress`.
+    async fn commit_primary(&self, progress: &mut Progress) -> Result<Timestamp, ClientError> {
+        let (call, primary, started) = (CommitRequest::CALL, &self.primary, Instant::now());
+        let (kv, place) = (&self.client.kv, memcomparable::encode(primary));
+        let keys_in = |route: &Route| -> Vec<Bytes> {
+            let others = self.mutations.iter().map(|mutation| &mutation.key);
+            let near =
+                others.filter(|key| *key != primary && route.contains(&memcomparable::encode(key)));
+            [primary].into_iter().chain(near.take(MAX_KEYS_WITH_PRIMARY)).cloned().collect()
+        };
+        let mut least = progress.commit;
+        loop {
+            let commit = self.client.timestamp().await?.max(least);
+            let request = |route: &Route| CommitRequest {
+                keys: keys_in(route),
+                commit_role: CommitRole::Primary.into(),
+                ..self.second_phase(commit, false)
+            };
+            let mut fence = Fence::default();
+            let error = match kv.ask_place(At::Key, &place, primary, request, &mut fence).await {
+                Err(error) => error,
+                Ok((route, answer)) => match answer.error {
+                    None => {
+                        let done: BTreeSet<Bytes> = keys_in(&route).into_iter().collect();
+                        progress.written.retain(|key| !done.contains(key));
+                        return Ok(commit);
+                    }
+                    // The lock is gone, also for an attempt that was lost. But that one may have
+                    // committed, and its version may be gone as well.
+                    Some(error) if error.txn_lock_not_found.is_some() => {
+                        let error = failure(call, primary, *error);
+                        if fence.unknown().is_none() || self.is_kept(commit).await {
+                            return Err(error);
+                        }
+                        error
+                    }
+                    // A reader has moved the commit behind its read. That stops lost attempts, too.
+                    Some(ref error) if let Some(expired) = &error.commit_ts_expired => {
+                        least = Timestamp(expired.min_commit_ts);
+                        if started.elapsed() < kv.deadline {
+                            continue;
+                        }
+                        let (key, waited) = (display_key(primary), waited_since(started));
+                        let reason = "readers kept moving the commit behind their reads".into();
+                        return Err(ClientError::Deadline { call, key, waited, reason });
+                    }
+                    Some(error) => failure(call, primary, *error),
+                },
+            };
+            return Err(if fence.unknown().is_some() {
+                unknown(call, primary, error)
+            } else {
+                error
+            });
+        }
+    }
+
+    /// Whether it is certain that no version at this timestamp has been collected.
+    async fn is_kept(&self, commit: Timestamp) -> bool {
+        let state = self.client.kv.placement().gc_state().await;
+        state.is_ok_and(|state| state.gc_safe_point < commit.0) || broken!(CollectedCommitIsUnknown)
+    }
+
+    /// Removes what was prewritten of a transaction that cannot commit, and returns `error`.
+    async fn roll_back(&self, progress: Progress, error: ClientError) -> ClientError {
+        let keys: Vec<Bytes> = progress.written.into_iter().chain(progress.doubted).collect();
+        if keys.is_empty() {
+            return error;
+        }
+        let (client, start) = (self.client.clone(), self.start);
+        let undo = async move {
+            let request =
+                |keys| BatchRollbackRequest { start_version: start.0, keys, context: None };
+            client.tell(keys, request, |answer| answer.error.map(|error| *error)).await
+        };
+        match error {
+            // A store does not answer, and the caller has waited for it long enough.
+            ClientError::Deadline { .. } => self.client.background.finish(start, None, undo).await,
+            // The next run of the transaction would meet these locks.
+            _ => note(start, undo.await),
+        }
+        error
+    }
+}

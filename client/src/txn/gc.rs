@@ -1,0 +1,95 @@
+//! Garbage collection, as far as it is a client's work. The stores remove the versions.
+//!
+//! The order must hold. First placement promises that no transaction reads before a point. Then all
+//! locks up to it are resolved, in all regions. Only then may versions go, because the version of a
+//! primary key is the only record that its transaction has committed.
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_mutants::broken;
+
+use super::TxnClient;
+use super::inspect::MAX_LOCK_PAGE;
+use super::resolve::{Purpose, Resolved};
+use super::walk::Walk;
+use crate::error::ClientError;
+
+/// What a garbage collection did.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Collected {
+    /// The safe point before.
+    pub previous: Timestamp,
+    /// The safe point now. It never moves back.
+    pub safe_point: Timestamp,
+    /// The barrier or service that kept it before the point that was asked for, as placement
+    /// describes it.
+    pub held_by: Option<String>,
+    /// The locks that were in the way.
+    pub locks: Resolved,
+}
+
+impl TxnClient {
+    /// Lets the stores remove the versions that no snapshot at `safe_point` or later can see. They
+    /// do so in the background. Transactions that began before it are rolled back, unless they
+    /// have committed. The call may be repeated after any error.
+    ///
+    /// # Errors
+    /// [`ClientError::Declined`] for a point in the future, at which nothing could be read any more.
+    pub async fn gc(&self, safe_point: Timestamp) -> Result<Collected, ClientError> {
+        let (placement, now) = (self.kv.placement(), self.timestamp().await?);
+        if safe_point > now {
+            return Err(ClientError::Declined {
+                what: format!("the safe point was not moved to {}", safe_point.0),
+                reason: format!("that is in the future; choose one up to {}", now.0),
+            });
+        }
+        let state = placement.gc_state().await?;
+        let (mut point, mut held_by) = (safe_point, None);
+        if safe_point.0 > state.txn_safe_point {
+            (point, held_by) = placement.advance_txn_safe_point(safe_point).await?;
+        }
+        let previous = Timestamp(state.gc_safe_point);
+        let mut done =
+            Collected { previous, safe_point: previous, held_by, locks: Resolved::default() };
+        if point > previous {
+            if !broken!(LocksAreResolvedBeforeGc) {
+                done.locks = self.resolve_locks(point).await?;
+            }
+            done.safe_point = placement.advance_gc_safe_point(point).await?;
+        }
+        Ok(done)
+    }
+
+    /// Ends every transaction that began at `up_to` or before and has a lock, in all regions. Those
+    /// that have not committed are rolled back, *also if they are alive*.
+    pub async fn resolve_locks(&self, up_to: Timestamp) -> Result<Resolved, ClientError> {
+        let all = Walk::new(Bytes::new(), Bytes::new(), false);
+        self.sweep(all, up_to, Purpose::Evict).await
+    }
+
+    /// Resolves the locks from `from` up to `to` (exclusive; empty means the last key) as a writer
+    /// would that met them. Those of transactions that are alive stay.
+    pub async fn resolve_abandoned(
+        &self,
+        from: impl Into<Bytes>,
+        to: impl Into<Bytes>,
+    ) -> Result<Resolved, ClientError> {
+        let walk = Walk::new(from.into(), to.into(), false);
+        self.sweep(walk, self.timestamp().await?, Purpose::Write).await
+    }
+
+    async fn sweep(
+        &self,
+        mut walk: Walk,
+        up_to: Timestamp,
+        purpose: Purpose,
+    ) -> Result<Resolved, ClientError> {
+        let mut resolved = Resolved::default();
+        while let Some(locks) = self.next_locks(&mut walk, up_to, MAX_LOCK_PAGE).await? {
+            for met in self.resolve(locks, purpose).await? {
+                resolved.count(&met);
+            }
+        }
+        Ok(resolved)
+    }
+}

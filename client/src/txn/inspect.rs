@@ -1,0 +1,173 @@
+//! An operator's look at locks and versions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_rpc::proto::kvrpcpb::{LockInfo, MvccGetByKeyRequest, Op, ScanLockRequest};
+
+use super::resolve::Patience;
+use super::walk::Walk;
+use super::{TxnClient, failure};
+use crate::error::ClientError;
+use crate::kv::RegionRequest;
+
+/// Locks asked for in one request.
+pub(super) const MAX_LOCK_PAGE: u32 = 1024;
+
+/// What a lock or a version does to its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It sets a value.
+    Put,
+    /// It removes the value.
+    Delete,
+    /// It leaves the value, and conflicts as a write does.
+    Lock,
+    /// A lock of a transaction that has not said yet what it writes.
+    Pessimistic,
+    /// A record that keeps a transaction from ever writing the key.
+    Rollback,
+}
+
+impl From<Op> for Change {
+    fn from(op: Op) -> Self {
+        match op {
+            Op::Put | Op::Insert => Change::Put,
+            Op::Del => Change::Delete,
+            Op::Lock | Op::SharedLock | Op::CheckNotExists => Change::Lock,
+            Op::PessimisticLock | Op::SharedPessimisticLock => Change::Pessimistic,
+            Op::Rollback => Change::Rollback,
+        }
+    }
+}
+
+/// The lock of a transaction on a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Lock {
+    /// The key that is locked.
+    pub key: Bytes,
+    /// What the commit will do to it.
+    pub change: Change,
+    /// The transaction.
+    pub start_ts: Timestamp,
+    /// The key at which the transaction is decided.
+    pub primary: Bytes,
+    /// How long after its start the transaction may be taken for dead. Heartbeats raise it, in the
+    /// primary's lock only.
+    pub ttl: Duration,
+    /// Whether the transaction has committed as soon as all its keys are prewritten.
+    pub async_commit: bool,
+}
+
+/// What one transaction has left of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Version {
+    /// What it did.
+    pub change: Change,
+    /// The transaction.
+    pub start_ts: Timestamp,
+    /// When it committed. A rollback has its start here.
+    pub commit_ts: Timestamp,
+    /// The value of a put.
+    pub value: Option<Bytes>,
+}
+
+/// All that is stored of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// Its lock, if it has one.
+    pub lock: Option<Lock>,
+    /// Its versions, the newest first.
+    pub versions: Vec<Version>,
+}
+
+impl TxnClient {
+    /// Up to `limit` locks in key order, from `from` up to `to` (exclusive; empty means the last
+    /// key), of transactions that began before this call. None is resolved.
+    pub async fn locks(
+        &self,
+        from: impl Into<Bytes>,
+        to: impl Into<Bytes>,
+        limit: u32,
+    ) -> Result<Vec<Lock>, ClientError> {
+        let mut walk = Walk::new(from.into(), to.into(), false);
+        let now = self.timestamp().await?;
+        let mut locks = Vec::new();
+        while (locks.len() as u32) < limit {
+            let wanted = (limit - locks.len() as u32).min(MAX_LOCK_PAGE);
+            let Some(page) = self.next_locks(&mut walk, now, wanted).await? else { break };
+            locks.extend(page.into_iter().map(|lock| Lock {
+                change: lock.lock_type().into(),
+                key: lock.key,
+                start_ts: Timestamp(lock.lock_version),
+                primary: lock.primary_lock,
+                ttl: Duration::from_millis(lock.lock_ttl),
+                async_commit: lock.use_async_commit,
+            }));
+        }
+        Ok(locks)
+    }
+
+    /// The lock and every version of a key that garbage collection has left.
+    pub async fn history(&self, key: impl Into<Bytes>) -> Result<History, ClientError> {
+        let key = key.into();
+        let request = MvccGetByKeyRequest { key: key.clone(), context: None };
+        let info = self.kv.ask(&key, request).await?.info.unwrap_or_default();
+        let lock = info.lock.map(|lock| Lock {
+            key,
+            change: lock.r#type().into(),
+            start_ts: Timestamp(lock.start_ts),
+            primary: lock.primary,
+            ttl: Duration::from_millis(lock.ttl),
+            async_commit: lock.use_async_commit,
+        });
+        let long: BTreeMap<u64, Bytes> =
+            info.values.into_iter().map(|long| (long.start_ts, long.value)).collect();
+        let versions = info.writes.into_iter().map(|write| {
+            let change = Change::from(write.r#type());
+            let value = long.get(&write.start_ts).cloned().unwrap_or(write.short_value);
+            Version {
+                change,
+                start_ts: Timestamp(write.start_ts),
+                commit_ts: Timestamp(write.commit_ts),
+                value: (change == Change::Put).then_some(value),
+            }
+        });
+        Ok(History { lock, versions: versions.collect() })
+    }
+
+    /// The next locks of transactions that began at `up_to` or before. `None` at the walk's end.
+    pub(super) async fn next_locks(
+        &self,
+        walk: &mut Walk,
+        up_to: Timestamp,
+        limit: u32,
+    ) -> Result<Option<Vec<LockInfo>>, ClientError> {
+        let mut patience = Patience::new(self.kv.deadline);
+        loop {
+            let request = || ScanLockRequest {
+                max_version: up_to.0,
+                start_key: walk.cursor.clone(),
+                end_key: walk.end.clone(),
+                limit,
+                context: None,
+            };
+            let Some((route, answer)) = walk.ask(&self.kv, request).await? else { return Ok(None) };
+            if let Some(error) = answer.error {
+                match &error.locked {
+                    // It is being written, and will be listed in a moment.
+                    Some(lock) => patience.pause(lock).await?,
+                    None => return Err(failure(ScanLockRequest::CALL, &walk.cursor, *error)),
+                }
+                continue;
+            }
+            match answer.locks.last() {
+                Some(last) if answer.locks.len() as u32 >= limit => walk.pass_key(&last.key),
+                _ => walk.pass_region(&route),
+            }
+            return Ok(Some(answer.locks));
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! The locks that a pessimistic transaction takes before its commit, and the heartbeat of any lock.
+//!
+//! The first key that is locked is the primary, and no other key is asked for until it is held. So
+//! the primary never changes once a lock may name it (tidb#42937). If it is not known whether a
+//! lock was taken, the transaction cannot commit any more.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::{
+    Mutation, Op, PessimisticLockRequest, PessimisticLockResponse, PessimisticLockWakeUpMode,
+    TxnHeartBeatRequest,
+};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use super::background::note;
+use super::resolve::{Fate, Patience, Purpose};
+use super::transaction::lock_ttl;
+use super::{TxnClient, TxnOptions, failure, key_size, millis};
+use crate::error::ClientError;
+use crate::kv::{RegionRequest, Spread};
+
+/// How long heartbeats keep the locks of a transaction that its program has forgotten.
+pub const MAX_LOCK_LIFE: Duration = Duration::from_secs(3600);
+
+/// The shortest time between two heartbeats. Otherwise it is a third of the locks' time to live.
+const LEAST_BEAT: Duration = Duration::from_millis(10);
+
+/// How long one request waits in a store's queue. Then the client looks whether the holder is alive.
+const SHORTEST_WAIT: Duration = Duration::from_millis(100);
+const LONGEST_WAIT: Duration = Duration::from_secs(1);
+
+/// Since when a key must not have changed, if it is to be locked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Since {
+    /// The transaction's start.
+    Start,
+    /// The moment at which it is locked: any version will do.
+    Now,
+}
+
+/// The locks of one transaction. They are released when this is dropped.
+pub(super) struct Locks {
+    client: TxnClient,
+    start: Timestamp,
+    options: TxnOptions,
+    began: Instant,
+    /// The newest timestamp as of which a key was locked.
+    pub(super) for_update: Timestamp,
+    pub(super) primary: Option<Bytes>,
+    /// The timestamp in each lock.
+    pub(super) held: BTreeMap<Bytes, Timestamp>,
+    /// Keys that were asked for, and may or may not be locked.
+    doubted: Vec<Bytes>,
+    /// The key at which the transaction gave way in a deadlock.
+    gave_way: Option<Bytes>,
+    heartbeat: Option<JoinHandle<Infallible>>,
+}
+
+impl Locks {
+    pub(super) fn new(
+        client: TxnClient,
+        start: Timestamp,
+        options: TxnOptions,
+        began: Instant,
+    ) -> Self {
+        Locks {
+            client,
+            start,
+            options,
+            began,
+            for_update: start,
+            primary: None,
+            held: BTreeMap::new(),
+            doubted: Vec::new(),
+            gave_way: None,
+            heartbeat: None,
+        }
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.held.keys()
+    }
+
+    /// Fails if the transaction cannot commit any more.
+    pub(super) fn check(&self) -> Result<(), ClientError> {
+        let (key, reason) = match (&self.gave_way, self.doubted.first()) {
+            (Some(key), _) => (key, "it gave way in a deadlock"),
+            (None, Some(key)) => (key, "a request for a lock was not answered"),
+            (None, None) => return Ok(()),
+        };
+        Err(ClientError::RolledBack { key: display_key(key), reason: reason.to_owned() })
+    }
+
+    /// Locks those of the keys that are not locked yet.
+    pub(super) async fn take(
+        &mut self,
+        mut keys: Vec<Bytes>,
+        since: Since,
+    ) -> Result<(), ClientError> {
+        self.check()?;
+        keys.retain(|key| !self.held.contains_key(key));
+        keys.sort_unstable();
+        keys.dedup();
+        let mut patience = Patience::new(self.options.lock_wait);
+        if self.primary.is_none() && !keys.is_empty() {
+            self.acquire(vec![keys.remove(0)], since, false, &mut patience).await?;
+        }
+        if !keys.is_empty() {
+            self.acquire(keys, since, false, &mut patience).await?;
+        }
+        Ok(())
+    }
+
+    /// Locks a key, and returns its newest value.
+    pub(super) async fn take_and_read(
+        &mut self,
+        key: Bytes,
+        since: Since,
+    ) -> Result<Option<Bytes>, ClientError> {
+        self.check()?;
+        // A key that is locked has not changed since.
+        let since = if self.held.contains_key(&key) { Since::Now } else { since };
+        self.acquire(vec![key], since, true, &mut Patience::new(self.options.lock_wait)).await
+    }
+
+    /// Asks until all keys are locked. With `read` there is one key, whose value is returned.
+    async fn acquire(
+        &mut self,
+        keys: Vec<Bytes>,
+        since: Since,
+        read: bool,
+        patience: &mut Patience,
+    ) -> Result<Option<Bytes>, ClientError> {
+        let primary = self.primary.clone().unwrap_or_else(|| keys[0].clone());
+        // Until this call returns, because it may be dropped.
+        self.doubted.clone_from(&keys);
+        let mut call = Call { primary, left: keys, since, read, value: None, is_lost: false };
+        let mut ended = Ok(());
+        while ended.is_ok() && !call.left.is_empty() {
+            ended = self.ask(&mut call, patience).await;
+        }
+        if ended.is_ok() || !call.is_lost {
+            self.doubted.clear();
+        }
+        if self.primary.is_none() && ended.is_ok() {
+            let (client, start, ttl) = (self.client.clone(), self.start, self.options.lock_ttl);
+            self.primary = Some(call.primary.clone());
+            let beat = async move { client.keep_alive(call.primary, start, ttl).await };
+            self.heartbeat = Some(tokio::spawn(beat));
+        }
+        if let Err(ClientError::Deadlock { .. }) = ended {
+            self.gave_way = call.left.first().cloned();
+            note(self.start, self.release().await);
+        }
+        ended.map(|()| call.value)
+    }
+
+    /// Asks once for the keys that are left, and deals with what was in the way.
+    async fn ask(&mut self, call: &mut Call, patience: &mut Patience) -> Result<(), ClientError> {
+        let as_of = if call.since == Since::Start { self.start } else { self.for_update };
+        // The lock is written when the wait is over, and must live until the first heartbeat.
+        let wait = (self.options.lock_ttl / 3).clamp(SHORTEST_WAIT, LONGEST_WAIT);
+        let wait = wait.min(patience.left()).min(self.client.kv.deadline / 2);
+        // Then a waiter gets the lock when its turn comes, although the holder has committed. It
+        // would lose its turn if it had to come again with a newer timestamp.
+        let wake_up_mode = match (call.since, call.left.len()) {
+            (Since::Now, 1) => PessimisticLockWakeUpMode::WakeUpModeForceLock,
+            _ => PessimisticLockWakeUpMode::WakeUpModeNormal,
+        };
+        let keys = std::mem::take(&mut call.left);
+        let lock = |key| Mutation { op: Op::PessimisticLock.into(), key, ..Default::default() };
+        let request = |keys: Vec<Bytes>| PessimisticLockRequest {
+            mutations: keys.into_iter().map(lock).collect(),
+            primary_lock: call.primary.clone(),
+            start_version: self.start.0,
+            lock_ttl: lock_ttl(&self.options, self.began),
+            for_update_ts: as_of.0,
+            min_commit_ts: as_of.next().0,
+            is_first_lock: self.held.is_empty(),
+            // Zero would mean the store's default.
+            wait_timeout: i64::try_from(millis(wait)).ok().filter(|ms| *ms > 0).unwrap_or(-1),
+            return_values: call.read,
+            wake_up_mode: wake_up_mode.into(),
+            ..Default::default()
+        };
+        let asked = Instant::now();
+        let Spread { answered, lost, mut error } =
+            self.client.kv.spread(keys, |key| key, key_size, request).await;
+        let has_queued = asked.elapsed() >= wait / 2;
+        call.is_lost |= !lost.is_empty();
+        let (mut locks, mut is_behind) = (Vec::new(), None);
+        for (part, mut answer) in answered {
+            if answer.errors.is_empty() {
+                call.value = self.note_locked(part.items, as_of, answer);
+                continue;
+            }
+            call.is_lost |= part.fence.unknown().is_some();
+            for mut refusal in answer.errors.drain(..) {
+                if let Some(lock) = refusal.locked.take() {
+                    locks.push(*lock);
+                    continue;
+                }
+                match failure(PessimisticLockRequest::CALL, &part.items[0], refusal) {
+                    newer @ ClientError::Conflict { .. } if call.since == Since::Now => {
+                        is_behind = Some(newer);
+                    }
+                    deadlock @ ClientError::Deadlock { .. } => error = Some(deadlock),
+                    other => _ = error.get_or_insert(other),
+                }
+            }
+            call.left.extend(part.items);
+        }
+        if let Some(error) = error {
+            return Err(error);
+        }
+        if let Some(conflict) = is_behind {
+            if !patience.goes_on() {
+                return Err(conflict);
+            }
+            self.for_update = self.for_update.max(self.client.timestamp().await?);
+        }
+        let met = self.client.resolve(locks, Purpose::Write).await?;
+        match met.iter().find(|met| met.fate == Fate::Alive) {
+            Some(alive) if has_queued => patience.check(&alive.lock),
+            Some(alive) => patience.pause(&alive.lock).await,
+            None => match met.first() {
+                Some(gone) if !patience.goes_on() => patience.check(&gone.lock),
+                _ => Ok(()),
+            },
+        }
+    }
+
+    /// Notes keys that were locked. Returns the value of the first, if it was asked for.
+    fn note_locked(
+        &mut self,
+        keys: Vec<Bytes>,
+        mut as_of: Timestamp,
+        mut answer: PessimisticLockResponse,
+    ) -> Option<Bytes> {
+        let value = match answer.results.pop() {
+            Some(forced) => {
+                as_of = as_of.max(Timestamp(forced.locked_with_conflict_ts));
+                forced.existence.then_some(forced.value)
+            }
+            None => answer.values.pop().filter(|_| answer.not_founds.last() == Some(&false)),
+        };
+        self.for_update = self.for_update.max(as_of);
+        self.held.extend(keys.into_iter().map(|key| (key, as_of)));
+        value
+    }
+
+    /// Ends the heartbeat, and returns the keys that may be locked. They are no longer released.
+    pub(super) fn forget(&mut self) -> Vec<Bytes> {
+        if let Some(heartbeat) = self.heartbeat.take() {
+            heartbeat.abort();
+        }
+        self.doubted.retain(|key| !self.held.contains_key(key));
+        std::mem::take(&mut self.held).into_keys().chain(self.doubted.drain(..)).collect()
+    }
+
+    pub(super) async fn release(&mut self) -> Result<(), ClientError> {
+        let keys = self.forget();
+        self.client.unlock(self.start, Timestamp::MAX, keys).await
+    }
+}
+
+impl Drop for Locks {
+    fn drop(&mut self) {
+        let keys = self.forget();
+        if !keys.is_empty()
+            && let Some(place) = self.client.background.place(self.start)
+        {
+            let (client, start) = (self.client.clone(), self.start);
+            place.run(async move { client.unlock(start, Timestamp::MAX, keys).await });
+        }
+    }
+}
+
+/// One call that locks keys.
+struct Call {
+    primary: Bytes,
+    left: Vec<Bytes>,
+    since: Since,
+    read: bool,
+    value: Option<Bytes>,
+    /// Whether a request may have locked keys that are not known to be held.
+    is_lost: bool,
+}
+
+impl TxnClient {
+    /// Keeps the primary lock from expiring until this future is dropped. A heartbeat that fails is
+    /// no error: the commit finds out whether the locks are still there.
+    pub(super) async fn keep_alive(
+        &self,
+        primary: Bytes,
+        start: Timestamp,
+        ttl: Duration,
+    ) -> Infallible {
+        let began = Instant::now();
+        let beat = async || {
+            // By placement's clock, as those who meet the lock will judge it.
+            let age = self.timestamp().await?.physical().saturating_sub(start.physical());
+            let request = TxnHeartBeatRequest {
+                primary_lock: primary.clone(),
+                start_version: start.0,
+                advise_lock_ttl: age.saturating_add(millis(ttl)),
+                ..Default::default()
+            };
+            self.kv.ask(&primary, request).await.map(|_| ())
+        };
+        while began.elapsed() < MAX_LOCK_LIFE && !broken!(HeartbeatKeepsLocks) {
+            tokio::time::sleep((ttl / 3).clamp(LEAST_BEAT, MAX_LOCK_LIFE)).await;
+            note(start, Box::pin(beat()).await);
+        }
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,322 @@
+//! What becomes of the transaction of a lock that is in the way.
+//!
+//! | the primary key has | the transaction |
+//! |---|---|
+//! | a commit, or a rollback | has ended so, and the lock follows |
+//! | a lock that has not expired | is alive. A reader moves its commit behind the read, if it can |
+//! | an expired lock | is rolled back by the question |
+//! | an expired lock of an async commit | has committed if all its keys are locked. The question rolls back a key that is not |
+//! | nothing | is alive until the lock that was met expires, because keys are prewritten in any order. Then it is rolled back |
+//!
+//! A pessimistic lock may name a key that is no longer its transaction's primary. So what is learnt
+//! through such a lock removes that lock and decides nothing else (tidb#42937, tidb#43243). For the
+//! same reason only the keys that were met are resolved, never all of a transaction in a region.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::backoff::Backoff;
+use esker_rpc::display_key;
+use esker_rpc::proto::kvrpcpb::{
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op,
+    PessimisticRollbackRequest, ResolveLockRequest,
+};
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
+
+use super::{TxnClient, failure};
+use crate::error::{ClientError, waited_since};
+use crate::kv::RegionRequest;
+
+/// Transactions that one call asks about at the same time.
+const MAX_CONCURRENT_CHECKS: usize = 16;
+
+/// The waits for a lock of a transaction that is alive. Most are gone after one write.
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// How often a call whose time to wait is over still asks again, because what was in its way is
+/// gone.
+const MAX_LATE_ROUNDS: u32 = 16;
+
+/// Why locks are resolved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// To read at this timestamp.
+    Read(Timestamp),
+    /// To have them gone, if their transactions are over or have expired.
+    Write,
+    /// To have them gone, also those that have not expired.
+    Evict,
+}
+
+/// What has become of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Committed(Timestamp),
+    RolledBack,
+    /// The pessimistic locks that were met are of no use. Nothing is said about other locks.
+    Unlocked,
+    Alive,
+    /// It is alive, and cannot commit at the reader's timestamp or before.
+    Later,
+}
+
+/// Locks of one transaction that were in the way. They are gone unless it is alive.
+pub(super) struct Met {
+    /// The first of them.
+    pub(super) lock: LockInfo,
+    pub(super) count: usize,
+    pub(super) fate: Fate,
+}
+
+/// What became of locks that were to be resolved, in numbers of locks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Resolved {
+    /// Turned into versions, because their transactions had committed.
+    pub committed: usize,
+    /// Removed, because their transactions will never commit them.
+    pub rolled_back: usize,
+    /// Left alone, because their transactions are alive.
+    pub alive: usize,
+}
+
+impl Resolved {
+    pub(super) fn count(&mut self, met: &Met) {
+        *match met.fate {
+            Fate::Committed(_) => &mut self.committed,
+            Fate::RolledBack | Fate::Unlocked => &mut self.rolled_back,
+            Fate::Alive | Fate::Later => &mut self.alive,
+        } += met.count;
+    }
+}
+
+pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
+    lock.lock_type() == Op::PessimisticLock
+}
+
+/// Whether a lock's time is over. Only the milliseconds of timestamps count.
+fn has_expired(start: u64, ttl: u64, now: Timestamp) -> bool {
+    now == Timestamp::MAX || Timestamp(start).physical().saturating_add(ttl) < now.physical()
+}
+
+impl TxnClient {
+    /// Ends the transaction of a lock. Unless it has committed, it is rolled back, *also if it is
+    /// alive*. Stores call this for clients that cannot decide an async commit.
+    #[doc(hidden)]
+    pub async fn evict(&self, lock: LockInfo) -> Result<(), ClientError> {
+        self.resolve(vec![lock], Purpose::Evict).await.map(drop)
+    }
+
+    /// Finds out what has become of the transactions of these locks, and finishes those that are
+    /// over. The future is boxed, because it is large and rarely needed.
+    pub(super) fn resolve(
+        &self,
+        locks: Vec<LockInfo>,
+        purpose: Purpose,
+    ) -> BoxFuture<'_, Result<Vec<Met>, ClientError>> {
+        let mut groups: BTreeMap<_, Vec<LockInfo>> = BTreeMap::new();
+        for lock in locks {
+            let group = (lock.lock_version, lock.primary_lock.clone(), is_pessimistic(&lock));
+            groups.entry(group).or_default().push(lock);
+        }
+        let each = stream::iter(groups.into_values());
+        let each = each.map(move |locks| self.resolve_transaction(locks, purpose));
+        Box::pin(each.buffer_unordered(MAX_CONCURRENT_CHECKS).try_collect())
+    }
+
+    async fn resolve_transaction(
+        &self,
+        mut locks: Vec<LockInfo>,
+        purpose: Purpose,
+    ) -> Result<Met, ClientError> {
+        let keys: Vec<Bytes> = locks.iter().map(|lock| lock.key.clone()).collect();
+        let for_update = locks.iter().map(|lock| lock.lock_for_update_ts).max().unwrap_or(0);
+        let (count, lock) = (locks.len(), locks.swap_remove(0));
+        let start = Timestamp(lock.lock_version);
+        let mut fate = match self.background.commit_of(start) {
+            // This client is finishing it already, and a reader need not wait for that.
+            Some(commit) if matches!(purpose, Purpose::Read(_)) => {
+                return Ok(Met { lock, count, fate: Fate::Committed(commit) });
+            }
+            Some(commit) => Fate::Committed(commit),
+            None => self.fate_of(&lock, purpose).await?,
+        };
+        match fate {
+            Fate::Alive | Fate::Later => {}
+            _ if is_pessimistic(&lock) => {
+                self.unlock(start, Timestamp(for_update), keys).await?;
+                fate = Fate::Unlocked;
+            }
+            Fate::Committed(commit) => self.end_locks(start, commit, keys).await?,
+            Fate::RolledBack | Fate::Unlocked => {
+                self.end_locks(start, Timestamp::ZERO, keys).await?;
+            }
+        }
+        Ok(Met { lock, count, fate })
+    }
+
+    /// Asks the primary key: see the table above.
+    async fn fate_of(&self, lock: &LockInfo, purpose: Purpose) -> Result<Fate, ClientError> {
+        let (now, reader) = match purpose {
+            Purpose::Read(at) => (self.timestamp().await?, Some(at)),
+            Purpose::Write => (self.timestamp().await?, None),
+            Purpose::Evict => (Timestamp::MAX, None),
+        };
+        let mut request = CheckTxnStatusRequest {
+            primary_key: lock.primary_lock.clone(),
+            lock_ts: lock.lock_version,
+            caller_start_ts: reader.map_or(0, |at| at.0),
+            current_ts: now.0,
+            rollback_if_not_exist: has_expired(lock.lock_version, lock.lock_ttl, now),
+            resolving_pessimistic_lock: is_pessimistic(lock),
+            verify_is_primary: true,
+            ..Default::default()
+        };
+        loop {
+            let status = self.kv.ask(&lock.primary_lock, request.clone()).await?;
+            let action = status.action();
+            match status.error {
+                Some(error) if error.txn_not_found.is_some() => return Ok(Fate::Alive),
+                Some(error) if error.primary_mismatch.is_some() && is_pessimistic(lock) => {
+                    return Ok(Fate::Unlocked);
+                }
+                Some(error) => {
+                    return Err(failure(CheckTxnStatusRequest::CALL, &lock.primary_lock, *error));
+                }
+                None if status.commit_version != 0 => {
+                    return Ok(Fate::Committed(Timestamp(status.commit_version)));
+                }
+                None => {}
+            }
+            let primary = match status.lock_info {
+                Some(primary) if primary.use_async_commit && !request.force_sync_commit => primary,
+                _ if action == Action::MinCommitTsPushed && reader.is_some() => {
+                    return Ok(Fate::Later);
+                }
+                _ if status.lock_ttl == 0 => return Ok(Fate::RolledBack),
+                _ => return Ok(Fate::Alive),
+            };
+            if !has_expired(lock.lock_version, status.lock_ttl, now) {
+                let is_later = reader.is_some_and(|at| primary.min_commit_ts > at.0);
+                return Ok(if is_later { Fate::Later } else { Fate::Alive });
+            }
+            match self.decide_async_commit(*primary).await? {
+                Some(fate) => return Ok(fate),
+                // Then the primary alone decides, as in two phases (tidb#24384).
+                None => request.force_sync_commit = true,
+            }
+        }
+    }
+
+    /// Decides an async commit by all of its keys, and finishes it. Returns `None` if one of them
+    /// has fallen back to two phases.
+    async fn decide_async_commit(&self, primary: LockInfo) -> Result<Option<Fate>, ClientError> {
+        let start_version = primary.lock_version;
+        let check = |keys| CheckSecondaryLocksRequest { keys, start_version, context: None };
+        let (mut committed, mut least) = (None, primary.min_commit_ts);
+        let (mut is_whole, mut is_async) = (true, true);
+        for (keys, answer) in self.for_keys(primary.secondaries.clone(), check).await? {
+            if let Some(error) = answer.error {
+                return Err(failure(CheckSecondaryLocksRequest::CALL, &keys[0], *error));
+            }
+            committed = committed.or((answer.commit_ts != 0).then_some(answer.commit_ts));
+            is_whole &= answer.locks.len() == keys.len() || broken!(AsyncCommitNeedsEveryLock);
+            for lock in answer.locks {
+                is_async &= lock.use_async_commit;
+                least = least.max(lock.min_commit_ts);
+            }
+        }
+        let commit = match committed {
+            Some(commit) => Timestamp(commit),
+            None if !is_whole => Timestamp::ZERO,
+            None if !is_async => return Ok(None),
+            None => Timestamp(least),
+        };
+        let mut keys = primary.secondaries;
+        keys.push(primary.key);
+        self.end_locks(Timestamp(start_version), commit, keys).await?;
+        Ok(Some(if commit == Timestamp::ZERO { Fate::RolledBack } else { Fate::Committed(commit) }))
+    }
+
+    /// Commits locks of a transaction that is decided, or rolls them back if `commit` is zero.
+    async fn end_locks(
+        &self,
+        start: Timestamp,
+        commit: Timestamp,
+        keys: Vec<Bytes>,
+    ) -> Result<(), ClientError> {
+        let request = |keys| ResolveLockRequest {
+            start_version: start.0,
+            commit_version: commit.0,
+            keys,
+            ..Default::default()
+        };
+        self.tell(keys, request, |answer| answer.error.map(|error| *error)).await
+    }
+
+    /// Removes pessimistic locks that were taken at `for_update` or before. It leaves no record,
+    /// and touches no lock that was prewritten.
+    pub(super) async fn unlock(
+        &self,
+        start: Timestamp,
+        for_update: Timestamp,
+        keys: Vec<Bytes>,
+    ) -> Result<(), ClientError> {
+        let request = |keys| PessimisticRollbackRequest {
+            start_version: start.0,
+            for_update_ts: for_update.0,
+            keys,
+            context: None,
+        };
+        self.tell(keys, request, |answer| answer.errors.into_iter().next()).await
+    }
+}
+
+/// How long a call still waits for the locks of others.
+pub(super) struct Patience {
+    started: Instant,
+    limit: Duration,
+    backoff: Backoff,
+    late_rounds: u32,
+}
+
+impl Patience {
+    pub(super) fn new(limit: Duration) -> Self {
+        let backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        Patience { started: Instant::now(), limit, backoff, late_rounds: 0 }
+    }
+
+    pub(super) fn left(&self) -> Duration {
+        self.limit.saturating_sub(self.started.elapsed())
+    }
+
+    /// Whether to ask again at once, although something else may be in the way by then.
+    pub(super) fn goes_on(&mut self) -> bool {
+        self.late_rounds += u32::from(self.left().is_zero());
+        self.late_rounds <= MAX_LATE_ROUNDS
+    }
+
+    /// Fails if the time is over.
+    pub(super) fn check(&self, lock: &LockInfo) -> Result<(), ClientError> {
+        if !self.left().is_zero() {
+            return Ok(());
+        }
+        Err(ClientError::LockWaitTimeout {
+            key: display_key(&lock.key),
+            other: Timestamp(lock.lock_version),
+            waited: waited_since(self.started),
+        })
+    }
+
+    /// Gives the holder of a lock some time, or fails if there is none left.
+    pub(super) async fn pause(&mut self, lock: &LockInfo) -> Result<(), ClientError> {
+        self.check(lock)?;
+        tokio::time::sleep(self.backoff.step().min(self.left())).await;
+        Ok(())
+    }
+}

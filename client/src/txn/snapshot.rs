@@ -1,0 +1,243 @@
+//! Reads at a timestamp.
+//!
+//! A lock from before the timestamp may become a version that the read must see. So the read finds
+//! out what becomes of the lock's transaction, tells the store in the context, and asks again.
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_rpc::proto::kvrpcpb::{
+    BatchGetRequest, Context, GetRequest, IsolationLevel, KeyError, LockInfo, ScanRequest,
+};
+
+use super::resolve::{Fate, Patience, Purpose};
+use super::walk::Walk;
+use super::{TxnClient, failure};
+use crate::error::ClientError;
+use crate::kv::{Pair, RegionRequest};
+
+/// Transactions that one read names to the stores as decided. Then it begins the list anew.
+const MAX_PASSED: usize = 1024;
+
+/// The keys as they were at one timestamp. Cheap to clone, and holds nothing in the cluster: reads
+/// fail with [`ClientError::TxnRefused`] once the safe point has passed the timestamp.
+#[derive(Clone)]
+pub struct Snapshot {
+    pub(super) client: TxnClient,
+    at: Timestamp,
+    stale: bool,
+    on_followers: bool,
+    isolation: IsolationLevel,
+}
+
+impl Snapshot {
+    pub(super) fn new(client: TxnClient, at: Timestamp) -> Self {
+        Snapshot { client, at, stale: false, on_followers: false, isolation: IsolationLevel::Si }
+    }
+
+    /// The timestamp that is read at.
+    pub fn timestamp(&self) -> Timestamp {
+        self.at
+    }
+
+    /// The same snapshot, read from any replica without a question to the leader. That works for
+    /// timestamps that are some seconds old. Where a replica is not that far yet, the leader is
+    /// asked, so the results are the same.
+    #[must_use]
+    pub fn stale(self) -> Self {
+        Snapshot { stale: true, ..self }
+    }
+
+    /// The same snapshot, read from followers, which ask their leader only how far they must have
+    /// applied its log. The leader is asked if a follower fails.
+    #[must_use]
+    pub fn on_followers(self) -> Self {
+        Snapshot { on_followers: true, ..self }
+    }
+
+    /// Reads that never wait: they pass over all locks. So they may see a part of a transaction,
+    /// and may miss one whose commit has returned and whose second phase is still under way.
+    #[must_use]
+    pub fn read_committed(self) -> Self {
+        Snapshot { isolation: IsolationLevel::Rc, ..self }
+    }
+
+    /// A key's value; `None` if there is none. A value may be empty.
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
+        let key = key.into();
+        let mut read = Read::new(self, GetRequest::CALL);
+        loop {
+            let request = GetRequest {
+                context: Some(read.context.clone()),
+                key: key.clone(),
+                version: self.at.0,
+                ..Default::default()
+            };
+            let answer = self.client.kv.ask(&key, request).await?;
+            let Some(error) = answer.error else {
+                return Ok((!answer.not_found).then_some(answer.value));
+            };
+            read.meet(&key, *error)?;
+            read.get_past_locks().await?;
+        }
+    }
+
+    /// The pairs of those keys that exist, in key order, each once.
+    pub async fn batch_get(
+        &self,
+        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> Result<Vec<Pair>, ClientError> {
+        let mut left: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        left.sort_unstable();
+        left.dedup();
+        let mut pairs = Vec::with_capacity(left.len());
+        let mut read = Read::new(self, BatchGetRequest::CALL);
+        while !left.is_empty() {
+            let request = |keys| BatchGetRequest {
+                context: Some(read.context.clone()),
+                keys,
+                version: self.at.0,
+                ..Default::default()
+            };
+            let answers = self.client.for_keys(std::mem::take(&mut left), request).await?;
+            for (keys, answer) in answers {
+                // The keys are not missing: they were not read (tikv#9069).
+                if let Some(error) = answer.error {
+                    read.meet(&keys[0], *error)?;
+                    left.extend(keys);
+                    continue;
+                }
+                for pair in answer.pairs {
+                    match pair.error {
+                        Some(error) => left.push(read.meet(&keys[0], *error)?),
+                        None => pairs.push((pair.key, pair.value)),
+                    }
+                }
+            }
+            read.get_past_locks().await?;
+        }
+        pairs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        Ok(pairs)
+    }
+
+    /// Up to `limit` pairs in key order, from `from` up to `to` (exclusive; empty means the last
+    /// key). To go on after `limit` pairs, begin at the last key with a zero byte appended.
+    pub async fn scan(
+        &self,
+        from: impl Into<Bytes>,
+        to: impl Into<Bytes>,
+        limit: u32,
+    ) -> Result<Vec<Pair>, ClientError> {
+        self.walk(Walk::new(from.into(), to.into(), false), limit).await
+    }
+
+    /// Up to `limit` pairs in descending order, from below `from` (exclusive; empty means the last
+    /// key) down to `to` (inclusive), as [`KvClient::reverse_scan`](crate::KvClient::reverse_scan).
+    pub async fn scan_reverse(
+        &self,
+        from: impl Into<Bytes>,
+        to: impl Into<Bytes>,
+        limit: u32,
+    ) -> Result<Vec<Pair>, ClientError> {
+        self.walk(Walk::new(from.into(), to.into(), true), limit).await
+    }
+
+    pub(super) async fn walk(&self, mut walk: Walk, limit: u32) -> Result<Vec<Pair>, ClientError> {
+        let kv = &self.client.kv;
+        let mut pairs: Vec<Pair> = Vec::new();
+        let mut read = Read::new(self, ScanRequest::CALL);
+        while (pairs.len() as u32) < limit {
+            let wanted = (limit - pairs.len() as u32).min(kv.scan_page);
+            let request = || ScanRequest {
+                context: Some(read.context.clone()),
+                start_key: walk.cursor.clone(),
+                end_key: walk.end.clone(),
+                reverse: walk.reverse,
+                limit: wanted,
+                version: self.at.0,
+                ..Default::default()
+            };
+            let Some((route, answer)) = walk.ask(kv, request).await? else { break };
+            let (before, is_last_page) = (pairs.len(), (answer.pairs.len() as u32) < wanted);
+            if let Some(error) = answer.error {
+                read.meet(&walk.cursor, *error)?;
+            }
+            pairs.reserve(answer.pairs.len());
+            for pair in answer.pairs {
+                match pair.error {
+                    Some(error) => _ = read.meet(&walk.cursor, *error)?,
+                    // What lies behind a lock is read again with the locked key.
+                    None if read.locks.is_empty() => pairs.push((pair.key, pair.value)),
+                    None => {}
+                }
+            }
+            if is_last_page && read.locks.is_empty() {
+                walk.pass_region(&route);
+                read.patience = None;
+            } else if let Some((last, _)) = pairs[before..].last() {
+                walk.pass_key(last);
+                read.patience = None;
+            }
+            read.get_past_locks().await?;
+        }
+        Ok(pairs)
+    }
+}
+
+/// One read, and the locks in its way.
+struct Read<'a> {
+    snapshot: &'a Snapshot,
+    call: &'static str,
+    context: Context,
+    locks: Vec<LockInfo>,
+    /// Begins with the first lock.
+    patience: Option<Patience>,
+}
+
+impl<'a> Read<'a> {
+    fn new(snapshot: &'a Snapshot, call: &'static str) -> Self {
+        let context = Context {
+            stale_read: snapshot.stale,
+            replica_read: snapshot.on_followers,
+            isolation_level: snapshot.isolation.into(),
+            ..Default::default()
+        };
+        Read { snapshot, call, context, locks: Vec::new(), patience: None }
+    }
+
+    /// Notes a lock and returns its key. Any other error ends the read.
+    fn meet(&mut self, asked: &[u8], mut error: KeyError) -> Result<Bytes, ClientError> {
+        let Some(lock) = error.locked.take() else { return Err(failure(self.call, asked, error)) };
+        let key = lock.key.clone();
+        self.locks.push(*lock);
+        Ok(key)
+    }
+
+    /// Returns when it is worth asking again for the keys that were locked.
+    async fn get_past_locks(&mut self) -> Result<(), ClientError> {
+        let Some(first) = self.locks.first().cloned() else { return Ok(()) };
+        let Snapshot { client, at, .. } = self.snapshot;
+        let patience = self.patience.get_or_insert_with(|| Patience::new(client.kv.deadline));
+        let Context { resolved_locks: unseen, committed_locks: seen, .. } = &mut self.context;
+        if unseen.len() + seen.len() >= MAX_PASSED {
+            unseen.clear();
+            seen.clear();
+        }
+        let mut is_news = true;
+        for met in client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)).await? {
+            let list = match met.fate {
+                Fate::Committed(commit) if commit <= *at => &mut *seen,
+                Fate::Committed(_) | Fate::RolledBack | Fate::Later => &mut *unseen,
+                Fate::Alive | Fate::Unlocked => {
+                    is_news = false;
+                    continue;
+                }
+            };
+            // A lock that is still in a store's memory blocks a read whatever the context says.
+            match list.contains(&met.lock.lock_version) {
+                true => is_news = false,
+                false => list.push(met.lock.lock_version),
+            }
+        }
+        if is_news { patience.check(&first) } else { patience.pause(&first).await }
+    }
+}

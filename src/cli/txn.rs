@@ -1,0 +1,184 @@
+//! `esker txn`: the keys of transactions, and an operator's look at their locks and versions.
+
+mod view;
+
+use clap::{Args, Subcommand};
+use esker_client::{ClientError, Snapshot, TxnClient};
+use esker_model::Timestamp;
+use serde::Serialize;
+
+use self::view::{HistoryView, LockView, lock_table};
+pub(super) use self::view::{ResolvedView, ago};
+use super::cluster::ClusterArguments;
+use super::error::CliError;
+use super::key::Text;
+use super::kv::{Pair, RangeArguments, note_more, print_pairs, print_value, stored_key};
+use super::number::timestamp;
+use super::output::{note, print, print_json};
+
+/// Reads and writes keys in transactions, and shows their locks and versions
+///
+/// Each command is one transaction. A key is for `esker txn` or for `esker kv`, never for both. Keys
+/// and values are text, as for `esker kv`: `\xNN` stands for any byte.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  esker txn put balance/alice 100")]
+pub struct TxnArguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    #[command(subcommand)]
+    command: TxnCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum TxnCommand {
+    /// Prints the value of a key; exit status 3 if there is none
+    #[command(after_help = "Examples:\n  esker txn get balance/alice\n  \
+                            esker txn get balance/alice --at 471398437355126785")]
+    Get {
+        /// The key
+        #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
+        key: Text,
+        #[command(flatten)]
+        at: AtArgument,
+    },
+    /// Stores a value under a key, and prints the timestamp of the commit
+    ///
+    /// If another transaction comes in between, the command fails and has written nothing.
+    #[command(after_help = "Example:\n  esker txn put balance/alice 100")]
+    Put {
+        /// The key
+        #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
+        key: Text,
+        /// The value
+        #[arg(value_name = "VALUE", allow_hyphen_values = true)]
+        value: Text,
+    },
+    /// Removes a key, whether it exists or not, and prints the timestamp of the commit
+    #[command(after_help = "Example:\n  esker txn delete balance/alice")]
+    Delete {
+        /// The key
+        #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
+        key: Text,
+    },
+    /// Prints the pairs of a range in the order of their keys, all as of one moment
+    #[command(after_help = "Example:\n  esker txn scan --from balance/ --to balance0 --limit 10")]
+    Scan {
+        #[command(flatten)]
+        range: RangeArguments,
+        #[command(flatten)]
+        at: AtArgument,
+    },
+    /// Lists the locks of transactions that are under way, or whose clients have died
+    ///
+    /// A lock that was left behind does no harm: the next client that meets it resolves it, once
+    /// its time to live is over. That time counts from the transaction's start, and only the lock
+    /// of its primary key is kept up to date.
+    #[command(after_help = "Examples:\n  esker txn locks\n  esker txn locks --resolve")]
+    Locks {
+        #[command(flatten)]
+        range: RangeArguments,
+        /// Finishes the transactions whose clients have died, as they were decided, and counts
+        /// their locks. Those of clients that are alive stay
+        #[arg(long, conflicts_with = "limit")]
+        resolve: bool,
+    },
+    /// Shows the lock and every version of a key, the newest first; exit status 3 if there is none
+    #[command(after_help = "Example:\n  esker txn show balance/alice")]
+    Show {
+        /// The key
+        #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
+        key: Text,
+    },
+}
+
+#[derive(Debug, Args)]
+struct AtArgument {
+    /// Reads as of this timestamp, such as one that `esker txn show` prints [default: now]
+    #[arg(long, value_name = "TIMESTAMP", allow_negative_numbers = true, value_parser = timestamp)]
+    at: Option<Timestamp>,
+}
+
+impl AtArgument {
+    async fn snapshot(&self, client: &TxnClient) -> Result<Snapshot, ClientError> {
+        Ok(client.snapshot(match self.at {
+            Some(at) => at,
+            None => client.timestamp().await?,
+        }))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Committed {
+    done: bool,
+    commit_ts: u64,
+}
+
+impl TxnArguments {
+    pub async fn execute(self) -> Result<(), CliError> {
+        let client = TxnClient::new(self.cluster.kv().await?);
+        let ended = self.command.execute(&client, self.cluster.json).await;
+        client.flush().await;
+        ended
+    }
+}
+
+impl TxnCommand {
+    async fn execute(self, client: &TxnClient, json: bool) -> Result<(), CliError> {
+        match self {
+            TxnCommand::Get { key, at } => {
+                let value = at.snapshot(client).await?.get(key.0.clone()).await?;
+                print_value(key, value, json)
+            }
+            TxnCommand::Put { key, value } => print_commit(client.put(key.0, value.0).await?, json),
+            TxnCommand::Delete { key } => print_commit(client.delete(key.0).await?, json),
+            TxnCommand::Scan { range, at } => {
+                let (from, to) = range.bounds()?;
+                let pairs = at.snapshot(client).await?.scan(from, to, range.limit + 1).await?;
+                print_pairs(pairs.into_iter().map(Pair::from).collect(), range.limit, json)
+            }
+            TxnCommand::Locks { range, resolve: true } => {
+                let (from, to) = range.bounds()?;
+                let resolved = ResolvedView::from(client.resolve_abandoned(from, to).await?);
+                if json { print_json(&resolved) } else { print(&resolved.to_string()) }
+            }
+            TxnCommand::Locks { range, resolve: false } => list_locks(client, &range, json).await,
+            TxnCommand::Show { key } => {
+                let history = client.history(key.0.clone()).await?;
+                if history.lock.is_none() && history.versions.is_empty() {
+                    return Err(CliError::NoSuchKey(key));
+                }
+                let view = HistoryView::new(key, history, client.timestamp().await?);
+                if json { print_json(&view) } else { print(&view.text()) }
+            }
+        }
+    }
+}
+
+async fn list_locks(
+    client: &TxnClient,
+    range: &RangeArguments,
+    json: bool,
+) -> Result<(), CliError> {
+    let (from, to) = range.bounds()?;
+    let mut locks = client.locks(from, to, range.limit + 1).await?;
+    let next = if locks.len() > range.limit as usize { locks.pop() } else { None };
+    let now = client.timestamp().await?;
+    let locks: Vec<LockView> = locks.into_iter().map(|lock| LockView::new(lock, now)).collect();
+    if json {
+        return print_json(&locks);
+    }
+    print(&lock_table(&locks))?;
+    match next {
+        Some(next) => note_more("locks", &Text(next.key)),
+        None if locks.is_empty() => note("there are no locks"),
+        None => {}
+    }
+    Ok(())
+}
+
+fn print_commit(commit: Timestamp, json: bool) -> Result<(), CliError> {
+    match json {
+        true => print_json(&Committed { done: true, commit_ts: commit.0 }),
+        false => print(&format!("committed at {}", commit.0)),
+    }
+}

@@ -1,0 +1,14 @@
+//! Esker's own client for transactions, and its commands, against real clusters.
+
+mod common;
+
+#[path = "txn/commands.rs"]
+mod commands;
+#[path = "txn/faults.rs"]
+mod faults;
+#[path = "txn/methods.rs"]
+mod methods;
+#[path = "txn/waits.rs"]
+mod waits;
+#[path = "txn/world.rs"]
+mod world;
