@@ -479,6 +479,118 @@ mod switch {
         ArchivedKeyspaceStays,
         /// Broken: a new leader of placement counts on as if it remembered all changes of the settings.
         WatchersMissNothing,
+
+        /// Broken: a command takes no latches, so two decide on the same view of a key.
+        CommandsTakeLatches,
+        /// Broken: what was decided in one term is written in a later one.
+        WriteDemandsTermOfView,
+        /// Broken: a prewrite overlooks a commit after its start.
+        PrewriteSeesConflict,
+        /// Broken: a prewrite that comes after its rollback succeeds.
+        PrewriteSeesOwnRollback,
+        /// Broken: a prewrite that comes after its commit is told of a conflict.
+        PrewriteFindsOwnCommit,
+        /// Broken: a retried prewrite of a key without a pessimistic lock commits again.
+        RetriedPrewriteCommitsOnce,
+        /// Broken: the duplicate of a prewrite that fell back to two phases reports an async commit.
+        FallbackIsRemembered,
+        /// Broken: a transaction prewrites a key whose pessimistic lock it has lost.
+        LostLockAborts,
+        /// Broken: a pessimistic lock that is left over stands for a check of uniqueness.
+        LeftoverLockChecksNothing,
+        /// Broken: a pessimistic lock overlooks a commit after its statement.
+        LockSeesConflict,
+        /// Broken: a forced lock is taken after its transaction has committed.
+        StaleForceLockIsRefused,
+        /// Broken: a late request takes a pessimistic lock back to an earlier statement.
+        OlderLockIsIgnored,
+        /// Broken: a pessimistic rollback releases the lock of a later statement.
+        LaterLockIsNotReleased,
+        /// Broken: a pessimistic lock is committed, in the place of another's version.
+        PessimisticLockIsNotCommitted,
+        /// Broken: a transaction commits below a reader that has passed its lock.
+        CommitHeedsPush,
+        /// Broken: a commit overwrites the rollback that has its timestamp.
+        CommitKeepsRollback,
+        /// Broken: a rollback overwrites the commit that has its timestamp.
+        RollbackKeepsCommit,
+        /// Broken: the rollback of a key without a lock leaves no record.
+        MissingLockLeavesRollback,
+        /// Broken: a protected rollback is collapsed.
+        ProtectedRollbackStays,
+        /// Broken: the rollback of a primary is not protected.
+        PrimaryRollbackIsProtected,
+        /// Broken: a key that is no longer the primary decides its transaction.
+        PrimaryIsVerified,
+        /// Broken: an async commit is rolled back by its primary's time to live.
+        AsyncCommitDoesNotExpire,
+        /// Broken: a secondary that was found missing can still be prewritten.
+        MissingSecondaryIsRolledBack,
+        /// Broken: a cleanup rolls back an async commit that may have been acknowledged.
+        CleanupKeepsAsyncCommit,
+        /// Broken: an expired async commit is left to a client that cannot end it.
+        StoreEndsAsyncCommit,
+        /// Broken: a read passes a lock whose transaction may commit below it.
+        ReadHeedsLock,
+        /// Broken: a read of the newest version passes the primary of an async commit.
+        NewestReadHeedsAsyncLock,
+        /// Broken: a read of the newest version on a follower passes a primary.
+        NewestReadOnReplicaHeedsLock,
+        /// Broken: a read does not raise the largest timestamp that was read.
+        ReadRaisesMaxTs,
+        /// Broken: a read does not look at the locks that are not applied yet.
+        ReadAwaitsMemoryLocks,
+        /// Broken: a read on a follower skips the leader's memory locks and its largest timestamp.
+        ReplicaReadAsksLeader,
+        /// Broken: a new leader computes commit timestamps without asking placement.
+        LeaderSyncsMaxTs,
+        /// Broken: so does the leader of a region that has taken another one over.
+        MergeSyncsMaxTs,
+        /// Broken: a timestamp ahead of placement's is taken.
+        FutureIsRefused,
+        /// Broken: the youngest waiter is woken when a lock is released.
+        OldestWaiterIsWoken,
+        /// Broken: nobody looks for deadlocks.
+        DeadlockIsFound,
+        /// Broken: a timestamp is closed although a commit may still be computed below it.
+        ClosingIsARead,
+        /// Broken: a store's closed timestamps count for a region that it has ceased to lead.
+        ClosingEndsWithLease,
+        /// Broken: a follower serves a stale read at a timestamp that is not closed.
+        StaleReadNeedsClosedTimestamp,
+        /// Broken: a follower serves a closed timestamp before it has the entries for it.
+        StaleReadAwaitsEntry,
+        /// Broken: collection removes the version that a read at the safe point sees.
+        CollectionKeepsNewestPut,
+        /// Broken: collection removes a delete before the versions that it hides.
+        DeleteIsCollectedLast,
+        /// Broken: a read below the safe point is served.
+        OldReadIsRefused,
+        /// Broken: a transaction from before the safe point is prewritten.
+        OldTransactionIsRefused,
+        /// Broken: a replica does not learn the safe point from the entries that collect.
+        LogNamesSafePoint,
+        /// Broken: a put by etcd's protocol is answered and not written, so the next leader of placement does not have
+        /// it.
+        EtcdPutIsDurable,
+        /// Broken: a client that resolves an async commit commits it although one of its keys was never prewritten.
+        AsyncCommitNeedsEveryLock,
+        /// Broken: a commit whose deciding prewrite was lost is reported as failed, and rolled back.
+        LostPrewriteIsUnknown,
+        /// Broken: an async or one-phase commit takes no fresh timestamp, so a snapshot from before the call contains
+        /// it.
+        CommitIsAfterItsCall,
+        /// Broken: a pessimistic transaction that has read its snapshot locks a key past a newer version, and loses an
+        /// update.
+        LockAfterReadFindsConflict,
+        /// Broken: the client sends no heartbeats, so the locks of a slow transaction expire.
+        HeartbeatKeepsLocks,
+        /// Broken: the safe point moves past locks that were not resolved, whose primary's commit may then be removed.
+        LocksAreResolvedBeforeGc,
+        /// Broken: a commit whose answer was lost, and whose version was collected, is said to have failed.
+        CollectedCommitIsUnknown,
+        /// Broken: a causal commit after a forced lock may be ahead of placement's next timestamp.
+        CausalCommitIsNotAhead,
     }
 
     impl Bug {

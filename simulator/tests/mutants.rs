@@ -46,9 +46,13 @@ enum Found {
     Client(&'static str),
     /// A test of `placement/tests/service`, by its name.
     Service(&'static str),
+    /// A test of `storage/tests/txn`, by its name.
+    Storage(&'static str),
+    /// A test of `tests/txn`, by its name.
+    Txn(&'static str),
 }
 
-use Found::{Alone, Client, Hand, Service, Stores, Unit, Within};
+use Found::{Alone, Client, Hand, Service, Storage, Stores, Txn, Unit, Within};
 
 /// At least twice as many seeds as the slowest bug took that seeds find.
 const SEEN: u64 = 25;
@@ -501,6 +505,160 @@ fn table(bug: Bug) -> Found {
         Bug::WatchersMissNothing => Unit(
             "global_config::tests::who_watches_from_what_was_read_misses_nothing_under_any_leader",
         ),
+
+        // Most need one order of two or three requests, which a test arranges and a seed seldom has.
+        Bug::CommandsTakeLatches => {
+            Storage("bugs::f_collection::f4_tikv_10552_of_two_updates_of_one_version_one_fails")
+        }
+        Bug::WriteDemandsTermOfView => Storage(
+            "bugs::f_collection::f4_tikv_10468_what_was_decided_before_another_store_led_is_not_written_afterwards",
+        ),
+        Bug::PrewriteSeesConflict => {
+            Storage("prewrites::every_record_after_its_start_is_a_conflict")
+        }
+        Bug::PrewriteSeesOwnRollback => {
+            Storage("prewrites::a_prewrite_that_comes_after_its_rollback_fails")
+        }
+        Bug::PrewriteFindsOwnCommit => Storage(
+            "bugs::a_retries::a4_tikv_12369_newer_locks_and_commits_do_not_hide_its_own_commit_from_a_retry",
+        ),
+        Bug::RetriedPrewriteCommitsOnce => {
+            Storage("bugs::a_retries::a1_tikv_11187_nor_on_a_key_without_a_pessimistic_lock")
+        }
+        Bug::FallbackIsRemembered => Storage(
+            "bugs::a_retries::a3_tikv_9884_a_duplicate_of_a_prewrite_that_fell_back_says_so_too",
+        ),
+        Bug::LostLockAborts => {
+            Storage("bugs::c_pessimistic::c5_tikv_7980_a_transaction_whose_lock_was_lost_aborts")
+        }
+        Bug::LeftoverLockChecksNothing => Storage(
+            "bugs::c_pessimistic::c4_tidb_40114_a_lock_that_is_left_over_does_not_stand_for_a_check_of_uniqueness",
+        ),
+        Bug::LockSeesConflict => {
+            Storage("bugs::e_reads::e4_tikv_10570_a_statement_that_locks_gets_no_stale_value")
+        }
+        Bug::StaleForceLockIsRefused => Storage(
+            "bugs::c_pessimistic::c3_tidb_43540_a_forced_lock_that_comes_after_its_commit_is_refused",
+        ),
+        Bug::OlderLockIsIgnored => Storage(
+            "bugs::c_pessimistic::c6_tikv_19864_an_older_request_does_not_take_the_place_of_a_newer_lock",
+        ),
+        Bug::LaterLockIsNotReleased => Storage(
+            "locking::a_pessimistic_rollback_releases_what_its_statement_or_an_earlier_one_has_locked",
+        ),
+        Bug::PessimisticLockIsNotCommitted => Storage(
+            "bugs::c_pessimistic::c3_tikv_14557_a_pessimistic_lock_is_not_committed_over_anothers_version",
+        ),
+        Bug::CommitHeedsPush => Storage("statuses::a_reader_pushes_a_commit_behind_itself"),
+        Bug::CommitKeepsRollback => Storage(
+            "bugs::b_rollbacks::b3_tikv_8349_a_commit_keeps_the_rollback_that_has_its_timestamp",
+        ),
+        Bug::RollbackKeepsCommit => Storage(
+            "bugs::b_rollbacks::b4_tikv_16634_a_rollback_keeps_the_commit_that_has_its_timestamp_and_time_goes_on",
+        ),
+        Bug::MissingLockLeavesRollback => {
+            Storage("prewrites::a_prewrite_that_comes_after_its_rollback_fails")
+        }
+        Bug::ProtectedRollbackStays => Storage(
+            "bugs::b_rollbacks::b1_tikv_7364_the_rollback_that_decided_a_transaction_is_not_collapsed",
+        ),
+        Bug::PrimaryRollbackIsProtected => Storage(
+            "bugs::b_rollbacks::b2_tikv_5575_the_rollback_of_a_primary_is_not_collapsed_and_that_of_a_secondary_is",
+        ),
+        Bug::PrimaryIsVerified => Storage(
+            "bugs::c_pessimistic::c1_tidb_42937_a_primary_that_was_given_up_decides_nothing",
+        ),
+        Bug::AsyncCommitDoesNotExpire => Storage(
+            "statuses::an_async_commit_does_not_expire_and_its_locks_say_when_it_is_committed",
+        ),
+        Bug::MissingSecondaryIsRolledBack => Storage(
+            "bugs::d_async_commit::d8_a_secondary_that_was_never_written_cannot_be_once_it_was_missed",
+        ),
+        Bug::CleanupKeepsAsyncCommit => Storage(
+            "statuses::a_cleanup_does_not_roll_back_an_async_commit_that_may_have_been_acknowledged",
+        ),
+        Bug::StoreEndsAsyncCommit => {
+            Storage("statuses::a_store_ends_an_expired_async_commit_for_a_client_that_cannot")
+        }
+        Bug::ReadHeedsLock => {
+            Storage("prewrites::a_prewrite_locks_its_keys_and_a_duplicate_changes_nothing")
+        }
+        Bug::NewestReadHeedsAsyncLock => Storage(
+            "bugs::d_async_commit::d1_tikv_8589_a_read_of_the_newest_version_does_not_pass_the_primary_of_an_async_commit",
+        ),
+        Bug::NewestReadOnReplicaHeedsLock => Storage(
+            "bugs::e_reads::e7_tidb_43583_a_read_of_the_newest_version_on_a_follower_passes_no_primary",
+        ),
+        Bug::ReadRaisesMaxTs => Storage(
+            "bugs::d_async_commit::d6_tidb_21900_a_reader_sees_all_of_a_transfer_in_one_phase_or_nothing",
+        ),
+        Bug::ReadAwaitsMemoryLocks => {
+            Storage("bugs::d_async_commit::d4_tikv_9069_a_memory_lock_makes_no_key_go_missing")
+        }
+        Bug::ReplicaReadAsksLeader => Storage(
+            "bugs::d_async_commit::d3_tikv_8669_a_read_on_a_follower_is_known_to_the_leader",
+        ),
+        Bug::LeaderSyncsMaxTs => Storage(
+            "bugs::d_async_commit::d2_tikv_8468_a_new_leader_commits_after_the_reads_of_the_old_one",
+        ),
+        Bug::MergeSyncsMaxTs => Storage(
+            "bugs::d_async_commit::d2_tikv_8508_a_region_commits_after_the_reads_of_one_that_it_has_taken_over",
+        ),
+        Bug::FutureIsRefused => Storage(
+            "bugs::d_async_commit::d7_tidb_25680_a_read_in_the_future_takes_no_commit_along",
+        ),
+        Bug::OldestWaiterIsWoken => Storage("waits::the_oldest_waiter_gets_the_lock_first"),
+        Bug::DeadlockIsFound => Storage("waits::a_deadlock_over_three_stores_has_one_victim"),
+        Bug::ClosingIsARead => Storage("stale::nothing_commits_at_a_timestamp_that_is_closed"),
+        Bug::ClosingEndsWithLease => {
+            Storage("stale::a_store_closes_nothing_more_for_a_region_that_it_has_ceased_to_lead")
+        }
+        Bug::StaleReadNeedsClosedTimestamp => {
+            Storage("stale::a_follower_serves_what_is_closed_without_its_leader_and_nothing_later")
+        }
+        Bug::StaleReadAwaitsEntry => Storage(
+            "stale::a_follower_that_lags_stays_at_the_timestamp_that_it_has_the_entries_for",
+        ),
+        Bug::CollectionKeepsNewestPut => {
+            Storage("collection::nothing_is_read_below_the_safe_point_and_nothing_is_locked")
+        }
+        Bug::DeleteIsCollectedLast => {
+            Storage("bugs::f_collection::f1_tikv_8339_a_delete_goes_after_all_that_it_hides")
+        }
+        Bug::OldReadIsRefused => {
+            Storage("collection::nothing_is_read_below_the_safe_point_and_nothing_is_locked")
+        }
+        Bug::OldTransactionIsRefused => {
+            Storage("collection::a_transaction_whose_rollback_is_collected_does_not_come_back")
+        }
+        Bug::LogNamesSafePoint => Storage(
+            "collection::a_follower_that_has_not_heard_of_the_safe_point_refuses_what_its_log_has_collected",
+        ),
+        Bug::EtcdPutIsDurable => Service(
+            "etcd::a_pair_is_put_and_read_at_any_member_and_outlives_the_leader_with_its_revisions",
+        ),
+        Bug::AsyncCommitNeedsEveryLock => Txn(
+            "faults::a_prewrite_that_arrives_after_its_transaction_was_resolved_commits_nothing",
+        ),
+        Bug::LostPrewriteIsUnknown => {
+            Txn("faults::an_outcome_is_unknown_only_if_a_lost_request_could_decide_it")
+        }
+        Bug::CommitIsAfterItsCall => {
+            Txn("methods::a_snapshot_from_before_the_call_does_not_contain_the_commit")
+        }
+        Bug::LockAfterReadFindsConflict => {
+            Txn("methods::no_update_is_lost_and_no_write_is_run_again")
+        }
+        Bug::HeartbeatKeepsLocks => Txn("waits::heartbeats_keep_the_locks_of_a_slow_transaction"),
+        Bug::CollectedCommitIsUnknown => {
+            Txn("faults::a_commit_whose_record_was_collected_before_its_answer_came_has_not_failed")
+        }
+        Bug::CausalCommitIsNotAhead => {
+            Txn("faults::a_causal_commit_after_a_newer_version_asks_for_a_timestamp_all_the_same")
+        }
+        Bug::LocksAreResolvedBeforeGc => {
+            Txn("methods::gc_finishes_old_transactions_first_and_stops_at_a_barrier")
+        }
     }
 }
 
@@ -580,6 +738,8 @@ fn look_for(bug: Bug, sick: &Sick) -> Result<String, String> {
         Stores(test) => try_test(&["--test", "stores"], test, bug),
         Client(test) => try_test(&["--test", "client"], test, bug),
         Service(test) => try_test(&["--test", "service"], test, bug),
+        Storage(test) => try_test(&["--test", "storage"], test, bug),
+        Txn(test) => try_test(&["--test", "txn"], test, bug),
         Hand(breaks) => {
             let with = |bug| {
                 let testing = thread::spawn(move || {

@@ -199,6 +199,8 @@ async fn an_insert_needs_a_key_without_a_value() -> Outcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_from_before_the_call_does_not_contain_the_commit() -> Outcome {
     let world = World::start().await;
+    // For the first computed commit of a region its leader asks placement, which would hide a fault.
+    world.write(&spread("first"), "").await;
     for keys in [&spread("one")[..1], &spread("three")] {
         let mut txn = world.client.begin_optimistic().await?;
         for key in keys {
