@@ -9,13 +9,14 @@ export CARGO
 ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help prerequisites build install playground test clients neighbours simulate clusters placement mutants bench parts check fmt
+.PHONY: help prerequisites build install playground test test-apps clients neighbours simulate clusters placement mutants bench parts check fmt
 
-# A workspace of its own: see its Cargo.toml.
+# Workspaces of their own: see their Cargo.toml.
 CONSENSUS_BENCH = --manifest-path benches/consensus/Cargo.toml
+SURREAL = --manifest-path tests/apps/surreal/Cargo.toml
 
 help: ## shows this list
-	@sed -n 's/^\([a-z]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
 
 prerequisites:
 	@scripts/prerequisites.sh
@@ -51,6 +52,12 @@ clients: build ## runs published Python clients, which it installs, against a cl
 	@tests/clients/run "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
 	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 
+# Nor is this. SurrealDB is some hundred packages, which take about ten minutes to compile, once.
+APPS ?= juicefs surreal
+test-apps: build ## runs JuiceFS and SurrealDB, which it installs, on a cluster; APPS=juicefs for one
+	@tests/apps/run "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
+	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')" $(APPS)
+
 neighbours: prerequisites ## 20,000 idle connections on one node under load; NEIGHBOURS=5000 for fewer
 	ESKER_NEIGHBOURS=$${NEIGHBOURS:-20000} $(CARGO) test --test port thousands -- --nocapture
 
@@ -83,6 +90,7 @@ check: ## checks the formatting, clippy's warnings and those of the documentatio
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt $(CONSENSUS_BENCH) --check
+	$(CARGO) fmt $(SURREAL) --check
 	$(CARGO) clippy --all-targets --features tikv-target -- -D warnings
 	$(CARGO) clippy --workspace --no-default-features -- -D warnings
 	$(CARGO) clippy $(CONSENSUS_BENCH) --all-targets --locked -- -D warnings
@@ -92,3 +100,4 @@ fmt: ## formats the code
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all
 	$(CARGO) fmt $(CONSENSUS_BENCH)
+	$(CARGO) fmt $(SURREAL)

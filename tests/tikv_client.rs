@@ -7,8 +7,6 @@ mod common;
 mod edges;
 #[path = "tikv_client/model.rs"]
 mod model;
-#[path = "tikv_client/moves.rs"]
-mod moves;
 
 use esker_model::KeyRange;
 use std::sync::Arc;
@@ -18,9 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use common::operator::Operator;
 use common::process::PATIENCE;
-use common::{alone, eventually};
+use common::{alone, eventually, moves};
 use esker::{Cluster, ClusterOptions};
 use model::Subject;
+use rand::RngExt;
 use tikv_client::{Config, RawClient};
 
 const STORES: usize = 3;
@@ -157,7 +156,12 @@ async fn no_error_reaches_a_client_while_regions_split_and_leaders_move() {
             }));
         }
     }
-    moves::split_and_transfer(&operator, WORKERS, SPLITS, TRANSFERS).await;
+    moves::split_and_transfer(&operator, SPLITS, TRANSFERS, |random| {
+        let layout = Layout::ALL[random.random_range(0..Layout::ALL.len())];
+        let key = model::key(random.random_range(0..WORKERS), random.random_range(0..model::KEYS));
+        (layout.bound(&key), layout.range(b"k", b"l"))
+    })
+    .await;
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
         let mut subject = worker.await.expect("no worker fails");

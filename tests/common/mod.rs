@@ -6,6 +6,7 @@
 
 pub mod http;
 pub mod load;
+pub mod moves;
 pub mod nodes;
 pub mod operator;
 pub mod process;
@@ -40,4 +41,12 @@ pub async fn eventually<T>(
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
+}
+
+/// What the files of a folder take of the disk. Those that vanish meanwhile take nothing.
+pub fn taken(folder: &std::path::Path) -> u64 {
+    use std::os::unix::fs::MetadataExt;
+
+    let Ok(files) = std::fs::read_dir(folder) else { return 0 };
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks() * 512)).sum()
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use esker_model::KeyRange;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::Layout;
-use crate::common::eventually;
-use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
-use crate::model;
+use super::eventually;
+use super::operator::Operator;
+use super::process::PATIENCE;
 
 /// The time between two changes. A client repeats a request at most ten times, so a region that
 /// keeps changing its leader would cause errors.
@@ -18,13 +18,13 @@ const PACE: Duration = Duration::from_millis(50);
 /// How long a transfer may take before another one is tried.
 const TRANSFER: Duration = Duration::from_secs(2);
 
-/// Splits regions at random keys of the workers, and moves leaders between stores, until there have
-/// been `splits` of one and `transfers` of the other.
+/// Splits regions and moves leaders between stores, until there have been `splits` of one and
+/// `transfers` of the other. `place` returns a key to split at, and a range in which to move a leader.
 pub async fn split_and_transfer(
     operator: &Operator,
-    workers: usize,
     splits: usize,
     transfers: usize,
+    place: impl Fn(&mut ChaCha8Rng) -> (Bytes, KeyRange),
 ) {
     let mut random = ChaCha8Rng::seed_from_u64(7);
     let mut pace = tokio::time::interval(PACE);
@@ -33,18 +33,11 @@ pub async fn split_and_transfer(
     while split < splits || moved < transfers {
         assert!(started.elapsed() < PATIENCE, "only {split} splits and {moved} transfers");
         pace.tick().await;
-        let layout = Layout::ALL[random.random_range(0..Layout::ALL.len())];
+        let (key, range) = place(&mut random);
         if split < splits {
-            let key =
-                model::key(random.random_range(0..workers), random.random_range(0..model::KEYS));
-            let made = operator
-                .kv()
-                .split_region(vec![layout.bound(&key)])
-                .await
-                .expect("a region splits");
+            let made = operator.kv().split_region(vec![key]).await.expect("a region splits");
             split += usize::from(!made.is_empty());
         }
-        let range = layout.range(b"k", b"l");
         let regions = operator.regions_in(&range).await;
         let region = &regions[random.random_range(0..regions.len())];
         let Some(leader) = region.leader else { continue };
