@@ -1,6 +1,7 @@
 //! The clients: each does one thing over and over, and writes down what it saw.
 
 pub mod crowd;
+mod transact;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,7 +29,7 @@ use crate::world::Surroundings;
 const DEADLINE: Duration = Duration::from_secs(6);
 /// How much later than its deadline an operation on keys may end.
 const GRACE: Duration = Duration::from_millis(500);
-/// What the keys begin with that expire. They come after all others.
+/// What the keys begin with that expire. They come after all other raw keys.
 pub const EXPIRING: &[u8] = b"t";
 
 /// Numbers that were given out in ranges: the end of each, by its first.
@@ -123,7 +124,8 @@ impl Work {
         };
         let host = self.host;
         let rng = &mut rng;
-        let mut client = Client { work: &self, host, client, rng, drawn: 0, is_apart: false };
+        let mut client =
+            Client { work: &self, host, client, rng, drawn: 0, is_apart: false, session: None };
         while !*self.stopped.borrow() {
             let pause = client.rng.random_range(0..150);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -141,6 +143,8 @@ struct Client<'a> {
     drawn: u32,
     /// The keys of a crowd have a region of their own.
     is_apart: bool,
+    /// From its first transaction on.
+    session: Option<esker_histories::Session>,
 }
 
 impl Client<'_> {
@@ -191,6 +195,8 @@ impl Client<'_> {
             Actor::Oracle => self.oracle().await,
             Actor::FollowerRead => self.follower_read().await,
             Actor::Crowd(crowd) => self.gather(crowd).await,
+            Actor::Transact { workload, pause_ms } => self.transact(workload, pause_ms).await,
+            Actor::Collect { pause_ms } => self.collect(pause_ms).await,
         }
     }
 

@@ -72,7 +72,11 @@ impl Journal {
 
     /// Something took effect without which a simulation would prove less.
     pub fn count(&self, what: &str) {
-        *self.0.lock().counts.entry(what.to_owned()).or_default() += 1;
+        self.count_times(what, 1);
+    }
+
+    pub fn count_times(&self, what: &str, times: u64) {
+        *self.0.lock().counts.entry(what.to_owned()).or_default() += times;
     }
 
     pub fn counts(&self) -> Counts {

@@ -15,6 +15,7 @@
 //!
 //! - the history of every key is linearizable ([`history`]); scans, times to live, timestamps and
 //!   ids are as promised ([`actors`]);
+//! - transactions have snapshot isolation, and leave no lock that cannot be resolved ([`transactions`]);
 //! - what a message between stores promises is in its sender's log ([`wire`]);
 //! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that does not
 //!   divide is left alone ([`actors::crowd`]);
@@ -46,6 +47,7 @@ pub mod run;
 pub mod settle;
 pub mod shrink;
 pub mod strain;
+pub mod transactions;
 pub mod trial;
 pub mod wire;
 pub mod world;

@@ -125,15 +125,15 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
         Err(_) if arguments.all => return Ok(false),
         Ok(summary) => {
             let mut out = io::stdout().lock();
-            writeln!(out, "{:<28}{:>12}", "seeds", summary.runs)?;
-            writeln!(out, "{:<28}{:>12}", "operations", summary.operations)?;
+            writeln!(out, "{:<48}{:>12}", "seeds", summary.runs)?;
+            writeln!(out, "{:<48}{:>12}", "operations", summary.operations)?;
             let rest = summary.longest_rest_ms;
-            writeln!(out, "{:<28}{:>9} ms", "longest way to rest", rest)?;
+            writeln!(out, "{:<48}{:>9} ms", "longest way to rest", rest)?;
             for (what, count) in &summary.counts {
-                writeln!(out, "{what:<28}{count:>12}")?;
+                writeln!(out, "{what:<48}{count:>12}")?;
             }
             let seconds = begin.elapsed().as_secs_f64();
-            writeln!(out, "{:<28}{seconds:>10.1} s", "real time")?;
+            writeln!(out, "{:<48}{seconds:>10.1} s", "real time")?;
             return Ok(true);
         }
         Err(broken) => *broken,

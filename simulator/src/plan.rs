@@ -1,9 +1,12 @@
 //! What a seed decides: the cluster, its clients, and what happens to it.
 
+mod transactions;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use esker_histories::Workload;
 use esker_raftstore::{LoadLimits, RegionSizes};
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -32,6 +35,15 @@ pub enum Actor {
     FollowerRead,
     /// Makes one region hot.
     Crowd(Crowd),
+    /// Runs transactions, with up to so long between two.
+    Transact {
+        workload: Workload,
+        pause_ms: u64,
+    },
+    /// Collects their garbage. The safe point is about one pause behind.
+    Collect {
+        pause_ms: u64,
+    },
 }
 
 impl Actor {
@@ -115,6 +127,8 @@ pub struct Plan {
     pub stores: u32,
     /// Places in the key space that have a key.
     pub places: usize,
+    /// Of its transactions. Their keys are further places: see [`crate::transactions::places`].
+    pub workloads: Vec<Workload>,
     pub limits: Limits,
     /// So many programs are clients, each with several actors.
     pub programs: u32,
@@ -173,6 +187,7 @@ impl Plan {
             members: if rng.random_bool(0.5) { 3 } else { 1 },
             stores,
             places,
+            workloads: Vec::new(),
             // A region that is cut because of its size moves leaders, too.
             limits: Limits { remembered_writes: 200, sizes: RegionSizes::default(), load: CROWDED },
             programs: 2,
@@ -260,6 +275,7 @@ impl Plan {
         let actors = [Actor::Put, Actor::Get, Actor::Oracle, Actor::Oracle, Actor::Oracle];
         plan.actors = actors.into_iter().enumerate().collect();
         plan.limits.load = LoadLimits::default();
+        plan.transact_at_peace(seed);
         plan.faults.extend((BEGIN_MS..).zip(ordeals.into_iter().map(Fault::Office)));
         plan.length_ms = BEGIN_MS + ORDEALS as u64;
         plan
@@ -289,6 +305,7 @@ impl Plan {
             members,
             stores,
             places,
+            workloads: Vec::new(),
             limits: Limits {
                 remembered_writes,
                 sizes: RegionSizes { target: 1_000, max: 1_500 },
@@ -323,6 +340,7 @@ impl Plan {
         plan.fill_disks(seed);
         plan.check(seed);
         plan.gather(seed);
+        plan.transact(seed);
         plan.faults.sort_by_key(|(at, _)| *at);
         plan
     }

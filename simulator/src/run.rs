@@ -20,7 +20,7 @@ use crate::operator::connect;
 use crate::plan::Plan;
 use crate::settle;
 use crate::world::World;
-use crate::{disk, entropy, trial};
+use crate::{disk, entropy, transactions, trial};
 
 /// How long the cluster may take to come to rest, and to serve everywhere, when the faults are over.
 const REST_WITHIN: Duration = Duration::from_secs(60);
@@ -163,6 +163,7 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
         world.black_out(Duration::from_millis(100));
         if rest(&mut world, journal).await.is_some() {
             read_all(&mut world, journal).await;
+            transactions::conclude(&mut world).await;
         }
     }
     // The replicas apply what was just written, and what was removed goes.
@@ -175,6 +176,7 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
         }
         match settle::is_clean(&world, &resting) {
             Ok(()) => {
+                transactions::inspect(&world, &resting);
                 regions = Some(resting);
                 break;
             }
@@ -199,6 +201,7 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
     if let Err(what) = history.lock().check() {
         journal.violated("every history is linearizable", what);
     }
+    transactions::check(&world.around);
     (operations, rested_after)
 }
 

@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use esker::parts::LateStore;
 use esker_model::{PeerChange, PeerId, Region, RegionId, Role as PeerRole, Seat, StoreId};
 use esker_raftstore::StoreHandle;
@@ -45,6 +46,7 @@ pub struct Surroundings {
     /// The addresses of the placement driver's members.
     pub members: Vec<String>,
     pub history: Arc<Mutex<History>>,
+    pub transactions: Arc<Mutex<esker_histories::History>>,
     /// The directory that all disks are in; another one each time.
     pub root: PathBuf,
 }
@@ -58,6 +60,8 @@ pub struct World {
     members: u32,
     stores: u32,
     limits: Limits,
+    /// The places behind those of raw keys.
+    further_places: Vec<Bytes>,
     /// How many voters a region has at least when an operator removes one.
     least_voters: usize,
     /// What is done to the cluster from outside.
@@ -79,6 +83,7 @@ impl World {
             doors: Arc::default(),
             members,
             history: Arc::new(Mutex::new(History::new(plan.places))),
+            transactions: Arc::default(),
             root: root.to_owned(),
         };
         let operator = crate::operator::Operator::new(&around);
@@ -92,6 +97,7 @@ impl World {
             members: 0,
             stores: 0,
             limits: plan.limits,
+            further_places: crate::transactions::places(&plan.workloads),
             least_voters,
             operator,
         };
@@ -204,9 +210,18 @@ impl World {
         stores.filter(|store| region.peer_on(*store).is_none()).collect()
     }
 
+    /// The key at a place, as regions know it.
+    fn key_at(&self, place: usize) -> Bytes {
+        let mut history = self.around.history.lock();
+        match place.checked_sub(history.places()) {
+            None => history.key(place),
+            Some(further) => self.further_places[further].clone(),
+        }
+    }
+
     /// The region at a place, as its newest replica knows it.
     pub fn region_at(&self, place: usize) -> Option<Region> {
-        let key = self.around.history.lock().key(place);
+        let key = self.key_at(place);
         let region = self
             .running()
             .flat_map(|(_, store)| store.delegates().descriptors())
@@ -329,10 +344,7 @@ impl World {
                     around.journal.violated("the simulation works", error.to_string());
                 }
             }
-            Fault::Split { place } => {
-                let key = around.history.lock().key(place);
-                self.operator.split(key);
-            }
+            Fault::Split { place } => self.operator.split(self.key_at(place)),
             Fault::Merge { place } => {
                 if let Some(region) = self.region_at(place) {
                     self.operator.merge(&region);

@@ -10,7 +10,7 @@ use esker_simulator::fleet::{Fleet, Job};
 const SEEDS: u64 = 100;
 /// How often something takes effect at least, in a hundred seeds. A simulation in which it does not
 /// happen would find nothing wrong with it.
-const IN_A_HUNDRED: [(&str, u64); 24] = [
+const IN_A_HUNDRED: [(&str, u64); 35] = [
     ("crashes", 200),
     ("power lost between two steps", 40),
     ("blackouts", 40),
@@ -35,6 +35,17 @@ const IN_A_HUNDRED: [(&str, u64); 24] = [
     ("replicas altered", 10),
     ("majorities recovered", 5),
     ("placement leaders tested", 15),
+    ("commits: two phases", 250),
+    ("commits: async", 250),
+    ("commits: one phase or two", 250),
+    ("commits: pessimistic", 500),
+    ("transactions failed: Conflict", 150),
+    ("transactions unknown: dropped", 100),
+    ("snapshots read at followers", 200),
+    ("snapshots read stale", 200),
+    ("safe points set", 50),
+    ("reads failed: TxnRefused", 15),
+    ("regions among transactions", 70),
 ];
 
 fn program() -> PathBuf {

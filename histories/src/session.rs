@@ -1,0 +1,331 @@
+//! One client, which runs transactions in every way that there is and writes down what it saw.
+//!
+//! A transaction is optimistic or pessimistic, and commits in two phases, asynchronously, or in one.
+//! Now and then its coordinator is dropped. A snapshot is read by gets, a batch or a scan, now or in
+//! the past, at leaders, at followers, or stale.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_client::txn::{Snapshot, Transaction, TxnOptions};
+use esker_client::{ClientError, TxnClient};
+use esker_model::Timestamp;
+use parking_lot::Mutex;
+use rand::{RngExt as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+
+use crate::history::{History, Moment, Outcome, Record, Value, Values};
+use crate::workload::Workload;
+
+/// Short, so that the locks of a dropped coordinator soon go, and those of a slow one sometimes do.
+const LOCK_TTL: Duration = Duration::from_millis(600);
+const LOCK_WAIT: Duration = Duration::from_millis(800);
+/// The share of turns that only read.
+const READS: f64 = 0.35;
+/// The share of coordinators that are dropped, and after how many steps of a commit at most.
+const DROPPED: f64 = 0.12;
+const MAX_STEPS: u32 = 6;
+/// A read of the past goes back by so many records at most: mostly the first, sometimes the second.
+const RECENT: usize = 12;
+const LONG_AGO: usize = 400;
+/// More pairs than a workload has.
+const ALL_PAIRS: u32 = 1 << 20;
+
+/// How a snapshot is read.
+#[derive(Clone, Copy, Debug)]
+enum Way {
+    Gets,
+    Batch,
+    Scan,
+}
+
+/// One client. Any number of them may share a history.
+pub struct Session {
+    client: TxnClient,
+    history: Arc<Mutex<History>>,
+    rng: ChaCha8Rng,
+    /// The safe point of its next collection.
+    safe_point: Option<Timestamp>,
+}
+
+impl Session {
+    /// The seed decides what it does.
+    pub fn new(client: TxnClient, history: Arc<Mutex<History>>, seed: u64) -> Session {
+        Session { client, history, rng: ChaCha8Rng::seed_from_u64(seed), safe_point: None }
+    }
+
+    /// Runs one transaction, or reads one snapshot. Returns a line that says what happened.
+    pub async fn act(&mut self, workload: Workload) -> String {
+        let (done, failure) = match self.rng.random_bool(READS) {
+            true => (self.look(workload).await, "reads failed"),
+            false => (self.transact(workload).await, "transactions not begun"),
+        };
+        done.unwrap_or_else(|error| {
+            self.count(format!("{failure}: {}", kind(&error)));
+            format!("{failure}: {error}")
+        })
+    }
+
+    /// Collects garbage up to the end of its last collection. So the caller's pause between two of
+    /// them is how far the safe point is behind. Returns a line that says what happened.
+    pub async fn collect(&mut self) -> String {
+        let line = match self.safe_point {
+            None => "nothing to collect".to_owned(),
+            Some(safe_point) => match self.client.gc(safe_point).await {
+                Ok(_) => {
+                    self.count("safe points set");
+                    format!("the safe point is {safe_point}")
+                }
+                Err(error) => {
+                    self.count(format!("safe points not set: {}", kind(&error)));
+                    format!("no safe point at {safe_point}: {error}")
+                }
+            },
+        };
+        self.safe_point = self.client.timestamp().await.ok();
+        line
+    }
+
+    /// Resolves all locks, and reads every key that anybody tried to write. To be called when all
+    /// other sessions have ended.
+    ///
+    /// # Errors
+    /// When the cluster does not do it.
+    pub async fn conclude(&mut self) -> Result<(), ClientError> {
+        let (began, now) = self.now().await?;
+        self.client.resolve_locks(now).await?;
+        for workload in Workload::ALL {
+            let mut keys: Vec<String> = {
+                let history = self.history.lock();
+                history.of(workload).flat_map(|record| record.writes.keys().cloned()).collect()
+            };
+            if keys.is_empty() {
+                continue;
+            }
+            keys.extend(workload.keys());
+            keys.sort();
+            keys.dedup();
+            for way in [Way::Batch, Way::Scan] {
+                let record = self.record(workload, began, now);
+                self.read(record, &self.client.snapshot(now), &keys, way).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn count(&self, what: impl Into<String>) {
+        self.history.lock().count(what);
+    }
+
+    fn record(&self, workload: Workload, began: Moment, start_ts: Timestamp) -> Record {
+        Record::new(self.history.lock().fresh_id(), workload, began, start_ts)
+    }
+
+    /// A new timestamp, and a moment before it was asked for.
+    async fn now(&self) -> Result<(Moment, Timestamp), ClientError> {
+        let began = self.history.lock().now();
+        let now = self.client.timestamp().await?;
+        let mut history = self.history.lock();
+        history.newest = history.newest.max(now);
+        Ok((began, now))
+    }
+
+    /// The same of the past: the start of a transaction, its commit, or just before its commit.
+    fn past(&mut self) -> Option<(Moment, Timestamp)> {
+        let history = self.history.lock();
+        let reach = if self.rng.random_bool(0.8) { RECENT } else { LONG_AGO };
+        let back = self.rng.random_range(0..reach);
+        let record = history.records.iter().rev().take(back + 1).next_back()?;
+        let at = match (record.outcome, self.rng.random_range(0..3)) {
+            (Outcome::Committed(commit_ts), 0) => commit_ts,
+            (Outcome::Committed(commit_ts), 1) => commit_ts.previous(),
+            _ => record.start_ts,
+        };
+        // A commit timestamp that a store has calculated may be one that placement has yet to give out.
+        (at <= history.newest).then_some((record.began, at))
+    }
+
+    /// Reads all keys of a workload.
+    async fn look(&mut self, workload: Workload) -> Result<String, ClientError> {
+        let place = ["at leaders", "at followers", "stale"][self.rng.random_range(0..3)];
+        let of_the_past = self.rng.random_bool(if place == "stale" { 0.8 } else { 0.25 });
+        let (began, at) = match self.past().filter(|_| of_the_past) {
+            Some(past) => past,
+            None => self.now().await?,
+        };
+        let snapshot = match place {
+            "at followers" => self.client.snapshot(at).on_followers(),
+            "stale" => self.client.snapshot(at).stale(),
+            _ => self.client.snapshot(at),
+        };
+        // A scan of lists would have all that there ever were.
+        let ways = if workload == Workload::Append { 2 } else { 3 };
+        let way = [Way::Gets, Way::Batch, Way::Scan][self.rng.random_range(0..ways)];
+        let keys = workload.keys_after(self.history.lock().appends);
+        let line = self.read(self.record(workload, began, at), &snapshot, &keys, way).await?;
+        self.count(format!("snapshots read {place}"));
+        Ok(format!("{line} ({way:?} {place})"))
+    }
+
+    async fn read(
+        &self,
+        record: Record,
+        snapshot: &Snapshot,
+        keys: &[String],
+        way: Way,
+    ) -> Result<String, ClientError> {
+        let mut pairs = Vec::new();
+        match way {
+            Way::Gets => {
+                for key in keys {
+                    let found = snapshot.get(key.clone()).await?;
+                    pairs.extend(found.map(|found| (key.clone().into(), found)));
+                }
+            }
+            Way::Batch => pairs = snapshot.batch_get(keys.to_vec()).await?,
+            Way::Scan => {
+                let (start, end) = record.workload.range();
+                pairs = snapshot.scan(start, end, ALL_PAIRS).await?;
+                if !pairs.is_sorted() {
+                    self.history.lock().nonsense.push(format!("a scan is out of order: {record}"));
+                }
+            }
+        }
+        let record = Record { reads: self.values(keys, pairs), outcome: Outcome::Read, ..record };
+        let line = record.to_string();
+        self.history.lock().end(record);
+        Ok(line)
+    }
+
+    /// What an answer says of the keys that were asked for.
+    fn values(&self, keys: &[String], pairs: Vec<(Bytes, Bytes)>) -> Values {
+        let mut values: Values = keys.iter().map(|key| (key.clone(), None)).collect();
+        for (key, bytes) in pairs {
+            let key = String::from_utf8_lossy(&key);
+            match (values.get_mut(&*key), Value::decode(&bytes)) {
+                (Some(place @ None), Some(value)) => *place = Some(value),
+                _ => self.history.lock().nonsense.push(format!("{key} = {bytes:?}, of {keys:?}")),
+            }
+        }
+        values
+    }
+
+    async fn transact(&mut self, workload: Workload) -> Result<String, ClientError> {
+        let (commit, async_commit, one_phase) = [
+            ("two phases", false, false),
+            ("async", true, false),
+            ("one phase or two", false, true),
+            ("one phase or async", true, true),
+        ][self.rng.random_range(0..4)];
+        let pessimistic = self.rng.random_bool(0.5);
+        let options = TxnOptions {
+            pessimistic,
+            async_commit,
+            one_phase,
+            causal: self.rng.random_bool(0.25),
+            lock_ttl: LOCK_TTL,
+            lock_wait: LOCK_WAIT,
+        };
+        let began = self.history.lock().now();
+        let mut txn = self.client.begin(options).await?;
+        let mut record = self.record(workload, began, txn.start_ts());
+        record.is_pessimistic = pessimistic;
+        let steps = self.rng.random_bool(DROPPED).then(|| self.rng.random_range(0..=MAX_STEPS));
+        let ended = match self.work(&mut txn, &mut record).await {
+            Ok(()) => within_steps(steps, txn.commit()).await,
+            Err(error) => {
+                // What it cannot take back, others resolve.
+                let _ = txn.rollback().await;
+                Some(Err(error))
+            }
+        };
+        let counted;
+        (record.outcome, counted) = match &ended {
+            Some(Ok(commit_ts)) => {
+                self.count(format!("commits: {commit}"));
+                self.count(if pessimistic {
+                    "commits: pessimistic"
+                } else {
+                    "commits: optimistic"
+                });
+                (Outcome::Committed(*commit_ts), format!("committed: {}", workload.name()))
+            }
+            Some(Err(ClientError::OutcomeUnknown { .. })) => {
+                (Outcome::Unknown, "unknown: no answer".to_owned())
+            }
+            Some(Err(error)) => (Outcome::Failed, format!("failed: {}", kind(error))),
+            None => (Outcome::Unknown, "unknown: dropped".to_owned()),
+        };
+        let line = match ended {
+            Some(Err(error)) => format!("{record} ({commit}): {error}"),
+            _ => format!("{record} ({commit})"),
+        };
+        self.count(format!("transactions {counted}"));
+        self.history.lock().end(record);
+        Ok(line)
+    }
+
+    /// Reads, decides, and writes: all but the commit.
+    async fn work(
+        &mut self,
+        txn: &mut Transaction,
+        record: &mut Record,
+    ) -> Result<(), ClientError> {
+        let workload = record.workload;
+        let keys = {
+            let mut history = self.history.lock();
+            history.newest = history.newest.max(record.start_ts);
+            history.appends += u64::from(workload == Workload::Append);
+            workload.keys_after(history.appends)
+        };
+        let intent = workload.intend(&keys, &mut self.rng);
+        let mut pairs = Vec::new();
+        if !record.is_pessimistic && self.rng.random_bool(0.7) {
+            pairs = txn.batch_get(intent.reads.clone()).await?;
+        } else {
+            for key in &intent.reads {
+                let found = match record.is_pessimistic {
+                    true => txn.get_for_update(key.clone()).await?,
+                    false => txn.get(key.clone()).await?,
+                };
+                pairs.extend(found.map(|found| (key.clone().into(), found)));
+            }
+        }
+        record.reads = self.values(&intent.reads, pairs);
+        record.writes = workload.decide(record.id, &intent, &record.reads);
+        for key in &intent.writes {
+            match record.writes[key].as_ref().map(Value::encode) {
+                Some(bytes) if workload == Workload::Insert => {
+                    txn.insert(key.clone(), bytes).await?
+                }
+                Some(bytes) => txn.put(key.clone(), bytes).await?,
+                None => txn.delete(key.clone()).await?,
+            }
+        }
+        record.locks.extend(intent.locks.iter().cloned());
+        txn.lock(intent.locks).await
+    }
+}
+
+/// Drops a future that is not ready after so many steps. A step lasts until it has to wait. So it is
+/// dropped at the same places of a protocol, however fast the cluster is.
+async fn within_steps<F: Future>(mut steps: Option<u32>, future: F) -> Option<F::Output> {
+    let mut future = pin!(future);
+    poll_fn(|context| {
+        if steps == Some(0) {
+            return Poll::Ready(None);
+        }
+        steps = steps.map(|steps| steps - 1);
+        future.as_mut().poll(context).map(Some)
+    })
+    .await
+}
+
+/// The name of an error's variant.
+fn kind(error: &ClientError) -> String {
+    format!("{error:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
+}

@@ -1,0 +1,158 @@
+//! Which keys a transaction reads, and what it writes then.
+//!
+//! Each workload has a few keys of its own, so that its transactions meet. None needs a first state:
+//! a key without a value stands for one.
+
+use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
+use rand_chacha::ChaCha8Rng;
+
+use crate::history::{Value, Values};
+
+/// What all keys begin with.
+pub const PREFIX: &str = "u/";
+/// What an account has at first.
+pub const OPENING_BALANCE: i64 = 100;
+/// A doctor of [`Workload::WriteSkew`] is on call at first.
+pub const ON_CALL: i64 = 1;
+pub const OFF_CALL: i64 = 0;
+/// After so many transactions that append, the lists go on under other names. So they stay short.
+const APPENDS_PER_GENERATION: u64 = 100;
+
+/// A kind of transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Workload {
+    /// Moves money between two accounts. The sum stays.
+    Bank,
+    /// Appends to some lists, and reads others. A list shows the order of all its writes.
+    Append,
+    /// Raises one counter, and looks at no other. No two readers see two of these in opposite orders.
+    LongFork,
+    /// Raises one counter above all. What begins after a commit has returned sees it.
+    Monotonic,
+    /// Writes some keys without a look at them, and reads others.
+    Register,
+    /// Inserts keys that have no value, and deletes those that have one.
+    Insert,
+    /// One of two doctors goes off call if the other one is on call. Both may go at once.
+    WriteSkew,
+    /// The same with a lock on the other doctor's key. One always stays.
+    LockedSkew,
+}
+
+/// The keys of one transaction.
+pub(crate) struct Intent {
+    pub reads: Vec<String>,
+    pub writes: Vec<String>,
+    pub locks: Vec<String>,
+}
+
+impl Workload {
+    pub const ALL: [Workload; 8] = [
+        Workload::Bank,
+        Workload::Append,
+        Workload::LongFork,
+        Workload::Monotonic,
+        Workload::Register,
+        Workload::Insert,
+        Workload::WriteSkew,
+        Workload::LockedSkew,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Workload::Bank => "bank",
+            Workload::Append => "append",
+            Workload::LongFork => "long fork",
+            Workload::Monotonic => "monotonic",
+            Workload::Register => "register",
+            Workload::Insert => "insert",
+            Workload::WriteSkew => "write skew",
+            Workload::LockedSkew => "locked skew",
+        }
+    }
+
+    /// How many keys it has at a time.
+    pub fn width(self) -> usize {
+        match self {
+            Workload::Bank => 6,
+            Workload::WriteSkew | Workload::LockedSkew => 2,
+            _ => 4,
+        }
+    }
+
+    /// The first key of its range, and the first behind it.
+    pub fn range(self) -> (String, String) {
+        (format!("{PREFIX}{}/", self.name()), format!("{PREFIX}{}0", self.name()))
+    }
+
+    /// Its keys at the beginning, in their order. A region may be split at each.
+    pub fn keys(self) -> Vec<String> {
+        self.keys_after(0)
+    }
+
+    /// Its keys after so many transactions that append.
+    pub(crate) fn keys_after(self, appends: u64) -> Vec<String> {
+        let (start, _) = self.range();
+        let key = |place| match self {
+            Workload::Append => format!("{start}{place}/{}", appends / APPENDS_PER_GENERATION),
+            _ => format!("{start}{place}"),
+        };
+        (0..self.width()).map(key).collect()
+    }
+
+    /// The number that a key stands for, with this value or without one.
+    pub fn number(self, value: Option<&Value>) -> i64 {
+        let first = match self {
+            Workload::Bank => OPENING_BALANCE,
+            Workload::WriteSkew | Workload::LockedSkew => ON_CALL,
+            _ => 0,
+        };
+        value.and_then(|value| value.numbers.last().copied()).unwrap_or(first)
+    }
+
+    /// Chooses among its keys. They come in any order, so that pessimistic transactions deadlock.
+    pub(crate) fn intend(self, keys: &[String], rng: &mut ChaCha8Rng) -> Intent {
+        let (written, more) = (rng.random_range(1..=3), rng.random_range(0..=1));
+        let mut drawn: Vec<String> = keys.sample(rng, keys.len()).cloned().collect();
+        let first = |count: usize| drawn[..count].to_vec();
+        let (reads, writes) = match self {
+            Workload::Bank => (first(2), first(2)),
+            Workload::Append => (first(written + more), first(written)),
+            Workload::LongFork => (first(1), first(1)),
+            Workload::Register => (drawn[written..written + more].to_vec(), first(written)),
+            Workload::Insert => (first(written), first(written)),
+            Workload::Monotonic | Workload::WriteSkew | Workload::LockedSkew => {
+                (drawn.clone(), first(1))
+            }
+        };
+        let locks = if self == Workload::LockedSkew { drawn.split_off(1) } else { Vec::new() };
+        Intent { reads, writes, locks }
+    }
+
+    /// What the transaction `id` writes, when it has found `found`.
+    pub(crate) fn decide(self, id: u64, intent: &Intent, found: &Values) -> Values {
+        let (own, amount) = (id.cast_signed(), 1 + id.cast_signed() % 9);
+        let all = || found.values().map(|value| self.number(value.as_ref()));
+        let write = |(nth, key): (usize, &String)| {
+            let before = found.get(key).and_then(Option::as_ref);
+            let number = self.number(before);
+            let numbers = match self {
+                Workload::Bank => vec![if nth == 0 { number - amount } else { number + amount }],
+                Workload::Append => {
+                    let list = before.iter().flat_map(|before| &before.numbers);
+                    list.copied().chain([own]).collect()
+                }
+                Workload::LongFork => vec![number + 1],
+                Workload::Monotonic => vec![all().max().unwrap_or(0) + 1],
+                Workload::Insert if before.is_some() => return (key.clone(), None),
+                Workload::Register | Workload::Insert => vec![own],
+                Workload::WriteSkew | Workload::LockedSkew => {
+                    vec![if all().all(|doctor| doctor == ON_CALL) { OFF_CALL } else { ON_CALL }]
+                }
+            };
+            (key.clone(), Some(Value { writer: id, numbers }))
+        };
+        intent.writes.iter().enumerate().map(write).collect()
+    }
+}

@@ -1,0 +1,38 @@
+//! Actors that run transactions, and the one that collects their garbage: see [`crate::transactions`].
+
+use std::time::Duration;
+
+use esker_client::TxnClient;
+use esker_histories::{Session, Workload};
+use rand::RngExt as _;
+
+use super::Client;
+
+impl Client<'_> {
+    fn session(&mut self) -> &mut Session {
+        self.session.get_or_insert_with(|| {
+            let history = self.work.around.transactions.clone();
+            Session::new(TxnClient::new(self.client.clone()), history, self.rng.random())
+        })
+    }
+
+    pub(super) async fn transact(&mut self, workload: Workload, pause_ms: u64) {
+        let line = self.session().act(workload).await;
+        self.note(line);
+        let pause = self.rng.random_range(0..=pause_ms);
+        self.pause(pause).await;
+    }
+
+    pub(super) async fn collect(&mut self, pause_ms: u64) {
+        let line = self.session().collect().await;
+        self.note(line);
+        self.pause(pause_ms).await;
+    }
+
+    /// Ends early when the actor is told to stop.
+    async fn pause(&self, ms: u64) {
+        let mut stopped = self.work.stopped.clone();
+        let _ =
+            tokio::time::timeout(Duration::from_millis(ms), stopped.wait_for(|stop| *stop)).await;
+    }
+}

@@ -1,0 +1,57 @@
+//! The transactions of a plan, and what operators do to their regions. They are drawn by themselves.
+
+use std::ops::Range;
+
+use esker_histories::Workload;
+use rand::{RngExt as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+
+use super::{Actor, LENGTH_MS, PEACE_MS, Plan};
+use crate::fault::Fault;
+
+/// Enough for two to meet while a third one reads.
+const ACTORS: usize = 3;
+
+impl Plan {
+    /// Adds one workload to half of the plans, which then take a third longer. Its regions are split,
+    /// merged and moved.
+    pub(super) fn transact(&mut self, seed: u64) {
+        let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x7a45);
+        if rng.random_bool(0.5) {
+            return;
+        }
+        let places = self.add_workload(rng, 100);
+        for _ in 0..rng.random_range(2..8) {
+            let at = rng.random_range(PEACE_MS..LENGTH_MS);
+            let (place, choice) = (rng.random_range(places.clone()), rng.random_range(0..1_000));
+            let fault = match rng.random_range(0..7) {
+                0 => Fault::Split { place },
+                1 | 2 => Fault::Merge { place },
+                3 if self.stores > 3 => Fault::MoveReplicas { place, choice },
+                _ => Fault::Transfer { place, choice },
+            };
+            self.faults.push((at, fault));
+        }
+    }
+
+    /// Adds a slow one to a plan that lasts for minutes. Its regions are left alone once they are split.
+    pub(super) fn transact_at_peace(&mut self, seed: u64) {
+        self.add_workload(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x7a45), 1_500);
+    }
+
+    /// Returns the places of its keys.
+    fn add_workload(&mut self, rng: &mut ChaCha8Rng, pause_ms: u64) -> Range<usize> {
+        let workload = Workload::ALL[rng.random_range(0..Workload::ALL.len())];
+        self.workloads.push(workload);
+        let mut actors = vec![Actor::Transact { workload, pause_ms }; ACTORS];
+        if rng.random_bool(0.6) {
+            actors.push(Actor::Collect { pause_ms: pause_ms + rng.random_range(500..4_000) });
+        }
+        self.actors.extend((self.actors.len()..).zip(actors));
+        let places = self.places..self.places + crate::transactions::places(&self.workloads).len();
+        for at in [2_200, 2_600] {
+            self.faults.push((at, Fault::Split { place: rng.random_range(places.clone()) }));
+        }
+        places
+    }
+}

@@ -1,0 +1,87 @@
+//! Transactions beside everything else: where their keys are, and what must be so of them at the end.
+//!
+//! The workloads and the checkers are those of `esker_histories`. Plans in which data is lost on purpose
+//! have no transactions: nobody promises that one is whole when a part of it is lost.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_client::{KvClient, TxnClient};
+use esker_engine::Cf;
+use esker_histories::check::{self, invariants};
+use esker_histories::workload::PREFIX;
+use esker_histories::{Session, Workload};
+use esker_model::memcomparable;
+
+use crate::history::{short, text};
+use crate::network::{CLIENTS, Host};
+use crate::operator::connect;
+use crate::settle::Regions;
+use crate::world::{Surroundings, World};
+
+/// Who resolves the last locks.
+const HOST: Host = Host(CLIENTS + 99);
+/// How long a request may take then.
+const SERVED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Where operators split and what they move: each key as it is stored. The last one of a workload
+/// comes once more with something behind it. That is among its versions, where no region may end.
+pub fn places(workloads: &[Workload]) -> Vec<Bytes> {
+    let mut places = Vec::new();
+    for workload in workloads {
+        places.extend(workload.keys().iter().map(|key| memcomparable::encode(key.as_bytes())));
+        let among = places.last().map(|last| Bytes::from([last, &b"\xf9\xd0"[..]].concat()));
+        places.extend(among);
+    }
+    places
+}
+
+/// Resolves all locks, and reads every key for the history.
+pub async fn conclude(world: &mut World) {
+    let around = world.around.clone();
+    if around.transactions.lock().records.is_empty() {
+        return;
+    }
+    let concluding = async {
+        let client = KvClient::new(connect(&around, HOST).await, []).with_deadline(SERVED_WITHIN);
+        Session::new(TxnClient::new(client), around.transactions.clone(), 0).conclude().await
+    };
+    if let Err(error) = world.drive(concluding).await {
+        around.journal.violated("every lock can be resolved", error.to_string());
+    }
+}
+
+/// Looks at a cluster at rest after [`conclude`]: no store has a lock, and each key is in one region.
+pub fn inspect(world: &World, regions: &Regions) {
+    let journal = &world.around.journal;
+    for (host, store) in world.running() {
+        let view = store.engine().snapshot();
+        let mut locks = view.iter(Cf::Lock, b"", None);
+        locks.seek_to_first();
+        if !matches!(locks.valid(), Ok(false)) {
+            let what = format!("{host} has one on {}", short(locks.key()));
+            journal.violated("every lock can be resolved", what);
+        }
+    }
+    let starts = regions.iter().map(|region| region.range.start());
+    for start in starts.filter(|start| start.starts_with(PREFIX.as_bytes())) {
+        journal.count("regions among transactions");
+        if memcomparable::length(start).is_some_and(|length| length < start.len()) {
+            journal.violated("no region ends among the versions of a key", text(start));
+        }
+    }
+}
+
+/// Has the history checked, and counts what happened in it.
+pub fn check(around: &Surroundings) {
+    let (history, journal) = (around.transactions.lock(), &around.journal);
+    if let Err(violation) = check::all(&history) {
+        journal.violated(violation.promise, violation.what);
+    }
+    for (what, count) in &history.counts {
+        journal.count_times(what, *count);
+    }
+    for _ in invariants::skews(&history, Workload::WriteSkew) {
+        journal.count("write skews seen");
+    }
+}
