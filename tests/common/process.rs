@@ -36,6 +36,19 @@ fn program_with(program: &str, arguments: &[&str]) -> Command {
     command
 }
 
+/// Compiles a file of C in `tests/` to a library in `directory`, which a node can be started with. The
+/// compiler is the one that the build needs as well.
+pub async fn library(source: &str, directory: &Path) -> PathBuf {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(source);
+    let library = directory.join(source.file_name().expect("a file")).with_extension("so");
+    let mut compiler = Command::new("sh");
+    // `CC` may hold options, too.
+    compiler.args(["-c", "${CC:-cc} -O1 -shared -fPIC -o \"$0\" \"$1\" -ldl"]);
+    let compiled = compiler.arg(&library).arg(source).output().await.expect("there is a shell");
+    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+    library
+}
+
 /// A server that runs until it is killed.
 pub struct Process {
     child: Child,

@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::common::eventually;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::process::{PATIENCE, Process, free_address, library};
 use crate::disk::{self, Disk};
 
 pub const NODES: usize = 3;
@@ -96,7 +96,7 @@ impl Cluster {
         let config = root.path().join("settings");
         fs::write(&config, settings).expect("they are written");
         let library = match disk::CAN_BE_HELD_UP {
-            true => Some(disk::library(root.path()).await),
+            true => Some(library("force/disk.c", root.path()).await),
             false => None,
         };
         let addresses: Vec<String> = (0..NODES).map(|_| free_address()).collect();

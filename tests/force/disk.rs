@@ -5,8 +5,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::process::Command;
-
 use crate::common::eventually;
 use crate::common::process::PATIENCE;
 
@@ -15,18 +13,6 @@ pub const CAN_BE_HELD_UP: bool = cfg!(all(target_os = "linux", target_env = "gnu
 
 /// The name of the threads on which RocksDB compacts. Its flushes have other ones.
 const COMPACTIONS: &str = "rocksdb:low";
-
-/// Compiles the library, with the compiler that the build needs as well.
-pub async fn library(directory: &Path) -> PathBuf {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/force/disk.c");
-    let library = directory.join("disk.so");
-    let mut compiler = Command::new("sh");
-    // `CC` may hold options, too.
-    compiler.args(["-c", "${CC:-cc} -O1 -shared -fPIC -o \"$0\" \"$1\""]).arg(&library).arg(source);
-    let compiled = compiler.output().await.expect("there is a shell");
-    assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
-    library
-}
 
 /// The disk of one node.
 pub struct Disk {
