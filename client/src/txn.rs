@@ -32,6 +32,7 @@ mod transaction;
 mod walk;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -118,12 +119,14 @@ impl Default for TxnOptions {
 pub struct TxnClient {
     kv: KvClient,
     background: Arc<background::Background>,
+    /// The latest timestamp that placement has given to this client.
+    latest: Arc<AtomicU64>,
 }
 
 impl TxnClient {
     /// A client that reaches the stores as `kv` does, with its deadline for each request.
     pub fn new(kv: KvClient) -> Self {
-        TxnClient { kv, background: Arc::default() }
+        TxnClient { kv, background: Arc::default(), latest: Arc::default() }
     }
 
     /// The client that carries the requests.
@@ -133,7 +136,18 @@ impl TxnClient {
 
     /// A timestamp from placement. A snapshot at it contains every commit that has returned.
     pub async fn timestamp(&self) -> Result<Timestamp, ClientError> {
-        self.kv.placement().tso(1).await
+        let now = self.kv.placement().tso(1).await?;
+        self.latest.fetch_max(now.0, Relaxed);
+        Ok(now)
+    }
+
+    /// Has placement get past a timestamp that is to be read at. That of a commit may be the one which placement
+    /// hands out next, and another transaction could still commit at it.
+    async fn pass(&self, at: Timestamp) -> Result<(), ClientError> {
+        if at.0 > self.latest.load(Relaxed) && at != Timestamp::MAX {
+            Box::pin(self.timestamp()).await?;
+        }
+        Ok(())
     }
 
     /// Begins a transaction that finds its conflicts when it commits.

@@ -143,3 +143,20 @@ async fn a_transaction_that_ends_in_any_way_holds_nothing() -> Outcome {
     world.stop().await;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_was_locked_past_a_newer_version_is_read_as_that_version() {
+    let world = World::start().await;
+    let keys = spread("past");
+    world.write(&keys, "old").await;
+    let mut txn = world.client.begin_pessimistic().await.expect("it begins");
+    world.write(&keys[..2], "new").await;
+    world.client.delete(keys[1].clone()).await.expect("it is deleted");
+    txn.lock(keys.clone()).await.expect("it has read nothing");
+    for (key, value) in keys.iter().zip([some("new"), None, some("old")]) {
+        assert_eq!(txn.get(key.clone()).await.expect("it is read"), value);
+    }
+    txn.commit().await.expect("it commits");
+    assert_eq!(world.read(&keys).await, [some("new"), None, some("old")]);
+    world.stop().await;
+}

@@ -63,7 +63,7 @@ impl KvClient {
         &self,
         mut left: Vec<T>,
         key: fn(&T) -> &Bytes,
-        size: fn(&T) -> usize,
+        size: impl Fn(&T) -> usize + Copy,
         make: impl Fn(Vec<T>) -> R,
     ) -> Spread<T, R::Response> {
         let mut done = Spread { answered: Vec::new(), lost: Vec::new(), error: None };
@@ -148,7 +148,7 @@ impl KvClient {
         left: &mut Vec<T>,
         lost: &mut Vec<Part<T>>,
         key: fn(&T) -> &Bytes,
-        size: fn(&T) -> usize,
+        size: impl Fn(&T) -> usize + Copy,
     ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
         let mut parts = Vec::new();
         for Part { items, fence } in &*lost {
@@ -172,7 +172,7 @@ impl KvClient {
         items: &[T],
         fence: &Fence,
         key: fn(&T) -> &Bytes,
-        size: fn(&T) -> usize,
+        size: impl Fn(&T) -> usize + Copy,
     ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
         let mut parts: Vec<(Arc<Route>, Part<T>)> = Vec::new();
         let mut bytes = 0;

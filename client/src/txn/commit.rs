@@ -40,8 +40,9 @@ pub const MAX_ASYNC_KEYS: usize = 256;
 /// The bytes of those keys together.
 pub const MAX_ASYNC_KEY_BYTES: usize = 4 << 10;
 
-/// Keys of the primary's region that are committed in one request with it.
-const MAX_KEYS_WITH_PRIMARY: usize = 256;
+/// Keys of the primary's region that are committed in one request with it. A store carries out
+/// 200 as one entry. After an error for a later key, the primary would be committed all the same.
+const MAX_KEYS_WITH_PRIMARY: usize = 128;
 
 pub(super) struct Commit<'a> {
     client: &'a TxnClient,
@@ -185,7 +186,9 @@ impl<'a> Commit<'a> {
         loop {
             let is_retry = !progress.doubted.is_empty();
             let request = |mutations| self.first_phase(mutations, least, is_retry);
-            let size = |mutation: &Mutation| key_size(&mutation.key) + mutation.value.len();
+            let size = |mutation: &Mutation| {
+                key_size(&mutation.key) + mutation.value.len() + self.primary.len()
+            };
             let spread = self.client.kv.spread(left, |mutation| &mutation.key, size, request).await;
             let locks;
             (left, locks) = self.note_prewrites(spread, progress)?;

@@ -58,6 +58,10 @@ pub(super) struct Locks {
     pub(super) held: BTreeMap<Bytes, Timestamp>,
     /// Keys that were asked for, and may or may not be locked.
     doubted: Vec<Bytes>,
+    /// A key that is locked past a newer version, whose value could not be read.
+    unread: Option<Bytes>,
+    /// Whether `for_update` is that of a commit, which placement may not have handed out yet.
+    is_ahead: bool,
     /// The key at which the transaction gave way in a deadlock.
     gave_way: Option<Bytes>,
     heartbeat: Option<JoinHandle<Infallible>>,
@@ -79,6 +83,8 @@ impl Locks {
             primary: None,
             held: BTreeMap::new(),
             doubted: Vec::new(),
+            unread: None,
+            is_ahead: false,
             gave_way: None,
             heartbeat: None,
         }
@@ -90,7 +96,7 @@ impl Locks {
 
     /// Fails if the transaction cannot commit any more.
     pub(super) fn check(&self) -> Result<(), ClientError> {
-        let (key, reason) = match (&self.gave_way, self.doubted.first()) {
+        let (key, reason) = match (&self.gave_way, self.doubted.first().or(self.unread.as_ref())) {
             (Some(key), _) => (key, "it gave way in a deadlock"),
             (None, Some(key)) => (key, "a request for a lock was not answered"),
             (None, None) => return Ok(()),
@@ -130,6 +136,25 @@ impl Locks {
         self.acquire(vec![key], since, true, &mut Patience::new(self.options.lock_wait)).await
     }
 
+    /// The newest values of those of the keys that are locked, and may have changed since the start.
+    pub(super) async fn read_newer(
+        &mut self,
+        mut keys: Vec<Bytes>,
+    ) -> Result<BTreeMap<Bytes, Option<Bytes>>, ClientError> {
+        keys.retain(|key| self.held.get(key).is_some_and(|as_of| *as_of > self.start));
+        let mut values: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), None)).collect();
+        if keys.is_empty() || self.unread.is_some() {
+            return Ok(BTreeMap::new());
+        }
+        // Until this call returns, because it may be dropped.
+        self.unread = keys.first().cloned();
+        let now = self.client.snapshot(self.client.timestamp().await?);
+        values
+            .extend(now.batch_get(keys).await?.into_iter().map(|(key, value)| (key, Some(value))));
+        self.unread = None;
+        Ok(values)
+    }
+
     /// Asks until all keys are locked. With `read` there is one key, whose value is returned.
     async fn acquire(
         &mut self,
@@ -164,6 +189,12 @@ impl Locks {
 
     /// Asks once for the keys that are left, and deals with what was in the way.
     async fn ask(&mut self, call: &mut Call, patience: &mut Patience) -> Result<(), ClientError> {
+        // A lock request is a read. One ahead of placement would make a store commit above the timestamp of the
+        // next transaction that begins, which would miss that commit.
+        if self.is_ahead && call.since == Since::Now {
+            self.for_update = self.for_update.max(self.client.timestamp().await?);
+            self.is_ahead = false;
+        }
         let as_of = if call.since == Since::Start { self.start } else { self.for_update };
         // The lock is written when the wait is over, and must live until the first heartbeat.
         let wait = (self.options.lock_ttl / 3).clamp(SHORTEST_WAIT, LONGEST_WAIT);
@@ -190,9 +221,10 @@ impl Locks {
             wake_up_mode: wake_up_mode.into(),
             ..Default::default()
         };
+        let size = |key: &Bytes| key_size(key) + call.primary.len();
         let asked = Instant::now();
         let Spread { answered, lost, mut error } =
-            self.client.kv.spread(keys, |key| key, key_size, request).await;
+            self.client.kv.spread(keys, |key| key, size, request).await;
         let has_queued = asked.elapsed() >= wait / 2;
         call.is_lost |= !lost.is_empty();
         let (mut locks, mut is_behind) = (Vec::new(), None);
@@ -246,6 +278,7 @@ impl Locks {
     ) -> Option<Bytes> {
         let value = match answer.results.pop() {
             Some(forced) => {
+                self.is_ahead |= forced.locked_with_conflict_ts != 0;
                 as_of = as_of.max(Timestamp(forced.locked_with_conflict_ts));
                 forced.existence.then_some(forced.value)
             }
@@ -304,6 +337,8 @@ impl TxnClient {
         ttl: Duration,
     ) -> Infallible {
         let began = Instant::now();
+        let pause = (ttl / 3).clamp(LEAST_BEAT, MAX_LOCK_LIFE);
+        let mut next = began + pause;
         let beat = async || {
             // By placement's clock, as those who meet the lock will judge it.
             let age = self.timestamp().await?.physical().saturating_sub(start.physical());
@@ -316,8 +351,13 @@ impl TxnClient {
             self.kv.ask(&primary, request).await.map(|_| ())
         };
         while began.elapsed() < MAX_LOCK_LIFE && !broken!(HeartbeatKeepsLocks) {
-            tokio::time::sleep((ttl / 3).clamp(LEAST_BEAT, MAX_LOCK_LIFE)).await;
-            note(start, Box::pin(beat()).await);
+            tokio::time::sleep_until(next).await;
+            next = Instant::now() + pause;
+            // One that is repeated for long would ask for a time that is over when it arrives.
+            if let Ok(ended) = tokio::time::timeout(pause.max(LONGEST_WAIT), Box::pin(beat())).await
+            {
+                note(start, ended);
+            }
         }
         std::future::pending().await
     }

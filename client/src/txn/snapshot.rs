@@ -64,7 +64,7 @@ impl Snapshot {
     /// A key's value; `None` if there is none. A value may be empty.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
-        let mut read = Read::new(self, GetRequest::CALL);
+        let mut read = self.begin(GetRequest::CALL).await?;
         loop {
             let request = GetRequest {
                 context: Some(read.context.clone()),
@@ -90,7 +90,7 @@ impl Snapshot {
         left.sort_unstable();
         left.dedup();
         let mut pairs = Vec::with_capacity(left.len());
-        let mut read = Read::new(self, BatchGetRequest::CALL);
+        let mut read = self.begin(BatchGetRequest::CALL).await?;
         while !left.is_empty() {
             let request = |keys| BatchGetRequest {
                 context: Some(read.context.clone()),
@@ -141,10 +141,18 @@ impl Snapshot {
         self.walk(Walk::new(from.into(), to.into(), true), limit).await
     }
 
+    async fn begin(&self, call: &'static str) -> Result<Read<'_>, ClientError> {
+        // A stale read needs no placement, and a closed timestamp is one that it has handed out.
+        if !self.stale {
+            self.client.pass(self.at).await?;
+        }
+        Ok(Read::new(self, call))
+    }
+
     pub(super) async fn walk(&self, mut walk: Walk, limit: u32) -> Result<Vec<Pair>, ClientError> {
         let kv = &self.client.kv;
         let mut pairs: Vec<Pair> = Vec::new();
-        let mut read = Read::new(self, ScanRequest::CALL);
+        let mut read = self.begin(ScanRequest::CALL).await?;
         while (pairs.len() as u32) < limit {
             let wanted = (limit - pairs.len() as u32).min(kv.scan_page);
             let request = || ScanRequest {

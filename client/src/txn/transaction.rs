@@ -157,7 +157,8 @@ impl Transaction {
     ///
     /// A pessimistic transaction waits for their locks now. If it has read its snapshot before, and
     /// a key has changed since, it fails with [`ClientError::Conflict`]: what it writes may depend on
-    /// what it has read. [`get_for_update`](Self::get_for_update) never fails so.
+    /// what it has read. [`get_for_update`](Self::get_for_update) never fails so. If it has not
+    /// read before, its later reads of these keys return their newest values.
     ///
     /// After [`ClientError::Conflict`] and [`ClientError::LockWaitTimeout`] the transaction may go
     /// on, and some of the keys may be locked. After [`ClientError::Deadlock`] it is rolled back. It
@@ -169,7 +170,16 @@ impl Transaction {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
         let since = self.unchanged_since();
         if let Some(locks) = &mut self.locks {
-            return Box::pin(locks.take(keys, since)).await;
+            let taken = Box::pin(locks.take(keys.clone(), since)).await;
+            // The snapshot's value of a key that was locked past a newer version must not be read: a write that
+            // depends on it would lose an update.
+            let is_unread =
+                |key: &Bytes| self.entries.get(key).is_none_or(|entry| entry.value.is_none());
+            let keys = keys.into_iter().filter(is_unread).collect();
+            for (key, value) in Box::pin(locks.read_newer(keys)).await? {
+                self.entries.entry(key).or_default().value = Some(value);
+            }
+            return taken;
         }
         for key in keys {
             self.entries.entry(key).or_default();
@@ -263,8 +273,9 @@ impl Transaction {
     }
 
     async fn write(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), ClientError> {
-        if self.locks.is_some() {
-            self.lock([key.clone()]).await?;
+        let since = self.unchanged_since();
+        if let Some(locks) = &mut self.locks {
+            Box::pin(locks.take(vec![key.clone()], since)).await?;
         }
         let entry = self.entries.entry(key).or_default();
         (entry.value, entry.is_written) = (Some(value), true);
