@@ -218,11 +218,14 @@ impl Storage {
                 reply!(TxnHeartBeat, commands::heart_beat::heart_beat(&self, request))
             }
             Request::CheckTxnStatus(request) => {
-                reply!(CheckTxnStatus, commands::check_txn_status::check_txn_status(&self, request, caller))
+                reply!(
+                    CheckTxnStatus,
+                    commands::check_txn_status::check_txn_status(&self, request, caller)
+                )
             }
             Request::CheckSecondaryLocks(request) => reply!(
                 CheckSecondaryLocks,
-                commands::check_secondary_locks::check_secondary_locks(&self, request, caller)
+                commands::check_secondary_locks::check_secondary_locks(&self, request)
             ),
             Request::ResolveLock(request) => {
                 reply!(ResolveLock, commands::resolve_lock::resolve_lock(&self, request))

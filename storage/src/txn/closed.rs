@@ -137,7 +137,7 @@ impl Storage {
     }
 
     /// Has `target` lead to this replica's own data, for a read at `ts`, and returns the replica. Returns nothing
-    /// where it leads, or is not here: then the read is an ordinary one.
+    /// where it can answer as the leader, or is not here: then the read is an ordinary one.
     ///
     /// # Errors
     /// When the timestamp is not closed here.
@@ -147,7 +147,10 @@ impl Storage {
         ts: Timestamp,
     ) -> Result<Option<PeerId>, RequestError> {
         let replica = self.store().delegates().get(target.region);
-        let Some(replica) = replica.filter(|replica| !replica.leads()) else { return Ok(None) };
+        let now = self.store().clock().now();
+        let Some(replica) = replica.filter(|replica| !replica.holds_lease(now)) else {
+            return Ok(None);
+        };
         let (region, peer) = (replica.descriptor(), replica.peer());
         if !region.epoch.is_same_range(target.context.epoch) {
             return Err(RequestError::EpochNotMatch {
@@ -162,7 +165,10 @@ impl Storage {
         // What is closed for another range says nothing of this one.
         let is_same = Arc::ptr_eq(&region, &replica.descriptor());
         if (ts > safe_ts || !is_same) && !broken!(StaleReadNeedsClosedTimestamp) {
-            return Err(RequestError::DataIsNotReady { region: region.id, peer, safe_ts });
+            return match replica.leads() {
+                true => Ok(None),
+                false => Err(RequestError::DataIsNotReady { region: region.id, peer, safe_ts }),
+            };
         }
         target.stale = Some(index);
         Ok(Some(peer))

@@ -28,8 +28,8 @@ use crate::{Storage, StorageError};
 const MAX_UNDER_WAY_BYTES: usize = 128 << 20;
 const COMMAND_BYTES: usize = 4 << 10;
 
-/// Keys of a command that must be atomic, and so cannot be divided.
-pub(super) const MAX_KEYS_PER_COMMAND: usize = 1 << 15;
+/// What each key of a command counts for at least. So a command has at most 32,768 keys.
+const LEAST_KEY_BYTES: usize = 256;
 
 /// A command with more keys decides on a thread that may be blocked.
 const FEW_KEYS: usize = 64;
@@ -117,8 +117,9 @@ impl Storage {
         needs: Needs,
     ) -> Result<OwnedSemaphorePermit, RequestError> {
         let size = needs.bytes + keys.iter().map(|key| key.stored.len()).sum::<usize>();
-        if size > MAX_COMMAND_BYTES || keys.len() > MAX_KEYS_PER_COMMAND {
-            let (size, limit) = (size.max(MAX_COMMAND_BYTES + 1) as u64, MAX_COMMAND_BYTES as u64);
+        let counted = size.max(keys.len() * LEAST_KEY_BYTES);
+        if counted > MAX_COMMAND_BYTES {
+            let (size, limit) = (counted as u64, MAX_COMMAND_BYTES as u64);
             return Err(RequestError::EntryTooLarge { region: target.region, size, limit });
         }
         let bytes = (COMMAND_BYTES + size + size_of_val(keys)) as u32;

@@ -7,10 +7,7 @@
 //! | one its pessimistic lock, its rollback, or nothing of it | no locks, and no timestamp | a protected rollback on that key, so that the answer stays true |
 
 use esker_mutants::broken;
-use esker_rpc::proto::kvrpcpb::{
-    CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, LockInfo,
-};
-use esker_rpc::service::{Caller, ScanHabit};
+use esker_rpc::proto::kvrpcpb::{CheckSecondaryLocksRequest, CheckSecondaryLocksResponse};
 
 use super::rollback::roll_back;
 use crate::txn::key::Key;
@@ -20,14 +17,10 @@ use crate::{Storage, StorageError};
 pub(crate) async fn check_secondary_locks(
     storage: &Storage,
     request: CheckSecondaryLocksRequest,
-    caller: Caller,
 ) -> Result<CheckSecondaryLocksResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let start_ts = storage.checked(target.region, request.start_version).await?;
     storage.txn().memory.raise(start_ts);
-    // `tikv-client` 0.4 does not notice that a lock is missing, and would commit the others. A lock that is of no
-    // async commit makes it roll the primary back instead.
-    let overlooks_gaps = caller.scans == ScanHabit::StopsOrWraps;
     let keys = Key::sorted(&target, &request.keys)?;
     let checked = storage.execute(target, keys, Needs::default(), move |mut work| {
         let mut locks = Vec::new();
@@ -39,20 +32,7 @@ pub(crate) async fn check_secondary_locks(
                     if broken!(MissingSecondaryIsRolledBack) {
                         work.changes.mutations.clear();
                     }
-                    let ordinary = LockInfo {
-                        key: key.plain.clone(),
-                        lock_version: start_ts.0,
-                        ..Default::default()
-                    };
-                    let locks = (commit_ts == 0 && overlooks_gaps)
-                        .then_some(ordinary)
-                        .into_iter()
-                        .collect();
-                    return Ok(CheckSecondaryLocksResponse {
-                        commit_ts,
-                        locks,
-                        ..Default::default()
-                    });
+                    return Ok(CheckSecondaryLocksResponse { commit_ts, ..Default::default() });
                 }
             }
         }

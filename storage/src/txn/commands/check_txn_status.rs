@@ -124,7 +124,7 @@ impl Check {
             return self.without_lock(work, key);
         }
         if lock.is_async && !self.forces_two_phases && !broken!(AsyncCommitDoesNotExpire) {
-            return Ok(alive(key, &self.with_all_keys(lock), Action::NoAction));
+            return Ok(alive(key, &lock, Action::NoAction));
         }
         if !lock.has_expired(self.now) {
             return Ok(self.push(work, key, lock));
@@ -137,16 +137,6 @@ impl Check {
         metrics::counter!("esker_txn_expired_total").increment(1);
         Ok(roll_back(work, key, self.start_ts, true)?
             .map_or_else(|| ended(Action::TtlExpireRollback), committed))
-    }
-
-    /// The Rust clients, when they clean up for a collection, take the commit timestamp of an async commit from its
-    /// secondaries alone. They would commit too early, and roll back a committed transaction that has one key. So
-    /// they get the primary among its secondaries, which does no other client any harm.
-    fn with_all_keys(&self, mut lock: Lock) -> Lock {
-        if (self.caller, self.now) == (Timestamp::ZERO, Timestamp::MAX) && !self.verifies_primary {
-            lock.secondaries.push(lock.primary.clone());
-        }
-        lock
     }
 
     /// Lets the caller read past the locks of a transaction that is alive, where that can commit later.
