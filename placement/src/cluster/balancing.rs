@@ -5,7 +5,7 @@ use esker_mutants::broken;
 use tracing::{info, warn};
 
 use super::{Cluster, FreshPeer};
-use crate::operator::{Operator, OperatorKind};
+use crate::operator::{Operator, OperatorKind, Step};
 use crate::schedule::moves;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::scatter::{self, ScatterError};
@@ -79,8 +79,22 @@ impl Cluster {
             return None;
         }
         let (view, removed) = (self.view(now), running.outcome(report).removed);
-        let is_lost =
-            |peer: &&Peer| view.health(peer.store).must_be_left() && !removed.contains(&peer.store);
+        // The operator may remove that replica itself. But it gets there only if no witness comes or goes first,
+        // which waits for a voter that is down.
+        let (steps, done) = running.steps();
+        let waits_for = |peer: &Peer| match steps.get(done) {
+            Some(Step::AddWitness(_) | Step::ExchangeWitness { .. }) => true,
+            Some(Step::Remove(seat)) => {
+                seat.peer != peer.id
+                    && report.region.peer(seat.peer).is_some_and(|next| next.witness)
+            }
+            _ => false,
+        };
+        let is_lost = |peer: &&Peer| {
+            let health = view.health(peer.store);
+            health.must_be_left()
+                && (!removed.contains(&peer.store) || !health.is_live() && waits_for(peer))
+        };
         let lost = report.region.peers.iter().find(is_lost)?;
         Some(format!("the replica on store {} is to be replaced first", lost.store))
     }
@@ -125,7 +139,7 @@ mod tests {
 
     use super::*;
     use crate::map::{StoreDescriptor, StoreState};
-    use crate::operator::{OperatorLimits, Status, Step, StoreLimits};
+    use crate::operator::{OperatorLimits, Status, StoreLimits};
     use crate::schedule::ScheduleConfig;
     use crate::testing::{labelled, obey, report, stores};
 
@@ -203,6 +217,25 @@ mod tests {
         let mut at: Vec<_> = region.region.peers.iter().map(|peer| peer.store.0).collect();
         at.sort_unstable();
         assert_eq!(at, [1, 2, 4]);
+    }
+
+    #[test]
+    fn a_move_that_would_replace_a_lost_voter_after_the_witness_gives_way_to_the_repair() {
+        let mut cluster = cluster(5);
+        let mut region = report(1, "", "").voters(&[1, 2, 3]).build();
+        region.region.peers[2].witness = true;
+        cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
+        let seat = |at: usize| Seat::from(region.region.peers[at]);
+        let add = Seat { peer: PeerId(800), store: StoreId(4) };
+        let steps = vec![Step::ExchangeWitness { add, remove: seat(2) }, Step::Remove(seat(1))];
+        cluster.operators.cancel(RegionId(1), "for the test", NOW);
+        let operator =
+            Operator::plan(&region, OperatorKind::Region, "for the test".into(), steps, NOW);
+        assert!(cluster.start(operator, NOW).is_some());
+        assert_eq!(cluster.is_to_be_repaired(&region, NOW), None);
+        cluster.stores.mark(StoreId(2), StoreState::Tombstone, NOW);
+        let said = cluster.is_to_be_repaired(&region, NOW);
+        assert_eq!(said.as_deref(), Some("the replica on store 2 is to be replaced first"));
     }
 
     #[test]
