@@ -4,8 +4,7 @@
 
 mod common;
 
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use common::operator::Operator;
 use common::process::{PATIENCE, Process, free_address};
-use common::{alone, eventually};
+use common::{alone, eventually, taken};
 use esker_client::{KvClient, RegionInfo};
 use esker_model::Role;
 use futures_util::future::join_all;
@@ -155,12 +154,6 @@ impl Writer {
             assert!(found == Some(value), "write {write} is lost: {key:?}");
         }
     }
-}
-
-/// What the files of a folder take of the disk. Those that vanish meanwhile take nothing.
-fn taken(folder: &Path) -> u64 {
-    let Ok(files) = std::fs::read_dir(folder) else { return 0 };
-    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks() * 512)).sum()
 }
 
 /// Looks all the time at what the logs take, and how long the requests to another region take.
