@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker::parts::{
-    self, AdminService, Audience, Cutter, Introduced, KnownStores, LateStore, MAX_WAITING_REPORTS,
-    Newcomer, ClusterLink, heartbeats,
+    self, AdminService, Audience, ClusterLink, Cutter, Introduced, KnownStores, LateStore,
+    MAX_WAITING_REPORTS, Newcomer, heartbeats,
 };
 use esker_client::PlacementClient;
 use esker_engine::{DataDir, EngineOptions, Engines, Kind};

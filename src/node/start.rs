@@ -36,11 +36,11 @@ use crate::server::founding::{self, Adoption, Candidate};
 use crate::server::health::{Health, Part};
 use crate::server::known_stores::KnownStores;
 use crate::server::late::LateStore;
+use crate::server::link::ClusterLink;
 use crate::server::member::{MemberDirectory, MemberStore};
 use crate::server::newcomer::{FoundingService, Known, LateMember};
 use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
 use crate::server::recall::{self, Recall};
-use crate::server::link::ClusterLink;
 use crate::server::traffic::Traffic;
 use crate::server::{bootstrap, heartbeats, pages, space};
 
