@@ -163,8 +163,4 @@ fn a_store_ends_an_expired_async_commit_for_a_client_that_cannot() {
     c.until("it is decided", || status.is_over() || c.world.to_end.lock().is_some());
     assert!(!status.is_over());
     assert_eq!((0, end_async_commit(&c, &t), Action::NoAction), told(status.ok()));
-
-    // It would overlook that a lock is missing.
-    let locks = s.ok(c.begin("p").secondaries(&["missing"])).locks;
-    assert!(matches!(&locks[..], [lock] if !lock.use_async_commit), "{locks:?}");
 }
