@@ -281,7 +281,10 @@ async fn split(
     let status = store.status(region).await?;
     let epoch = asked_epoch(region, request.region_epoch, &status.region)?;
     let keys = match request.keys.is_empty() {
-        false => request.keys,
+        false => {
+            esker_storage::split::check_kind(store, &status.region, &request.keys)?;
+            request.keys
+        }
         true => {
             let (handle, known) = (store.clone(), status.region.clone());
             let parts = request.parts;

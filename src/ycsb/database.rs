@@ -21,7 +21,7 @@ pub use self::tikv::TikvClient;
 /// Records are named by their keys, which are plain text.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
-    #[error("record {} is not there: run `esker ycsb load` with the same --records first", text(.key))]
+    #[error("record {} is not there: run `esker ycsb load` with the same --records and --mode first", text(.key))]
     NotFound { key: Bytes },
     #[error(
         "record {} has {found} bytes instead of {expected}: give the --fields and --value-size of the load",

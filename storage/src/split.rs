@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use esker_engine::Cf;
 use esker_model::limits::MAX_SPLIT_KEYS;
 use esker_model::{Epoch, Region, RegionId, memcomparable};
+use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
@@ -60,6 +62,31 @@ pub fn check_cuts(region: RegionId, keys: &[Bytes]) -> Result<(), RequestError> 
         let reason = format!("{} lies among the versions of a transaction's key", display_key(key));
         Err(RequestError::Split { region, reason })
     })
+}
+
+/// Checks that an operator has not named raw keys to cut a region that holds only those of transactions.
+///
+/// # Errors
+/// When that is so. Published clients would fail on the region's new bounds.
+pub fn check_kind(
+    store: &StoreHandle,
+    region: &Region,
+    keys: &[Bytes],
+) -> Result<(), RequestError> {
+    let Some(raw) = keys.iter().find(|key| memcomparable::length(key).is_none()) else {
+        return Ok(());
+    };
+    let (view, (start, end)) = (store.engine().snapshot(), bounds(&region.range));
+    let mut raw_keys = view.iter_briefly(Cf::Default, start, end);
+    raw_keys.seek_to_first();
+    if raw_keys.valid().unwrap_or(true) || !holds_records(&view, &region.range) {
+        return Ok(());
+    }
+    let reason = format!(
+        "it holds only keys of transactions, and {} is named as a raw key: add --txn",
+        display_key(raw)
+    );
+    Err(RequestError::Split { region: region.id, reason })
 }
 
 impl Storage {
