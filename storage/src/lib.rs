@@ -93,6 +93,7 @@ impl Storage {
             self.detect_deadlocks(),
             self.close_timestamps(),
             self.collect_garbage(),
+            self.return_space(),
             self.remove_expired()
         );
     }

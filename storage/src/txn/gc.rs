@@ -43,6 +43,9 @@ const AT_ONCE: usize = 4;
 /// Every so many rounds the regions are looked at although the safe point is the same: others may be led here now.
 const ROUNDS_BETWEEN_LOOKS: u64 = 10;
 
+/// After so many rounds without removals for a new safe point, a store flushes.
+const ROUNDS_BEFORE_FLUSH: u32 = 5;
+
 /// What is known of a region that was collected. While that holds, it is not read again.
 #[derive(Clone, Copy)]
 struct Collected {
@@ -104,6 +107,25 @@ impl Storage {
             let collected: Vec<_> =
                 stream::iter(due).map(collect).buffer_unordered(AT_ONCE).collect().await;
             known.extend(collected.into_iter().flatten());
+        }
+    }
+
+    /// Flushes when this store, in whatever role, has applied removals and no more come. Their space returns
+    /// only then, and deletions are too small to fill a memtable.
+    pub(crate) async fn return_space(&self) {
+        let (mut last, mut quiet) = (Timestamp::ZERO, None);
+        while self.shared.has_other_threads {
+            sleep(ROUND).await;
+            let collected = self.store().delegates().collected();
+            quiet = match std::mem::replace(&mut last, collected) == collected {
+                true => quiet.map(|rounds| rounds + 1),
+                false => Some(0),
+            };
+            if quiet.take_if(|rounds| *rounds >= ROUNDS_BEFORE_FLUSH).is_some() {
+                let engine = self.store().engine().clone();
+                // The store's own flusher meets a disk that fails, too, and reports it.
+                let _ = self.read_disk(move || engine.persist()).await;
+            }
         }
     }
 
