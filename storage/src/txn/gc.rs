@@ -114,7 +114,10 @@ impl Storage {
     /// only then, and deletions are too small to fill a memtable.
     pub(crate) async fn return_space(&self) {
         let (mut last, mut quiet) = (Timestamp::ZERO, None);
-        while self.shared.has_other_threads {
+        if !self.shared.has_other_threads {
+            return;
+        }
+        loop {
             sleep(ROUND).await;
             let collected = self.store().delegates().collected();
             quiet = match std::mem::replace(&mut last, collected) == collected {
