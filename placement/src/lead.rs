@@ -13,10 +13,11 @@ mod departures;
 mod memory;
 pub mod office;
 mod onward;
+mod turn;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,8 +29,9 @@ use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
 use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
-use tracing::{debug, warn};
+use tracing::debug;
 
+pub use self::turn::Turn;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::global_config::GlobalConfig;
@@ -40,7 +42,7 @@ use crate::rules::ChosenReplicas;
 use crate::rules::layers::Layers;
 use crate::schedule::tuning::Tuning;
 use crate::server::convert;
-use crate::state::{Fact, ReplicatedState, ServiceSafePoint, StateError};
+use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::timestamp::{TimestampError, TimestampOracle};
 
 /// How long a request waits for a window, a lease or a new leader. Less than the two seconds after
@@ -50,9 +52,6 @@ pub const PATIENCE: Duration = Duration::from_millis(1_500);
 const LEASE_POLL: Duration = Duration::from_millis(5);
 /// How soon there are timestamps again when those of this moment are used up.
 const NEXT_TIME: Duration = Duration::from_millis(1);
-/// Attempts at one durable write whose outcome is unknown. A fact does not depend on the state
-/// before it, so writing it twice in the same term has the effect of writing it once.
-const WRITE_ATTEMPTS: usize = 3;
 
 static TIMESTAMPS: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_placement_timestamps_total"));
@@ -108,6 +107,8 @@ pub struct Facts {
 
 /// One term of office.
 pub struct Lead {
+    /// Itself, for the changes that go on without their callers.
+    me: Weak<Lead>,
     pub term: u64,
     pub cluster_id: u64,
     state: Arc<dyn ReplicatedState>,
@@ -121,9 +122,8 @@ pub struct Lead {
     /// Counts the reports taken in. Lookups in a gap wait for the next one.
     heard: watch::Sender<u64>,
     bootstrapped: AtomicBool,
-    /// Held from the check of a durable change until memory shows it, so that two conflicting
-    /// changes never both pass their check.
-    pub facts: tokio::sync::Mutex<Facts>,
+    /// Read under the lock, and changed in a [`Turn`].
+    pub facts: Arc<tokio::sync::Mutex<Facts>>,
     /// The same for the pairs of etcd's protocol.
     pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
     /// Held by the task that has key spaces cut, because others would ask for the same cuts.
@@ -276,38 +276,10 @@ impl Lead {
         self.bootstrapped.store(true, Ordering::Release);
     }
 
-    /// Makes facts durable in this term. When the outcome stays unknown, memory and disk may
-    /// differ. So the term of office ends, and the next one reads the disk.
-    pub async fn commit(&self, facts: Vec<Fact>) -> Result<(), LeadError> {
-        let writes: Vec<_> = facts.into_iter().map(Fact::into_write).collect();
-        for _ in 0..WRITE_ATTEMPTS {
-            let written = tokio::select! {
-                written = self.state.write(writes.clone(), self.term) => written,
-                () = self.ended() => return Err(self.deposed()),
-            };
-            match written {
-                Ok(()) => return Ok(()),
-                Err(StateError::NotLeader { .. }) => {
-                    self.end();
-                    return Err(self.deposed());
-                }
-                Err(StateError::Unknown) => {
-                    debug!(term = self.term, "a durable write has no known outcome yet");
-                }
-            }
-        }
-        warn!(
-            term = self.term,
-            "a durable write's outcome stays unknown; the placement driver reloads its state"
-        );
-        self.end();
-        Err(self.deposed())
-    }
-
     /// Makes it durable how many replicas operators have chosen for regions, if that has changed. Those
     /// who chose hear that it is done only after this. So no later leader undoes it.
     pub async fn save_chosen(&self) -> Result<(), LeadError> {
-        let mut facts = self.facts.lock().await;
+        let facts = self.turn().await;
         let chosen = {
             let cluster = self.cluster.read();
             if cluster.config.chosen == facts.chosen || broken!(ChoiceIsDurable) {
@@ -315,15 +287,15 @@ impl Lead {
             }
             cluster.config.chosen.clone()
         };
-        self.commit(vec![Fact::ChosenReplicas(convert::chosen_message(&chosen))]).await?;
-        facts.chosen = chosen;
+        let fact = Fact::ChosenReplicas(convert::chosen_message(&chosen));
+        facts.commit(vec![fact], |_, facts| facts.chosen = chosen).await?;
         Ok(())
     }
 
     /// Makes it durable what persons have decided of the schedulers, and which stores are slow, if that has
     /// changed. A person hears that it is done only after this.
     pub async fn save_tuning(&self) -> Result<(), LeadError> {
-        let mut facts = self.facts.lock().await;
+        let facts = self.turn().await;
         let tuning = {
             let cluster = self.cluster.read();
             if cluster.config.tuning == facts.tuning || broken!(DecisionIsDurable) {
@@ -332,8 +304,8 @@ impl Lead {
             cluster.config.tuning.clone()
         };
         let (now, time_ms) = (self.clock.awake(), self.time_ms());
-        self.commit(vec![Fact::Tuning(convert::tuning_message(&tuning, now, time_ms))]).await?;
-        facts.tuning = tuning;
+        let fact = Fact::Tuning(convert::tuning_message(&tuning, now, time_ms));
+        facts.commit(vec![fact], |_, facts| facts.tuning = tuning).await?;
         Ok(())
     }
 
@@ -413,7 +385,7 @@ mod tests {
     use crate::schedule::ScheduleConfig;
     use crate::schedule::registry::Scheduler;
     use crate::server::rules;
-    use crate::state::{DurableState, Leadership, MemberInfo, Pairs, StateWrite};
+    use crate::state::{DurableState, Leadership, MemberInfo, Pairs, StateError, StateWrite};
     use crate::testing::{rule, stores};
     use crate::timestamp::{LOGICAL_LIMIT, MAX_USED_UP_MS};
 
@@ -480,7 +452,7 @@ mod tests {
     }
 
     /// A term of office with windows that are durable.
-    fn lead(state: Arc<Member>) -> Lead {
+    fn lead(state: Arc<Member>) -> Arc<Lead> {
         let clock = Arc::new(SystemClock::new());
         let mut timestamps = TimestampOracle::resume(None);
         timestamps.bound_is_durable(timestamps.wanted_bound(clock.wall_ms()).expect("the first"));
@@ -488,7 +460,8 @@ mod tests {
         let mut ids = IdAllocator::resume(None);
         ids.bound_is_durable(ids.wanted_bound().expect("the first"));
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
-        Lead {
+        Arc::new_cyclic(|me| Lead {
+            me: me.clone(),
             term: TERM,
             cluster_id: 7,
             state,
@@ -499,12 +472,12 @@ mod tests {
             cluster: RwLock::new(Cluster::new(StoreMap::default(), config, limits)),
             heard: watch::Sender::new(0),
             bootstrapped: AtomicBool::new(true),
-            facts: tokio::sync::Mutex::default(),
+            facts: Arc::default(),
             etcd: Arc::new(EtcdPairs::resume(Vec::new()).into()),
             cutting: tokio::sync::Mutex::default(),
             streams: Mutex::default(),
             ended: watch::Sender::new(false),
-        }
+        })
     }
 
     #[tokio::test(start_paused = true)]
@@ -581,7 +554,7 @@ mod tests {
     #[tokio::test]
     async fn the_next_leader_knows_the_rules() {
         let state = Member::leading();
-        let lead = Arc::new(lead(state.clone()));
+        let lead = lead(state.clone());
         lead.cluster.write().stores = stores(3, lead.clock.awake());
         let rule = rule("eu", "a", "", &[(ReplicaKind::Voter, 3, vec![])]);
         let rule = Some(convert::rules::rule_message(&rule));

@@ -17,7 +17,7 @@ pub async fn let_go(lead: &Lead) -> Result<(), LeadError> {
     if emptied.is_empty() {
         return Ok(());
     }
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     // Somebody may have decided otherwise meanwhile.
     let still = |id| lead.cluster.read().stores.get(id).is_some_and(is_leaving);
     let gone: Vec<_> = emptied.into_iter().filter(|store| still(store.id)).collect();
@@ -30,12 +30,13 @@ pub async fn let_go(lead: &Lead) -> Result<(), LeadError> {
         let nothing = convert::rules::settings_message(&StoreSettings::default());
         facts.push(Fact::StoreSettings(store.id.0, nothing));
     }
-    lead.commit(facts).await?;
+    turn.commit(facts, move |lead, _| {
     let mut cluster = lead.cluster.write();
     for store in gone {
         tracing::info!(store = %store.id, "nothing is left on a store, and it has left the cluster");
         cluster.stores.set(store.id, StoreSettings::default(), now);
         cluster.put_store(store, now);
     }
+}).await?;
     Ok(())
 }

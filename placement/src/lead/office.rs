@@ -67,7 +67,6 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), DamagedState> {
             match take_office(&shared, seen.term).await {
                 Ok(lead) => {
                     info!(term = seen.term, cluster_id = lead.cluster_id, "placement leads");
-                    let lead = Arc::new(lead);
                     shared.lead.send_replace(Some(Arc::clone(&lead)));
                     hold_office(&shared, &lead, &mut leadership, seen).await;
                     shared.lead.send_replace(None);
@@ -123,7 +122,7 @@ async fn learn_cluster_id(shared: &Shared) -> Result<(), DamagedState> {
 
 /// Loads the durable state and secures windows behind everything that earlier leaders may have
 /// given. Only then does it return a lead to serve with.
-async fn take_office(shared: &Shared, term: u64) -> Result<Lead, OfficeError> {
+async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeError> {
     let known = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
     let mut facts = Vec::new();
     let cluster_id = known.cluster_id.unwrap_or_else(|| {
@@ -189,7 +188,8 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Lead, OfficeError> {
         let (key, why) = (b"pd/rules".to_vec(), error.to_string());
         DamagedState { key, why }
     })?;
-    Ok(Lead {
+    Ok(Arc::new_cyclic(|me| Lead {
+        me: me.clone(),
         term,
         cluster_id,
         state: Arc::clone(&shared.state),
@@ -200,7 +200,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Lead, OfficeError> {
         cluster: RwLock::new(cluster),
         heard: watch::Sender::new(0),
         bootstrapped: AtomicBool::new(durable.bootstrapped),
-        facts: tokio::sync::Mutex::new(Facts {
+        facts: Arc::new(tokio::sync::Mutex::new(Facts {
             gc_safe_point: durable.gc_safe_point,
             services: durable.services.into_iter().collect(),
             chosen,
@@ -210,12 +210,12 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Lead, OfficeError> {
             keyspaces: Keyspaces::resume(durable.keyspaces),
             global_config: GlobalConfig::resume(durable.global_config, durable.config_revision),
             changes: watch::Sender::new(0),
-        }),
+        })),
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
         cutting: tokio::sync::Mutex::default(),
         streams: Mutex::default(),
         ended: watch::Sender::new(false),
-    })
+    }))
 }
 
 /// Bounds that should be made durable next.
@@ -290,7 +290,7 @@ async fn keep_windows(lead: &Lead) {
         let facts = windows.facts();
         if !facts.is_empty() {
             windows.early().are_durable(&mut lead.counters.lock());
-            if lead.commit(facts).await.is_err() {
+            if lead.write(facts).await.is_err() {
                 return;
             }
             windows.are_durable(&mut lead.counters.lock());

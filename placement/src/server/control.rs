@@ -231,8 +231,7 @@ pub async fn raise_timestamps(lead: &Lead, last: u64, is_forced: bool) -> Result
         };
     }
     // Nobody sets a barrier by the old time meanwhile.
-    let mut facts = lead.facts.lock().await;
-    gc::put_off(lead, &mut facts, ahead_ms).await?;
+    let _turn = gc::put_off(lead, lead.turn().await, ahead_ms).await?;
     lead.timestamps_behind(last).await?;
     tracing::warn!(%last, "timestamps were moved ahead, because a tool asked for it");
     Ok(())

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 
 use super::{PASSED_ON, PASSED_ON_WITHIN, Shared, pd};
 use crate::etcd::PutError;
-use crate::lead::{Lead, LeadError};
+use crate::lead::Lead;
 use crate::state::Fact;
 
 /// etcd's clients know these refusals by their texts.
@@ -127,24 +127,18 @@ impl EtcdService {
         if request.lease != 0 {
             return Err(Status::unimplemented("placement has no leases: put the key without one"));
         }
-        let mut pairs = Arc::clone(&lead.etcd).lock_owned().await;
+        let pairs = lead.etcd_turn().await;
         let pair = pairs.plan(&request.key, &request.value).map_err(|refused| match refused {
             PutError::Key { size: 0 } => Status::invalid_argument(NO_KEY),
             PutError::Full => Status::resource_exhausted(refused.to_string()),
             _ => Status::invalid_argument(refused.to_string()),
         })?;
         let header = self.header(&lead, pair.mod_revision);
-        // It goes on if the caller hangs up. Otherwise a pair could be durable and not in memory, and the
-        // next put would have the same revision.
-        let put = tokio::spawn(async move {
-            if !broken!(EtcdPutIsDurable) {
-                lead.commit(vec![Fact::EtcdPair(pair.clone())]).await?;
-            }
-            pairs.apply(pair);
-            Ok(())
-        });
-        let done: Result<(), LeadError> =
-            put.await.map_err(|error| Status::internal(error.to_string()))?;
+        let mut writes = vec![Fact::EtcdPair(pair.clone())];
+        if broken!(EtcdPutIsDurable) {
+            writes.clear();
+        }
+        let done = pairs.commit(writes, |_, pairs| pairs.apply(pair)).await;
         done.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(wire::PutResponse { header })
     }

@@ -17,7 +17,7 @@ use esker_rpc::proto::pdpb;
 
 use super::stores::{MAX_GC_SERVICE_ID, MAX_GC_SERVICES};
 use super::{Refusal, checks};
-use crate::lead::{Facts, Lead, LeadError};
+use crate::lead::{Facts, Lead, LeadError, Turn};
 use crate::state::{Fact, ServiceSafePoint};
 
 /// The service whose safe point is that of the transactions.
@@ -71,14 +71,14 @@ fn barrier_id(id: &str) -> Result<Vec<u8>, Refusal> {
     Ok(id.as_bytes().to_vec())
 }
 
-/// Moves the transactions' safe point forward: to the target, or to the first barrier before it. Returns that
-/// barrier, for a person. A target that was passed already changes nothing.
+/// Moves the transactions' safe point forward: to the target, or to the first barrier before it. Returns the
+/// turn, and that barrier for a person. A target that was passed already changes nothing.
 pub(super) async fn advance(
     lead: &Lead,
-    facts: &mut Facts,
+    mut facts: Turn,
     target: u64,
-) -> Result<Option<String>, LeadError> {
-    let old = txn_safe_point(facts);
+) -> Result<(Turn, Option<String>), LeadError> {
+    let old = txn_safe_point(&facts);
     let first = barriers(&facts.services, lead.time_s())
         .into_iter()
         .filter(|(_, point)| point.safe_point < target && !broken!(BarrierHolds))
@@ -87,10 +87,13 @@ pub(super) async fn advance(
     let new = first.as_ref().map_or(target, |(_, barrier)| *barrier);
     if new > old {
         let point = ServiceSafePoint { safe_point: new, expires_at_s: FOR_EVER };
-        lead.commit(vec![Fact::Service(GC_WORKER.to_vec(), point.clone())]).await?;
-        facts.services.insert(GC_WORKER.to_vec(), point);
+        let writes = vec![Fact::Service(GC_WORKER.to_vec(), point.clone())];
+        let show = |_: &Lead, facts: &mut Facts| {
+            facts.services.insert(GC_WORKER.to_vec(), point);
+        };
+        facts = facts.commit(writes, show).await?;
     }
-    Ok(first.map(|(id, barrier)| format!("barrier {id} at {barrier}")))
+    Ok((facts, first.map(|(id, barrier)| format!("barrier {id} at {barrier}"))))
 }
 
 /// Moves the transactions' safe point forward, as far as barriers allow.
@@ -100,14 +103,14 @@ pub async fn advance_txn_safe_point(
 ) -> Result<pdpb::AdvanceTxnSafePointResponse, Refusal> {
     let target = request.target;
     checks::safe_point(target, lead.time_ms())?;
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let old = txn_safe_point(&facts);
     if target < old {
         return Err(Refusal::invalid(format!(
             "the transactions' safe point is {old}, and does not go back to {target}"
         )));
     }
-    let blocker = advance(&lead, &mut facts, target).await?;
+    let (facts, blocker) = advance(&lead, facts, target).await?;
     Ok(pdpb::AdvanceTxnSafePointResponse {
         old_txn_safe_point: old,
         new_txn_safe_point: txn_safe_point(&facts),
@@ -122,7 +125,7 @@ pub async fn advance_gc_safe_point(
     request: pdpb::AdvanceGcSafePointRequest,
 ) -> Result<pdpb::AdvanceGcSafePointResponse, Refusal> {
     let target = request.target;
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let (old, txn) = (facts.gc_safe_point, txn_safe_point(&facts));
     if target < old || target > txn {
         return Err(Refusal::invalid(format!(
@@ -131,8 +134,8 @@ pub async fn advance_gc_safe_point(
         )));
     }
     if target > old {
-        lead.commit(vec![Fact::GcSafePoint(target)]).await?;
-        facts.gc_safe_point = target;
+        let writes = vec![Fact::GcSafePoint(target)];
+        facts.commit(writes, move |_, facts| facts.gc_safe_point = target).await?;
     }
     Ok(pdpb::AdvanceGcSafePointResponse {
         old_gc_safe_point: old,
@@ -152,7 +155,7 @@ pub async fn set_gc_barrier(
     }
     checks::safe_point(request.barrier_ts, lead.time_ms())?;
     let now_s = lead.time_s();
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let txn = txn_safe_point(&facts);
     if request.barrier_ts < txn {
         return Err(Refusal::invalid(format!(
@@ -173,31 +176,31 @@ pub async fn set_gc_barrier(
     let mut writes: Vec<_> =
         expired.iter().filter(|old| **old != id).cloned().map(Fact::ServiceGone).collect();
     writes.push(Fact::Service(id.clone(), point.clone()));
-    lead.commit(writes).await?;
-    for old in expired {
-        facts.services.remove(&old);
-    }
     let message = barrier_message(&id, &point, now_s);
-    facts.services.insert(id, point);
+    let show = move |_: &Lead, facts: &mut Facts| {
+        for old in expired {
+            facts.services.remove(&old);
+        }
+        facts.services.insert(id, point);
+    };
+    facts.commit(writes, show).await?;
     Ok(pdpb::SetGcBarrierResponse { new_barrier_info: Some(message), ..Default::default() })
 }
 
 /// Has barriers hold for as long as they were to, although time is about to leap by so many milliseconds.
-pub(super) async fn put_off(lead: &Lead, facts: &mut Facts, by_ms: u64) -> Result<(), LeadError> {
+pub(super) async fn put_off(lead: &Lead, facts: Turn, by_ms: u64) -> Result<Turn, LeadError> {
     let by_s = i64::try_from(by_ms.div_ceil(1_000)).unwrap_or(i64::MAX);
     let now_s = lead.time_s();
     let mut services = facts.services.clone();
     services.retain(|_, point| (now_s + 1..FOR_EVER).contains(&point.expires_at_s));
     if services.is_empty() {
-        return Ok(());
+        return Ok(facts);
     }
     for point in services.values_mut() {
         point.expires_at_s = point.expires_at_s.saturating_add(by_s);
     }
     let writes = services.iter().map(|(id, point)| Fact::Service(id.clone(), point.clone()));
-    lead.commit(writes.collect()).await?;
-    facts.services.extend(services);
-    Ok(())
+    facts.commit(writes.collect(), |_, facts| facts.services.extend(services)).await
 }
 
 /// Gives up a barrier. The response has it, if there was one.
@@ -206,13 +209,16 @@ pub async fn delete_gc_barrier(
     request: pdpb::DeleteGcBarrierRequest,
 ) -> Result<pdpb::DeleteGcBarrierResponse, Refusal> {
     let id = barrier_id(&request.barrier_id)?;
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let Some(point) = facts.services.get(&id).cloned() else {
         return Ok(pdpb::DeleteGcBarrierResponse::default());
     };
-    lead.commit(vec![Fact::ServiceGone(id.clone())]).await?;
-    facts.services.remove(&id);
     let deleted_barrier_info = Some(barrier_message(&id, &point, lead.time_s()));
+    let writes = vec![Fact::ServiceGone(id.clone())];
+    let show = move |_: &Lead, facts: &mut Facts| {
+        facts.services.remove(&id);
+    };
+    facts.commit(writes, show).await?;
     Ok(pdpb::DeleteGcBarrierResponse { deleted_barrier_info, ..Default::default() })
 }
 
@@ -242,7 +248,7 @@ pub async fn set_external_timestamp(
     request: pdpb::SetExternalTimestampRequest,
 ) -> Result<pdpb::SetExternalTimestampResponse, Refusal> {
     let (asked, now) = (request.timestamp, lead.timestamps(1).await?.0);
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let known = facts.external_timestamp;
     if asked > now || asked < known {
         return Err(Refusal::invalid(format!(
@@ -251,8 +257,8 @@ pub async fn set_external_timestamp(
         )));
     }
     if asked > known {
-        lead.commit(vec![Fact::ExternalTimestamp(asked)]).await?;
-        facts.external_timestamp = asked;
+        let writes = vec![Fact::ExternalTimestamp(asked)];
+        facts.commit(writes, move |_, facts| facts.external_timestamp = asked).await?;
     }
     Ok(pdpb::SetExternalTimestampResponse::default())
 }

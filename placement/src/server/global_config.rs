@@ -61,16 +61,19 @@ pub async fn store(
     if changes.is_empty() {
         return Ok(pdpb::StoreGlobalConfigResponse::default());
     }
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     facts.global_config.check(&changes).map_err(refused)?;
     let items = changes.iter().map(|change| {
         let Change { name, value } = change.clone();
         Fact::ConfigItem(name, value)
     });
     let revision = Fact::ConfigRevision(facts.global_config.revision() + 1);
-    lead.commit(items.chain([revision]).collect()).await.map_err(ended)?;
-    facts.global_config.apply(changes);
-    facts.changes.send_modify(|count| *count += 1);
+    let writes = items.chain([revision]).collect();
+    let show = |_: &Lead, facts: &mut Facts| {
+        facts.global_config.apply(changes);
+        facts.changes.send_modify(|count| *count += 1);
+    };
+    facts.commit(writes, show).await.map_err(ended)?;
     Ok(pdpb::StoreGlobalConfigResponse::default())
 }
 

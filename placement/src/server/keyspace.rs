@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Refusal, Shared, pd, splits, stores, streams};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACES, Settings};
-use crate::lead::{Facts, Lead, LeadError, PATIENCE};
+use crate::lead::{Facts, Lead, LeadError, PATIENCE, Turn};
 use crate::map::bounds;
 use crate::state::Fact;
 
@@ -122,11 +122,14 @@ async fn all(
 }
 
 /// Makes a key space durable, and shows it.
-async fn put(lead: &Lead, facts: &mut Facts, keyspace: KeyspaceMeta) -> Result<(), LeadError> {
-    lead.commit(vec![Fact::Keyspace(keyspace.clone())]).await?;
-    facts.keyspaces.put(keyspace);
-    facts.changes.send_modify(|count| *count += 1);
-    Ok(())
+async fn put(turn: Turn, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, LeadError> {
+    let shown = keyspace.clone();
+    turn.commit(vec![Fact::Keyspace(keyspace.clone())], |_, facts| {
+        facts.keyspaces.put(shown);
+        facts.changes.send_modify(|count| *count += 1);
+    })
+    .await?;
+    Ok(keyspace)
 }
 
 /// Makes a key space. Its regions are cut when the first client loads it.
@@ -135,10 +138,9 @@ pub(super) async fn create(
     name: &str,
     config: HashMap<String, String>,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let keyspace = facts.keyspaces.check_create(name, config, lead.time_s())?;
-    put(lead, &mut facts, keyspace.clone()).await?;
-    Ok(keyspace)
+    Ok(put(facts, keyspace).await?)
 }
 
 /// Enables a key space, disables it, archives it, or makes it a tombstone. Its data stays.
@@ -147,9 +149,9 @@ pub(super) async fn set_state(
     id: u32,
     state: KeyspaceState,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     if let Some(changed) = facts.keyspaces.check_state(id, state, lead.time_s())? {
-        put(lead, &mut facts, changed).await?;
+        return Ok(put(facts, changed).await?);
     }
     Ok(facts.keyspaces.find(id)?.clone())
 }
@@ -161,10 +163,9 @@ pub(super) async fn set_settings(
     changes: Settings,
     expected: &Settings,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let changed = facts.keyspaces.check_settings(name, changes, expected)?;
-    put(lead, &mut facts, changed.clone()).await?;
-    Ok(changed)
+    Ok(put(facts, changed).await?)
 }
 
 async fn update_state(

@@ -10,7 +10,7 @@ use esker_model::limits::MAX_LABEL_BYTES;
 use esker_rpc::proto::{esker as wire, metapb};
 use thiserror::Error;
 
-use super::checks::MAX_LABELS;
+use super::checks::{self, MAX_LABELS};
 use super::{Refusal, convert};
 use crate::lead::Lead;
 use crate::map::{Label, StoreSettings, StoreState};
@@ -49,7 +49,7 @@ pub async fn retire_store(
             return Err(Refusal::invalid("the request does not say how the store is to leave"));
         }
     };
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     let now = lead.clock.awake();
     let planned = leaving::plan(&lead.cluster.read().view(now), id, how);
     let Leaving { state, successor } = match planned {
@@ -74,15 +74,17 @@ pub async fn retire_store(
     if is_new {
         facts.push(Fact::Store(Box::new(convert::stored_store(&store))));
     }
-    lead.commit(facts).await?;
-    tracing::info!(store = %id, ?how, "an operator has decided over a store");
-    let mut cluster = lead.cluster.write();
-    cluster.stores.set(id, store.settings, now);
-    if state == StoreState::Tombstone {
-        cluster.put_store(store.descriptor, now);
-    } else if is_new {
-        cluster.stores.mark(id, state, now);
-    }
+    turn.commit(facts, move |lead, _| {
+        tracing::info!(store = %id, ?how, "an operator has decided over a store");
+        let mut cluster = lead.cluster.write();
+        cluster.stores.set(id, store.settings, now);
+        if state == StoreState::Tombstone {
+            cluster.put_store(store.descriptor, now);
+        } else if is_new {
+            cluster.stores.mark(id, state, now);
+        }
+    })
+    .await?;
     let successor_store_id = successor.map_or(0, |store| store.0);
     Ok(wire::RetireStoreResponse { successor_store_id, ..Default::default() })
 }
@@ -101,7 +103,7 @@ pub async fn set_store(
     request: wire::SetStoreRequest,
 ) -> Result<wire::SetStoreResponse, Refusal> {
     let id = StoreId(request.store_id);
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     let known = lead.cluster.read().stores.get(id).cloned();
     let settings = match known {
         None => Err(SettingError::Unknown),
@@ -111,12 +113,15 @@ pub async fn set_store(
     let settings = match settings {
         Ok(settings) => settings,
         Err(refused) => {
+            checks::decline(&format_args!("store {id} was not changed: {refused}"));
             let refusal = refused.to_string();
             return Ok(wire::SetStoreResponse { refusal, ..Default::default() });
         }
     };
-    lead.commit(vec![settings_fact(id, &settings)]).await?;
-    lead.cluster.write().stores.set(id, settings, lead.clock.awake());
+    turn.commit(vec![settings_fact(id, &settings)], move |lead, _| {
+        lead.cluster.write().stores.set(id, settings, lead.clock.awake());
+    })
+    .await?;
     Ok(wire::SetStoreResponse::default())
 }
 

@@ -312,7 +312,7 @@ async fn change(
     lead: &Lead,
     plan: impl FnOnce(&mut Wanted, &View<'_>) -> Result<Vec<KeyRange>, SettingError> + Send,
 ) -> Result<Option<String>, Refusal> {
-    let mut facts = lead.facts.lock().await;
+    let facts = lead.turn().await;
     let planned = {
         let cluster = lead.cluster.read();
         let mut wanted = Wanted::of(&cluster, &facts.layers);
@@ -335,23 +335,27 @@ async fn change(
         forgotten.iter().for_each(|range| chosen.set(range, None));
         writes.push(Fact::ChosenReplicas(convert::chosen_message(&chosen)));
     }
-    if !broken!(RuleIsDurable) {
-        lead.commit(writes).await?;
+    if broken!(RuleIsDurable) {
+        writes.clear();
     }
-    facts.layers = wanted.of_tools();
-    if !forgotten.is_empty() {
-        facts.chosen = chosen;
-    }
-    let now = lead.clock.awake();
-    let mut cluster = lead.cluster.write();
-    // Somebody may have chosen a number for another region meanwhile, which is written soon.
-    forgotten.iter().for_each(|range| cluster.config.chosen.set(range, None));
-    cluster.config.rules = wanted.rules;
-    cluster.config.isolation = wanted.isolation;
-    cluster.config.max_replicas = wanted.max_replicas;
-    if wanted.site.labels() != cluster.stores.site().labels() {
-        cluster.stores.set_site(wanted.site, now);
-    }
+    facts
+        .commit(writes, move |lead, facts| {
+            facts.layers = wanted.of_tools();
+            if !forgotten.is_empty() {
+                facts.chosen = chosen;
+            }
+            let now = lead.clock.awake();
+            let mut cluster = lead.cluster.write();
+            // Somebody may have chosen a number for another region meanwhile, which is written soon.
+            forgotten.iter().for_each(|range| cluster.config.chosen.set(range, None));
+            cluster.config.rules = wanted.rules;
+            cluster.config.isolation = wanted.isolation;
+            cluster.config.max_replicas = wanted.max_replicas;
+            if wanted.site.labels() != cluster.stores.site().labels() {
+                cluster.stores.set_site(wanted.site, now);
+            }
+        })
+        .await?;
     Ok(None)
 }
 

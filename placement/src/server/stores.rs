@@ -31,7 +31,7 @@ pub async fn bootstrap(
     lead: Arc<Lead>,
     request: pdpb::BootstrapRequest,
 ) -> Result<pdpb::BootstrapResponse, Refusal> {
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     if lead.is_bootstrapped() {
         return Err(Refusal::header(
             pdpb::ErrorType::AlreadyBootstrapped,
@@ -63,10 +63,12 @@ pub async fn bootstrap(
     }
     let facts =
         vec![Fact::Store(Box::new(convert::descriptor_message(&store))), Fact::Bootstrapped];
-    lead.commit(facts).await?;
-    let now = lead.clock.awake();
-    lead.cluster.write().stores.put(store, now);
-    lead.set_bootstrapped();
+    turn.commit(facts, |lead, _| {
+        let now = lead.clock.awake();
+        lead.cluster.write().stores.put(store, now);
+        lead.set_bootstrapped();
+    })
+    .await?;
     Ok(pdpb::BootstrapResponse::default())
 }
 
@@ -92,8 +94,7 @@ fn named_store(
     store: Option<esker_rpc::proto::metapb::Store>,
 ) -> Result<StoreDescriptor, Refusal> {
     let store = store.ok_or_else(|| Refusal::invalid("the request has no store"))?;
-    let store =
-        convert::store_descriptor(store).map_err(|error| Refusal::invalid(error.to_string()))?;
+    let store = convert::store_descriptor(store).inspect_err(|why| checks::turn_away(why))?;
     if !lead.may_have_given(store.id.0) {
         return Err(Refusal::invalid(format!(
             "store id {} was never handed out by this cluster: ask for one with AllocID",
@@ -129,7 +130,7 @@ pub async fn put_store(
     if !lead.is_bootstrapped() {
         return Err(not_bootstrapped());
     }
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     let store = named_store(&lead, request.store)?;
     let now = lead.clock.awake();
     let replaced = match request.esker_replace {
@@ -146,11 +147,13 @@ pub async fn put_store(
     }
     // Both changes together, or none, so that the address always belongs to exactly one store.
     let facts = put.iter().map(|store| Fact::Store(Box::new(convert::descriptor_message(store))));
-    lead.commit(facts.collect()).await?;
-    let mut cluster = lead.cluster.write();
-    for store in put {
-        cluster.put_store(store, now);
-    }
+    turn.commit(facts.collect(), move |lead, _| {
+        let mut cluster = lead.cluster.write();
+        for store in put {
+            cluster.put_store(store, now);
+        }
+    })
+    .await?;
     Ok(pdpb::PutStoreResponse::default())
 }
 
@@ -160,7 +163,7 @@ pub async fn remove_stores(
     lead: Arc<Lead>,
     request: wire::RemoveStoresRequest,
 ) -> Result<wire::RemoveStoresResponse, Refusal> {
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     let now = lead.clock.awake();
     let mut ids = request.store_ids;
     ids.sort_unstable();
@@ -185,12 +188,14 @@ pub async fn remove_stores(
     }
     let facts =
         removed.iter().map(|store| Fact::Store(Box::new(convert::descriptor_message(store))));
-    lead.commit(facts.collect()).await?;
-    let mut cluster = lead.cluster.write();
-    for store in removed {
-        tracing::warn!(store = %store.id, "a store is given up for good");
-        cluster.put_store(store, now);
-    }
+    turn.commit(facts.collect(), move |lead, _| {
+        let mut cluster = lead.cluster.write();
+        for store in removed {
+            tracing::warn!(store = %store.id, "a store is given up for good");
+            cluster.put_store(store, now);
+        }
+    })
+    .await?;
     Ok(wire::RemoveStoresResponse::default())
 }
 
@@ -268,7 +273,7 @@ pub async fn store_heartbeat(
 /// recognises an older copy of its directory. Those of the stores that wait for the same are written together:
 /// when a leader begins, all of them do.
 async fn save_memory(lead: &Lead, id: StoreId) -> Result<(), Refusal> {
-    let _one_at_a_time = lead.facts.lock().await;
+    let turn = lead.turn().await;
     let facts: Vec<Fact> = {
         let mut cluster = lead.cluster.write();
         let due = cluster.stores.take_due(id, MAX_SAVED_TOGETHER);
@@ -276,10 +281,11 @@ async fn save_memory(lead: &Lead, id: StoreId) -> Result<(), Refusal> {
         let stores = due.into_iter().filter_map(|id| cluster.stores.get(id));
         stores.map(|store| Fact::Store(Box::new(convert::stored_store(store)))).collect()
     };
-    match facts.is_empty() {
-        true => Ok(()),
-        false => Ok(lead.commit(facts).await?),
+    if !facts.is_empty() {
+        // The map has them already.
+        turn.commit(facts, |_, _| ()).await?;
     }
+    Ok(())
 }
 
 pub async fn get_cluster_config(
@@ -328,12 +334,12 @@ pub async fn update_gc_safe_point(
     request: pdpb::UpdateGcSafePointRequest,
 ) -> Result<pdpb::UpdateGcSafePointResponse, Refusal> {
     checks::safe_point(request.safe_point, lead.time_ms())?;
-    let mut facts = lead.facts.lock().await;
+    let mut facts = lead.turn().await;
     // Some clients do not ask the services first, and stores would remove what those need.
     let safe_point = gc::allowed(&facts, request.safe_point, lead.time_s());
     if safe_point > facts.gc_safe_point {
-        lead.commit(vec![Fact::GcSafePoint(safe_point)]).await?;
-        facts.gc_safe_point = safe_point;
+        let writes = vec![Fact::GcSafePoint(safe_point)];
+        facts = facts.commit(writes, move |_, facts| facts.gc_safe_point = safe_point).await?;
     }
     Ok(pdpb::UpdateGcSafePointResponse {
         new_safe_point: facts.gc_safe_point,
@@ -359,7 +365,7 @@ pub async fn update_service_gc_safe_point(
     }
     checks::safe_point(request.safe_point, lead.time_ms())?;
     let now_s = lead.time_s();
-    let mut facts = lead.facts.lock().await;
+    let mut facts = lead.turn().await;
     if id == gc::GC_WORKER {
         if request.ttl != i64::MAX {
             return Err(Refusal::invalid(
@@ -367,7 +373,7 @@ pub async fn update_service_gc_safe_point(
                  moves forward",
             ));
         }
-        gc::advance(&lead, &mut facts, request.safe_point).await?;
+        let (facts, _) = gc::advance(&lead, facts, request.safe_point).await?;
         return Ok(smallest(&facts, now_s));
     }
     let mut writes: Vec<_> = facts
@@ -400,8 +406,7 @@ pub async fn update_service_gc_safe_point(
         }
     }
     if !writes.is_empty() {
-        lead.commit(writes).await?;
-        facts.services = services;
+        facts = facts.commit(writes, |_, facts| facts.services = services).await?;
     }
     Ok(smallest(&facts, now_s))
 }

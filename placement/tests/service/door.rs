@@ -238,6 +238,23 @@ async fn stores_describe_themselves_within_bounds() {
 }
 
 #[tokio::test]
+async fn a_store_gets_in_neither_by_a_heartbeat_nor_with_labels_that_contradict() {
+    let (_, _, mut pd) = bootstrapped().await;
+    let id = pd.alloc(1).await;
+    let zone = |value: &str| metapb::StoreLabel { key: "zone".to_owned(), value: value.to_owned() };
+    let torn = metapb::Store { labels: vec![zone("a"), zone("b")], ..store_message(id) };
+    let (kind, why) = pd.put_store(torn).await.expect("an error");
+    assert!(kind == pdpb::ErrorType::InvalidValue && why.contains("two values"), "{why}");
+
+    let stats = Some(pdpb::StoreStats { store_id: id, ..Default::default() });
+    let request = pdpb::StoreHeartbeatRequest { header: pd.header(), stats };
+    let answer = pd.client.store_heartbeat(request).await.unwrap().into_inner();
+    let (kind, why) = error_of(&answer.header).expect("an error");
+    assert_eq!(kind, pdpb::ErrorType::EntryNotFound, "{why}");
+    assert_eq!(pd.json("/pd/api/v1/stores").await["count"], 1);
+}
+
+#[tokio::test]
 async fn a_safe_point_of_the_far_future_is_refused() {
     let mut scene = Scene::new().await;
     for safe_point in [u64::MAX, 1 << 62] {

@@ -43,6 +43,10 @@ pub struct Group {
     inner: Arc<Mutex<Inner>>,
     members: Arc<Mutex<BTreeMap<MemberId, watch::Sender<Leadership>>>>,
     infos: Arc<Mutex<Vec<MemberInfo>>>,
+    /// Whether the answers to writes are held back.
+    is_holding: watch::Sender<bool>,
+    /// Tells of every write.
+    written: watch::Sender<()>,
 }
 
 impl Group {
@@ -109,6 +113,19 @@ impl Group {
         self.inner.lock().data.keys().filter(|key| key.starts_with(prefix)).count()
     }
 
+    /// Writes are done, and their answers are held back. Or these go out.
+    pub fn hold_answers(&self, is_holding: bool) {
+        self.is_holding.send_replace(is_holding);
+    }
+
+    /// Completes when more than `count` stored keys begin like this.
+    pub async fn has_more(&self, prefix: &[u8], count: usize) {
+        let mut written = self.written.subscribe();
+        while self.count(prefix) <= count {
+            written.changed().await.expect("the group has the sender");
+        }
+    }
+
     /// Overwrites one stored value, or adds it.
     pub fn damage(&self, key: &[u8], value: &[u8]) {
         self.inner.lock().data.insert(key.to_vec(), value.to_vec());
@@ -166,8 +183,12 @@ impl ReplicatedState for Member {
         term: u64,
     ) -> BoxFuture<'static, Result<(), StateError>> {
         let outcome = self.apply(writes, term);
+        self.group.written.send_replace(());
+        let mut is_holding = self.group.is_holding.subscribe();
         Box::pin(async move {
             tokio::task::yield_now().await;
+            // A group that is gone holds nothing back.
+            let _ = is_holding.wait_for(|is_holding| !is_holding).await;
             outcome
         })
     }

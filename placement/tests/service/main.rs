@@ -4,6 +4,7 @@
 mod door;
 mod etcd;
 mod group;
+mod hanging_up;
 mod members;
 mod pages;
 mod real_client;

@@ -148,6 +148,34 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
 }
 
 #[tokio::test]
+async fn regions_are_cut_and_scattered_in_one_request() {
+    let (_, _, mut pd) = bootstrapped().await;
+    // The parts below have ids that were given.
+    pd.alloc(100).await;
+    // A region that lacks a replica is not scattered.
+    let (status, page) = pd.send("POST", "/pd/api/v1/config", json!({ "max-replicas": 1 })).await;
+    assert_eq!(status, 200, "{page}");
+    let whole = region_message(2, &[(3, 1)], 1);
+    let (reports, mut orders) = report(&mut pd, &whole).await;
+    assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
+    let mut client = pd.client.clone();
+    let request = pdpb::SplitAndScatterRegionsRequest {
+        header: pd.header(),
+        split_keys: vec!["m".into()],
+        ..Default::default()
+    };
+    let asked = tokio::spawn(async move { client.split_and_scatter_regions(request).await });
+    let keys = next_order(&mut orders).await.unwrap().split_region.expect("a split").keys;
+    assert_eq!(keys, ["m"]);
+    for part in &cut(&whole, &keys, 10) {
+        reports.send(heartbeat(&pd, part, 0)).await.unwrap();
+    }
+    let done = asked.await.unwrap().expect("an answer").into_inner();
+    let percentages = (done.split_finished_percentage, done.scatter_finished_percentage);
+    assert_eq!((percentages, done.regions_id), ((100, 100), vec![2]));
+}
+
+#[tokio::test]
 async fn nothing_is_collected_that_a_barrier_keeps() {
     let (group, _, mut first, mut second) = pair().await;
     let header = first.header();
