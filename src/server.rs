@@ -24,5 +24,6 @@ pub mod pages;
 pub mod recall;
 mod recovering;
 pub mod space;
+mod strays;
 pub mod traffic;
 mod votes;

@@ -6,7 +6,7 @@ mod common;
 use common::eventually;
 use common::load::{self, Load};
 use common::nodes::{Nodes, REPLICAS, words};
-use common::process::PATIENCE;
+use common::process::{PATIENCE, Process};
 use esker_model::{Region, Role};
 use serde_json::Value;
 
@@ -184,4 +184,36 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
     let region = regions.iter().find(|region| region.region.id == id).expect("it is there");
     let voters = region.region.peers.iter().filter(|peer| peer.role == Role::Voter);
     assert!(voters.clone().all(|peer| peer.store.0 != last) && voters.count() == REPLICAS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_its_store_is_back() {
+    let mut nodes = Nodes::start(5).await;
+    // The last store, which has no placement member, gets a replica and is killed.
+    let last = *nodes.stores.last().expect("there are five");
+    let (region, leader) = nodes.region_of("a").await;
+    let id = region.id;
+    if nodes.without(&region).contains(&last) {
+        nodes.change(&words(format!("region move-replica {id} --from {leader} --to {last}"))).await;
+    }
+    nodes.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let (region, _) = nodes.region_of("a").await;
+    let (address, process) = (&nodes.addresses[4], nodes.processes.pop().expect("it runs"));
+    process.kill().await;
+
+    let known = region.peers.iter().map(|peer| peer.store.0).filter(|store| *store != last);
+    for (from, to) in known.zip(nodes.without(&region)) {
+        nodes.change(&words(format!("region move-replica {id} --from {from} --to {to}"))).await;
+    }
+    nodes.change(&words(format!("region remove-replica {id} --store {last} --force"))).await;
+
+    let _back = Process::node(&nodes.root.path().join("4"), address, &nodes.addresses[..1]);
+    nodes.operator.opened(last, PATIENCE).await;
+    eventually("the replica goes", PATIENCE, async || {
+        match nodes.operator.replica(id.0, last, false).await {
+            Err(why) if why.contains("region_not_found: Some") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
 }

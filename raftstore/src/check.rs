@@ -87,6 +87,8 @@ pub(crate) struct Check {
     replicas: Vec<Peer>,
     /// At most one for each peer of the region.
     found: Vec<(PeerId, RegionChecksum)>,
+    /// Replicas that get a snapshot in place of the entry, and so compute no checksum. Only a leader knows.
+    passed_over: Vec<PeerId>,
     /// Whoever waits for the result. Only the leader that began the check has one.
     reply: Option<Reply<RegionCheck>>,
     /// When it is over, whatever is missing. Until then this replica can repeat what it has said.
@@ -104,7 +106,7 @@ impl Check {
     ) -> Check {
         let (until, look_at) = (now + CHECK_WITHIN, now + CHECK_LOOK);
         let replicas = region.peers.iter().filter(|peer| !peer.witness).copied().collect();
-        Check { index, replicas, found: Vec::new(), reply, until, look_at }
+        Check { index, replicas, found: Vec::new(), passed_over: Vec::new(), reply, until, look_at }
     }
 
     /// Whether the result is waited for here.
@@ -132,9 +134,18 @@ impl Check {
         damaged
     }
 
-    /// The replicas whose checksums are not here.
+    /// A replica gets a snapshot that has everything up to this entry.
+    pub fn snapshot_taken(&mut self, peer: PeerId, index: LogIndex) {
+        if index >= self.index && self.missing().any(|missing| missing.id == peer) {
+            self.passed_over.push(peer);
+        }
+    }
+
+    /// The replicas whose checksums are not here, and may yet come.
     pub fn missing(&self) -> impl Iterator<Item = &Peer> {
-        self.replicas.iter().filter(|peer| self.of(peer.id).is_none())
+        let may_come =
+            move |peer: PeerId| self.of(peer).is_none() && !self.passed_over.contains(&peer);
+        self.replicas.iter().filter(move |peer| may_come(peer.id))
     }
 
     /// The checksum that a majority of the voters has. One replica alone is none, because it has

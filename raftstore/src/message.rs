@@ -346,6 +346,11 @@ pub enum Notice {
     InTheWay {
         region: RegionId,
     },
+    /// These peers may know whether the one here still is a member.
+    AskStrangers {
+        region: RegionId,
+        strangers: Vec<esker_model::Peer>,
+    },
     /// What came to another worker for a region that this one has by now.
     PassedOn(Box<Input>),
     /// The store's data was found damaged: its regions are handed over, and it serves no
@@ -364,6 +369,7 @@ impl Notice {
             | Notice::Installed { region, .. }
             | Notice::Destroyed { region, .. }
             | Notice::InTheWay { region }
+            | Notice::AskStrangers { region, .. }
             | Notice::MergeLooked { region, .. }
             | Notice::Absorbed { region }
             | Notice::Used { region }

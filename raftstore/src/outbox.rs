@@ -31,6 +31,10 @@ pub trait Outbox: Send + Sync + 'static {
     /// A region that this store leads has most of its requests, and is to be cut. Said again some time
     /// later if that is still so.
     fn region_hot(&self, _hot: HotRegion) {}
+    /// A replica has long had no leader. It may have been removed, after all the members that it knows. Whoever
+    /// knows others names them by [`StoreHandle::ask_for_membership`](crate::StoreHandle::ask_for_membership).
+    /// Said again, ever more seldom.
+    fn replica_strays(&self, _region: RegionId) {}
     /// The leader of a region, in `term`, as this store's peer knows it. `here`: it is this peer.
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool);
     /// Whether the cluster knows this store. Asked about stores that speak of a region without

@@ -16,21 +16,20 @@
 //!   descriptor has changed (a split, a removal). A reader may be held up between any
 //!   two of its steps for as long as that takes.
 
+mod delegates;
 mod position;
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
-use esker_engine::{Cf, EngineError, KvEngine, KvIter, KvSnapshot};
-use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId, Timestamp};
+use esker_engine::{Cf, EngineError, KvIter, KvSnapshot};
+use esker_model::{Epoch, KeyRange, Region, StoreId};
 use esker_mutants::broken;
 use esker_raft::{PeerId, Rest, Term, Time};
-use parking_lot::RwLock;
 
+pub use self::delegates::{Led, ReadDelegates};
 pub use self::position::Position;
 use crate::load::{RegionLoad, only};
 use crate::message::RequestContext;
@@ -479,167 +478,12 @@ impl Drop for RegionIter {
     }
 }
 
-const SHARDS: usize = 16;
-
-/// What a store leads.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Led {
-    pub regions: usize,
-    /// Whether it leads already, and will not only when it takes what it is given.
-    pub leads: bool,
-}
-
-/// The delegates of all regions of a store, found without passing a worker.
-#[derive(Debug)]
-pub struct ReadDelegates {
-    hasher: RandomState,
-    shards: [RwLock<HashMap<RegionId, Arc<ReadDelegate>>>; SHARDS],
-    collected: AtomicU64,
-    snapshots: AtomicU64,
-}
-
-impl Default for ReadDelegates {
-    fn default() -> Self {
-        ReadDelegates {
-            hasher: RandomState::new(),
-            shards: std::array::from_fn(|_| RwLock::default()),
-            collected: AtomicU64::new(0),
-            snapshots: AtomicU64::new(0),
-        }
-    }
-}
-
-impl ReadDelegates {
-    fn shard(&self, region: RegionId) -> &RwLock<HashMap<RegionId, Arc<ReadDelegate>>> {
-        &self.shards[(self.hasher.hash_one(region) as usize) % SHARDS]
-    }
-
-    pub fn insert(&self, region: RegionId, delegate: Arc<ReadDelegate>) {
-        self.shard(region).write().insert(region, delegate);
-    }
-
-    pub fn remove(&self, region: RegionId) {
-        self.shard(region).write().remove(&region);
-    }
-
-    pub fn get(&self, region: RegionId) -> Option<Arc<ReadDelegate>> {
-        self.shard(region).read().get(&region).cloned()
-    }
-
-    /// The highest safe point for which this store has removed versions by its log since it started. To
-    /// be asked after a view was taken.
-    pub fn collected(&self) -> Timestamp {
-        Timestamp(self.collected.load(Ordering::SeqCst))
-    }
-
-    pub(crate) fn collects(&self, safe_point: Timestamp) {
-        self.collected.fetch_max(safe_point.0, Ordering::SeqCst);
-    }
-
-    /// How many snapshots this store has begun to install since it started. What was removed before
-    /// one of them was made is not in [`collected`](Self::collected).
-    pub fn snapshots(&self) -> u64 {
-        self.snapshots.load(Ordering::SeqCst)
-    }
-
-    pub(crate) fn installs_snapshot(&self) {
-        self.snapshots.fetch_add(1, Ordering::SeqCst);
-    }
-
-    /// Shows every region of the store. Regions cannot come or go meanwhile, so `look` must be short.
-    pub fn for_each(&self, mut look: impl FnMut(&Arc<ReadDelegate>)) {
-        for shard in &self.shards {
-            shard.read().values().for_each(&mut look);
-        }
-    }
-
-    /// Regions on the store, whatever their role.
-    pub fn count(&self) -> usize {
-        self.shards.iter().map(|shard| shard.read().len()).sum()
-    }
-
-    /// What each store leads, of the regions that have a replica here.
-    pub fn led(&self) -> HashMap<StoreId, Led> {
-        let mut led: HashMap<StoreId, Led> = HashMap::new();
-        for shard in &self.shards {
-            for delegate in shard.read().values() {
-                let store = StoreId(delegate.leader.load(Ordering::Relaxed));
-                let led = led.entry(store).or_default();
-                led.regions += 1;
-                led.leads = true;
-            }
-        }
-        led
-    }
-
-    /// How many regions are led here that others could lead.
-    pub fn led_for_others(&self) -> usize {
-        let could_go = |delegate: &&Arc<ReadDelegate>| {
-            let region = delegate.descriptor.load();
-            delegate.leads() && region.peers.iter().filter(|peer| !peer.witness).count() > 1
-        };
-        self.shards.iter().map(|shard| shard.read().values().filter(could_go).count()).sum()
-    }
-
-    /// Every region's descriptor as this store has applied it.
-    pub fn descriptors(&self) -> Vec<Arc<Region>> {
-        self.shards
-            .iter()
-            .flat_map(|shard| {
-                shard.read().values().map(|delegate| delegate.descriptor()).collect::<Vec<_>>()
-            })
-            .collect()
-    }
-
-    /// The region's data under its leader's lease, or nothing where only the
-    /// region's worker can answer. `now` must have been taken by the caller for
-    /// this request, on the clock that the workers run on.
-    pub fn lease_read(
-        &self,
-        kv: &KvEngine,
-        region: RegionId,
-        context: &RequestContext,
-        now: Time,
-    ) -> Option<RegionSnapshot> {
-        self.lease_read_with(region, context, now, || kv.snapshot())
-    }
-
-    /// The same, with a view that `snapshot` takes when it is time.
-    pub fn lease_read_with(
-        &self,
-        region: RegionId,
-        context: &RequestContext,
-        now: Time,
-        snapshot: impl FnOnce() -> KvSnapshot,
-    ) -> Option<RegionSnapshot> {
-        if context.replica_read {
-            return None;
-        }
-        self.get(region)?.lease_read(snapshot, context, now)
-    }
-
-    /// The value of one key, as it would be found in [`lease_read`](Self::lease_read)'s view.
-    /// Nothing, too, for a key that is not in the region.
-    pub fn lease_get(
-        &self,
-        kv: &KvEngine,
-        region: RegionId,
-        context: &RequestContext,
-        now: Time,
-        (cf, key): (Cf, &[u8]),
-    ) -> Option<Result<Option<Vec<u8>>, EngineError>> {
-        if context.replica_read {
-            return None;
-        }
-        self.get(region)?.lease_get(|| kv.get(cf, key), key, context, now)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
 
-    use esker_engine::{EngineOptions, MemoryEnv};
+    use esker_engine::{EngineOptions, KvEngine, MemoryEnv};
+    use esker_model::RegionId;
     use esker_raft::{Kept, Liveness, Promise};
 
     use super::*;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, TrySendError};
 use esker_engine::{Cf, EngineError, KvEngine, LogEngine};
-use esker_model::{Clock, Epoch, KeyRange, RegionId, StoreId};
+use esker_model::{Clock, Epoch, KeyRange, Peer, RegionId, StoreId};
 use esker_raft::{PeerId, Term};
 use esker_rpc::proto::esker::RaftMessage;
 use prost::Message as _;
@@ -488,6 +488,13 @@ impl StoreHandle {
         for inbox in self.raft_inboxes.iter() {
             let _ = inbox.try_send(Input::Unreachable(store));
         }
+    }
+
+    /// Has the replica of a region ask these peers whether it still is a member: the answer to
+    /// [`Outbox::replica_strays`](crate::Outbox::replica_strays). Any peers will do no harm.
+    pub fn ask_for_membership(&self, region: RegionId, strangers: Vec<Peer>) {
+        let _ =
+            self.notices[self.places.of(region)].send(Notice::AskStrangers { region, strangers });
     }
 
     /// Placement knows nothing (it is new, or has a new leader): leaders report soon.

@@ -476,7 +476,12 @@ impl Worker {
             }
             Notice::InTheWay { region } => {
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.is_in_the_way(now, &mut self.out);
+                    peer.is_in_the_way(now, &*self.shared.outbox, &mut self.out);
+                }
+            }
+            Notice::AskStrangers { region, strangers } => {
+                if let Some(peer) = self.peers.get(&region) {
+                    peer.ask_strangers_for_membership(&strangers, &mut self.out);
                 }
             }
             Notice::Cleared { range } => self.shared.ranges.cleared(&range),

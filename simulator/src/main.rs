@@ -122,7 +122,10 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
     let result = fleet.run(&jobs, |done| progress.show(&format!("{done} of {} seeds", jobs.len())));
     progress.end();
     let (job, report) = match result {
-        Err(_) if arguments.all => return Ok(false),
+        Err(_) if arguments.all => {
+            eprintln!("all {} seeds have run, and those above broke a promise", jobs.len());
+            return Ok(false);
+        }
         Ok(summary) => {
             let mut out = io::stdout().lock();
             writeln!(out, "{:<48}{:>12}", "seeds", summary.runs)?;

@@ -224,6 +224,11 @@ impl Outbox for SimulatedOutbox {
         self.audience.region_hot(hot);
     }
 
+    fn replica_strays(&self, region: RegionId) {
+        self.journal.count("replicas that strayed");
+        self.audience.replica_strays(region);
+    }
+
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool) {
         if here {
             self.journal.note(self.host, format_args!("leads region {region} in term {term}"));

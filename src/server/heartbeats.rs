@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use super::cutter::{Cause, Cutter};
 use super::outbox::{MAX_WAITING_REPORTS, Report};
 use super::pages::DiskSpace;
+use super::strays;
 
 /// How often a store reports that it is alive.
 const STORE_HEARTBEAT: Duration = Duration::from_secs(5);
@@ -60,6 +61,8 @@ pub async fn run(
     let mut alive = tokio::time::interval(STORE_HEARTBEAT);
     // These tasks end with this one, because no one needs reports of a store that has ended.
     let mut saying = JoinSet::new();
+    let (strays, waiting) = mpsc::channel(strays::MAX_WAITING_STRAYS);
+    saying.spawn(strays::run(store.clone(), placement.clone(), waiting));
     let left = Arc::new(Notify::new());
     // A store that stops because its data is damaged no longer reports regions. But as long as its
     // node lives it reports the damage.
@@ -94,6 +97,7 @@ pub async fn run(
                         saying.spawn(cutting);
                     }
                 }
+                Some(Report::Stray(region)) => _ = strays.try_send(region),
                 None if store.damage().is_some() => reporting = false,
                 None => return Ended::Stopped,
             },

@@ -27,6 +27,8 @@ pub enum Report {
     Split(Vec<Region>),
     /// Not for placement, but for the store's own [`Cutter`](super::cutter::Cutter).
     ToBeCut(Cause),
+    /// A replica whose region is to be [looked up](super::strays).
+    Stray(RegionId),
 }
 
 /// The peer that leads a region, for tasks that wait for it.
@@ -70,6 +72,12 @@ impl Audience {
     fn to_be_cut(&self, cause: Cause) {
         if let Audience::Placement(reports, _) = self {
             let _ = reports.try_send(Report::ToBeCut(cause));
+        }
+    }
+
+    pub fn replica_strays(&self, region: RegionId) {
+        if let Audience::Placement(reports, _) = self {
+            let _ = reports.try_send(Report::Stray(region));
         }
     }
 
@@ -148,6 +156,10 @@ impl Outbox for NodeOutbox {
 
     fn region_hot(&self, hot: HotRegion) {
         self.audience.region_hot(hot);
+    }
+
+    fn replica_strays(&self, region: RegionId) {
+        self.audience.replica_strays(region);
     }
 
     fn leadership(&self, _region: RegionId, term: Term, leader: Option<Peer>, here: bool) {

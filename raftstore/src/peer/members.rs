@@ -28,11 +28,13 @@ pub struct Members {
     last_heard: Time,
     /// When this peer last asked whether it is still a member.
     asked: Time,
+    /// Since when this peer is known to be without a leader, and when it next counts as a stray.
+    leaderless: Option<(Time, Time)>,
 }
 
 impl Members {
     pub fn new(region: RegionId, now: Time) -> Self {
-        Members { region, senders: Vec::new(), last_heard: now, asked: now }
+        Members { region, senders: Vec::new(), last_heard: now, asked: now, leaderless: None }
     }
 
     /// A message came from a peer, which the descriptor names or not.
@@ -45,6 +47,22 @@ impl Members {
             self.senders.push(sender);
         }
         self.last_heard = now;
+    }
+
+    /// This peer leads, or has heard of its leader, or rests with it.
+    pub fn is_led(&mut self) {
+        self.leaderless = None;
+    }
+
+    /// This peer is without a leader. Returns whether that has lasted so long that the members it knows may
+    /// all have left. Says so ever more seldom, because it may as well be that its majority is away.
+    pub fn is_stray(&mut self, now: Time) -> bool {
+        let (since, due) = self.leaderless.get_or_insert((now, now + QUESTION_AFTER));
+        let is_due = now >= *due;
+        if is_due {
+            *due = now + (now - *since).min(REST_ROUND);
+        }
+        is_due
     }
 
     /// A peer that the descriptor does not name.

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::{Life, Outputs, Peer, snapshots};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::StoreError;
+use crate::outbox::Outbox;
 use crate::snapshot::{ReceivedSnapshot, RegionSnapshotSource};
 
 impl Peer {
@@ -40,6 +41,7 @@ impl Peer {
                 // what no log can hold yet.
                 let possible = self.group.last_index().0.saturating_add(MAX_INDEX_LEAP);
                 if self.group.leader() == Some(sender.id) {
+                    self.members.is_led();
                     self.tell_again();
                     if applied.0 <= possible {
                         self.reads.leader_is_at(self.group.term(), applied);
@@ -134,6 +136,9 @@ impl Peer {
             self.begin_log_of_witness(taken);
         }
         self.recipients.taken(to, taken.meta.index);
+        if let Some(check) = &mut self.check {
+            check.snapshot_taken(to, taken.meta.index);
+        }
         let consensus = snapshots::message(&self.group, to, taken);
         // The epoch of the region in the snapshot.
         let address = Address { epoch: taken.descriptor.epoch, ..self.address_of(target) };
@@ -175,9 +180,10 @@ impl Peer {
 
     /// Another region wants a part of this one's range, which it cannot have while both exist. A peer that
     /// rests may have missed its removal.
-    pub fn is_in_the_way(&mut self, now: Time, out: &mut Outputs) {
+    pub fn is_in_the_way(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
         if self.group.is_at_rest() && !self.is_leader() && self.members.must_ask(now, false) {
             self.ask_for_membership(out);
+            outbox.replica_strays(self.id);
         }
     }
 
@@ -202,6 +208,14 @@ impl Peer {
     /// Asks all others whether this peer is still a member.
     pub(super) fn ask_for_membership(&self, out: &mut Outputs) {
         self.tell_others(&Content::Question, out);
+    }
+
+    /// Asks the same of peers that this one does not know.
+    pub fn ask_strangers_for_membership(&self, strangers: &[PeerMeta], out: &mut Outputs) {
+        for to in strangers.iter().filter(|peer| peer.store != self.store) {
+            out.messages
+                .push(Envelope { address: self.address_of(*to), content: Content::Question });
+        }
     }
 
     /// Says the same to all other peers of the region.

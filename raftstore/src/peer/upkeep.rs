@@ -134,6 +134,11 @@ impl Peer {
         if asks && self.members.must_ask(now, self.is_patient()) {
             self.ask_for_membership(out);
         }
+        if self.leads() || self.is_patient() || !self.is_initialized() {
+            self.members.is_led();
+        } else if self.members.is_stray(now) {
+            shared.outbox.replica_strays(self.id);
+        }
         if !self.leads() {
             return None;
         }

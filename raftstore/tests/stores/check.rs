@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use esker_engine::{Cf, KvBatch};
-use esker_model::{Clock, LogIndex, RegionId, StoreId};
+use esker_model::{Clock, LogIndex, PeerChange, PeerId, RegionId, Seat, StoreId};
 use esker_raftstore::Finding::{Damaged, Differs, Missing, Same};
 use esker_raftstore::envelope::Content;
-use esker_raftstore::{Finding, RequestContext, StoreConfig};
+use esker_raftstore::{Admin, Finding, RequestContext, StoreConfig};
 
 use crate::cluster::{Cluster, TICK, config};
 
@@ -156,6 +156,32 @@ fn a_replica_that_is_away_is_missing_and_not_waited_for() {
     assert_eq!(check(&mut cluster, 1), [(1, Same), (2, Same), (3, Missing)]);
     let waited = cluster.clock.now() - began;
     assert!(waited < Duration::from_secs(5), "{waited:?}");
+}
+
+#[test]
+fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waited_for() {
+    let mut cluster = Cluster::new(4);
+    cluster.await_leader(1);
+    cluster.add_replica(1, 2);
+    cluster.add_replica(1, 3);
+    cluster.transfer(1, 1);
+    let seat = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    cluster.slow_snapshots.insert(RegionId(1));
+    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(seat)]));
+    cluster.run_until("a snapshot is under way", |cluster| {
+        cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
+    });
+    let mut answer = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    cluster.run(TICK);
+    // The snapshot from before the check is lost, and the next one has its entry.
+    cluster.machines[&StoreId(1)].sent.take_snapshots(&BTreeSet::new());
+    cluster.store(1).handle.snapshot_sent(RegionId(1), seat.peer, false);
+    cluster.slow_snapshots.clear();
+    cluster.run(Duration::from_secs(5));
+    assert!(cluster.region_on(4, 1).is_some_and(|region| region.is_initialized()));
+    let found = answer.try_recv().expect("the check is over").unwrap();
+    let found: Vec<_> = found.replicas.iter().map(|replica| replica.finding).collect();
+    assert_eq!(found, [Same, Same, Same, Missing]);
 }
 
 #[test]

@@ -130,6 +130,34 @@ fn a_replica_that_was_removed_while_all_that_it_knows_were_replaced_goes() {
 }
 
 #[test]
+fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_it_is_told_whom_to_ask() {
+    let mut cluster = Cluster::new(5);
+    cluster.await_leader(1);
+    cluster.add_replica(1, 2);
+    cluster.add_replica(1, 3);
+    cluster.await_agreement(&[1, 2, 3]);
+    cluster.crash(3);
+    let members = vec![cluster.add_replica(1, 4), cluster.add_replica(1, 5)];
+    cluster.transfer(1, 4);
+    for store in [1, 2, 3] {
+        remove(&mut cluster, 1, store);
+    }
+    cluster.run(Duration::from_secs(2));
+    cluster.start(StoreId(3));
+    cluster.run(Duration::from_secs(60));
+    assert!(cluster.region_on(3, 1).is_some(), "nobody that it knows has seen its removal");
+    let strays = |store| cluster.machines[&StoreId(store)].sent.strays.lock().len();
+    assert_eq!([3, 4, 5].map(strays), [3, 0, 0], "after about 10, 20 and 40 s");
+
+    // A member is none the worse for asking.
+    for store in [3, 5] {
+        cluster.store(store).handle.ask_for_membership(RegionId(1), members.clone());
+    }
+    cluster.run_until("store 3 knows", |cluster| cluster.region_on(3, 1).is_none());
+    assert!(cluster.region_on(5, 1).is_some());
+}
+
+#[test]
 fn a_region_that_was_split_off_one_that_left_the_store_survives_a_crash() {
     // Nothing is flushed but what the store itself needs.
     let never = Duration::from_secs(3600);

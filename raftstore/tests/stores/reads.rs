@@ -7,11 +7,11 @@ use esker_raft::{GroupId, Message, MessageBody};
 use esker_raftstore::config::WORKER_INBOX;
 use esker_raftstore::envelope::{Address, Consensus, Content};
 use esker_raftstore::{
-    Admin, RegionSnapshot, ReplicaRole, RequestContext, RequestError, StoreHandle,
+    Admin, RegionSnapshot, ReplicaRole, RequestContext, RequestError, StoreConfig, StoreHandle,
 };
 use esker_rpc::proto::esker::RaftMessage;
 
-use crate::cluster::{Cluster, bytes, value};
+use crate::cluster::{Cluster, bytes, config, value};
 
 #[test]
 fn a_leader_with_a_lease_answers_at_once_and_without_one_asks_its_followers() {
@@ -49,6 +49,47 @@ fn a_deposed_leader_serves_no_reads() {
     cluster.run(Duration::from_secs(3));
     if let Ok(Ok(snapshot)) = answer.try_recv() {
         panic!("stale read: {:?}", value(&snapshot, "a"));
+    }
+}
+
+/// What a reader has told a store because it led, the next leader does not know (tikv#9721).
+///
+/// A turn takes messages before requests. So a read comes first only where both were passed on, behind a
+/// region that changes its worker.
+#[test]
+fn a_read_that_waits_while_its_leader_is_deposed_is_not_confirmed_by_the_next_one() {
+    let config = StoreConfig { worker_excess: 10, idle_regions_rest: false, ..config() };
+    let mut cluster = Cluster::replicated_with(config);
+    let mut regions = cluster.split(1, &["b", "c", "d", "e", "f", "g", "h"]);
+    for region in &regions {
+        cluster.transfer(region.id.0, 1);
+    }
+    let handle = cluster.store(1).handle.clone();
+    let of_first = regions.iter().filter(|region| handle.worker_of(region.id) == 0).count();
+    let hung = usize::from(of_first >= regions.len() / 2);
+    regions.retain(|region| handle.worker_of(region.id) != hung);
+    // A worker that hangs has nothing to do, so it is given a region.
+    cluster.machines.get_mut(&StoreId(1)).unwrap().hung_worker = Some(hung);
+    let mut given = None;
+    cluster.run_until("a region is between two workers", |cluster| {
+        given = regions.iter().find(|region| cluster.status(1, region.id.0).is_none());
+        given.is_some()
+    });
+    let region = given.unwrap();
+    cluster.isolate(1);
+    let next = cluster.await_leader(region.id.0);
+    let mut answer = cluster.start_read(1, region, Cluster::context(region));
+    cluster.settle();
+    cluster.heal();
+    cluster.run(Duration::from_millis(500));
+    assert!(answer.try_recv().is_err(), "it waits for the worker");
+    cluster.machines.get_mut(&StoreId(1)).unwrap().hung_worker = None;
+    cluster.run(Duration::from_millis(500));
+    match answer.try_recv().unwrap() {
+        Err(RequestError::NotLeader { leader: Some(leader), .. }) => {
+            assert_eq!(leader.store, StoreId(next))
+        }
+        other => panic!("{other:?}"),
     }
 }
 

@@ -14,6 +14,8 @@ pub struct Sent {
     pub reports: Mutex<BTreeMap<u64, RegionReport>>,
     /// Regions that are to be cut because of their load.
     pub hot: Mutex<Vec<HotRegion>>,
+    /// Regions whose replicas here have long had no leader, once for each time that it was said.
+    pub strays: Mutex<Vec<RegionId>>,
     /// What was sent since a test began to listen.
     heard: Mutex<Option<Vec<Envelope>>>,
     /// Stores that the cluster does not know.
@@ -74,6 +76,10 @@ impl Outbox for Sent {
 
     fn region_hot(&self, hot: HotRegion) {
         self.hot.lock().push(hot);
+    }
+
+    fn replica_strays(&self, region: RegionId) {
+        self.strays.lock().push(region);
     }
 
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
