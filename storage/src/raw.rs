@@ -205,6 +205,7 @@ async fn delete_keys(
         .iter()
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
+    storage.check_raw_deletes(target.layout, keys)?;
     decided(storage, target, mutations).await
 }
 

@@ -693,6 +693,22 @@ async fn a_part_that_may_have_been_written_outweighs_one_that_was_refused() {
 }
 
 #[tokio::test]
+async fn a_lost_part_that_waits_for_its_next_attempt_outweighs_one_that_was_refused() {
+    let cluster = Cluster::start().await;
+    cluster.client.batch_put(six()).await.expect("written");
+    cluster.world.take_calls();
+    let undetermined_result = Some(UndeterminedResult { message: "lost track".into() });
+    cluster.world.fail_next(errorpb::Error { undetermined_result, ..Default::default() });
+    let raft_entry_too_large = Some(RaftEntryTooLarge { region_id: 1, entry_size: 9_000_000 });
+    cluster.world.fail_next(errorpb::Error { raft_entry_too_large, ..Default::default() });
+    let batch = vec![pair("b", "7"), pair("e", "7")];
+    let error = cluster.client.batch_put(batch).await.expect_err("a part was refused");
+    assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
+    assert!(error.to_string().contains("too large"), "{error}");
+    assert_eq!(cluster.world.take_calls().len(), 2, "nothing is sent after the refusal");
+}
+
+#[tokio::test]
 async fn a_swap_whose_outcome_is_unknown_is_not_repeated_and_says_so() {
     let mut cluster = Cluster::start().await;
     cluster.client.put("a", "0").await.expect("written");

@@ -5,6 +5,9 @@
 //!
 //! In API version 2 the first byte of a key says which kind it is. In version 1 only the data does, and a
 //! store looks at what it holds itself. The two forms of a key lie in the same region as a rule.
+//!
+//! So a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
+//! a key could never be removed.
 
 use bytes::Bytes;
 use esker_engine::Cf;
@@ -13,7 +16,7 @@ use esker_raftstore::raw_value::StoredValue;
 use esker_rpc::display_key;
 
 use super::key::Key;
-use super::reader::Reader;
+use super::reader::{Outcome, Reader};
 use crate::keys::KeyLayout;
 use crate::{Storage, StorageError};
 
@@ -42,12 +45,37 @@ pub(super) fn check_transactional_space(layout: KeyLayout, key: &[u8]) -> Result
     }
 }
 
+fn has_raw_value(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<bool, StorageError> {
+    let is_live = |stored: &[u8]| StoredValue::read(stored).is_ok_and(|value| value.is_live(now_s));
+    Ok(reader.0.get_with(Cf::Default, &key.plain, is_live)? == Some(true))
+}
+
+fn has_transactional_value(reader: Reader<'_>, key: &Key) -> Result<bool, StorageError> {
+    Ok(reader.versions(key, Timestamp::MAX).next_put()?.is_some())
+}
+
 /// Checks that a key of a transaction has no raw value.
 pub(super) fn check_not_raw(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<(), StorageError> {
-    let is_live = |stored: &[u8]| StoredValue::read(stored).is_ok_and(|value| value.is_live(now_s));
-    match reader.0.get_with(Cf::Default, &key.plain, is_live)? {
-        Some(true) => Err(is_raw(&key.plain)),
-        Some(false) | None => Ok(()),
+    match has_raw_value(reader, key, now_s)? {
+        true => Err(is_raw(&key.plain)),
+        false => Ok(()),
+    }
+}
+
+/// Checks that a key which the transaction of `start_ts` deletes has not only a raw value.
+pub(super) fn check_delete(
+    reader: Reader<'_>,
+    key: &Key,
+    start_ts: Timestamp,
+    now_s: u64,
+) -> Result<(), StorageError> {
+    if !has_raw_value(reader, key, now_s)? || has_transactional_value(reader, key)? {
+        return Ok(());
+    }
+    match reader.outcome(key, start_ts)? {
+        // An earlier attempt has removed the value. An error would say that the transaction has failed.
+        Outcome::Committed(_) => Ok(()),
+        _ => Err(is_raw(&key.plain)),
     }
 }
 
@@ -56,7 +84,26 @@ impl Storage {
     pub(crate) fn check_raw_keys<'a>(
         &self,
         layout: KeyLayout,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<(), StorageError> {
+        self.check_raw_keys_except(layout, keys, |_, _| Ok(false))
+    }
+
+    /// The same for keys that are deleted. Those with a raw value pass.
+    pub(crate) fn check_raw_deletes(
+        &self,
+        layout: KeyLayout,
+        keys: &[Bytes],
+    ) -> Result<(), StorageError> {
+        let passes = |reader: Reader<'_>, key: &Key| has_raw_value(reader, key, self.now_s());
+        self.check_raw_keys_except(layout, keys.iter(), passes)
+    }
+
+    fn check_raw_keys_except<'a>(
+        &self,
+        layout: KeyLayout,
         mut keys: impl Iterator<Item = &'a Bytes>,
+        passes: impl Fn(Reader<'_>, &Key) -> Result<bool, StorageError>,
     ) -> Result<(), StorageError> {
         if layout == KeyLayout::Memcomparable {
             let other = keys.find(|key| key.first() == Some(&TRANSACTIONAL_SPACE));
@@ -69,9 +116,8 @@ impl Storage {
         for plain in keys.take(MAX_KEYS_LOOKED_UP) {
             let (reader, key) =
                 (Reader(&view), Key { plain: plain.clone(), stored: memcomparable::encode(plain) });
-            if reader.lock(&key)?.is_some()
-                || reader.versions(&key, Timestamp::MAX).next_put()?.is_some()
-            {
+            let is_taken = reader.lock(&key)?.is_some() || has_transactional_value(reader, &key)?;
+            if is_taken && !passes(reader, &key)? {
                 return Err(is_transactional(plain));
             }
         }

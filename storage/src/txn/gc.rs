@@ -43,7 +43,7 @@ const AT_ONCE: usize = 4;
 /// Every so many rounds the regions are looked at although the safe point is the same: others may be led here now.
 const ROUNDS_BETWEEN_LOOKS: u64 = 10;
 
-/// After so many rounds without removals for a new safe point, a store flushes.
+/// After so many rounds without removals, a store flushes.
 const ROUNDS_BEFORE_FLUSH: u32 = 5;
 
 /// What is known of a region that was collected. While that holds, it is not read again.
@@ -113,14 +113,14 @@ impl Storage {
     /// Flushes when this store, in whatever role, has applied removals and no more come. Their space returns
     /// only then, and deletions are too small to fill a memtable.
     pub(crate) async fn return_space(&self) {
-        let (mut last, mut quiet) = (Timestamp::ZERO, None);
+        let (mut last, mut quiet) = (0, None);
         if !self.shared.has_other_threads {
             return;
         }
         loop {
             sleep(ROUND).await;
-            let collected = self.store().delegates().collected();
-            quiet = match std::mem::replace(&mut last, collected) == collected {
+            let collections = self.store().delegates().collections();
+            quiet = match std::mem::replace(&mut last, collections) == collections {
                 true => quiet.map(|rounds| rounds + 1),
                 false => Some(0),
             };

@@ -37,6 +37,44 @@ fn a_raw_key_is_refused_to_transactions_and_the_reverse() {
     v2.ok(c.begin("x\0\0\0k").prewrite(&[put("x\0\0\0k", "1")]));
 }
 
+fn raw_delete(key: &str) -> RawDeleteRequest {
+    RawDeleteRequest { key: bytes(key), ..Default::default() }
+}
+
+#[test]
+fn a_delete_of_a_key_of_the_other_kind_is_refused() {
+    let (c, s) = Stores::one();
+    s.ok(raw_put("raw", 0));
+    s.ok(c.begin("k").one_phase(&[put("k", "1")]));
+    s.aborts(c.begin("raw").prewrite(&[op(Op::Del, "raw")]), "use a raw client");
+    s.aborts(raw_delete("k"), "use a transaction");
+    let batch = RawBatchDeleteRequest { keys: keys(&["raw", "k"]), ..Default::default() };
+    s.aborts(batch, "use a transaction");
+    let v2 = s.with(|context| context.api_version = ApiVersion::V2.into());
+    v2.aborts(raw_delete("x\0\0\0k"), "use a transaction");
+
+    // A key that was deleted is free for the other kind, and the delete stays committed.
+    let delete = c.begin("k").one_phase(&[op(Op::Del, "k")]);
+    let commit_ts = s.ok(delete.clone()).one_pc_commit_ts;
+    s.ok(raw_delete("k"));
+    s.ok(raw_put("k", 0));
+    assert_eq!(s.idle(delete).one_pc_commit_ts, commit_ts);
+}
+
+#[test]
+fn a_key_with_a_value_of_each_kind_is_deleted_by_either() {
+    let (c, s) = Stores::one();
+    s.ok(c.begin("a").one_phase(&[put("a", "1"), put("b", "1")]));
+    // A store looks up only the first keys of a batch.
+    let names = (0..100).map(|number| number.to_string()).chain(["a".into(), "b".into()]);
+    let pair = |key: String| KvPair { key: key.into(), value: bytes("raw"), ..Default::default() };
+    s.ok(RawBatchPutRequest { pairs: names.map(pair).collect(), ..Default::default() });
+    s.ok(raw_delete("a"));
+    s.aborts(raw_delete("a"), "use a transaction");
+    s.ok(c.begin("b").one_phase(&[op(Op::Del, "b")]));
+    s.aborts(get("b", c.ts()), "use a raw client");
+}
+
 #[test]
 fn timestamps_of_zero_and_of_the_future_are_refused() {
     let (c, s) = Stores::one();
@@ -68,6 +106,7 @@ fn timestamps_of_zero_and_of_the_future_are_refused() {
         PrewriteRequest { min_commit_ts: future, ..good.one_phase(&[put("k", "1")]) },
         "ahead",
     );
+    s.aborts(PessimisticLockRequest { min_commit_ts: future, ..good.lock(&["k"]) }, "ahead");
     s.aborts(ScanLockRequest { max_version: future, ..Default::default() }, "ahead");
     holds_nothing(&c, &s);
 }

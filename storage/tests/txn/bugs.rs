@@ -1,5 +1,6 @@
 //! The bugs that TiKV and TiDB are known to have had, each by its name. Where one cannot arise in Esker as it did
-//! there, its test is of the behaviour that it broke.
+//! there, its test is of the behaviour that it broke. A6 and G are a client's: they are in `tests/txn/bugs.rs` of the
+//! root package.
 
 mod a_retries;
 mod b_rollbacks;

@@ -82,6 +82,21 @@ fn a_follower_that_has_not_heard_of_the_safe_point_refuses_what_its_log_has_coll
 }
 
 #[test]
+fn a_sweep_gives_up_a_region_without_a_majority() {
+    let (c, s) = Stores::three();
+    c.put("k", "old");
+    let safe_point = c.put("k", "new");
+    c.world.set_safe_point(safe_point);
+    // It leads for longer than the test waits, so nothing else ends its write.
+    c.world.hold(1);
+    let error = s.refuses(GcRequest { safe_point, context: None });
+    assert!(error.undetermined_result.is_some(), "{error:?}");
+    c.world.heal();
+    c.collect("k", safe_point);
+    assert_eq!(s.records("k"), [(Op::Put, safe_point)]);
+}
+
+#[test]
 fn raw_values_leave_every_replica_when_their_time_is_over() {
     let (c, s) = Stores::three();
     let brief: Vec<_> =

@@ -19,7 +19,9 @@ pub use esker_engine::Cf;
 use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use esker_model::{Epoch, Peer, PeerId, Region, RegionId, StoreId, memcomparable};
 use esker_raftstore::state::{bootstrap_region, bounds};
-use esker_raftstore::{Admin, Parts, RegionStatus, RunningStore, Store, StoreConfig};
+use esker_raftstore::{
+    Admin, Parts, RegionStatus, RequestContext, RunningStore, Store, StoreConfig,
+};
 pub use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
 pub use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 pub use esker_rpc::proto::kvrpcpb::*;
@@ -222,6 +224,19 @@ impl Stores {
             pairs.next();
         }
         keys
+    }
+
+    /// Writes the lock of a key again after `end` has removed it. No request brings that about.
+    pub fn with_lock_back<T>(&self, key: &str, end: impl FnOnce() -> T) -> T {
+        let (leader, key) = (self.at(key), memcomparable::encode(key.as_bytes()));
+        let storage = self.storage(leader.store);
+        let store = storage.store();
+        let lock = store.engine().snapshot().get_with(Cf::Lock, &key, Bytes::copy_from_slice);
+        let (value, ended) = (lock.unwrap().expect("it is locked"), end());
+        let back = esker_raftstore::Mutation::Put { cf: Cf::Lock, key, value };
+        let context = RequestContext { epoch: leader.region.epoch, ..RequestContext::default() };
+        self.run(async { store.write(leader.region.id, context, vec![back]).await }).unwrap();
+        ended
     }
 
     fn replica(&self, store: u64, key: &str) -> Option<At> {

@@ -13,6 +13,7 @@ mod locking;
 mod model;
 mod prewrites;
 mod ranges;
+mod scans;
 mod stale;
 mod statuses;
 mod waits;

@@ -1,7 +1,7 @@
 //! Regions' bounds, ranges that are deleted, and what operators are shown.
 
 use esker_model::memcomparable;
-use esker_storage::split::cuts;
+use esker_storage::split::{check_kind, cuts};
 
 use crate::harness::*;
 
@@ -58,6 +58,24 @@ fn raw_keys_that_are_cut_beside_transactions_get_regions_of_their_own() {
         assert!(memcomparable::decode(bound).is_some(), "{bound:?}");
     }
     assert_eq!([a.value("a", c.ts()), z.value("z", c.ts())], ["1", "1"]);
+}
+
+#[test]
+fn a_raw_key_does_not_cut_a_region_that_holds_only_keys_of_transactions() {
+    let (c, s) = Stores::one();
+    let storage = c.storage(1);
+    let check = |keys: &[Bytes]| check_kind(storage.store(), &s.region, keys);
+    let both = [memcomparable::encode(b"c"), bytes("m")];
+    assert_eq!(check(&both), Ok(()), "an empty region is of no kind");
+    let t = c.begin("k");
+    s.ok(t.prewrite(&[put("k", "1")]));
+    assert!(check(&both).is_err(), "a lock is enough");
+    s.ok(t.commit(&["k"], c.ts()));
+    let said = check(&both).unwrap_err().to_string();
+    assert!(said.contains("m is named as a raw key: add --txn"), "{said}");
+    assert_eq!(check(&both[..1]), Ok(()));
+    s.ok(raw_put("raw", 0));
+    assert_eq!(check(&both), Ok(()), "it has both kinds");
 }
 
 /// Gives each key a version, a lock and two long values.

@@ -94,6 +94,27 @@ fn a_pessimistic_lock_that_names_another_primary_is_stale_beside_a_prewritten_on
 }
 
 #[test]
+fn a_lock_that_was_taken_with_a_conflict_does_not_hide_how_its_transaction_ended() {
+    let (c, s) = Stores::one();
+    for commits in [true, false] {
+        let t = c.pessimistic("p");
+        let newer = c.put("p", "other");
+        assert_eq!(s.ok(t.force("p")).results[0].locked_with_conflict_ts, newer);
+        assert_eq!(told(s.ok(t.status(c.ts()))).0, TTL, "it has not ended");
+        let commit_ts = c.with_lock_back("p", || {
+            if commits {
+                return s.ok(t.at(newer).one_phase(&[put("p", "own")])).one_pc_commit_ts;
+            }
+            s.ok(t.rollback(&["p"]));
+            0
+        });
+        assert_eq!(s.locked(), "p");
+        assert_eq!(told(s.ok(t.status(c.ts()))), (0, commit_ts, Action::NoAction));
+        assert_eq!(s.locked(), "");
+    }
+}
+
+#[test]
 fn an_async_commit_does_not_expire_and_its_locks_say_when_it_is_committed() {
     let (c, s) = Stores::one();
     let t = c.begin("p");

@@ -267,8 +267,10 @@ impl Prewrite {
         if start_ts <= work.safe_point && !broken!(OldTransactionIsRefused) {
             return Err(too_old(start_ts, work.safe_point).into());
         }
-        if change.kind == Some(LockKind::Put) {
-            apart::check_not_raw(work.reader, key, work.now_s)?;
+        match change.kind {
+            Some(LockKind::Put) => apart::check_not_raw(work.reader, key, work.now_s)?,
+            Some(LockKind::Delete) => apart::check_delete(work.reader, key, start_ts, work.now_s)?,
+            _ => {}
         }
         // The lock was lost, and a stale request has taken it again.
         if own.as_ref().zip(change.locked_at).is_some_and(|(own, at)| own.for_update_ts != at) {

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use esker_model::memcomparable;
-use esker_raftstore::RequestContext;
 use tokio::sync::oneshot;
 
 use crate::harness::*;
@@ -31,13 +30,9 @@ fn f1_tikv_8339_a_delete_goes_after_all_that_it_hides() {
 #[test]
 fn f2_tikv_19891_a_lock_beside_its_own_commit_costs_no_value_and_can_be_resolved() {
     let (c, s) = Stores::one();
-    let (t, key, storage) = (c.begin("k"), memcomparable::encode(b"k"), c.storage(1));
+    let t = c.begin("k");
     s.ok(t.prewrite(&[put("k", &long("1"))]));
-    let lock = storage.store().engine().snapshot().get_with(Cf::Lock, &key, Bytes::copy_from_slice);
-    let commit_ts = s.ok(t.commit(&["k"], c.ts())).commit_version;
-    let back = esker_raftstore::Mutation::Put { cf: Cf::Lock, key, value: lock.unwrap().unwrap() };
-    let context = RequestContext { epoch: s.region.epoch, ..RequestContext::default() };
-    c.run(async { storage.store().write(s.region.id, context, vec![back]).await }).unwrap();
+    let commit_ts = c.with_lock_back("k", || s.ok(t.commit(&["k"], c.ts())).commit_version);
 
     s.aborts(t.rollback(&["k"]), "is committed");
     s.aborts(t.resolve(0), "is committed");

@@ -52,6 +52,7 @@ told! {
     PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse SplitRegionResponse
         => |it| it.errors.clone();
     RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
+    RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
     MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| said(&it.error);
     ReadIndexResponse StoreSafeTsResponse => |_it| Vec::new();
 }
