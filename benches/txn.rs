@@ -15,8 +15,8 @@ use futures_util::future::join_all;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const CLIENTS: usize = 64;
-const ROUNDS: usize = 5;
-const LASTS: Duration = Duration::from_millis(800);
+const ROUNDS: usize = 9;
+const LASTS: Duration = Duration::from_millis(500);
 /// Keys of one client, in each of the ranges that are written.
 const KEYS: usize = 100;
 /// Rows of the ranges that are read, and of one scan.

@@ -243,7 +243,8 @@ impl Cluster {
     /// None at present. Later versions may return errors.
     pub async fn local_client(&self) -> Result<KvClient, Error> {
         let stores = self.nodes.iter().filter_map(Node::local_store);
-        Ok(KvClient::new(self.placement.clone(), stores))
+        let oracles = self.nodes.iter().filter_map(Node::local_oracle);
+        Ok(KvClient::new(self.placement.beside(oracles), stores))
     }
 
     /// A client for transactions that reaches the nodes as [`client`](Self::client) does.

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use esker_client::{KvClient, PlacementClient, TxnClient};
+use esker_client::{KvClient, LocalOracle, PlacementClient, TxnClient};
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
 use esker_raftstore::StoreHandle;
@@ -124,6 +124,7 @@ pub struct Node {
     address: String,
     store_id: Option<StoreId>,
     placement: PlacementClient,
+    oracle: Option<Arc<dyn LocalOracle>>,
     store_service: Arc<LateStore>,
     health: Health,
     traffic: Arc<Traffic>,
@@ -222,10 +223,11 @@ impl Node {
     /// # Errors
     /// None at present. Later versions may return errors.
     pub async fn client(&self) -> Result<KvClient, Error> {
-        Ok(KvClient::new(self.placement.clone(), self.local_store()))
+        Ok(KvClient::new(self.placement.beside(self.local_oracle()), self.local_store()))
     }
 
-    /// A client for transactions that reaches the stores as [`client`](Self::client) does. Call
+    /// A client for transactions that reaches the stores as [`client`](Self::client) does. Its
+    /// timestamps are function calls, too, while placement is led on this node. Call
     /// [`TxnClient::flush`] before the node stops.
     ///
     /// # Errors
@@ -237,6 +239,11 @@ impl Node {
     /// The node's store, for clients in this process.
     pub(crate) fn local_store(&self) -> Option<Arc<dyn StoreService>> {
         self.store_id.map(|_| self.store_service.clone() as Arc<dyn StoreService>)
+    }
+
+    /// The same of its placement member.
+    pub(crate) fn local_oracle(&self) -> Option<Arc<dyn LocalOracle>> {
+        self.oracle.clone()
     }
 
     /// Hands over what is led here, so that clients hardly notice. Then stops the node, and waits until

@@ -11,6 +11,7 @@ use common::operator::Operator;
 use esker::model::KeyRange;
 use esker::node::{NodeConfig, Roles};
 use esker::{Cluster, ClusterOptions, KvClient, Node};
+use futures_util::FutureExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinSet;
 
@@ -225,4 +226,27 @@ async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_dif
     assert!(readers.try_join_next().is_none(), "a reader has failed");
     drop(readers);
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nodes_own_client_gets_timestamps_without_a_socket_and_in_order_with_those_of_others() {
+    LazyLock::force(&METRICS);
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
+    let own = node.txn_client().await.expect("a client");
+    let (mut last, mut at_once) = (own.timestamp().await.expect("a timestamp"), 0);
+    for _ in 0..100 {
+        let others = node.placement().tso(1).await.expect("a timestamp");
+        assert!(others > last);
+        last = others;
+        // No answer from a socket is there at the first look. Placement may have to move its window, though.
+        if let Some(local) = tokio::task::unconstrained(own.timestamp()).now_or_never() {
+            last = local.expect("a timestamp");
+            assert!(last > others);
+            at_once += 1;
+        }
+    }
+    assert!(at_once > 50, "{at_once} of 100");
+    node.stop().await;
+    assert!(own.timestamp().now_or_never().is_none(), "a member that has stopped gives none");
 }

@@ -61,5 +61,5 @@ pub use esker_rpc::proto;
 /// `esker::Node::client` does that for the node's own store.
 pub use esker_rpc::service::StoreService;
 pub use kv::KvClient;
-pub use placement::{PlacementClient, RegionInfo};
+pub use placement::{LocalOracle, PlacementClient, RegionInfo};
 pub use txn::{Snapshot, Transaction, TxnClient, TxnOptions};

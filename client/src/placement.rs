@@ -27,7 +27,7 @@ use tonic::{Code, Response, Status};
 use crate::error::{ClientError, waited_since};
 
 pub use calls::RegionInfo;
-pub use timestamps::MAX_TIMESTAMPS_PER_REQUEST;
+pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
 
 /// How long one call may take, retries included.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
@@ -78,6 +78,8 @@ pub const NOT_LEADER: &str = "not leader";
 #[derive(Clone)]
 pub struct PlacementClient {
     shared: Arc<Shared>,
+    /// The members in this process.
+    local: Arc<[Arc<dyn LocalOracle>]>,
 }
 
 struct Shared {
@@ -124,7 +126,13 @@ impl PlacementClient {
             timestamps: timestamps::Oracle::new(shared.clone()),
         });
         tokio::spawn(leader::Leader::keep_up(Arc::downgrade(&shared.leader)));
-        Ok(PlacementClient { shared })
+        Ok(PlacementClient { shared, local: Arc::default() })
+    }
+
+    /// The same client, which gets its timestamps by a function call while one of these members leads.
+    #[must_use]
+    pub fn beside(&self, members: impl IntoIterator<Item = Arc<dyn LocalOracle>>) -> Self {
+        PlacementClient { shared: Arc::clone(&self.shared), local: members.into_iter().collect() }
     }
 
     /// The way in which the client reaches servers.

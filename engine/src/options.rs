@@ -20,6 +20,8 @@ const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
+/// The part of a memtable that its filter takes: ten bits for a record of 125 bytes.
+const MEMTABLE_FILTER: f64 = 0.01;
 const KV_BLOCK_BYTES: usize = 16 * KIB;
 const KV_SST_BYTES: u64 = 32 * MIB as u64;
 /// The size of level 1 (or the base level) in memtables, so that level 0 moves down in one piece.
@@ -193,6 +195,11 @@ impl EngineOptions {
             table.set_whole_key_filtering(true);
             table.set_optimize_filters_for_memory(true);
             options.add_compact_on_deletion_collector_factory(0, 0, COMPACTED_FROM_DELETIONS);
+        }
+        // Each commit and each read asks these for a record that is hardly ever there: a lock, or a rollback.
+        if matches!(cf, Cf::Lock | Cf::Write) && matches!(self.environment, Environment::Disk) {
+            options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER);
+            options.set_memtable_whole_key_filtering(true);
         }
         self.family(&mut options, &mut table);
         options.set_num_levels(LEVELS);

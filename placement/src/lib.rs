@@ -53,7 +53,7 @@ mod testing;
 pub use esker_model::MemberId;
 pub use operator::OperatorLimits;
 pub use schedule::ScheduleConfig;
-pub use server::{PlacementConfig, PlacementServer};
+pub use server::{LocalTimestamps, PlacementConfig, PlacementServer};
 pub use state::{
     DamagedState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
     behind_lost_windows,

@@ -60,6 +60,7 @@ pub use etcd::EtcdService;
 pub use keyspace::KeyspaceService;
 pub use pd::PdService;
 pub use roll::MembersService;
+pub use timestamps::LocalTimestamps;
 
 /// How long a member that does not lead waits for a leader before it refuses. Clients try up to ten
 /// times in a row. Ten refusals last longer than the second for which clients do not look up the
@@ -332,6 +333,11 @@ impl PlacementServer {
     /// The service `esker.PlacementAdmin`, for operators at the same address.
     pub fn admin_service(&self) -> PlacementAdminServer<AdminService> {
         PlacementAdminServer::new(AdminService::new(Arc::clone(&self.shared)))
+    }
+
+    /// Timestamps without a socket.
+    pub fn local_timestamps(&self) -> LocalTimestamps {
+        LocalTimestamps(Arc::downgrade(&self.shared))
     }
 
     /// The HTTP pages under `/pd/api/v1`, for the same address.

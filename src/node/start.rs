@@ -4,10 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use esker_client::LocalOracle;
 use esker_client::{ClientError, PlacementClient};
 use esker_engine::{DataDir, EngineOptions, IDENT, Kind};
+use esker_model::Timestamp;
 use esker_model::{StoreId, SystemClock};
-use esker_placement::{Leadership, PlacementConfig, PlacementServer, ReplicatedState};
+use esker_placement::{
+    Leadership, LocalTimestamps, PlacementConfig, PlacementServer, ReplicatedState,
+};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::GroupMember;
 use esker_rpc::proto::esker::admin_server::AdminServer;
@@ -72,6 +76,16 @@ struct Starting {
     tasks: Vec<JoinHandle<()>>,
     server: Option<JoinHandle<()>>,
     member: MemberSlot,
+    oracle: Option<Arc<dyn LocalOracle>>,
+}
+
+/// The timestamps of this node's placement member.
+struct OwnOracle(LocalTimestamps);
+
+impl LocalOracle for OwnOracle {
+    fn timestamps(&self, cluster: u64, count: u32) -> Option<Timestamp> {
+        self.0.draw(cluster, count)
+    }
 }
 
 impl Drop for Starting {
@@ -139,6 +153,7 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         tasks: Vec::new(),
         server: None,
         member: MemberSlot::default(),
+        oracle: None,
     };
     let late = members.clone();
     let late = late.map(|members| Arc::new(LateMember::new(members, Dialer::default())));
@@ -167,6 +182,7 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         address,
         store_id: None,
         placement,
+        oracle: starting.oracle.take(),
         store_service: starting.store_service.clone(),
         health: starting.health.clone(),
         traffic: starting.traffic.clone(),
@@ -338,6 +354,7 @@ fn serve(
             .add_service(placement.members_service())
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
+        starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
         let driver = placement.run();
         starting.tasks.push(vital::spawn("placement", async move {
             if let Err(error) = driver.await {

@@ -109,7 +109,8 @@ impl KvClient {
         if let Some(route) = self.shared.cache.get(key) {
             return Ok(route);
         }
-        let found = self.shared.placement.region_by_key(key.clone()).await?;
+        // Rare, and large: it would make the future of every batch as large.
+        let found = Box::pin(self.shared.placement.region_by_key(key.clone())).await?;
         let route = self.remember(found, key)?;
         if route.contains(key) { Ok(route) } else { Err(changing()) }
     }

@@ -145,7 +145,16 @@ impl PlacementClient {
     /// [`MAX_TIMESTAMPS_PER_REQUEST`](super::MAX_TIMESTAMPS_PER_REQUEST) is replaced by the nearer
     /// limit.
     pub async fn tso(&self, count: u32) -> Result<Timestamp, ClientError> {
-        self.shared.timestamps.get(count).await
+        let (cluster, count) =
+            (self.cluster_id(), count.clamp(1, super::MAX_TIMESTAMPS_PER_REQUEST));
+        match self.local.iter().find_map(|member| member.timestamps(cluster, count)) {
+            Some(last) => {
+                // A caller that does nothing else must not keep its thread for ever.
+                tokio::task::coop::consume_budget().await;
+                Ok(last)
+            }
+            None => self.shared.timestamps.get(count).await,
+        }
     }
 
     /// A timestamp that is no newer than any that will be handed out.

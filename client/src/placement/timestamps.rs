@@ -23,6 +23,12 @@ pub const MAX_TIMESTAMPS_PER_REQUEST: u32 = 1 << 16;
 /// Callers that may wait for the task.
 const MAX_WAITING: usize = 4096;
 
+/// A member of the placement driver in this process.
+pub trait LocalOracle: Send + Sync + 'static {
+    /// Draws `count` timestamps of this cluster and returns the last, if it leads and need not wait.
+    fn timestamps(&self, cluster: u64, count: u32) -> Option<Timestamp>;
+}
+
 struct Wanted {
     count: u32,
     answer: oneshot::Sender<Result<Timestamp, ClientError>>,
@@ -42,7 +48,6 @@ impl Oracle {
     }
 
     pub(super) async fn get(&self, count: u32) -> Result<Timestamp, ClientError> {
-        let count = count.clamp(1, MAX_TIMESTAMPS_PER_REQUEST);
         let (answer, answered) = oneshot::channel();
         self.wanted.send(Wanted { count, answer }).await.map_err(|_| ClientError::Closed)?;
         answered.await.map_err(|_| ClientError::Closed)?

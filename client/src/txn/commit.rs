@@ -195,7 +195,7 @@ impl<'a> Commit<'a> {
             if left.is_empty() {
                 return Ok(());
             }
-            self.get_past(locks, &mut patience).await?;
+            Box::pin(self.get_past(locks, &mut patience)).await?;
         }
     }
 

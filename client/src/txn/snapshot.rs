@@ -231,7 +231,10 @@ impl<'a> Read<'a> {
             seen.clear();
         }
         let mut is_news = true;
-        for met in client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)).await? {
+        // Rare, and large: it would make the future of every read as large.
+        let resolved =
+            Box::pin(client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)));
+        for met in resolved.await? {
             let list = match met.fate {
                 Fate::Committed(commit) if commit <= *at => &mut *seen,
                 Fate::Committed(_) | Fate::RolledBack | Fate::Later => &mut *unseen,

@@ -9,8 +9,9 @@
 //! before it asked.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use esker_model::Timestamp;
 use esker_model::timestamp::LOGICAL_LIMIT;
 use esker_rpc::proto::pdpb::{TsoRequest, TsoResponse};
 use futures_util::{FutureExt, stream};
@@ -25,6 +26,22 @@ use crate::timestamp::TimestampError;
 
 /// Requests of one stream that are answered together. The next follow when these answers have left.
 const MAX_TOGETHER: usize = 256;
+
+/// A member's timestamps for callers in its process. It does not keep the member alive.
+#[derive(Clone)]
+pub struct LocalTimestamps(pub(super) Weak<Shared>);
+
+impl LocalTimestamps {
+    /// Draws `count` timestamps and returns the last. Returns nothing where a request on a stream would wait
+    /// or be refused.
+    pub fn draw(&self, cluster: u64, count: u32) -> Option<Timestamp> {
+        let lead = self.0.upgrade()?.lead.borrow().clone()?;
+        if lead.cluster_id != cluster || count == 0 {
+            return None;
+        }
+        lead.timestamps(count).now_or_never()?.ok()
+    }
+}
 
 /// One open stream.
 struct Open {
