@@ -151,6 +151,8 @@ pub struct History {
     pub counts: BTreeMap<String, u64>,
     /// The greatest timestamp that placement is known to have given out.
     pub(crate) newest: Timestamp,
+    /// The greatest safe point that anybody has asked for.
+    pub(crate) safe_point: Timestamp,
     /// Transactions that set out to append.
     pub(crate) appends: u64,
     now: Moment,

@@ -73,6 +73,10 @@ impl Session {
     /// Collects garbage up to the end of its last collection. So the caller's pause between two of
     /// them is how far the safe point is behind. Returns a line that says what happened.
     pub async fn collect(&mut self) -> String {
+        {
+            let mut history = self.history.lock();
+            history.safe_point = history.safe_point.max(self.safe_point.unwrap_or_default());
+        }
         let line = match self.safe_point {
             None => "nothing to collect".to_owned(),
             Some(safe_point) => match self.client.gc(safe_point).await {
@@ -166,7 +170,14 @@ impl Session {
         let ways = if workload == Workload::Append { 2 } else { 3 };
         let way = [Way::Gets, Way::Batch, Way::Scan][self.rng.random_range(0..ways)];
         let keys = workload.keys_after(self.history.lock().appends);
-        let line = self.read(self.record(workload, began, at), &snapshot, &keys, way).await?;
+        let read = self.read(self.record(workload, began, at), &snapshot, &keys, way).await;
+        if let Err(refused @ ClientError::TxnRefused { .. }) = &read {
+            let mut history = self.history.lock();
+            if at >= history.safe_point {
+                history.nonsense.push(format!("a read at {at} is not too old: {refused}"));
+            }
+        }
+        let line = read?;
         self.count(format!("snapshots read {place}"));
         Ok(format!("{line} ({way:?} {place})"))
     }

@@ -170,3 +170,17 @@ fn a_value_that_was_deleted_does_not_come_back() {
     deleted().read(40, &[(0, 1, &[1])]).breaks_timestamps(NEWEST);
     deleted().read(39, &[nothing(0)]).breaks_timestamps(NEWEST);
 }
+
+#[test]
+fn an_old_delete_whose_outcome_is_unknown_does_not_explain_a_lost_insert() {
+    let doubted = || {
+        let inserted = Story::of(Workload::Insert).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
+        inserted.txn(30, &[(0, 1, &[1])], &[nothing(0)], Outcome::Unknown)
+    };
+    doubted().read(80, &[nothing(0)]).is_allowed();
+    doubted()
+        .txn(40, &[(0, 1, &[1])], &[nothing(0)], at(50))
+        .txn(60, &[nothing(0)], &[(0, 4, &[4])], at(70))
+        .read(80, &[nothing(0)])
+        .breaks_timestamps(NEWEST);
+}

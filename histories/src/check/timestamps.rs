@@ -94,8 +94,17 @@ fn is_newest(
     let at_most = reader.read_ts().unwrap_or(Timestamp::MAX);
     let visible = others().filter(|commit| commit.latest <= at_least);
     let newest = visible.max_by_key(|commit| commit.earliest);
+    // One that has read the key can only follow what it has read. Without this, a delete whose outcome is
+    // unknown would explain every later read of nothing.
+    let may_follow = |source: &Commit<'_>, newest: &Commit<'_>| {
+        let read = source.record.reads.get(key).and_then(Option::as_ref);
+        let read = read.and_then(|read| versions.iter().find(|it| it.record.id == read.writer));
+        source.record.id == newest.record.id
+            || source.latest >= newest.earliest
+                && read.is_none_or(|read| read.latest >= newest.earliest)
+    };
     let fits = |source: &Commit<'_>| {
-        source.earliest <= at_most && newest.is_none_or(|newest| source.latest >= newest.earliest)
+        source.earliest <= at_most && newest.is_none_or(|newest| may_follow(source, newest))
     };
     if sources().any(fits) || found.is_none() && newest.is_none() {
         return Ok(());
