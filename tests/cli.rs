@@ -100,7 +100,10 @@ async fn keys_are_written_read_scanned_and_deleted() {
         table,
         [["KEY", "VALUE"], ["g\\x00\\xFF", "\\x01\\\\"], ["greeting", "hello world"], ["h", "3"]]
     );
-    let pairs = shell.json(&[&range[..], &["--limit", "2"]].concat()).await;
+    let limit = ["--limit", "2", "--json", "--placement", shell.cluster.placement_address()];
+    let cut = run(&[&range[..], &limit].concat()).await;
+    assert!(cut.status.success() && cut.errors.contains("--from 'h'"), "{cut:?}");
+    let pairs: Value = serde_json::from_str(&cut.output).expect("it is JSON");
     let keys: Vec<_> = list(&pairs).iter().map(|pair| pair["key"].as_str()).collect();
     assert_eq!(keys, [Some("g\\x00\\xFF"), Some("greeting")]);
 
@@ -406,6 +409,7 @@ async fn every_workload_of_ycsb_runs_to_its_end() {
     let says = refused.errors.contains("on disk, and the fullest disk of the cluster has");
     assert!(!refused.status.success() && says, "{refused:?}");
     let text = shell.text(&command).await;
+    assert!(text.contains(" threads, mode raw\n"), "{text}");
     assert!(text.contains("P99.9") && text.contains("total: 300 operations"), "{text}");
     shell.stop().await;
 }

@@ -2,12 +2,16 @@
 
 mod common;
 
+#[path = "txn/bugs.rs"]
+mod bugs;
 #[path = "txn/commands.rs"]
 mod commands;
 #[path = "txn/faults.rs"]
 mod faults;
 #[path = "txn/methods.rs"]
 mod methods;
+#[path = "txn/sizes.rs"]
+mod sizes;
 #[path = "txn/waits.rs"]
 mod waits;
 #[path = "txn/world.rs"]

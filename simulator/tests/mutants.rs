@@ -646,9 +646,7 @@ fn table(bug: Bug) -> Found {
         Bug::CommitIsAfterItsCall => {
             Txn("methods::a_snapshot_from_before_the_call_does_not_contain_the_commit")
         }
-        Bug::LockAfterReadFindsConflict => {
-            Txn("methods::no_update_is_lost_and_no_write_is_run_again")
-        }
+        Bug::LockAfterReadFindsConflict => Txn("bugs::g_tidb_10075_no_update_is_lost"),
         Bug::HeartbeatKeepsLocks => Txn("waits::heartbeats_keep_the_locks_of_a_slow_transaction"),
         Bug::CollectedCommitIsUnknown => {
             Txn("faults::a_commit_whose_record_was_collected_before_its_answer_came_has_not_failed")

@@ -134,6 +134,8 @@ pub enum CliError {
     NotRecovered { regions: usize, reason: Option<ClientError> },
     #[error("there is no key `{0}`")]
     NoSuchKey(Text),
+    #[error("`{0}` is a raw key, which has no versions: `esker kv get` reads it")]
+    RawKey(Text),
     #[error("{errors} of {operations} operations failed; the first one: {first}")]
     Benchmark { errors: u64, operations: u64, first: String },
 }

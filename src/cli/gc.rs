@@ -6,13 +6,16 @@ use clap::Args;
 use esker_client::TxnClient;
 use esker_client::txn::Collected;
 use esker_model::Timestamp;
+use esker_rpc::proto::pdpb::GcState;
 use serde::Serialize;
 
 use super::cluster::ClusterArguments;
 use super::error::CliError;
+use super::key::Text;
 use super::number::{time, timestamp};
-use super::output::{print, print_json};
+use super::output::{Align, print, print_json, table};
 use super::txn::{ResolvedView, ago};
+use super::view::duration;
 
 /// Lets the stores remove the old versions that transactions have left
 ///
@@ -24,17 +27,26 @@ use super::txn::{ResolvedView, ago};
 /// Esker does not move the point by itself: run this regularly, unless a database on top does.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker gc\n  esker gc --keep 2h\n  \
-                        esker gc --safe-point 471398437355126785")]
+                        esker gc --safe-point 471398437355126785\n  esker gc --show")]
 pub struct GcArguments {
     /// For how long back versions are kept, such as 90s, 30m, 2h or 1d
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = time)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = keep)]
     keep: Duration,
     /// The new safe point instead, such as a timestamp from `esker placement tso`
     #[arg(long, value_name = "TIMESTAMP", conflicts_with = "keep", allow_negative_numbers = true,
           value_parser = timestamp)]
     safe_point: Option<Timestamp>,
+    /// Shows the safe point and the barriers, and moves nothing
+    #[arg(long, conflicts_with_all = ["keep", "safe_point"])]
+    show: bool,
     #[command(flatten)]
     cluster: ClusterArguments,
+}
+
+fn keep(typed: &str) -> Result<Duration, String> {
+    time(typed).map_err(|advice| {
+        format!("{advice}, and longer than your transactions last: older ones are rolled back")
+    })
 }
 
 #[derive(Debug, Serialize)]
@@ -46,10 +58,72 @@ struct GcView {
     locks: ResolvedView,
 }
 
+/// Where collection stands. A point that was never moved is 0.
+#[derive(Debug, Serialize)]
+struct StateView {
+    safe_point: u64,
+    /// It is ahead while a collection resolves locks, and after one that failed to.
+    txn_safe_point: u64,
+    barriers: Vec<BarrierView>,
+}
+
+#[derive(Debug, Serialize)]
+struct BarrierView {
+    name: Text,
+    timestamp: u64,
+    /// `None` if it stays until it is removed.
+    ttl_ms: Option<u64>,
+}
+
+impl From<GcState> for StateView {
+    fn from(state: GcState) -> Self {
+        let barriers = state.gc_barriers.into_iter().map(|barrier| BarrierView {
+            name: Text(barrier.barrier_id.into()),
+            timestamp: barrier.barrier_ts,
+            ttl_ms: (barrier.ttl_seconds != i64::MAX)
+                .then(|| u64::try_from(barrier.ttl_seconds).unwrap_or(0).saturating_mul(1_000)),
+        });
+        StateView {
+            safe_point: state.gc_safe_point,
+            txn_safe_point: state.txn_safe_point,
+            barriers: barriers.collect(),
+        }
+    }
+}
+
+impl StateView {
+    fn text(&self, now: Timestamp) -> String {
+        let mut text = match self.safe_point {
+            0 => "there is no safe point yet: all versions are kept".to_owned(),
+            point => format!("the safe point is {}", ago(Timestamp(point), now)),
+        };
+        if self.txn_safe_point > self.safe_point {
+            let ahead = ago(Timestamp(self.txn_safe_point), now);
+            text += &format!("\na collection up to {ahead} has begun, and has not ended");
+        }
+        if self.barriers.is_empty() {
+            return text + "\nthere are no barriers";
+        }
+        let headers = [("BARRIER", Align::Left), ("AT", Align::Left), ("ENDS IN", Align::Right)];
+        let rows = self.barriers.iter().map(|barrier| {
+            vec![
+                barrier.name.cell(),
+                ago(Timestamp(barrier.timestamp), now),
+                barrier.ttl_ms.map_or("never".to_owned(), duration),
+            ]
+        });
+        format!("{text}\n\n{}", table(&headers, rows))
+    }
+}
+
 impl GcArguments {
     pub async fn execute(self) -> Result<(), CliError> {
         let client = TxnClient::new(self.cluster.kv().await?);
         let now = client.timestamp().await?;
+        if self.show {
+            let state = StateView::from(client.kv().placement().gc_state().await?);
+            return if self.cluster.json { print_json(&state) } else { print(&state.text(now)) };
+        }
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
         let kept = Timestamp::new(now.physical().saturating_sub(keep_ms), 0);
         let asked = self.safe_point.unwrap_or(kept);

@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
+use esker_model::memcomparable;
 use esker_rpc::text::{Printable, WIDE_SPACE};
 use serde::{Serialize, Serializer};
 
@@ -98,6 +99,20 @@ impl Text {
             _ => self.cell(),
         }
     }
+
+    /// A bound of a region in a table. One in the stored form of transactions is shown as the key that
+    /// commands take with `--txn`, and marked.
+    pub fn region_bound(&self) -> String {
+        if let Some(key) = memcomparable::decode(&self.0) {
+            return format!("{} (txn)", Text(key.into()).bound());
+        }
+        let bound = self.bound();
+        // A raw key that looks like a marked one.
+        match bound.strip_suffix(" (txn)") {
+            Some(rest) => format!("{rest} \\x28txn)"),
+            None => bound,
+        }
+    }
 }
 
 fn is_space(character: char) -> bool {
@@ -178,6 +193,14 @@ mod tests {
         let top = Text(Bytes::from("(top)"));
         assert_eq!(top.bound(), "\\x28top)");
         assert_eq!(top.bound().parse(), Ok(top));
+    }
+
+    #[test]
+    fn a_bound_of_transactions_is_told_from_a_raw_key_that_looks_like_it() {
+        assert_eq!(Text(memcomparable::encode(b"a\n")).region_bound(), "a\\x0A (txn)");
+        let raw = Text(Bytes::from("a\n (txn)"));
+        assert_eq!(raw.region_bound(), "a\\x0A \\x28txn)");
+        assert_eq!(raw.region_bound().parse(), Ok(raw));
     }
 
     #[test]

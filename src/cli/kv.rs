@@ -155,9 +155,10 @@ pub(super) fn print_value(key: Text, value: Option<Bytes>, json: bool) -> Result
 pub(super) fn print_pairs(mut pairs: Vec<Pair>, limit: u32, json: bool) -> Result<(), CliError> {
     let next = if pairs.len() > limit as usize { pairs.pop() } else { None };
     if json {
-        return print_json(&pairs);
+        print_json(&pairs)?;
+    } else {
+        print(&pair_table(&pairs))?;
     }
-    print(&pair_table(&pairs))?;
     if let Some(next) = next {
         note_more("pairs", &next.key);
     }

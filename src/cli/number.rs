@@ -27,14 +27,23 @@ pub fn time(typed: &str) -> Result<Duration, String> {
         Some(Duration::from_secs(number.checked_mul(seconds)?))
     });
     let parsed = parsed.filter(|time| *time > Duration::ZERO && *time <= MOST);
-    parsed.ok_or_else(|| "write a time up to a year, such as 90s, 30m, 2h or 1d".to_owned())
+    parsed.ok_or_else(|| "write a time from 1s up to a year, such as 90s, 30m, 2h or 1d".to_owned())
 }
 
 /// A timestamp of placement's, as one whole number.
 pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
     let number = typed.parse().ok().filter(|number| (1..u64::MAX).contains(number));
-    number.map(Timestamp).ok_or_else(|| {
-        "a timestamp is a number, as `esker placement tso` and `esker txn show` print them"
-            .to_owned()
-    })
+    let number = number.ok_or(
+        "a timestamp is a number, as `esker placement tso` and `esker txn show` print them",
+    )?;
+    // As timestamps these numbers lie on the first day of 1970, when no key had a value.
+    let (unit, ms) = match number.ilog10() + 1 {
+        10 => ("seconds", number * 1_000),
+        13 => ("milliseconds", number),
+        _ => return Ok(Timestamp(number)),
+    };
+    Err(format!(
+        "that looks like {unit} since 1970, and is no timestamp: for that moment give {}",
+        Timestamp::new(ms, 0).0
+    ))
 }

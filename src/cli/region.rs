@@ -51,6 +51,8 @@ pub struct RegionArguments {
 enum RegionCommand {
     /// Lists all regions in the order of their keys
     ///
+    /// A bound that is marked `(txn)` is a key of transactions, as `key` and `split` take it with --txn.
+    ///
     /// Notes on standard error name keys for which placement knows no region yet, regions without a leader, and
     /// regions that two stores report with the same keys.
     #[command(after_help = "Example:\n  esker region list --json")]

@@ -142,16 +142,24 @@ impl TxnCommand {
                 if json { print_json(&resolved) } else { print(&resolved.to_string()) }
             }
             TxnCommand::Locks { range, resolve: false } => list_locks(client, &range, json).await,
-            TxnCommand::Show { key } => {
-                let history = client.history(key.0.clone()).await?;
-                if history.lock.is_none() && history.versions.is_empty() {
-                    return Err(CliError::NoSuchKey(key));
-                }
-                let view = HistoryView::new(key, history, client.timestamp().await?);
-                if json { print_json(&view) } else { print(&view.text()) }
-            }
+            TxnCommand::Show { key } => show(client, key, json).await,
         }
     }
+}
+
+async fn show(client: &TxnClient, key: Text, json: bool) -> Result<(), CliError> {
+    let history = client.history(key.0.clone()).await?;
+    // A raw key may have the rollback of a transaction that it was refused to.
+    if history.lock.is_none() && history.versions.iter().all(|version| version.value.is_none()) {
+        if client.kv().get(key.0.clone()).await?.is_some() {
+            return Err(CliError::RawKey(key));
+        }
+        if history.versions.is_empty() {
+            return Err(CliError::NoSuchKey(key));
+        }
+    }
+    let view = HistoryView::new(key, history, client.timestamp().await?);
+    if json { print_json(&view) } else { print(&view.text()) }
 }
 
 async fn list_locks(
@@ -165,12 +173,13 @@ async fn list_locks(
     let now = client.timestamp().await?;
     let locks: Vec<LockView> = locks.into_iter().map(|lock| LockView::new(lock, now)).collect();
     if json {
-        return print_json(&locks);
+        print_json(&locks)?;
+    } else {
+        print(&lock_table(&locks))?;
     }
-    print(&lock_table(&locks))?;
     match next {
         Some(next) => note_more("locks", &Text(next.key)),
-        None if locks.is_empty() => note("there are no locks"),
+        None if locks.is_empty() && !json => note("there are no locks"),
         None => {}
     }
     Ok(())

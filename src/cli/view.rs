@@ -138,8 +138,8 @@ pub fn region_table(regions: &[RegionView]) -> String {
         regions.iter().map(|region| {
             vec![
                 region.id.to_string(),
-                region.start_key.bound(),
-                region.end_key.bound(),
+                region.start_key.region_bound(),
+                region.end_key.region_bound(),
                 epoch(region.epoch),
                 region.leader.as_ref().map_or("-".to_owned(), |peer| peer.store.to_string()),
                 stores(region),

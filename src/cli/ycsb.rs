@@ -171,6 +171,8 @@ struct RunArguments {
 struct Plan {
     loads: bool,
     runs: bool,
+    /// The mode that the output names, if the system has modes.
+    mode: Option<&'static str>,
     options: Options,
 }
 
@@ -190,7 +192,7 @@ impl Plan {
 }
 
 impl YcsbCommand {
-    fn plan(self) -> Plan {
+    fn plan(self, mode: Option<&'static str>) -> Plan {
         let (dataset, load, run) = match self {
             YcsbCommand::Load { dataset, load } => (dataset, Some(load), None),
             YcsbCommand::Run { dataset, run } => (dataset, None, Some(run)),
@@ -204,6 +206,7 @@ impl YcsbCommand {
         Plan {
             loads: load.is_some(),
             runs: run.is_some(),
+            mode,
             options: Options {
                 workload: dataset.workload,
                 records: dataset.records,
@@ -225,19 +228,20 @@ impl YcsbCommand {
 /// The JSON of a benchmark.
 #[derive(Debug, Serialize)]
 struct Benchmark {
+    mode: Option<&'static str>,
     phases: Vec<PhaseReport>,
 }
 
 impl YcsbArguments {
     pub async fn execute(self) -> Result<(), CliError> {
-        let plan = self.command.plan();
+        let plan = self.command.plan(self.target.has_modes().then_some(self.mode.name()));
         plan.check()?;
         let json = self.cluster.json;
         let phases =
             self.target.measure(self.mode, &self.cluster, self.dir.as_deref(), &plan).await?;
         let outcome = first_failure(&phases);
         if json {
-            print_json(&Benchmark { phases })?;
+            print_json(&Benchmark { mode: plan.mode, phases })?;
         }
         outcome
     }
@@ -249,7 +253,7 @@ async fn measure<D: Database>(
     plan: &Plan,
     json: bool,
 ) -> Result<Vec<PhaseReport>, CliError> {
-    let show = |report: &PhaseReport| if json { Ok(()) } else { print(&text(report)) };
+    let show = |report: &PhaseReport| if json { Ok(()) } else { print(&text(report, plan.mode)) };
     let options = &plan.options;
     let mut phases = Vec::new();
     if plan.loads {
@@ -327,7 +331,7 @@ fn first_failure(phases: &[PhaseReport]) -> Result<(), CliError> {
 }
 
 /// The table of a phase's requests, and the line with its total at the end.
-fn text(report: &PhaseReport) -> String {
+fn text(report: &PhaseReport, mode: Option<&str>) -> String {
     let headers = [
         ("REQUEST", Align::Left),
         ("COUNT", Align::Right),
@@ -357,8 +361,9 @@ fn text(report: &PhaseReport) -> String {
         Some(reason) => format!(" (partial: it ended early, because {reason})"),
         None => String::new(),
     };
+    let mode = mode.map_or_else(String::new, |mode| format!(", mode {mode}"));
     let mut text = format!(
-        "{} of workload {}: {} records, {} threads{partial}\n{}\n",
+        "{} of workload {}: {} records, {} threads{mode}{partial}\n{}\n",
         report.phase.name(),
         report.workload,
         report.records,
@@ -393,7 +398,7 @@ mod tests {
 
     fn plan(line: &str) -> Result<Plan, clap::Error> {
         let words = std::iter::once("ycsb").chain(line.split_whitespace());
-        Line::try_parse_from(words).map(|line| line.command.plan())
+        Line::try_parse_from(words).map(|line| line.command.plan(None))
     }
 
     /// Keeps records in memory. Refuses all reads if the test asks for that.
@@ -462,7 +467,7 @@ mod tests {
             cut_short: Some("no request succeeded for 30 s".into()),
             requests: Vec::new(),
         };
-        let text = text(&report);
+        let text = text(&report, None);
         let title = "run of workload u: 9 records, 2 threads (partial: it ended early, because no \
                      request succeeded for 30 s)\n";
         assert!(text.starts_with(title), "{text}");
@@ -526,9 +531,9 @@ mod tests {
         let phases =
             outcome("all --workload f --records 50 --operations 90 --threads 4", Memory::default())
                 .await;
-        let text = text(&phases[1]);
+        let text = text(&phases[1], Some("txn"));
         let lines: Vec<_> = text.lines().collect();
-        assert_eq!(lines[0], "run of workload f: 50 records, 4 threads");
+        assert_eq!(lines[0], "run of workload f: 50 records, 4 threads, mode txn");
         for (line, start) in lines[1..].iter().zip([
             "REQUEST",
             "read ",
@@ -547,7 +552,7 @@ mod tests {
         let phases =
             outcome("all --workload e --records 50 --operations 90 --threads 4", Memory::default())
                 .await;
-        let json = serde_json::to_value(Benchmark { phases }).expect("plain data");
+        let json = serde_json::to_value(Benchmark { mode: None, phases }).expect("plain data");
         assert_eq!(json["phases"][0]["phase"], "load");
         assert_eq!(json["phases"][1]["phase"], "run");
         assert_eq!(json["phases"][1]["operations"], 90);
@@ -559,11 +564,8 @@ mod tests {
         let database = Memory { refuses_reads: true, ..Memory::default() };
         let phases =
             outcome("all --workload c --records 50 --operations 9 --threads 1", database).await;
-        assert!(
-            text(&phases[1]).contains("\nfirst error: the read was refused"),
-            "{}",
-            text(&phases[1])
-        );
+        let text = text(&phases[1], None);
+        assert!(text.contains("\nfirst error: the read was refused"), "{text}");
         let error = first_failure(&phases).expect_err("all reads failed").to_string();
         assert!(
             error.starts_with("9 of 59 operations failed; the first one: the read was refused"),

@@ -1,6 +1,9 @@
 //! `esker txn`, `esker gc`, and the other commands' ways to name the keys of transactions.
 
+use std::time::Duration;
+
 use esker::ClientError;
+use esker::model::Timestamp;
 use serde_json::{Value, json};
 
 use crate::common::process::{Finished, PATIENCE, run};
@@ -44,8 +47,14 @@ async fn keys_are_written_read_and_shown_and_their_old_versions_collected() {
     assert_eq!(failure(&world, "txn get m/k").await.0, 3);
     assert_eq!(failure(&world, "txn show never").await.0, 3);
     assert_eq!(failure(&world, "txn get a/k --at 0").await.0, 2);
+    for time in ["1700000000", "1700000000000"] {
+        let (status, said) = failure(&world, &format!("txn get a/k --at {time}")).await;
+        assert!(status == 2 && said.contains("give 445644800000000000"), "{said}");
+    }
     assert_eq!(text(&world, "txn scan").await, "KEY  VALUE\na/k  two\nt/k  \\x00\n");
-    assert!(finished(&world, "txn scan --limit 1").await.errors.contains("--from 't/k'"));
+    for line in ["txn scan --limit 1", "txn scan --limit 1 --json"] {
+        assert!(finished(&world, line).await.errors.contains("--from 't/k'"), "{line}");
+    }
     let shown = json(&world, "txn show m/k").await;
     let versions = &shown["versions"];
     assert_eq!(
@@ -54,7 +63,20 @@ async fn keys_are_written_read_and_shown_and_their_old_versions_collected() {
     );
     text(&world, "kv put raw value").await;
     assert_eq!(failure(&world, "txn put raw value").await.0, 1);
+    for (line, advice) in [
+        ("txn show raw", "`esker kv get`"),
+        ("txn delete raw", "use a raw client"),
+        ("kv delete a/k", "use a transaction"),
+    ] {
+        let (status, said) = failure(&world, line).await;
+        assert!(status == 1 && said.contains(advice), "{said}");
+    }
 
+    let (status, said) = failure(&world, "gc --keep 0s").await;
+    assert!(status == 2 && said.contains("from 1s") && said.contains("rolled back"), "{said}");
+    let untouched = "there is no safe point yet: all versions are kept\nthere are no barriers\n";
+    assert_eq!(text(&world, "gc --show").await, untouched);
+    assert_eq!(json(&world, "gc --show").await["safe_point"], 0);
     assert!(text(&world, "gc").await.contains("(10 min ago)"));
     assert_eq!(text(&world, &then).await, "one\n");
     assert!(text(&world, "gc --keep 2h").await.contains("it does not go back"));
@@ -63,10 +85,21 @@ async fn keys_are_written_read_and_shown_and_their_old_versions_collected() {
     assert_eq!((&moved["safe_point"], &moved["held_by"]), (&now, &json!(null)));
     let (status, said) = failure(&world, &format!("gc --safe-point {}", u64::MAX - 1)).await;
     assert!(status == 1 && said.contains("future"), "{said}");
+    let (at, hour) = (Timestamp(now.as_u64().expect("a number") + 1), Duration::from_secs(3_600));
+    world.cluster.placement().set_gc_barrier("backup", at, hour).await.expect("it is set");
+    let state = json(&world, "gc --show").await;
+    assert_eq!([&state["safe_point"], &state["barriers"][0]["timestamp"]], [&now, &json!(at.0)]);
+    let shown = text(&world, "gc --show").await;
+    assert!(shown.contains(&format!("\nbackup   {} (", at.0)), "{shown}");
 
     let region = json(&world, "region key --txn t/k").await[0]["id"].clone();
+    let (status, said) = failure(&world, &format!("region split {region} --key t/k")).await;
+    assert!(status == 1 && said.contains("add --txn"), "{said}");
     let parts = json(&world, &format!("region split {region} --txn --key t/k")).await;
     assert_eq!(parts[1]["start_key"], "t/k\\x00\\x00\\x00\\x00\\x00\\xFA");
+    assert!(text(&world, "region list").await.contains("  t/k (txn)  "));
+    let shown = text(&world, &format!("region show {region}")).await;
+    assert!(shown.contains("[t/k (txn), "), "{shown}");
     assert_eq!(text(&world, "txn get t/k").await, "\\x00\n");
     world.stop().await;
 }
@@ -85,6 +118,7 @@ async fn the_locks_of_a_client_that_died_are_listed_and_resolved() -> Result<(),
     let locks = json(&world, "txn locks --from m").await;
     assert_eq!([&locks[0]["primary"], &locks[1]["key"]], ["a/dead", "t/alive"]);
     assert_eq!(locks[0]["start_ts"], dead.start_ts().0);
+    assert!(finished(&world, "txn locks --limit 1 --json").await.errors.contains("'m/dead'"));
     assert_eq!(text(&world, "txn locks").await.lines().count(), 4);
     let shown = text(&world, "txn show m/dead").await;
     assert!(shown.contains("pessimistic") && shown.ends_with("put   old\n"), "{shown}");
@@ -104,6 +138,7 @@ async fn ycsb_runs_in_transactions_beside_its_raw_records() {
     for rest in ["e", "a --mode txn --batch 8", "e --mode txn", "f --mode txn", "e"] {
         let phases = json(&world, &format!("ycsb all {size} --workload {rest}")).await;
         assert_eq!([&phases["phases"][1]["operations"], &phases["phases"][1]["errors"]], [200, 0]);
+        assert_eq!(phases["mode"], if rest.contains("txn") { "txn" } else { "raw" });
     }
     assert!(text(&world, "txn scan --limit 1").await.contains("txn/user"));
     let (status, said) = failure(&world, "ycsb load --workload a --mode txn --target etcd").await;

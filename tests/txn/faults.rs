@@ -16,7 +16,7 @@ use crate::world::{Fate, TTL, Tap, World, is_served, options, some, spread};
 type Outcome = Result<(), ClientError>;
 
 /// The deadline of a client that is to give up.
-const SHORT: Duration = Duration::from_secs(1);
+pub const SHORT: Duration = Duration::from_secs(1);
 
 /// Writes `new` to all keys, in a task of its own.
 fn begin(
@@ -34,7 +34,7 @@ fn begin(
     })
 }
 
-fn writes(request: &Request, key: &Bytes) -> bool {
+pub fn writes(request: &Request, key: &Bytes) -> bool {
     matches!(request, Request::Prewrite(prewrite) if prewrite.mutations.iter().any(|one| one.key == key))
 }
 
@@ -144,7 +144,7 @@ async fn a_prewrite_that_arrives_after_its_transaction_was_resolved_commits_noth
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() -> Outcome {
+async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() {
     let world = World::start().await;
     // Async commit, one phase, the request and the key that are lost, how, and what is said and found.
     let cases = [
@@ -179,23 +179,7 @@ async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() -> Outco
         find(&world, keys, value, &case).await;
     });
     join_all(cases).await;
-
-    // A conflict on another key settles it.
-    let keys = spread("settled");
-    let lost = keys[2].clone();
-    let (client, _) = world.tapped(SHORT, move |request| match writes(request, &lost) {
-        true => Fate::AnswerIsLost,
-        false => Fate::Arrives,
-    });
-    let mut txn = client.begin_optimistic().await?;
-    world.write(&keys[..1], "old").await;
-    for key in &keys {
-        txn.put(key.clone(), "new").await?;
-    }
-    assert!(matches!(txn.commit().await, Err(ClientError::Conflict { .. })));
-    assert_eq!(world.read(&keys).await, [some("old"), None, None]);
     world.stop().await;
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -333,6 +317,36 @@ async fn a_causal_commit_after_a_newer_version_asks_for_a_timestamp_all_the_same
         _ => None,
     });
     assert!(least > Some(before.0), "{least:?} after {}", before.0);
+    world.stop().await;
+    Ok(())
+}
+
+/// A read at such a timestamp would let a store commit above it. A lock request is a read, too.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_read_and_no_lock_request_is_ahead_of_placement() -> Outcome {
+    let world = World::start().await;
+    let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+    // Several times, because placement may get past a commit for other reasons.
+    for round in 0..5 {
+        let keys = spread(&round.to_string());
+        let commit = world.write(&keys[..1], "old").await;
+        assert_eq!(client.snapshot(commit).get(keys[0].clone()).await?, some("old"));
+        assert!(world.client.timestamp().await? > commit, "the read of round {round}");
+
+        let mut txn = client.begin_pessimistic().await?;
+        let commit = world.write(&keys[..1], "new").await;
+        assert_eq!(txn.get_for_update(keys[0].clone()).await?, some("new"));
+        assert_eq!(txn.get_for_update(keys[1].clone()).await?, None);
+        let next = world.client.timestamp().await?;
+        let as_of =
+            tap.seen.borrow().answered.iter().rev().find_map(|(_, request, _)| match request {
+                Request::PessimisticLock(lock) => Some(Timestamp(lock.for_update_ts)),
+                _ => None,
+            });
+        let as_of = as_of.expect("it has asked for locks");
+        assert!(commit <= as_of && as_of < next, "round {round}: {commit}, {as_of}, {next}");
+        txn.rollback().await?;
+    }
     world.stop().await;
     Ok(())
 }

@@ -105,27 +105,9 @@ async fn each_kind_of_commit_makes_only_its_own_requests() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_update_is_lost_and_no_write_is_run_again() -> Outcome {
+async fn write_skew_is_permitted_unless_what_was_read_is_locked() -> Outcome {
     let world = World::start().await;
     for pessimistic in [false, true] {
-        let keys = spread(&format!("lost/{pessimistic}"));
-        world.write(&keys, "old").await;
-        let mut slow = world.client.begin(options(true, true, pessimistic)).await?;
-        assert_eq!(slow.get(keys[1].clone()).await?, some("old"));
-        world.write(&keys[1..2], "quick").await;
-        let ended = async {
-            for key in &keys {
-                slow.put(key.clone(), "slow").await?;
-            }
-            slow.commit().await
-        };
-        let error = ended.await.expect_err("it has read what is out of date");
-        assert!(matches!(error, ClientError::Conflict { .. }) && error.is_retryable(), "{error}");
-        world.client.flush().await;
-        assert_eq!(world.client.locks("", "", 10).await?, []);
-        assert_eq!(world.read(&keys).await, [some("old"), some("quick"), some("old")]);
-
-        // Write skew is permitted, unless what was read is locked.
         for locks in [false, true] {
             let [x, y, _] = spread(&format!("skew/{pessimistic}/{locks}"));
             let mut ended = Vec::new();

@@ -148,8 +148,8 @@ impl RegionDetail {
         format!(
             "region:  {}\nrange:   [{}, {})\nepoch:   {}\nleader:  {leader}\nsize:    {} bytes (approximate){chosen}\n\n{}{silent}",
             region.id,
-            region.start_key.bound(),
-            region.end_key.bound(),
+            region.start_key.region_bound(),
+            region.end_key.region_bound(),
             epoch(region.epoch),
             known(self.approximate_size),
             table(&headers, self.replicas.iter().map(Replica::row)),

@@ -50,7 +50,7 @@ fn lines(faults: &MapFaultsResponse) -> Vec<String> {
 }
 
 fn range(keys: &KeyBounds) -> String {
-    let [start, end] = [&keys.start_key, &keys.end_key].map(|key| Text(key.clone()).bound());
+    let [start, end] = [&keys.start_key, &keys.end_key].map(|key| Text(key.clone()).region_bound());
     format!("from {start} to {end}")
 }
 

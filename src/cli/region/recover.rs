@@ -151,8 +151,8 @@ impl Recovery {
             let survivors: Vec<_> = lost.survivors.iter().map(ToString::to_string).collect();
             vec![
                 lost.id.to_string(),
-                lost.start_key.bound(),
-                lost.end_key.bound(),
+                lost.start_key.region_bound(),
+                lost.end_key.region_bound(),
                 lost.store.to_string(),
                 lost.last_term.to_string(),
                 lost.last_index.to_string(),
@@ -171,7 +171,7 @@ impl Recovery {
             }
         }
         for keys in &self.lost_keys {
-            let (start, end) = (keys.start_key.bound(), keys.end_key.bound());
+            let (start, end) = (keys.start_key.region_bound(), keys.end_key.region_bound());
             text += &format!("\nno replica is left of [{start}, {end})");
             if let Some(region) = keys.region {
                 text += &format!(": region {region} is new and empty");

@@ -45,7 +45,22 @@ pub enum Mode {
     Txn,
 }
 
+impl Mode {
+    /// As `--mode` takes it.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Mode::Raw => "raw",
+            Mode::Txn => "txn",
+        }
+    }
+}
+
 impl Target {
+    /// Whether the system has both raw requests and transactions.
+    pub(super) fn has_modes(self) -> bool {
+        matches!(self, Target::Esker | Target::Tikv)
+    }
+
     /// Runs the phases of `plan` against this system.
     pub(super) async fn measure(
         self,
