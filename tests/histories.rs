@@ -5,8 +5,6 @@
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
-#[path = "histories/clock.rs"]
-mod clock;
 mod common;
 
 use std::path::PathBuf;
@@ -14,9 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use clock::Clock;
+use common::clock::{self, Clock};
 use common::operator::Operator;
-use common::process::{self, PATIENCE, Process, free_address};
+use common::process::{PATIENCE, Process, free_address};
 use common::{alone, eventually};
 use esker_client::txn::TxnOptions;
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
@@ -64,7 +62,7 @@ impl Cluster {
     /// Starts the nodes, with a region for every two keys of these workloads.
     async fn start(workloads: &[Workload]) -> (Cluster, Operator) {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let library = process::library("histories/clock.c", root.path()).await;
+        let library = clock::library(root.path()).await;
         let addresses: Vec<String> = (0..NODES).map(|_| free_address()).collect();
         let node = |(number, address): (usize, &String)| Node {
             address: address.clone(),
@@ -85,11 +83,9 @@ impl Cluster {
     }
 
     fn bring_up(&mut self, node: usize) {
-        let (node, join) = (&mut self.nodes[node], self.addresses.join(","));
-        let directory = node.directory.to_str().expect("a plain name");
-        let arguments =
-            ["start", "--data-dir", directory, "--listen", &node.address, "--join", &join];
-        node.process = Some(Process::spawn_with(&arguments, node.clock.environment(&self.library)));
+        let Node { address, directory, clock, process } = &mut self.nodes[node];
+        let variables = clock.environment(&self.library);
+        *process = Some(Process::node_in(directory, address, &self.addresses, &[], variables));
     }
 
     async fn kill(&mut self, node: usize) {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use common::eventually;
 use esker::client::admin::SplitAt;
 use esker::node::NodeConfig;
-use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node};
+use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node, TxnClient};
 use esker_client::RegionInfo;
 use esker_rpc::proto::esker::admin_client::AdminClient as StoreAdmin;
 use esker_rpc::proto::esker::{StoreDetailRequest, StoreDetailResponse};
@@ -265,7 +265,13 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
         }
         println!("the {round} read of a region took {:?}", began.elapsed() / reads as u32);
     }
+    // From the first transaction on, each store closes a timestamp for all its regions every second.
+    TxnClient::new(client.clone()).put("versioned", "v").await.expect("a transaction");
+    stores.all_rest().await;
+    let closing = idle(window).await;
+    println!("while timestamps are closed: {:.1} % of a core", closing * 100.0);
     lose_a_store(&mut cluster, window).await;
     cluster.stop().await;
+    let many = many.max(closing);
     assert!(many < few + 0.05, "{regions} idle regions take {:.1} % of a core", many * 100.0);
 }

@@ -4,6 +4,9 @@
 //!
 //! `ESKER_PLACEMENT_KILLS=100` kills the leader so often in a row.
 
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[path = "placement/clocks.rs"]
+mod clocks;
 mod common;
 
 use std::ops::Range;
@@ -39,16 +42,21 @@ const WITHIN: Duration = Duration::from_secs(3);
 const KILLS: usize = 3;
 const REPLACED_OF: usize = 10;
 
+/// What a member's process has in its environment.
+type Variables = Vec<(&'static str, PathBuf)>;
+
 struct Member {
     address: String,
     directory: PathBuf,
+    variables: Variables,
     /// `None` once it has been killed.
     process: Option<Process>,
 }
 
 impl Member {
-    fn new(directory: PathBuf, address: &str, join: &[String]) -> Self {
-        let mut member = Member { address: address.to_owned(), directory, process: None };
+    fn new(directory: PathBuf, address: &str, join: &[String], variables: Variables) -> Self {
+        let mut member =
+            Member { address: address.to_owned(), directory, variables, process: None };
         member.start(join);
         member
     }
@@ -56,7 +64,9 @@ impl Member {
     /// Starts it, or starts it again.
     fn start(&mut self, join: &[String]) {
         let roles = ["--roles", "placement"];
-        self.process = Some(Process::node_with(&self.directory, &self.address, join, &roles));
+        let variables = self.variables.clone();
+        self.process =
+            Some(Process::node_in(&self.directory, &self.address, join, &roles, variables));
     }
 
     async fn kill(&mut self) {
@@ -82,13 +92,20 @@ struct Placed {
 
 impl Placed {
     async fn start() -> Self {
+        Placed::start_with(vec![Variables::new(); MEMBERS]).await
+    }
+
+    /// Starts one member for each of these environments.
+    async fn start_with(environments: Vec<Variables>) -> Self {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let join: Vec<String> = (0..MEMBERS).map(|_| free_address()).collect();
+        let join: Vec<String> = environments.iter().map(|_| free_address()).collect();
         let directory = |kind: &str, number: usize| root.path().join(format!("{kind}-{number}"));
-        let members = join
-            .iter()
+        let members = environments
+            .into_iter()
             .enumerate()
-            .map(|(number, address)| Member::new(directory("member", number), address, &join))
+            .map(|(number, variables)| {
+                Member::new(directory("member", number), &join[number], &join, variables)
+            })
             .collect();
         let stores = (0..STORES)
             .map(|number| {
@@ -107,11 +124,11 @@ impl Placed {
         let address = self.operator.placement().leader_address();
         let led = self.members.iter().position(|member| address.ends_with(&member.address));
         let leader = led.expect("a member leads");
-        (leader, (leader + 1) % MEMBERS)
+        (leader, (leader + 1) % self.members.len())
     }
 
     fn another(&self, than: usize) -> String {
-        self.members[(than + 1) % MEMBERS].address.clone()
+        self.members[(than + 1) % self.members.len()].address.clone()
     }
 
     /// The leader's address, as one member reports it.
@@ -374,6 +391,26 @@ async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_kille
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn five_members_go_on_without_their_leader_and_another_one() {
+    const FIVE: usize = 5;
+    let _alone = alone().await;
+    let mut placed = Placed::start_with(vec![Variables::new(); FIVE]).await;
+    for member in 0..FIVE {
+        placed.follows(member).await;
+    }
+    let draws = Draws::start(placed.operator.placement());
+    placed.everybody_gets_on("all five are well", 0).await;
+    let (leader, _) = placed.leader();
+    // New clients ask the member after the leader. So the one before it goes.
+    let other = (leader + FIVE - 1) % FIVE;
+    placed.members[other].kill().await;
+    placed.members[leader].kill().await;
+    placed.everybody_gets_on("two of five are killed", leader).await;
+    let longest = draws.stop().await;
+    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() {
     let _alone = alone().await;
     let root = tempfile::tempdir().expect("a temporary directory");
@@ -384,8 +421,9 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     let operator = Operator::connect(join).await;
     operator.whole(1, PATIENCE).await;
     let draws = Draws::start(operator.placement());
-    let mut members: Vec<Member> =
-        (1..3).map(|number| Member::new(directory(number), &addresses[number], join)).collect();
+    let mut members: Vec<Member> = (1..3)
+        .map(|number| Member::new(directory(number), &addresses[number], join, Variables::new()))
+        .collect();
 
     let refusal =
         command("remove placement-1", &addresses[0]).await.expect_err("it is the only one");

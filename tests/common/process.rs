@@ -98,12 +98,23 @@ impl Process {
 
     /// Like `node`, with more arguments.
     pub fn node_with(data_dir: &Path, listen: &str, join: &[String], more: &[&str]) -> Self {
+        Process::node_in(data_dir, listen, join, more, [])
+    }
+
+    /// Like `node_with`, with environment variables.
+    pub fn node_in(
+        data_dir: &Path,
+        listen: &str,
+        join: &[String],
+        more: &[&str],
+        variables: impl IntoIterator<Item = (&'static str, PathBuf)>,
+    ) -> Self {
         let data_dir = data_dir.to_str().expect("a temporary directory has a plain name");
         let join = join.join(",");
         let mut arguments =
             vec!["start", "--data-dir", data_dir, "--listen", listen, "--join", &join];
         arguments.extend(more);
-        Process::spawn(&arguments)
+        Process::spawn_with(&arguments, variables)
     }
 
     /// Starts `esker playground` and waits until it is ready. Returns the process and the address

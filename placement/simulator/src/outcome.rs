@@ -26,6 +26,16 @@ impl Spread {
         Spread { most, least: shares.fold(f64::MAX, f64::min) / mean }
     }
 
+    /// Like [`Spread::of`], where some stores are to have nothing and still have `stray`. All of that is too much.
+    pub fn with_stray(shares: impl Iterator<Item = f64> + Clone, stray: f64) -> Spread {
+        let spread = Spread::of(shares.clone());
+        if stray == 0.0 {
+            return spread;
+        }
+        let mean = (shares.clone().sum::<f64>() + stray) / shares.count().max(1) as f64;
+        Spread { most: spread.most.max(1.0 + stray / mean), ..spread }
+    }
+
     /// How far the store that is worst off is from the mean.
     fn distance(&self) -> f64 {
         self.excess().max(1.0 - self.least)
@@ -48,6 +58,8 @@ pub struct Sample {
     pub replicas: Spread,
     /// Of requests.
     pub load: Spread,
+    /// Of the replicas of the table that is scattered. Even where there is none.
+    pub table: Spread,
     /// Operators that have ended so far.
     pub operators: u64,
 }
@@ -94,12 +106,17 @@ pub struct Outcome {
     pub data: Balance,
     pub replicas: Balance,
     pub load: Balance,
+    pub table: Balance,
     pub operators: BTreeMap<String, u64>,
     pub operators_a_minute_at_rest: f64,
     pub copied_bytes: u64,
     pub least_copied_bytes: u64,
     /// Regions that lack a leader or a replica at the end.
     pub wounded: usize,
+    /// Regions that are led at the end by stores that are to lead nothing.
+    pub stray_leaders: u64,
+    /// Stores that are written down as slow at the end.
+    pub slow_stores: usize,
     pub disbelieved: u64,
     pub heartbeats: u64,
     #[serde(flatten)]
@@ -177,11 +194,14 @@ impl Record {
             data: balance(|sample| sample.data, Spread::distance, EVEN),
             replicas: balance(|sample| sample.replicas, Spread::distance, EVEN_REPLICAS),
             load: balance(|sample| sample.load, Spread::excess, EVEN_LOAD),
+            table: balance(|sample| sample.table, Spread::distance, EVEN_REPLICAS),
             operators_a_minute_at_rest: ended as f64 * 60.0 / (end - rest_begins).max(1) as f64,
             operators: self.operators,
             copied_bytes: self.copied,
             least_copied_bytes: self.least_copied,
             wounded: 0,
+            stray_leaders: 0,
+            slow_stores: 0,
             disbelieved: self.disbelieved,
             heartbeats: self.heartbeats,
             effort: Effort {
@@ -208,6 +228,8 @@ pub enum Promise {
     Replicas,
     /// No store has many more requests than the others.
     Load,
+    /// Every store has its share of the replicas of the table that is scattered.
+    Table,
     /// Less than one operator a minute.
     Rest,
     /// Hardly more was copied than had to be.
@@ -227,6 +249,7 @@ impl Outcome {
             Promise::Data => uneven("data", &self.data),
             Promise::Replicas => uneven("replicas", &self.replicas),
             Promise::Load => uneven("requests", &self.load),
+            Promise::Table => uneven("the table", &self.table),
             Promise::Rest => (self.operators_a_minute_at_rest >= 1.0).then(|| {
                 format!("{:.1} operators a minute at rest", self.operators_a_minute_at_rest)
             }),
@@ -243,6 +266,9 @@ impl Outcome {
         let mut failures: Vec<_> = promises.iter().filter_map(kept).collect();
         if self.wounded > 0 {
             failures.push(format!("{} regions lack a leader or a replica", self.wounded));
+        }
+        if self.stray_leaders > 0 {
+            failures.push(format!("evicted stores still lead {} regions", self.stray_leaders));
         }
         if self.disbelieved > 0 {
             failures.push(format!("placement did not believe {} true reports", self.disbelieved));
@@ -265,6 +291,7 @@ mod tests {
                 data: Spread { most: 1.0, least: 1.0 },
                 replicas: Spread { most: 1.0, least: 1.0 },
                 load: spread,
+                table: spread,
                 operators: minute,
             }
         };
@@ -292,5 +319,7 @@ mod tests {
         let spread = Spread::of([2.0, 3.0, 4.0].into_iter());
         assert_eq!((spread.most, spread.least), (4.0 / 3.0, 2.0 / 3.0));
         assert_eq!(Spread::of([0.0, 0.0].into_iter()), Spread { most: 1.0, least: 1.0 });
+        // Each of the two is to have four, and a third store has two too many.
+        assert_eq!(Spread::with_stray([3.0, 3.0].into_iter(), 2.0).most, 1.5);
     }
 }

@@ -19,11 +19,15 @@ const MARKS: u32 = 4;
 
 type Line = (&'static str, &'static str, fn(&Sample) -> f64);
 
+/// The line that is drawn only where a table is scattered.
+const TABLE: &str = "table";
+
 /// The store that has most of each, as a part of the mean.
-const LINES: [Line; 3] = [
+const LINES: [Line; 4] = [
     ("leaders", "#3b82f6", |sample| sample.leaders.most),
     ("data", "#f59e0b", |sample| sample.data.most),
     ("requests", "#ef4444", |sample| sample.load.most),
+    (TABLE, "#10b981", |sample| sample.table.most),
 ];
 
 /// The scenario as a document in SVG.
@@ -62,7 +66,9 @@ pub fn svg(outcome: &Outcome) -> String {
             low + 18.0
         ));
     }
-    for (number, (name, colour, of)) in LINES.iter().enumerate() {
+    let has_table = samples.iter().any(|sample| sample.table.most > 1.0);
+    let lines = LINES.iter().filter(|(name, ..)| *name != TABLE || has_table);
+    for (number, (name, colour, of)) in lines.enumerate() {
         let points: Vec<_> = samples
             .iter()
             .map(|sample| format!("{:.1},{:.1}", x(sample.second as f64 / 60.0), y(of(sample))))
@@ -92,6 +98,7 @@ mod tests {
             data: spread(1.0),
             replicas: spread(1.0),
             load: spread(1.0 + minute as f64),
+            table: spread(2.0),
             operators: 0,
         };
         let record = Record { samples: (0..=10).map(sample).collect(), ..Record::default() };

@@ -30,6 +30,14 @@ pub enum Step {
     Drain,
     /// As many stores are added as one for so many that there are.
     Add { one_for: u64 },
+    /// A person wants a store to lead nothing.
+    Evict,
+    /// The disk of a store becomes slow.
+    SlowDown,
+    /// The slow disks are well again.
+    Recover,
+    /// A client cuts a region into a table with so many regions for each store, and has them scattered.
+    Scatter { for_each_store: u64 },
 }
 
 #[derive(Clone, Debug)]
@@ -77,7 +85,7 @@ impl Scenario {
 
     /// All of them. A scheduler that sees to more needs no change here but in `promises`.
     pub fn all() -> Vec<Scenario> {
-        use Promise::{Data, Leaders, Load, Replicas, Rest};
+        use Promise::{Data, Leaders, Load, Replicas, Rest, Table};
         vec![
             Scenario {
                 minutes: 240,
@@ -141,6 +149,25 @@ impl Scenario {
                 traffic: Traffic { requests: 0, ..CALM },
                 promises: &[Leaders, Rest],
                 ..Scenario::new("idle", "small regions that nobody uses are merged")
+            },
+            Scenario {
+                steps: vec![(5, Step::Evict)],
+                ..Scenario::new("evict", "a store is to lead nothing")
+            },
+            Scenario {
+                steps: vec![(5, Step::SlowDown)],
+                ..Scenario::new("slow", "a disk becomes slow, and its store loses its leaders")
+            },
+            Scenario {
+                steps: vec![(5, Step::SlowDown), (20, Step::Recover)],
+                ..Scenario::new("recovery", "a slow store is well again, and gets leaders again")
+            },
+            Scenario {
+                // It ends before the table's small regions are merged.
+                minutes: 50,
+                steps: vec![(5, Step::Scatter { for_each_store: 10 })],
+                promises: &[Leaders, Data, Load, Rest, Table],
+                ..Scenario::new("scatter", "a region is cut into a table, which is scattered")
             },
         ]
     }

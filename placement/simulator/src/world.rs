@@ -9,6 +9,7 @@ mod count;
 mod fate;
 mod orders;
 mod regions;
+mod table;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -87,6 +88,8 @@ enum Event {
     Sample,
     /// Other regions are the busy ones.
     Shift,
+    /// A client asks to scatter its table.
+    Scatter,
     /// A step of the scenario.
     Step(usize),
 }
@@ -120,6 +123,8 @@ pub struct World {
     ids: u64,
     /// How often other regions have become the busy ones.
     phase: u64,
+    /// The regions that a client has scattered.
+    table: Vec<RegionId>,
     random: ChaCha8Rng,
     record: Record,
 }
@@ -141,6 +146,7 @@ impl World {
             orders: VecDeque::new(),
             ids: 0,
             phase: 0,
+            table: Vec::new(),
             random: ChaCha8Rng::seed_from_u64(seed),
             record: Record::default(),
             scenario,
@@ -228,13 +234,18 @@ impl World {
                 Event::Merge(region, into) => self.merge(region, into),
                 Event::Sample => self.sample(),
                 Event::Shift => self.shift(),
+                Event::Scatter => self.scatter(),
                 Event::Step(at) => self.step(at),
             }
         }
         let (stores, regions) = (self.stores.len(), self.regions.count());
         let wounded = self.regions.iter().filter(|region| self.is_wounded(region)).count();
+        let evicted = self.stores.values().filter(|store| store.is_evicted());
+        let stray_leaders = evicted.map(|store| store.tally.leaders).sum();
+        let slow_stores =
+            self.cluster.config.tuning.stores().filter(|(_, policy)| policy.is_slow).count();
         let outcome = self.record.outcome(self.scenario.name, self.scenario.minutes);
-        Outcome { stores, regions, wounded, ..outcome }
+        Outcome { stores, regions, wounded, stray_leaders, slow_stores, ..outcome }
     }
 
     fn lives(&self, store: StoreId) -> bool {

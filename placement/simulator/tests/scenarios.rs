@@ -83,6 +83,38 @@ fn small_regions_that_nobody_uses_are_merged_and_reported_seldom() {
 }
 
 #[test]
+fn a_store_that_is_to_lead_nothing_hands_all_over_within_minutes_and_nothing_is_copied() {
+    let outcome = run("evict");
+    let after = outcome.leaders.after_seconds.expect("the others lead");
+    assert!((1..=300).contains(&after), "after {after} s");
+    assert_eq!((outcome.copied_bytes, outcome.slow_stores), (0, 0));
+}
+
+#[test]
+fn a_store_that_is_slow_for_a_minute_is_written_down_and_loses_its_leaders() {
+    let outcome = run("slow");
+    let after = outcome.leaders.after_seconds.expect("the others lead");
+    assert!((60..=60 + 300).contains(&after), "after {after} s");
+    assert_eq!((outcome.copied_bytes, outcome.slow_stores), (0, 1));
+}
+
+#[test]
+fn a_slow_store_leads_its_share_again_when_it_has_been_well_for_ten_minutes() {
+    let outcome = run("recovery");
+    let after = outcome.leaders.after_seconds.expect("it leads again");
+    assert!((600..=600 + 300).contains(&after), "after {after} s");
+    assert_eq!((outcome.copied_bytes, outcome.slow_stores), (0, 0));
+}
+
+#[test]
+fn a_table_on_three_stores_is_scattered_over_all_and_balance_leaves_it_so() {
+    let outcome = run("scatter");
+    let after = outcome.table.after_seconds.expect("it is scattered");
+    assert!((1..=600).contains(&after), "after {after} s");
+    assert!(outcome.operators.contains_key("scatter"), "{:?}", outcome.operators);
+}
+
+#[test]
 fn a_seed_gives_the_same_run_every_time() {
     let size = Size { stores: 7, regions: 200 };
     let run = |seed| {

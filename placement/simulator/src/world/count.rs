@@ -40,18 +40,29 @@ impl World {
                 store.tally.requests += region.load.requests();
             }
         }
+        let table = self.table.iter().filter_map(|id| self.regions.get(*id));
+        for peer in table.flat_map(|region| &region.descriptor.peers) {
+            if let Some(store) = self.stores.get_mut(&peer.store) {
+                store.tally.of_table += 1;
+            }
+        }
     }
 
     pub(super) fn sample(&mut self) {
         self.tally();
         let part = self.stores.values().filter(|store| store.takes_part());
         let spread = |of: fn(&Store) -> f64| Spread::of(part.clone().map(of));
+        let led = |of: fn(&Store) -> f64| {
+            let stray = part.clone().filter(|store| store.is_evicted()).map(of).sum();
+            Spread::with_stray(part.clone().filter(|store| !store.is_evicted()).map(of), stray)
+        };
         let sample = Sample {
             second: self.now / 1_000,
-            leaders: spread(|store| store.tally.leaders as f64),
+            leaders: led(|store| store.tally.leaders as f64),
             data: spread(|store| store.tally.bytes as f64 / store.capacity as f64),
             replicas: spread(|store| store.tally.replicas as f64),
-            load: spread(|store| store.tally.requests as f64),
+            load: led(|store| store.tally.requests as f64),
+            table: spread(|store| store.tally.of_table as f64),
             operators: self.record.operators.values().sum(),
         };
         self.record.samples.push(sample);

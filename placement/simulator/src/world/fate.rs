@@ -2,6 +2,7 @@
 
 use esker_model::StoreId;
 use esker_placement::map::StoreState;
+use esker_placement::schedule::tuning::StorePolicy;
 use rand::RngExt as _;
 
 use super::{DOWN_AFTER, ELECTION, Event, MINUTE, REPLICAS, World};
@@ -38,17 +39,14 @@ impl World {
         let (_, step) = self.scenario.steps[at];
         match step {
             Step::Lose => {
-                let lost = self.stores.iter().rev().find(|(_, store)| store.takes_part());
-                if let Some(id) = lost.map(|(id, _)| *id) {
+                if let Some((id, _)) = self.victim() {
                     self.lose(id);
                 }
             }
             Step::Return => self.come_back(),
             Step::Drain => {
-                let drained = self.stores.iter_mut().rev().find(|(_, store)| store.takes_part());
-                if let Some((id, store)) = drained {
+                if let Some((id, store)) = self.victim() {
                     store.drains = true;
-                    let id = *id;
                     self.register(id, StoreState::Offline);
                 }
             }
@@ -59,10 +57,37 @@ impl World {
                     self.add_store(size, 1);
                 }
             }
+            Step::Evict => {
+                if let Some((id, store)) = self.victim() {
+                    store.leads_nothing = true;
+                    let tuning = &mut self.cluster.config.tuning;
+                    let known = tuning.store(id);
+                    tuning.decide(id, StorePolicy { leads_nothing: true, ..known });
+                }
+            }
+            Step::SlowDown => {
+                if let Some((_, store)) = self.victim() {
+                    store.is_slow = true;
+                }
+            }
+            Step::Recover => {
+                for store in self.stores.values_mut() {
+                    store.is_slow = false;
+                }
+            }
+            Step::Scatter { for_each_store } => {
+                self.cut_table(for_each_store * self.stores.len() as u64);
+            }
         }
         self.tally();
         self.record.disturbed = self.now;
-        self.record.least_copied = self.to_copy();
+        self.record.least_copied = self.to_copy() + self.to_scatter();
+    }
+
+    /// The store to which the next thing happens.
+    fn victim(&mut self) -> Option<(StoreId, &mut Store)> {
+        let found = self.stores.iter_mut().rev().find(|(_, store)| store.takes_part());
+        found.map(|(id, store)| (*id, store))
     }
 
     /// Bytes that have to be copied at the least until the stores that live have all replicas, each its share.

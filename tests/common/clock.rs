@@ -4,8 +4,13 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use super::eventually;
+use super::process::{self, PATIENCE};
+
+/// Compiles the library into `directory`.
+pub async fn library(directory: &Path) -> PathBuf {
+    process::library("common/clock.c", directory).await
+}
 
 pub struct Clock(PathBuf);
 
@@ -21,11 +26,16 @@ impl Clock {
         [("LD_PRELOAD", library.to_owned()), ("ESKER_TEST_CLOCK", self.0.clone())]
     }
 
-    /// Sets it to so many seconds after the right time. Waits until the node has looked at it.
-    pub async fn set_ahead(&self, seconds: i64) {
-        let ahead = seconds.to_ne_bytes();
+    /// Sets it to so many seconds after the right time.
+    pub fn set(&self, seconds: i64) {
         let mut file = fs::File::options().write(true).open(&self.0).expect("it is there");
-        file.write_all(&ahead).expect("it is written");
+        file.write_all(&seconds.to_ne_bytes()).expect("it is written");
+    }
+
+    /// Like `set`, and waits until the node has looked at it.
+    pub async fn set_ahead(&self, seconds: i64) {
+        self.set(seconds);
+        let ahead = seconds.to_ne_bytes();
         eventually("the node looks at its clock", PATIENCE, async || {
             let shared = fs::read(&self.0).map_err(|error| error.to_string())?;
             if shared[8..] == ahead { Ok(()) } else { Err("it has not".to_owned()) }
