@@ -4,7 +4,7 @@ use bytes::Bytes;
 use esker_model::limits::{MAX_SPLIT_KEYS, MAX_STORED_KEY_BYTES};
 use esker_model::{Epoch, NewRegion, PeerChange, Region};
 use esker_mutants::broken;
-use esker_raft::{ConfChange, LeaveJoint, PeerId, Time};
+use esker_raft::{ConfChange, LeaveJoint, PeerId, Time, TransferError};
 
 use super::{Life, Peer};
 use crate::command::{Body, Split};
@@ -157,6 +157,10 @@ impl Peer {
         drop(progress);
         match self.group.transfer_leader(now, to) {
             Ok(_) => Ok(self.unchanged()),
+            // It is over within an election timeout, and whoever leads then is asked again.
+            Err(error @ TransferError::InProgress { .. }) => {
+                Err(RequestError::ServerIsBusy { reason: format!("region {}: {error}", self.id) })
+            }
             Err(error) => refused(error.to_string()),
         }
     }

@@ -187,6 +187,22 @@ fn a_leader_does_not_hand_over_to_a_store_that_does_not_answer() {
 }
 
 #[test]
+fn a_transfer_that_meets_another_one_is_to_be_asked_for_again() {
+    let mut cluster = Cluster::replicated();
+    cluster.transfer(1, 1);
+    cluster.put("a", "1");
+    let region = cluster.region_on(1, 1).unwrap();
+    let [mut first, mut second] = [2, 3].map(|store| {
+        let transfer = Admin::TransferLeader(Some(region.peer_on(StoreId(store)).unwrap().id));
+        cluster.store(1).handle.admin(region.id, region.epoch, transfer).start().unwrap()
+    });
+    cluster.settle();
+    assert!(first.try_recv().unwrap().is_ok());
+    let refused = second.try_recv().unwrap();
+    assert!(matches!(refused, Err(RequestError::ServerIsBusy { .. })), "{refused:?}");
+}
+
+#[test]
 fn a_write_to_a_region_that_was_split_meanwhile_is_refused_with_the_new_regions() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
