@@ -414,7 +414,7 @@ async fn change(state: &MemberState, changes: Vec<PeerChange>) -> Result<(), Ref
         let status = settled(state).await?;
         let admin = Admin::ChangePeers(changes.clone());
         let why = match state.store().admin(REGION, status.region.epoch, admin).await {
-            Ok(_) => return Ok(()),
+            Ok(_) => return shown(state, status.region.epoch.conf_ver).await,
             Err(
                 RequestError::NotLeader { .. }
                 | RequestError::StaleCommand(_)
@@ -433,6 +433,15 @@ async fn change(state: &MemberState, changes: Vec<PeerChange>) -> Result<(), Ref
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
+}
+
+/// Waits until the leader's status has a change that was applied after this membership. A change is answered
+/// before the region's worker has heard of it.
+async fn shown(state: &MemberState, conf_ver: u64) -> Result<(), Refusal> {
+    while leading(state).await?.region.epoch.conf_ver <= conf_ver {
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+    Ok(())
 }
 
 /// Waits until the newcomer holds what the leader had applied when the wait began.
