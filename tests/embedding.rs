@@ -13,6 +13,7 @@ use esker::node::{NodeConfig, Roles};
 use esker::{Cluster, ClusterOptions, KvClient, Node};
 use futures_util::FutureExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -21,9 +22,19 @@ const PATIENCE: Duration = Duration::from_secs(60);
 static METRICS: LazyLock<PrometheusHandle> =
     LazyLock::new(|| PrometheusBuilder::new().install_recorder().expect("the only recorder"));
 
+/// The test that counts requests on sockets has this alone, and the others share it.
+static SOCKETS: RwLock<()> = RwLock::const_new(());
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_own_client_needs_no_socket_and_its_data_outlives_it() {
-    let metrics = &*METRICS;
+    let _sockets = SOCKETS.write().await;
+    // Both ends of every batched request that passes a socket count it.
+    let counts = || {
+        let page = METRICS.render();
+        let line = page.lines().find(|line| line.starts_with("esker_client_batch_requests_count"));
+        line.map(str::to_owned)
+    };
+    let before = counts();
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
     let client = node.client().await.expect("a client");
@@ -32,8 +43,7 @@ async fn a_nodes_own_client_needs_no_socket_and_its_data_outlives_it() {
     }
     let found = client.scan("k", "l", 1000).await.expect("a scan");
     assert_eq!(found.len(), 100);
-    // Both ends of every batched request that passes a socket count it.
-    let passed_a_socket = || metrics.render().contains("esker_client_batch_requests");
+    let passed_a_socket = || counts() != before;
     assert!(!passed_a_socket(), "a local request went through a socket");
     let remote = KvClient::new(node.placement().clone(), []);
     assert_eq!(remote.get("k07").await.expect("a read").as_deref(), Some(&b"v7"[..]));
@@ -49,6 +59,7 @@ async fn a_nodes_own_client_needs_no_socket_and_its_data_outlives_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() {
     LazyLock::force(&METRICS);
+    let _sockets = SOCKETS.read().await;
     let config = NodeConfig {
         log_gc_threshold: Some(20),
         log_gc_max_lag: Some(40),
@@ -121,6 +132,7 @@ fn allocated(path: &std::path::Path) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
     LazyLock::force(&METRICS);
+    let _sockets = SOCKETS.read().await;
     const A_FEW: u64 = 8 << 20;
     let folder = tempfile::tempdir().expect("a folder");
     let cluster = Cluster::start(ClusterOptions {
@@ -143,6 +155,7 @@ async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stores() {
     LazyLock::force(&METRICS);
+    let _sockets = SOCKETS.read().await;
     const VALUE: usize = 16 << 10;
     const VALUES: usize = 24 << 6;
     let config =
@@ -184,6 +197,7 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_different_stores() {
     let metrics = &*METRICS;
+    let _sockets = SOCKETS.read().await;
     const KEYS: usize = 1_000;
     const READERS: usize = 16;
     let key = |number: usize| format!("k{number:03}");
@@ -231,6 +245,7 @@ async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_dif
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_own_client_gets_timestamps_without_a_socket_and_in_order_with_those_of_others() {
     LazyLock::force(&METRICS);
+    let _sockets = SOCKETS.read().await;
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
     let own = node.txn_client().await.expect("a client");
