@@ -31,12 +31,13 @@ pub async fn let_go(lead: &Lead) -> Result<(), LeadError> {
         facts.push(Fact::StoreSettings(store.id.0, nothing));
     }
     turn.commit(facts, move |lead, _| {
-    let mut cluster = lead.cluster.write();
-    for store in gone {
-        tracing::info!(store = %store.id, "nothing is left on a store, and it has left the cluster");
-        cluster.stores.set(store.id, StoreSettings::default(), now);
-        cluster.put_store(store, now);
-    }
-}).await?;
+        let mut cluster = lead.cluster.write();
+        for store in gone {
+            tracing::info!(store = %store.id, "an empty store has left the cluster");
+            cluster.stores.set(store.id, StoreSettings::default(), now);
+            cluster.put_store(store, now);
+        }
+    })
+    .await?;
     Ok(())
 }
