@@ -64,8 +64,8 @@ pub enum CliError {
     #[error("regions that could not be spread: {failed}; the first one: {first}")]
     NotScattered { failed: usize, first: ClientError },
     #[error(
-        "the key `{key}` does not split region {region}: a split key lies after the region's start {}{}",
-        bound(.start), before(.end)
+        "the key {} does not split region {region}: a split key lies after the region's start {}{}",
+        bound(.key), bound(.start), before(.end)
     )]
     KeyOutside { region: RegionId, key: Text, start: Text, end: Text },
     #[error(
@@ -201,7 +201,7 @@ fn last(reason: &Option<ClientError>) -> String {
 
 fn bound(bound: &Text) -> String {
     // As in the tables, because a person could not read every bound.
-    format!("`{}`", bound.bound())
+    format!("`{}`", bound.region_bound())
 }
 
 fn before(end: &Text) -> String {

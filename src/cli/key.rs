@@ -103,7 +103,8 @@ impl Text {
     /// A bound of a region in a table. One in the stored form of transactions is shown as the key that
     /// commands take with `--txn`, and marked.
     pub fn region_bound(&self) -> String {
-        if let Some(key) = memcomparable::decode(&self.0) {
+        // The bound above all keys has that form, too.
+        if let Some(key) = memcomparable::decode(&self.0).filter(|_| self.0[..] != KEYS_TOP[..]) {
             return format!("{} (txn)", Text(key.into()).bound());
         }
         let bound = self.bound();
@@ -198,6 +199,7 @@ mod tests {
     #[test]
     fn a_bound_of_transactions_is_told_from_a_raw_key_that_looks_like_it() {
         assert_eq!(Text(memcomparable::encode(b"a\n")).region_bound(), "a\\x0A (txn)");
+        assert_eq!(Text(Bytes::copy_from_slice(&KEYS_TOP[..])).region_bound(), "(top)");
         let raw = Text(Bytes::from("a\n (txn)"));
         assert_eq!(raw.region_bound(), "a\\x0A \\x28txn)");
         assert_eq!(raw.region_bound().parse(), Ok(raw));

@@ -77,7 +77,7 @@ enum StoreCommand {
         /// Waits until the store has left the cluster
         #[arg(long)]
         wait: bool,
-        /// Has the store stay after all, with what is left on it
+        /// Has the store stay after all. Moves that have begun are completed, and balance fills it again
         #[arg(long, conflicts_with = "wait")]
         cancel: bool,
     },
@@ -175,7 +175,8 @@ enum StoreCommand {
     },
     /// Moves all leaders away from a store, and gives it none until it is allowed to lead again
     ///
-    /// It keeps its replicas. `esker store show` says how many regions it still leads.
+    /// It keeps its replicas. `esker store show` says how many regions it still leads. No leader moves while the
+    /// scheduler `evict-leader` is paused. One that `esker region transfer-leader` moves there is moved away again.
     #[command(after_help = "Example:\n  esker store evict-leaders 4")]
     EvictLeaders {
         /// The store
