@@ -208,7 +208,9 @@ fn table(bug: Bug) -> Found {
         ),
         Bug::HotKeyIsLeftAlone => Alone(TRIED),
 
-        Bug::InstallReplacesOldData => Within(SEEN),
+        Bug::InstallReplacesOldData => Stores(
+            "life::a_replica_whose_log_was_truncated_while_it_was_away_comes_back_by_snapshot",
+        ),
         Bug::InstalledFilesAreRemoved => Within(SEEN),
         Bug::InstallationIsRecorded => Stores(
             "life::a_store_that_crashes_when_a_snapshot_is_installed_and_the_log_does_not_know_starts_again",
