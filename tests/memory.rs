@@ -4,9 +4,11 @@
 
 mod common;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use common::clock::{self, Clock};
 use common::eventually;
 use common::http::metric;
 use common::operator::Operator;
@@ -81,22 +83,39 @@ struct Alone {
     process: Process,
     address: String,
     operator: Operator,
-    _root: tempfile::TempDir,
+    root: tempfile::TempDir,
 }
 
 impl Alone {
     async fn start(settings: &str) -> Alone {
         let root = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(root.path().join("settings"), settings).expect("written");
+        Alone::start_in(root, free_address(), Vec::new()).await
+    }
+
+    async fn start_in(
+        root: tempfile::TempDir,
+        address: String,
+        variables: Vec<(&'static str, PathBuf)>,
+    ) -> Alone {
         let (data, config) = (root.path().join("data"), root.path().join("settings"));
-        std::fs::write(&config, settings).expect("written");
-        let address = free_address();
         let more = ["--config", config.to_str().expect("a plain name")];
         let join = [address.clone()];
-        let mut process = Process::node_with(&data, &address, &join, &more);
+        let mut process = Process::node_in(&data, &address, &join, &more, variables);
         process.line_after("ready: node at ").await;
         let operator = Operator::connect(&join).await;
         operator.whole(1, PATIENCE).await;
-        Alone { process, address, operator, _root: root }
+        Alone { process, address, operator, root }
+    }
+
+    /// Stops the node, and starts it with a clock that is so many seconds ahead.
+    async fn start_later(self, seconds: i64) -> Alone {
+        let Alone { process, address, root, .. } = self;
+        process.terminate().await;
+        let clock = Clock::new(root.path().join("clock"));
+        clock.set(seconds);
+        let variables = clock.environment(&clock::library(root.path()).await);
+        Alone::start_in(root, address, variables.into()).await
     }
 
     /// The context of a request to the node's only region.
@@ -373,6 +392,7 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
 async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
     const AT_ONCE_WRITTEN: usize = 10_000;
     const SCANS: usize = 8;
+    const TTL_S: u64 = 3_600;
     let _alone = common::alone().await;
     let expired =
         std::env::var(EXPIRED_VARIABLE).ok().map(|count| count.parse().expect("a number"));
@@ -384,19 +404,20 @@ async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
         let key = |number| Bytes::from(format!("expired/{number:08}"));
         let pair = |number| KvPair { key: key(number), value: "v".into(), ..KvPair::default() };
         let pairs = (first..expired.min(first + AT_ONCE_WRITTEN)).map(pair).collect();
-        let request =
-            RawBatchPutRequest { context: context.clone(), pairs, ttl: 1, ..Default::default() };
+        let request = RawBatchPutRequest {
+            context: context.clone(),
+            pairs,
+            ttl: TTL_S,
+            ..Default::default()
+        };
         let written = client.raw_batch_put(request).await.expect("an answer").into_inner();
         assert_eq!((written.region_error, written.error.as_str()), (None, ""));
     }
-    let last = format!("expired/{:08}", expired - 1);
-    eventually("the last pair expires", PATIENCE, async || {
-        match node.operator.kv().get(last.clone()).await.map_err(|error| error.to_string())? {
-            None => Ok(()),
-            Some(_) => Err("it is alive".to_owned()),
-        }
-    })
-    .await;
+    // A node removes the pairs that it wrote as soon as they expire, and there would be none to pass over.
+    // After a start it searches for them only when it has led for ten minutes.
+    drop(client);
+    let node = node.start_later(2 * TTL_S as i64).await;
+    let (context, client) = (Some(node.context().await), TikvClient::new(node.connect().await));
 
     let request = RawScanRequest {
         context,
