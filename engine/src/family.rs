@@ -53,6 +53,9 @@ impl Cf {
     }
 }
 
+/// The last bytes of a key of [`Cf::Write`], which tell the versions of one key apart.
+pub const VERSION_BYTES: usize = 8;
+
 impl fmt::Display for Cf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())

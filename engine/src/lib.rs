@@ -58,7 +58,7 @@ pub use damage::Damage;
 pub use directory::{DataDir, DirError, IDENT, Ident, Kind, replace_file};
 pub use environment::{Environment, MemoryEnv};
 pub use error::{EngineError, EngineName};
-pub use family::Cf;
+pub use family::{Cf, VERSION_BYTES};
 pub use files::Shape;
 pub use kv::{KvBatch, KvEngine};
 pub use log::{LogBatch, LogEngine};

@@ -10,18 +10,20 @@ use std::thread;
 
 use rocksdb::{
     AsRawPtr, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options,
+    SliceTransform,
 };
 
 use crate::environment::{Environment, MemoryEnv};
-use crate::family::Cf;
+use crate::family::{Cf, VERSION_BYTES};
 use crate::partitioner::LEVELS;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// The part of a memtable that its filter takes: ten bits for a record of 125 bytes.
-const MEMTABLE_FILTER: f64 = 0.01;
+/// The part of a memtable that its filter takes: ten bits for a record of 125 bytes, and ten for its key
+/// without the version.
+const MEMTABLE_FILTER: f64 = 0.02;
 const KV_BLOCK_BYTES: usize = 16 * KIB;
 const KV_SST_BYTES: u64 = 32 * MIB as u64;
 /// The size of level 1 (or the base level) in memtables, so that level 0 moves down in one piece.
@@ -195,6 +197,14 @@ impl EngineOptions {
             table.set_whole_key_filtering(true);
             table.set_optimize_filters_for_memory(true);
             options.add_compact_on_deletion_collector_factory(0, 0, COMPACTED_FROM_DELETIONS);
+        }
+        // A read knows its key but not the version. So the filters have keys without it, too.
+        if cf == Cf::Write {
+            options.set_prefix_extractor(SliceTransform::create(
+                "esker.without_version",
+                |key| &key[..key.len().saturating_sub(VERSION_BYTES)],
+                Some(|key| key.len() > VERSION_BYTES),
+            ));
         }
         // Each commit and each read asks these for a record that is hardly ever there: a lock, or a rollback.
         if matches!(cf, Cf::Lock | Cf::Write) && matches!(self.environment, Environment::Disk) {

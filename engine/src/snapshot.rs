@@ -12,7 +12,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, Snapshot};
 
 use crate::error::EngineError;
-use crate::family::Cf;
+use crate::family::{Cf, VERSION_BYTES};
 use crate::kv::{KvShared, get_many};
 
 /// The read-ahead of a scan that does not fill the block cache.
@@ -21,6 +21,10 @@ const READAHEAD_BYTES: usize = 2 << 20;
 /// Deleted pairs and older versions that a short scan passes over in one step. A step over them
 /// takes a tenth of a millisecond.
 const SHORT_SCAN_PASSES: u64 = 1_000;
+
+/// The same among locks. Each commit leaves a lock and its deletion until they are compacted, and a
+/// short scan of a thousand keys that were just written passes them all in one step.
+const SHORT_SCAN_LOCK_PASSES: u64 = 4_096;
 
 /// All families at one moment. Clones share that moment.
 #[derive(Clone)]
@@ -88,7 +92,8 @@ impl KvSnapshot {
     /// Begin such a scan again elsewhere.
     pub fn iter_briefly(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
         let mut options = ReadOptions::default();
-        options.set_max_skippable_internal_keys(SHORT_SCAN_PASSES);
+        let passes = if cf == Cf::Lock { SHORT_SCAN_LOCK_PASSES } else { SHORT_SCAN_PASSES };
+        options.set_max_skippable_internal_keys(passes);
         self.iter_with(cf, lower, upper, options)
     }
 
@@ -101,6 +106,16 @@ impl KvSnapshot {
         self.iter_with(cf, lower, upper, options)
     }
 
+    /// Iterates forward over the versions of one key in [`Cf::Write`], and skips the files and memtables
+    /// that have none. It is for seeks to that key with a version, and for [`next`](KvIter::next). No other
+    /// key may begin with this one. The version that sorts last is left out.
+    pub fn iter_versions(&self, key: &[u8]) -> KvIter {
+        let mut options = ReadOptions::default();
+        options.set_prefix_same_as_start(true);
+        options.set_iterate_upper_bound([key, &[0xff; VERSION_BYTES]].concat());
+        self.open(Cf::Write, options)
+    }
+
     fn iter_with(
         &self,
         cf: Cf,
@@ -108,13 +123,17 @@ impl KvSnapshot {
         upper: Option<&[u8]>,
         mut options: ReadOptions,
     ) -> KvIter {
-        let engine = &self.shared.engine;
-        options.set_snapshot(&self.shared.snapshot);
         options.set_total_order_seek(true);
         options.set_iterate_lower_bound(lower);
         if let Some(upper) = upper {
             options.set_iterate_upper_bound(upper);
         }
+        self.open(cf, options)
+    }
+
+    fn open(&self, cf: Cf, mut options: ReadOptions) -> KvIter {
+        let engine = &self.shared.engine;
+        options.set_snapshot(&self.shared.snapshot);
         let raw = engine.db.raw_iterator_cf_opt(engine.family(cf), options);
         // Safety: the iterator borrows the database and the snapshot, which the
         // clone beside it keeps alive until after the iterator's drop.

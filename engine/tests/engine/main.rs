@@ -8,6 +8,7 @@ mod log;
 mod ranges;
 mod space;
 mod sst;
+mod versions;
 
 use std::path::PathBuf;
 

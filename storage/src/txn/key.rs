@@ -9,6 +9,7 @@
 //! Timestamps are inverted, so that the newest record of a key comes first.
 
 use bytes::Bytes;
+use esker_engine::VERSION_BYTES;
 use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_rpc::convert::bound;
 use esker_rpc::display_key;
@@ -17,8 +18,6 @@ use super::apart;
 use crate::StorageError;
 use crate::keys::KeyLayout;
 use crate::target::{Target, check_key};
-
-const TIMESTAMP_BYTES: usize = 8;
 
 /// A key of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,8 +79,7 @@ pub(super) fn at(stored: &[u8], ts: Timestamp) -> Vec<u8> {
 
 /// The two parts of the key of a record.
 pub(super) fn parts(record: &[u8]) -> Result<(&[u8], Timestamp), StorageError> {
-    let (stored, ts) =
-        record.split_last_chunk::<TIMESTAMP_BYTES>().ok_or_else(|| no_key(record))?;
+    let (stored, ts) = record.split_last_chunk::<VERSION_BYTES>().ok_or_else(|| no_key(record))?;
     Ok((stored, Timestamp(!u64::from_be_bytes(*ts))))
 }
 

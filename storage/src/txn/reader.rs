@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
 
     /// The records at this timestamp and before it.
     pub fn versions(self, key: &'a Key, from: Timestamp) -> Versions<'a> {
-        let mut records = self.0.iter(Cf::Write, &key.stored, Some(&key.at(Timestamp::ZERO)));
+        let mut records = self.0.iter_versions(&key.stored);
         records.seek(&key.at(from));
         Versions { reader: self, key, records }
     }
