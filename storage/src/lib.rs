@@ -180,10 +180,10 @@ impl Storage {
             }
             Request::SplitRegion(request) => reply!(SplitRegion, split::split(&self, request)),
             Request::Get(request) => {
-                large_reply!(Get, txn::reads::get::get(&self, request, caller))
+                large_reply!(Get, txn::reads::get::get(&self, &request, caller))
             }
             Request::BatchGet(request) => {
-                large_reply!(BatchGet, txn::reads::get::batch_get(&self, request, caller))
+                large_reply!(BatchGet, txn::reads::get::batch_get(&self, &request, caller))
             }
             Request::Scan(request) => {
                 large_reply!(Scan, txn::reads::scan::scan(&self, request, caller))

@@ -36,7 +36,7 @@ impl KvClient {
 
     /// Sends the request that `make` returns to the region that lies `at` a key, until it is
     /// answered. Returns that region's route and the answer.
-    pub(super) async fn ask_at<R: RegionRequest>(
+    pub(crate) async fn ask_at<R: RegionRequest>(
         &self,
         at: At,
         key: &Bytes,

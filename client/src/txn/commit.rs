@@ -13,7 +13,6 @@
 //! store answers with something that every attempt would meet, such as a newer version.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -123,7 +122,7 @@ impl<'a> Commit<'a> {
         let (primary, ttl) = (self.primary.clone(), self.options.lock_ttl);
         tokio::select! {
             biased;
-            ended = pin!(self.decide()) => ended,
+            ended = self.decide() => ended,
             never = self.client.keep_alive(primary, self.start, ttl) => match never {},
         }
     }

@@ -13,7 +13,7 @@ use super::resolve::{Fate, Patience, Purpose};
 use super::walk::Walk;
 use super::{TxnClient, failure};
 use crate::error::ClientError;
-use crate::kv::{Pair, RegionRequest};
+use crate::kv::{At, Pair, RegionRequest, Route};
 
 /// Transactions that one read names to the stores as decided. Then it begins the list anew.
 const MAX_PASSED: usize = 1024;
@@ -64,15 +64,16 @@ impl Snapshot {
     /// A key's value; `None` if there is none. A value may be empty.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
-        let mut read = self.begin(GetRequest::CALL).await?;
+        self.pass().await?;
+        let mut read = Read::new(self, GetRequest::CALL);
         loop {
-            let request = GetRequest {
-                context: Some(read.context.clone()),
+            let request = |_: &Route| GetRequest {
+                context: Some(read.context()),
                 key: key.clone(),
                 version: self.at.0,
                 ..Default::default()
             };
-            let answer = self.client.kv.ask(&key, request).await?;
+            let (_, answer) = self.client.kv.ask_at(At::Key, &key, request).await?;
             let Some(error) = answer.error else {
                 return Ok((!answer.not_found).then_some(answer.value));
             };
@@ -90,10 +91,11 @@ impl Snapshot {
         left.sort_unstable();
         left.dedup();
         let mut pairs = Vec::with_capacity(left.len());
-        let mut read = self.begin(BatchGetRequest::CALL).await?;
+        self.pass().await?;
+        let mut read = Read::new(self, BatchGetRequest::CALL);
         while !left.is_empty() {
             let request = |keys| BatchGetRequest {
-                context: Some(read.context.clone()),
+                context: Some(read.context()),
                 keys,
                 version: self.at.0,
                 ..Default::default()
@@ -141,22 +143,23 @@ impl Snapshot {
         self.walk(Walk::new(from.into(), to.into(), true), limit).await
     }
 
-    async fn begin(&self, call: &'static str) -> Result<Read<'_>, ClientError> {
+    async fn pass(&self) -> Result<(), ClientError> {
         // A stale read needs no placement, and a closed timestamp is one that it has handed out.
         if !self.stale {
             self.client.pass(self.at).await?;
         }
-        Ok(Read::new(self, call))
+        Ok(())
     }
 
     pub(super) async fn walk(&self, mut walk: Walk, limit: u32) -> Result<Vec<Pair>, ClientError> {
         let kv = &self.client.kv;
         let mut pairs: Vec<Pair> = Vec::new();
-        let mut read = self.begin(ScanRequest::CALL).await?;
+        self.pass().await?;
+        let mut read = Read::new(self, ScanRequest::CALL);
         while (pairs.len() as u32) < limit {
             let wanted = (limit - pairs.len() as u32).min(kv.scan_page);
             let request = || ScanRequest {
-                context: Some(read.context.clone()),
+                context: Some(read.context()),
                 start_key: walk.cursor.clone(),
                 end_key: walk.end.clone(),
                 reverse: walk.reverse,
@@ -195,7 +198,9 @@ impl Snapshot {
 struct Read<'a> {
     snapshot: &'a Snapshot,
     call: &'static str,
-    context: Context,
+    /// Transactions that are found to end without effect on the read, and those that it must see.
+    unseen: Vec<u64>,
+    seen: Vec<u64>,
     locks: Vec<LockInfo>,
     /// Begins with the first lock.
     patience: Option<Patience>,
@@ -203,13 +208,19 @@ struct Read<'a> {
 
 impl<'a> Read<'a> {
     fn new(snapshot: &'a Snapshot, call: &'static str) -> Self {
-        let context = Context {
-            stale_read: snapshot.stale,
-            replica_read: snapshot.on_followers,
-            isolation_level: snapshot.isolation.into(),
+        let (unseen, seen, locks) = Default::default();
+        Read { snapshot, call, unseen, seen, locks, patience: None }
+    }
+
+    fn context(&self) -> Context {
+        Context {
+            stale_read: self.snapshot.stale,
+            replica_read: self.snapshot.on_followers,
+            isolation_level: self.snapshot.isolation.into(),
+            resolved_locks: self.unseen.clone(),
+            committed_locks: self.seen.clone(),
             ..Default::default()
-        };
-        Read { snapshot, call, context, locks: Vec::new(), patience: None }
+        }
     }
 
     /// Notes a lock and returns its key. Any other error ends the read.
@@ -222,19 +233,23 @@ impl<'a> Read<'a> {
 
     /// Returns when it is worth asking again for the keys that were locked.
     async fn get_past_locks(&mut self) -> Result<(), ClientError> {
-        let Some(first) = self.locks.first().cloned() else { return Ok(()) };
+        // Rare, and large: it would make the future of every read as large.
+        match self.locks.first().cloned() {
+            Some(first) => Box::pin(self.get_past(first)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn get_past(&mut self, first: LockInfo) -> Result<(), ClientError> {
         let Snapshot { client, at, .. } = self.snapshot;
         let patience = self.patience.get_or_insert_with(|| Patience::new(client.kv.deadline));
-        let Context { resolved_locks: unseen, committed_locks: seen, .. } = &mut self.context;
+        let (unseen, seen) = (&mut self.unseen, &mut self.seen);
         if unseen.len() + seen.len() >= MAX_PASSED {
             unseen.clear();
             seen.clear();
         }
         let mut is_news = true;
-        // Rare, and large: it would make the future of every read as large.
-        let resolved =
-            Box::pin(client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)));
-        for met in resolved.await? {
+        for met in client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)).await? {
             let list = match met.fate {
                 Fate::Committed(commit) if commit <= *at => &mut *seen,
                 Fate::Committed(_) | Fate::RolledBack | Fate::Later => &mut *unseen,

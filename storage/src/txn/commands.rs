@@ -74,7 +74,7 @@ impl Storage {
                 }
                 Ok(keys)
             };
-            keys = self.read_long(target.region, primary_first).await?;
+            keys = Box::pin(self.read_long(target.region, primary_first)).await?;
         }
         self.settle(target, &keys, &Arc::new(settle)).await
     }

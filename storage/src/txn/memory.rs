@@ -89,7 +89,7 @@ impl MemoryLocks {
         let mut until = None;
         for (stored, pending) in self.blocking(ts, span) {
             let until = *until.get_or_insert_with(|| Instant::now() + HOLD_PATIENCE);
-            if timeout_at(until, pending.is_over.wait()).await.is_err() {
+            if Box::pin(timeout_at(until, pending.is_over.wait())).await.is_err() {
                 let key = pending.keys.iter().find(|key| key.stored == stored);
                 let key = key.expect("a writer is in the table under its own keys");
                 return Err(Box::new(locked(&key.plain, &pending.lock)));

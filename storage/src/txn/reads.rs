@@ -120,11 +120,12 @@ impl Storage {
     async fn begin_read(
         &self,
         target: &mut Target,
-        (context, version, tells_commit_ts): (Context, u64, bool),
+        (context, version, tells_commit_ts): (Option<&Context>, u64, bool),
         span: Span<'_>,
     ) -> Result<Reading, StorageError> {
-        let level = context.isolation_level();
-        let Context { resolved_locks: mut resolved, committed_locks: mut committed, .. } = context;
+        let level = context.map(Context::isolation_level).unwrap_or_default();
+        let known = |asked: &Context| (asked.resolved_locks.clone(), asked.committed_locks.clone());
+        let (mut resolved, mut committed) = context.map(known).unwrap_or_default();
         resolved.sort_unstable();
         committed.sort_unstable();
         // A lock does not say when its transaction committed.
@@ -136,7 +137,7 @@ impl Storage {
             Reading { ts, level, resolved, committed, tells_commit_ts, place: Place::Leader };
         self.txn().set_used();
         // A leader serves it like any other, so that it does not fail for ever (tikv#14122).
-        if context.stale_read
+        if context.is_some_and(|context| context.stale_read)
             && version != 0
             && let Some(peer) = self.aim_at_closed(target, ts)?
         {

@@ -66,12 +66,12 @@ fn find<T>(
 
 pub(crate) async fn get(
     storage: &Storage,
-    request: GetRequest,
+    request: &GetRequest,
     caller: Caller,
 ) -> Result<(GetResponse, Room), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
     let keys = [Key::new(&target, &request.key)?];
-    let asked = (request.context.unwrap_or_default(), request.version, request.need_commit_ts);
+    let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
     let found = {
         let view = storage.view(target).await?;
@@ -164,13 +164,13 @@ async fn read_all(
 
 pub(crate) async fn batch_get(
     storage: &Storage,
-    request: BatchGetRequest,
+    request: &BatchGetRequest,
     caller: Caller,
 ) -> Result<(BatchGetResponse, Room), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
     let keys =
         request.keys.iter().map(|key| Key::new(&target, key)).collect::<Result<Arc<[Key]>, _>>()?;
-    let asked = (request.context.unwrap_or_default(), request.version, request.need_commit_ts);
+    let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
     let ts = reading.ts;
     let (pairs, room) = read_all(storage, target, caller, reading, keys).await?;

@@ -335,7 +335,7 @@ pub(crate) async fn scan(
         Some(known) => range.as_ref().and_then(|range| range.intersection(&known.range)),
         None => range.clone(),
     };
-    let asked = (request.context.unwrap_or_default(), request.version, false);
+    let asked = (request.context.as_ref(), request.version, false);
     let reading = storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await?;
     let shape = Arc::new(Shape {
         reading,
