@@ -256,6 +256,14 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
         few * 100.0,
         many * 100.0,
     );
+    // From the first transaction on, each store closes a timestamp for all its regions every second.
+    TxnClient::new(client.clone()).put("versioned", "v").await.expect("a transaction");
+    stores.all_rest().await;
+    if is_long {
+        tokio::time::sleep(REPORTED).await;
+    }
+    let closing = idle(window).await;
+    println!("while timestamps are closed: {:.1} % of a core", closing * 100.0);
     // The first time the client looks for the regions. They rest on.
     let reads = regions.min(1_000);
     for round in ["first", "second"] {
@@ -265,11 +273,6 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
         }
         println!("the {round} read of a region took {:?}", began.elapsed() / reads as u32);
     }
-    // From the first transaction on, each store closes a timestamp for all its regions every second.
-    TxnClient::new(client.clone()).put("versioned", "v").await.expect("a transaction");
-    stores.all_rest().await;
-    let closing = idle(window).await;
-    println!("while timestamps are closed: {:.1} % of a core", closing * 100.0);
     lose_a_store(&mut cluster, window).await;
     cluster.stop().await;
     let many = many.max(closing);

@@ -556,6 +556,10 @@ mod switch {
         ClosingIsARead,
         /// Broken: a store's closed timestamps count for a region that it has ceased to lead.
         ClosingEndsWithLease,
+        /// Broken: timestamps are closed for a leader at rest whose followers' stores have fallen silent.
+        ClosingEndsWithPromise,
+        /// Broken: timestamps are closed for a region as it was when it came to rest.
+        ClosingHearsOfWaking,
         /// Broken: a follower serves a stale read at a timestamp that is not closed.
         StaleReadNeedsClosedTimestamp,
         /// Broken: a follower serves a closed timestamp before it has the entries for it.

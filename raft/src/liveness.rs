@@ -19,7 +19,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(60 * 60);
 /// The number under which a node keeps a promise to another: that none of its peers that are bound to
 /// a leader on the other elects anybody else for one election timeout after each beat. The number
 /// stays the same for as long as the promise was never broken, and none is used twice.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Promise {
     /// The other node: the one that promised to a leader, the one that was promised to a follower.
     pub node: u64,

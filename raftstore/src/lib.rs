@@ -87,7 +87,9 @@ pub use message::{
 };
 pub use outbox::Outbox;
 pub use quorum_loss::{LogEnd, RecoverError};
-pub use read::{Manner, Position, ReadDelegate, ReadDelegates, RegionIter, RegionSnapshot};
+pub use read::{
+    LeaderWatch, LedUpTo, Manner, Position, ReadDelegate, ReadDelegates, RegionIter, RegionSnapshot,
+};
 pub use reclaimer::Reclaimer;
 pub use region::configuration;
 pub use resting::RestCounts;

@@ -18,6 +18,7 @@
 
 mod delegates;
 mod position;
+mod watch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -31,6 +32,8 @@ use esker_raft::{PeerId, Rest, Term, Time};
 
 pub use self::delegates::{Led, ReadDelegates};
 pub use self::position::Position;
+use self::watch::Teller;
+pub use self::watch::{LeaderWatch, LedUpTo};
 use crate::load::{RegionLoad, only};
 use crate::message::RequestContext;
 use crate::size::RegionSize;
@@ -57,6 +60,8 @@ pub struct ReadDelegate {
     load: RegionLoad,
     size: RegionSize,
     position: Position,
+    /// Of changes of the descriptor, the rest, the leader and the commit index.
+    teller: Teller,
 }
 
 /// The lease of a leader at rest, which goes on without its worker.
@@ -121,6 +126,7 @@ impl ReadDelegate {
             load: RegionLoad::unknown(),
             size: RegionSize::unknown(),
             position: Position::default(),
+            teller: Teller::default(),
         }
     }
 
@@ -151,6 +157,7 @@ impl ReadDelegate {
 
     pub fn set_descriptor(&self, descriptor: Arc<Region>) {
         self.descriptor.store(descriptor);
+        self.teller.changed();
     }
 
     pub fn descriptor(&self) -> Arc<Region> {
@@ -159,6 +166,7 @@ impl ReadDelegate {
 
     pub fn set_leader(&self, store: Option<StoreId>) {
         self.leader.store(store.map_or(0, |store| store.0), Ordering::Relaxed);
+        self.teller.changed();
     }
 
     /// The store that leads the region, as far as its replica here knows.
@@ -168,6 +176,7 @@ impl ReadDelegate {
 
     pub fn set_leads(&self, leads: bool) {
         self.leads.store(leads, Ordering::Relaxed);
+        self.teller.changed();
     }
 
     /// Whether the replica here leads the region.
@@ -206,6 +215,7 @@ impl ReadDelegate {
         if !is_same {
             let lease = |rest| Arc::new(LeaseAtRest { rest, until: AtomicU64::new(0) });
             self.rest.store(rest.map(lease));
+            self.teller.changed();
         }
     }
 
@@ -536,7 +546,7 @@ mod tests {
 
     /// Other nodes say nothing.
     #[derive(Debug)]
-    struct Silence;
+    pub(super) struct Silence;
 
     impl Liveness for Silence {
         fn node(&self) -> u64 {

@@ -615,6 +615,12 @@ fn table(bug: Bug) -> Found {
         Bug::ClosingEndsWithLease => {
             Storage("stale::a_store_closes_nothing_more_for_a_region_that_it_has_ceased_to_lead")
         }
+        Bug::ClosingEndsWithPromise => {
+            Storage("stale::a_leader_at_rest_closes_nothing_more_when_its_followers_fall_silent")
+        }
+        Bug::ClosingHearsOfWaking => {
+            Storage("stale::what_is_closed_for_a_region_that_woke_needs_its_new_entries")
+        }
         Bug::StaleReadNeedsClosedTimestamp => {
             Storage("stale::a_follower_serves_what_is_closed_without_its_leader_and_nothing_later")
         }

@@ -79,6 +79,20 @@ impl Rest {
         sent.get(self.needed - 1).map_or(Time(0), |sent| *sent + self.lease)
     }
 
+    /// Whether a promise counts for a lease at this time. That is the same for all groups of a node.
+    #[must_use]
+    pub fn counts(&self, promise: Promise, now: Time) -> bool {
+        self.liveness.answered(promise).is_some_and(|sent| now < sent + self.lease)
+    }
+
+    /// Promises that [count](Self::counts) now, and keep the lease for as long as they all do. `None` where
+    /// there are too few.
+    #[must_use]
+    pub fn majority(&self, now: Time) -> Option<Vec<Promise>> {
+        let counting = self.promises.iter().copied().filter(|promise| self.counts(*promise, now));
+        Some(counting.take(self.needed).collect::<Vec<_>>()).filter(|all| all.len() == self.needed)
+    }
+
     /// Whether the two rest on the same.
     #[must_use]
     pub fn is_same(&self, other: &Rest) -> bool {

@@ -69,7 +69,7 @@ impl Peer {
         self.keep_to_memory();
         self.watch_disk(now, out);
         self.serve_confirmed(&shared.kv);
-        self.delegate.position().set_committed(self.group.commit_index());
+        self.delegate.set_committed(self.group.commit_index());
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.
         self.publish_lease();

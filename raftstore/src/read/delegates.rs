@@ -10,6 +10,7 @@ use esker_model::{Region, RegionId, StoreId, Timestamp};
 use esker_raft::Time;
 use parking_lot::RwLock;
 
+use super::watch::Watches;
 use super::{ReadDelegate, RegionSnapshot};
 use crate::message::RequestContext;
 
@@ -31,6 +32,7 @@ pub struct ReadDelegates {
     collected: AtomicU64,
     collections: AtomicU64,
     snapshots: AtomicU64,
+    pub(super) watches: Arc<Watches>,
 }
 
 impl Default for ReadDelegates {
@@ -41,6 +43,7 @@ impl Default for ReadDelegates {
             collected: AtomicU64::new(0),
             collections: AtomicU64::new(0),
             snapshots: AtomicU64::new(0),
+            watches: Arc::default(),
         }
     }
 }
@@ -51,11 +54,13 @@ impl ReadDelegates {
     }
 
     pub fn insert(&self, region: RegionId, delegate: Arc<ReadDelegate>) {
-        self.shard(region).write().insert(region, delegate);
+        self.shard(region).write().insert(region, delegate.clone());
+        delegate.teller.begin(region, &self.watches);
     }
 
     pub fn remove(&self, region: RegionId) {
         self.shard(region).write().remove(&region);
+        self.watches.tell(region);
     }
 
     pub fn get(&self, region: RegionId) -> Option<Arc<ReadDelegate>> {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use esker_engine::KvEngine;
-use esker_model::{LogIndex, Region, Time};
+use esker_model::{LogIndex, Time};
 
-use super::{ReadDelegate, RegionSnapshot};
+use super::{LedUpTo, ReadDelegate, RegionSnapshot};
 
 /// Only the region's worker changes it.
 #[derive(Debug, Default)]
@@ -32,11 +32,6 @@ impl Position {
         LogIndex(self.applied.load(SeqCst))
     }
 
-    /// Before these entries are given to be applied.
-    pub(crate) fn set_committed(&self, index: LogIndex) {
-        self.committed.store(index.0, SeqCst);
-    }
-
     pub(crate) fn set_applied(&self, index: LogIndex) {
         self.applied.store(index.0, SeqCst);
     }
@@ -49,9 +44,16 @@ impl Position {
 }
 
 impl ReadDelegate {
+    /// Before these entries are given to be applied.
+    pub(crate) fn set_committed(&self, index: LogIndex) {
+        if self.position.committed.swap(index.0, SeqCst) != index.0 {
+            self.teller.changed();
+        }
+    }
+
     /// The region, and an entry up to which it has every write that was answered before `now`, if it
     /// is led here under a lease at that time.
-    pub fn led_up_to(&self, now: Time) -> Option<(Arc<Region>, LogIndex)> {
+    pub(super) fn led_up_to(&self, now: Time) -> Option<LedUpTo> {
         self.led(now, None, |region| (region.clone(), self.position.committed()))
     }
 

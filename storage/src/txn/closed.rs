@@ -9,12 +9,12 @@
 //! - A computed commit timestamp is above this one from now on, also under later leaders, which ask placement.
 //!
 //! The other stores ask for that once a second, and are told only of regions that have changed. So a region at rest
-//! costs no message, no entry and no turn of its worker: only a look at its lease in memory.
+//! costs no message, no entry and no turn of its worker. It is not even looked at: see [`LeaderWatch`].
 
 mod announced;
 mod heard;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use esker_model::{KeyRange, LogIndex, PeerId, RegionId, StoreId, Timestamp};
 use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::state::bounds;
-use esker_raftstore::{ReadDelegate, RequestError};
+use esker_raftstore::{LeaderWatch, ReadDelegate, RequestError};
 use esker_rpc::proto::kvrpcpb::*;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
@@ -43,11 +43,12 @@ const ROUND: Duration = Duration::from_secs(1);
 /// How long a round waits for memory locks. A region that still has one then is left out.
 const APPLIED_WITHIN: Duration = Duration::from_millis(200);
 
-/// Every so many rounds a store forgets what it knows of regions that have left it.
+/// Every so many rounds a store forgets what it knows of regions that have left it, if any may have.
 const ROUNDS_BETWEEN_TIDYING: u64 = 60;
 
 #[derive(Default)]
 pub(super) struct Closed {
+    watch: Mutex<LeaderWatch>,
     announced: Mutex<Announced>,
     /// By the store that closed it, which may be this one.
     heard: RwLock<HashMap<StoreId, Heard>>,
@@ -69,12 +70,12 @@ impl Closed {
 impl Storage {
     /// Closes timestamps, and learns which ones others have closed, for ever.
     pub(crate) async fn close_timestamps(&self) {
+        let (watch, mut tidied) = (&self.txn().closed.watch, [0; 2]);
         for round in 1u64.. {
             if self.has_transactions() {
-                let mut leaders = BTreeSet::new();
-                self.store().delegates().for_each(|region| leaders.extend(region.leader()));
+                let mut leaders = watch.lock().leaders(self.store().delegates());
                 let here = self.store().store_id();
-                leaders.remove(&here);
+                leaders.retain(|store| *store != here);
                 let own = async {
                     // Placement may be away. Then nothing is closed until it is back.
                     let _ = self.close().await;
@@ -82,7 +83,12 @@ impl Storage {
                 };
                 tokio::join!(own, join_all(leaders.into_iter().map(|store| self.hear(store))));
                 if round % ROUNDS_BETWEEN_TIDYING == 0 {
-                    self.tidy();
+                    // Twice after a change, because what others say of it comes later.
+                    let successions = watch.lock().successions();
+                    if successions != tidied[0] {
+                        self.tidy();
+                    }
+                    tidied = [tidied[1], successions];
                 }
             }
             sleep(ROUND).await;
@@ -98,17 +104,10 @@ impl Storage {
                     .await;
             unapplied = memory.unapplied(ts);
         }
-        let (now, mut led) = (self.store().clock().now(), Vec::new());
-        self.store().delegates().for_each(|region| {
-            if region.leads() {
-                led.extend(region.led_up_to(now));
-            }
-        });
-        led.retain(|(region, _)| {
-            let first = unapplied.partition_point(|key| key < region.range.start());
-            unapplied.get(first).is_none_or(|key| !region.contains(key))
-        });
-        self.txn().closed.announced.lock().close(ts, led);
+        let (now, closed) = (self.store().clock().now(), &self.txn().closed);
+        let mut watch = closed.watch.lock();
+        let looked_at = watch.look(self.store().delegates(), now, &unapplied);
+        closed.announced.lock().close(ts, looked_at);
         Ok(())
     }
 

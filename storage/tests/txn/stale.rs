@@ -100,20 +100,62 @@ fn what_is_closed_for_a_region_says_nothing_of_the_keys_that_it_takes_over() {
     assert_eq!(merged.stale(3).value("z", closed), "1");
 }
 
-#[test]
-fn timestamps_are_closed_for_a_region_that_rests_and_it_rests_on() {
+fn rests(c: &Stores) -> bool {
+    (1..=3).all(|store| c.storage(store).store().rests().resting() == 1)
+}
+
+/// A region at rest in which `k` is 1.
+fn at_rest() -> (Stores, At) {
     let (c, s) = Stores::with(3, |config| config.idle_regions_rest = true);
     c.put("k", "1");
-    let rests = || (1..=3).all(|store| c.storage(store).store().rests().resting() == 1);
     c.until("it rests", || {
         c.world.clock.skip(Duration::from_millis(20));
-        rests()
+        rests(&c)
     });
+    (c, s)
+}
+
+#[test]
+fn timestamps_are_closed_for_a_region_that_rests_and_it_rests_on() {
+    let (c, s) = at_rest();
     let now = c.ts();
     c.start_upkeep();
     c.until("it is closed", || s.on(2).safe_ts() > now);
     assert_eq!(s.stale(2).value("k", now), "1");
-    assert!(rests());
+    let later = c.ts();
+    c.close(&[1, 2]);
+    assert_eq!(s.stale(2).value("k", later), "1");
+    assert!(rests(&c));
+}
+
+#[test]
+fn what_is_closed_for_a_region_that_woke_needs_its_new_entries() {
+    let (c, s) = at_rest();
+    c.close(&[1, 3]);
+    c.world.hold(3);
+    let new = c.put("k", "2");
+    c.close(&[1, 3]);
+    is_not_ready(&s.stale(3), "k", new);
+    c.world.heal();
+    c.await_followers(&s);
+    assert_eq!(s.stale(3).value("k", new), "2");
+}
+
+#[test]
+fn a_leader_at_rest_closes_nothing_more_when_its_followers_fall_silent() {
+    let (c, s) = at_rest();
+    c.close(&[1]);
+    let closed = s.safe_ts();
+    assert_ne!(closed, 0);
+    c.world.cut(1);
+    // The lease ends before its worker takes the others for silent.
+    while s.has_lease() {
+        c.world.clock.skip(Duration::from_millis(100));
+    }
+    // And so does one that an answer renews which was under way.
+    c.world.clock.skip(Duration::from_secs(1));
+    c.close(&[1]);
+    assert_eq!(s.safe_ts(), closed);
 }
 
 #[test]

@@ -4,53 +4,43 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use esker_model::{LogIndex, Region, RegionId, StoreId, Timestamp};
+use esker_raftstore::LedUpTo;
 use esker_rpc::proto::kvrpcpb::{ClosedRegion, ClosedTimestampsResponse};
 
 /// A store that has not asked for more rounds is told of all regions.
 const MAX_ROUNDS_KEPT: usize = 8;
 
-/// A region, and the entry that a replica must have.
-type Led = (Arc<Region>, LogIndex);
-
 #[derive(Default)]
 pub(super) struct Announced {
     ts: Timestamp,
-    /// Those for which `ts` is closed, each with the timestamp of the last round that found it so.
-    regions: HashMap<RegionId, (Led, Timestamp)>,
+    /// Those for which `ts` is closed, each with the entry that a replica must have.
+    regions: HashMap<RegionId, LedUpTo>,
     /// For each of the last rounds: the timestamp of the one before, and what changed.
     rounds: VecDeque<(Timestamp, Vec<Change>)>,
 }
 
 struct Change {
     before: Option<Arc<Region>>,
-    after: Option<Led>,
+    after: Option<LedUpTo>,
 }
 
-fn message((region, index): &Led) -> ClosedRegion {
+fn message((region, index): &LedUpTo) -> ClosedRegion {
     ClosedRegion { region_id: region.id.0, version: region.epoch.version, index: index.0 }
 }
 
 impl Announced {
-    /// The timestamp is closed for these regions, and for no others.
-    pub fn close(&mut self, ts: Timestamp, all: Vec<Led>) {
-        let (mut changes, count) = (Vec::new(), all.len());
-        for led in all {
-            match self.regions.get_mut(&led.0.id) {
-                Some((known, seen)) if known.1 == led.1 && Arc::ptr_eq(&known.0, &led.0) => {
-                    *seen = ts
-                }
-                _ => {
-                    let before = self.regions.insert(led.0.id, (led.clone(), ts));
-                    changes.push(Change {
-                        before: before.map(|(before, _)| before.0),
-                        after: Some(led),
-                    });
-                }
+    /// The timestamp is closed for the regions of the last round, with these differences.
+    pub fn close(&mut self, ts: Timestamp, looked_at: Vec<(RegionId, Option<LedUpTo>)>) {
+        let mut changes = Vec::new();
+        for (region, after) in looked_at {
+            let before = match &after {
+                Some(led) => self.regions.insert(region, led.clone()),
+                None => self.regions.remove(&region),
+            };
+            let same = |led: &LedUpTo| (Arc::as_ptr(&led.0), led.1);
+            if before.as_ref().map(same) != after.as_ref().map(same) {
+                changes.push(Change { before: before.map(|(region, _)| region), after });
             }
-        }
-        if self.regions.len() > count {
-            let gone = self.regions.extract_if(|_, (_, seen)| *seen != ts);
-            changes.extend(gone.map(|(_, (led, _))| Change { before: Some(led.0), after: None }));
         }
         if self.rounds.len() == MAX_ROUNDS_KEPT {
             self.rounds.pop_front();
@@ -79,12 +69,7 @@ impl Announced {
                 .flat_map(|(_, changes)| changes)
                 .filter_map(told)
                 .collect(),
-            None => self
-                .regions
-                .values()
-                .filter(|(led, _)| is_asker(&led.0))
-                .map(|(led, _)| message(led))
-                .collect(),
+            None => self.regions.values().filter(|led| is_asker(&led.0)).map(message).collect(),
         };
         ClosedTimestampsResponse {
             closed_ts: self.ts.0,

@@ -1,0 +1,257 @@
+//! Which regions a store leads under a lease, and how far, at no cost for a region at rest.
+//!
+//! A leader at rest is looked at once. What was found then holds for as long as its worker changes
+//! nothing, and the promises hold on which its lease rests. A worker says when it changes something,
+//! before anybody else can learn of it. And there is one promise for each other store, however many
+//! regions rest on it.
+//!
+//! A look has the order of a read under a lease: the time, then the promises, then what has changed.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
+use std::sync::{Arc, OnceLock, Weak};
+
+use bytes::Bytes;
+use esker_model::{LogIndex, Region, RegionId, StoreId};
+use esker_mutants::broken;
+use esker_raft::{Promise, Rest, Time};
+use parking_lot::Mutex;
+
+use super::ReadDelegates;
+
+/// The regions that have changed, and of which one watch has not heard yet.
+type Unheard = Mutex<BTreeSet<RegionId>>;
+
+/// The watches of a store. Without one, nothing is kept.
+#[derive(Debug, Default)]
+pub(super) struct Watches(Mutex<Vec<Weak<Unheard>>>);
+
+impl Watches {
+    pub fn tell(&self, region: RegionId) {
+        self.0.lock().retain(|watch| watch.upgrade().map(|it| it.lock().insert(region)).is_some());
+    }
+}
+
+/// How one replica tells of its changes: once, until a watch has heard of it.
+#[derive(Debug, Default)]
+pub(super) struct Teller {
+    to: OnceLock<(RegionId, Arc<Watches>)>,
+    has_told: AtomicBool,
+}
+
+impl Teller {
+    /// When the replica can be found among those of its store.
+    pub fn begin(&self, region: RegionId, watches: &Arc<Watches>) {
+        self.to.get_or_init(|| (region, watches.clone()));
+        watches.tell(region);
+    }
+
+    /// After a change. Both sides swap the flag, so a watch sees the change or is told of it.
+    pub fn changed(&self) {
+        if !self.has_told.swap(true, AcqRel)
+            && let Some((region, watches)) = self.to.get()
+        {
+            watches.tell(*region);
+        }
+    }
+
+    /// Before the replica is looked at.
+    fn is_heard(&self) {
+        self.has_told.swap(false, AcqRel);
+    }
+}
+
+/// A region, and an entry up to which it has every write that was answered before a look.
+pub type LedUpTo = (Arc<Region>, LogIndex);
+
+/// Follows the leaders of one store's regions. Every call must be given that store's delegates.
+#[derive(Debug, Default)]
+pub struct LeaderWatch {
+    /// From the first call on.
+    unheard: Option<Arc<Unheard>>,
+    /// What the next look is at: regions that have changed, and leaders that do not rest.
+    awake: BTreeSet<RegionId>,
+    resting: BTreeMap<RegionId, (Arc<Region>, Vec<Promise>)>,
+    /// The regions that rest on each promise, and the rest of any of them, which knows how long it counts.
+    promises: BTreeMap<Promise, (Rest, BTreeSet<RegionId>)>,
+    leaders: BTreeMap<RegionId, StoreId>,
+    /// How many of those each store leads.
+    led: BTreeMap<StoreId, usize>,
+    successions: u64,
+}
+
+impl LeaderWatch {
+    /// The stores that lead a region which has a replica here.
+    pub fn leaders(&mut self, delegates: &ReadDelegates) -> Vec<StoreId> {
+        self.hear(delegates);
+        self.led.keys().copied().collect()
+    }
+
+    /// How often a region was found to have another leader, or to be gone.
+    pub fn successions(&self) -> u64 {
+        self.successions
+    }
+
+    /// For each region that may have changed since the last look: how far it is, if it is led here under
+    /// a lease at `now` and holds none of the sorted keys `except`. For all others, what the last look
+    /// at them said holds at `now`, too.
+    pub fn look(
+        &mut self,
+        delegates: &ReadDelegates,
+        now: Time,
+        except: &[Bytes],
+    ) -> Vec<(RegionId, Option<LedUpTo>)> {
+        let is_excepted = |region: &Region| {
+            let first = except.partition_point(|key| key < region.range.start());
+            except.get(first).is_some_and(|key| region.contains(key))
+        };
+        let mut woken = Vec::new();
+        for (promise, (rest, regions)) in &self.promises {
+            if !rest.counts(*promise, now) && !broken!(ClosingEndsWithPromise) {
+                woken.extend(regions);
+            }
+        }
+        if !except.is_empty() {
+            let resting = self.resting.values().map(|(region, _)| region);
+            woken.extend(resting.filter(|region| is_excepted(region)).map(|region| region.id));
+        }
+        woken.into_iter().for_each(|region| self.wake(region));
+        self.hear(delegates);
+
+        let awake = take(&mut self.awake);
+        let look = |id: RegionId| {
+            let Some(replica) = delegates.get(id).filter(|replica| replica.leads()) else {
+                return (id, None);
+            };
+            let led = replica.led_up_to(now).filter(|(region, _)| !is_excepted(region));
+            match (&led, replica.rest.load_full()) {
+                (Some((region, _)), Some(lease)) => self.let_rest(region, &lease.rest, now),
+                _ => _ = self.awake.insert(id),
+            }
+            (id, led)
+        };
+        awake.into_iter().map(look).collect()
+    }
+
+    /// Takes what the workers have told.
+    fn hear(&mut self, delegates: &ReadDelegates) {
+        let changed = match &self.unheard {
+            Some(unheard) => take(&mut *unheard.lock()),
+            None => {
+                let unheard = self.unheard.insert(Arc::default());
+                delegates.watches.0.lock().push(Arc::downgrade(unheard));
+                delegates.descriptors().iter().map(|region| region.id).collect()
+            }
+        };
+        for region in changed {
+            let replica = delegates.get(region).inspect(|replica| replica.teller.is_heard());
+            self.set_leader(region, replica.and_then(|replica| replica.leader()));
+            if !(broken!(ClosingHearsOfWaking) && self.resting.contains_key(&region)) {
+                self.wake(region);
+            }
+        }
+    }
+
+    fn set_leader(&mut self, region: RegionId, leader: Option<StoreId>) {
+        let before = match leader {
+            Some(store) => {
+                *self.led.entry(store).or_default() += 1;
+                self.leaders.insert(region, store)
+            }
+            None => self.leaders.remove(&region),
+        };
+        self.successions += u64::from(before != leader || leader.is_none());
+        if let Some(Entry::Occupied(mut led)) = before.map(|store| self.led.entry(store)) {
+            *led.get_mut() -= 1;
+            if *led.get() == 0 {
+                led.remove();
+            }
+        }
+    }
+
+    fn let_rest(&mut self, region: &Arc<Region>, rest: &Rest, now: Time) {
+        let Some(promises) = rest.majority(now) else {
+            self.awake.insert(region.id);
+            return;
+        };
+        for promise in &promises {
+            let first = || (rest.clone(), BTreeSet::new());
+            self.promises.entry(*promise).or_insert_with(first).1.insert(region.id);
+        }
+        self.resting.insert(region.id, (region.clone(), promises));
+    }
+
+    fn wake(&mut self, region: RegionId) {
+        self.awake.insert(region);
+        for promise in self.resting.remove(&region).into_iter().flat_map(|(_, promises)| promises) {
+            if let Entry::Occupied(mut resting) = self.promises.entry(promise) {
+                resting.get_mut().1.remove(&region);
+                if resting.get().1.is_empty() {
+                    resting.remove();
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_model::{Epoch, KeyRange, PeerId, Term};
+
+    use super::*;
+    use crate::read::ReadDelegate;
+    use crate::read::tests::Silence;
+
+    const NOW: Time = Time(1_000);
+
+    /// A region of the one key `id`, whose only voter rests.
+    fn resting(delegates: &ReadDelegates, id: u8) -> Arc<ReadDelegate> {
+        let range = KeyRange::new(vec![id].into(), Some(vec![id + 1].into())).unwrap();
+        let region = Region { id: RegionId(id.into()), range, epoch: Epoch::FIRST, peers: vec![] };
+        let replica = Arc::new(ReadDelegate::new(Arc::new(region), PeerId(1)));
+        delegates.insert(RegionId(id.into()), replica.clone());
+        replica.set_leads(true);
+        replica.set_leader(Some(StoreId(1)));
+        replica.set_committed(LogIndex(5));
+        replica.publish_lease(Term(5), Time(1));
+        replica.rest(Some(Rest::alone(Arc::new(Box::new(Silence)))));
+        replica
+    }
+
+    #[test]
+    fn a_region_at_rest_is_looked_at_only_when_it_has_changed() {
+        let (delegates, mut watch) = (ReadDelegates::default(), LeaderWatch::default());
+        let replicas: Vec<_> = (0..4).map(|id| resting(&delegates, id)).collect();
+        let mut look = |except: &[Bytes]| -> Vec<(u64, Option<u64>)> {
+            let found = watch.look(&delegates, NOW, except).into_iter();
+            found.map(|(region, led)| (region.0, led.map(|(_, index)| index.0))).collect()
+        };
+        assert_eq!(look(&[]).len(), 4);
+        assert_eq!(look(&[]), []);
+
+        replicas[0].set_committed(LogIndex(5));
+        replicas[1].set_committed(LogIndex(6));
+        resting(&delegates, 7);
+        assert_eq!(look(&[]), [(1, Some(6)), (7, Some(5))]);
+        assert_eq!(look(&[]), []);
+
+        assert_eq!(look(&[vec![2].into()]), [(2, None)]);
+        assert_eq!(look(&[]), [(2, Some(5))]);
+
+        // A leader without a lease may get one at any time.
+        replicas[0].withdraw_lease();
+        delegates.remove(RegionId(3));
+        assert_eq!(look(&[]), [(0, None), (3, None)]);
+        assert_eq!(look(&[]), [(0, None)]);
+        replicas[0].set_leads(false);
+        replicas[0].set_leader(Some(StoreId(2)));
+        assert_eq!(look(&[]), [(0, None)]);
+        assert_eq!(look(&[]), []);
+
+        assert_eq!(watch.leaders(&delegates), [StoreId(1), StoreId(2)]);
+        replicas[0].set_leader(None);
+        assert_eq!(watch.leaders(&delegates), [StoreId(1)]);
+    }
+}
