@@ -560,6 +560,10 @@ mod switch {
         ClosingEndsWithPromise,
         /// Broken: timestamps are closed for a region as it was when it came to rest.
         ClosingHearsOfWaking,
+        /// Broken: a prewrite does not search for the records that its own leader wrote lately.
+        RecentKnowsOwnWrites,
+        /// Broken: nor for those that an earlier leader wrote.
+        RecentHeedsEarlierLeaders,
         /// Broken: a follower serves a stale read at a timestamp that is not closed.
         StaleReadNeedsClosedTimestamp,
         /// Broken: a follower serves a closed timestamp before it has the entries for it.

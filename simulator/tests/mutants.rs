@@ -621,6 +621,12 @@ fn table(bug: Bug) -> Found {
         Bug::ClosingHearsOfWaking => {
             Storage("stale::what_is_closed_for_a_region_that_woke_needs_its_new_entries")
         }
+        Bug::RecentKnowsOwnWrites => {
+            Storage("prewrites::a_leader_of_long_standing_finds_the_records_since_a_start")
+        }
+        Bug::RecentHeedsEarlierLeaders => {
+            Storage("prewrites::a_new_leader_finds_the_records_of_the_one_before")
+        }
         Bug::StaleReadNeedsClosedTimestamp => {
             Storage("stale::a_follower_serves_what_is_closed_without_its_leader_and_nothing_later")
         }

@@ -204,7 +204,7 @@ impl Storage {
             Request::Prewrite(request) => {
                 reply!(Prewrite, commands::prewrite::prewrite(&self, request))
             }
-            Request::Commit(request) => reply!(Commit, commands::commit::commit(&self, request)),
+            Request::Commit(request) => reply!(Commit, commands::commit::commit(&self, &request)),
             Request::BatchRollback(request) => {
                 reply!(BatchRollback, commands::rollback::batch_rollback(&self, request))
             }

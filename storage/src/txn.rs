@@ -9,6 +9,7 @@
 //! | `key`, `record` | how locks, versions and values are stored |
 //! | `reader`, `changes` | the records of one key in a view, and what a command changes of them |
 //! | `latches`, `scheduler` | the order of commands on the same key, from their view until they are applied |
+//! | `recent` | which keys were written lately, so that commands on others search for no conflict |
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
 //! | `memory` | the largest timestamp that was read, and locks that are not applied yet |
@@ -32,6 +33,7 @@ mod memory;
 mod oracle;
 mod reader;
 pub(crate) mod reads;
+mod recent;
 mod record;
 mod scheduler;
 mod waits;
@@ -51,6 +53,7 @@ pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     memory: Arc<memory::MemoryLocks>,
     oracle: oracle::Oracle,
+    written: recent::Written,
     waits: Arc<waits::Waits>,
     closed: closed::Closed,
     /// Until a store has met a transaction, it does nothing for them in the background.

@@ -9,6 +9,7 @@ use esker_raftstore::Mutation;
 use super::key::Key;
 use super::memory::Published;
 use super::reader::Reader;
+use super::recent::Recent;
 use super::record::{Lock, LockKind, Write, WriteKind};
 use crate::StorageError;
 
@@ -46,7 +47,7 @@ impl Changes {
     /// Writes the version that a prewritten lock stands for. The lock is the caller's to remove.
     pub fn commit(
         &mut self,
-        reader: Reader<'_>,
+        (reader, recent): (Reader<'_>, Recent<'_>),
         key: &Key,
         lock: &Lock,
         commit_ts: Timestamp,
@@ -60,8 +61,9 @@ impl Changes {
             }
         };
         // Or the transaction that started at this timestamp could still commit (tikv#8349).
-        let has_overlapped_rollback =
-            reader.is_rolled_back(key, commit_ts)? && !broken!(CommitKeepsRollback);
+        let has_overlapped_rollback = recent.may_have(reader, key, commit_ts)
+            && reader.is_rolled_back(key, commit_ts)?
+            && !broken!(CommitKeepsRollback);
         let write = Write { kind, start_ts: lock.start_ts, has_overlapped_rollback };
         self.put_write(key, commit_ts, write, lock.short_value.as_deref());
         Ok(())

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use esker_model::{RegionId, Term, Timestamp};
+use esker_model::{Region, RegionId, Term, Timestamp};
 use esker_mutants::broken;
+use esker_raftstore::RequestError;
 use esker_raftstore::config::HOLD_PATIENCE;
-use esker_raftstore::{RegionSnapshot, RequestError};
 use parking_lot::RwLock;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,14 +22,21 @@ const ESTIMATE_MS: u64 = 3_000;
 /// Both clocks are rounded to milliseconds.
 const ROUNDING_MS: u64 = 2;
 
+/// No timestamp that a store has taken or computed was further ahead of placement's. A computed one is a few
+/// steps above one that was taken, which may be in the next millisecond.
+const MAX_AHEAD_MS: u64 = ESTIMATE_MS + ROUNDING_MS + 100;
+
+/// A term, and the version of a region's range.
+type Reign = (Term, u64);
+
 #[derive(Default)]
 pub(super) struct Oracle {
     /// The milliseconds of the last timestamp, and how far they were ahead of the store's monotonic clock
     /// when it was asked for.
     last_ms: AtomicU64,
     offset_ms: AtomicI64,
-    /// Regions for which `max_ts` covers the reads of other stores: in this term, at this version.
-    synced: RwLock<HashMap<RegionId, (Term, u64)>>,
+    /// Regions for which `max_ts` covers the reads of other stores: in this reign, by this timestamp.
+    synced: RwLock<HashMap<RegionId, (Reign, Timestamp)>>,
     safe_point: AtomicU64,
     /// One more than the snapshots that had come when the safe point was asked for; 0 before it was.
     safe_point_covers: AtomicU64,
@@ -46,6 +53,10 @@ async fn in_time<T>(region: RegionId, asked: Asked<'_, T>) -> Result<T, StorageE
             Err(RequestError::ReadIndexNotReady(region).into())
         }
     }
+}
+
+fn reign(region: &Region, term: Term) -> Reign {
+    (term, if broken!(MergeSyncsMaxTs) { 0 } else { region.epoch.version })
 }
 
 impl Storage {
@@ -125,18 +136,24 @@ impl Storage {
     /// the view was taken, so a timestamp from after that is above all their reads.
     pub(super) async fn sync_max_ts(
         &self,
-        view: &RegionSnapshot,
+        region: &Region,
         term: Term,
     ) -> Result<(), StorageError> {
-        let (region, synced) = (view.descriptor(), &self.txn().oracle.synced);
-        let reign = (term, if broken!(MergeSyncsMaxTs) { 0 } else { region.epoch.version });
-        if synced.read().get(&region.id) == Some(&reign) || broken!(LeaderSyncsMaxTs) {
+        if broken!(LeaderSyncsMaxTs) {
             return Ok(());
         }
-        let ts = Box::pin(self.fresh_timestamp(region.id)).await;
-        self.txn().memory.raise(ts.map_err(|_| RequestError::MaxTimestampNotSynced(region.id))?);
-        synced.write().insert(region.id, reign);
+        let ts = self.fresh_timestamp(region.id).await;
+        let ts = ts.map_err(|_| RequestError::MaxTimestampNotSynced(region.id))?;
+        self.txn().memory.raise(ts);
+        self.txn().oracle.synced.write().insert(region.id, (reign(region, term), ts));
         Ok(())
+    }
+
+    /// A timestamp that no record exceeds which the region had before this term and this range. `None` until
+    /// [`sync_max_ts`](Self::sync_max_ts) was called for them.
+    pub(super) fn inherited(&self, region: &Region, term: Term) -> Option<Timestamp> {
+        let (synced, ts) = *self.txn().oracle.synced.read().get(&region.id)?;
+        (synced == reign(region, term)).then(|| Timestamp::new(ts.physical() + MAX_AHEAD_MS, 0))
     }
 
     /// Forgets the regions that are led here no longer.

@@ -12,7 +12,7 @@ use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
-use esker_raftstore::{ReadDelegate, RegionSnapshot, RequestContext, RequestError};
+use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -21,6 +21,7 @@ use super::changes::Changes;
 use super::key::Key;
 use super::latches::{self, Latches};
 use super::reader::Reader;
+use super::recent::Recent;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
@@ -70,6 +71,7 @@ pub(super) struct Needs {
 pub(super) struct Work<'a> {
     pub keys: &'a [Key],
     pub reader: Reader<'a>,
+    pub recent: Recent<'a>,
     pub changes: &'a mut Changes,
     pub shared: &'a Transactions,
     /// Zero unless it was asked for.
@@ -127,7 +129,7 @@ impl Storage {
         if let Ok(taken) = room.clone().try_acquire_many_owned(bytes) {
             return Ok(taken);
         }
-        let taken = timeout(HOLD_PATIENCE, room.clone().acquire_many_owned(bytes)).await;
+        let taken = Box::pin(timeout(HOLD_PATIENCE, room.clone().acquire_many_owned(bytes))).await;
         taken.ok().and_then(Result::ok).ok_or_else(|| RequestError::ServerIsBusy {
             reason: "too many commands of transactions are under way".into(),
         })
@@ -154,11 +156,32 @@ impl Storage {
             return Err(RequestError::StaleCommand(region).into());
         }
         keys.iter().try_for_each(|key| key.check_in(view.descriptor()))?;
-        if needs.max_ts {
-            self.sync_max_ts(&view, term).await?;
+        let inherited = self.inherited(view.descriptor(), term);
+        if needs.max_ts && inherited.is_none() {
+            Box::pin(self.sync_max_ts(view.descriptor(), term)).await?;
         }
         let leader = view.delegate().clone();
-        let (answer, changes) = self.decide(view, keys, needs, decide).await?;
+        let safe_point =
+            if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
+        let is_short = keys.len() <= FEW_KEYS && !needs.time;
+        let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
+        let work = move || {
+            let inherited = inherited.unwrap_or(Timestamp::MAX);
+            let mut changes = Changes::default();
+            let answer = decide(Work {
+                keys: &keys,
+                reader: Reader(view.uncounted()),
+                recent: Recent { written: &shared.written, inherited },
+                changes: &mut changes,
+                shared: &shared,
+                safe_point,
+                now_s,
+            })?;
+            shared.written.note(&changes.mutations)?;
+            Ok((answer, changes))
+        };
+        let (answer, changes) =
+            if is_short { work()? } else { Box::pin(self.read_long(region, work)).await? };
         let Changes { mutations, holders, published } = changes;
         if mutations.is_empty() {
             return Ok(answer);
@@ -184,33 +207,6 @@ impl Storage {
             written = write => written.map(|_| answer).map_err(Into::into),
             () = caller.closed() => Err(RequestError::Undetermined(region).into()),
         }
-    }
-
-    async fn decide<A: Send + 'static>(
-        &self,
-        view: RegionSnapshot,
-        keys: Arc<[Key]>,
-        needs: Needs,
-        decide: impl Decide<A>,
-    ) -> Result<(A, Changes), StorageError> {
-        let region = view.descriptor().id;
-        let safe_point =
-            if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
-        let is_short = keys.len() <= FEW_KEYS && !needs.time;
-        let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
-        let work = move || {
-            let (mut changes, reader) = (Changes::default(), Reader(view.uncounted()));
-            let work = Work {
-                keys: &keys,
-                reader,
-                changes: &mut changes,
-                shared: &shared,
-                safe_point,
-                now_s,
-            };
-            decide(work).map(|answer| (answer, changes))
-        };
-        if is_short { work() } else { self.read_long(region, work).await }
     }
 
     /// Completes when this store has ceased to lead the region.

@@ -219,3 +219,74 @@ fn one_phase_leaves_versions_and_no_locks_unless_it_is_too_late() {
     assert!(!s.locks()[0].use_async_commit);
     s.ok(t.commit(&["a"], c.ts()));
 }
+
+/// Has this leader lead for so long that it searches only keys which it has written itself.
+fn lead_for_long(c: &Stores, leader: &At) {
+    leader.ok(c.begin("first").one_phase(&[put("first", "1")]));
+    c.world.pass_ms(10_000);
+}
+
+#[test]
+fn a_leader_of_long_standing_finds_the_records_since_a_start() {
+    let (c, s) = Stores::one();
+    lead_for_long(&c, &s);
+    let (loser, late) = (c.begin("a"), c.begin("b"));
+    c.put("a", "1");
+    s.conflicts(loser.one_phase(&[put("a", "2")]), Reason::Optimistic);
+    s.ok(late.rollback(&["b"]));
+    s.conflicts(late.one_phase(&[put("b", "2")]), Reason::SelfRolledBack);
+
+    // A commit at the timestamp of a rollback keeps it.
+    let t = c.begin("c");
+    s.ok(t.prewrite(&[put("c", "1")]));
+    let overlapped = c.begin("c");
+    s.ok(overlapped.rollback(&["c"]));
+    s.ok(t.commit(&["c"], overlapped.start));
+    s.conflicts(overlapped.prewrite(&[put("c", "2")]), Reason::SelfRolledBack);
+
+    let again = c.begin("a").one_phase(&[put("a", "3")]);
+    assert_eq!(s.ok(again.clone()).one_pc_commit_ts, s.idle(again).one_pc_commit_ts);
+}
+
+#[test]
+fn a_new_leader_finds_the_records_of_the_one_before() {
+    let (c, s) = Stores::three();
+    // It has led before, and knows nothing of the time between.
+    lead_for_long(&c, &s);
+    let between = c.transfer("a", 2);
+    let loser = c.begin("a");
+    c.put("a", "1");
+    // A store takes a timestamp that its clock says has come, although placement's has stood still.
+    c.close(&[2]);
+    c.world.clock.skip(std::time::Duration::from_secs(2));
+    let ahead = Txn { start: c.ts() + (2_000 << 18), ..c.begin("b") };
+    between.ok(ahead.rollback(&["b"]));
+
+    let s = c.transfer("a", 1);
+    lead_for_long(&c, &s);
+    s.conflicts(loser.one_phase(&[put("a", "2")]), Reason::Optimistic);
+    s.conflicts(ahead.one_phase(&[put("b", "2")]), Reason::SelfRolledBack);
+}
+
+#[test]
+fn a_leader_finds_the_records_of_a_region_that_it_took_over_and_those_from_before_its_start() {
+    let (c, _) = Stores::three();
+    c.split("m");
+    let (left, _) = (c.transfer("a", 1), c.transfer("z", 2));
+    lead_for_long(&c, &left);
+    let loser = c.begin("z");
+    c.put("z", "1");
+    let merged = c.merge("z", "a");
+    lead_for_long(&c, &merged);
+    merged.conflicts(loser.one_phase(&[put("z", "2")]), Reason::Optimistic);
+
+    let (c, s) = Stores::one();
+    lead_for_long(&c, &s);
+    let loser = c.begin("a");
+    c.put("a", "1");
+    c.kill(1);
+    c.restart(1);
+    c.elect();
+    lead_for_long(&c, &c.at("a"));
+    c.at("a").conflicts(loser.one_phase(&[put("a", "2")]), Reason::Optimistic);
+}

@@ -20,7 +20,7 @@ use crate::{Storage, StorageError};
 
 pub(crate) async fn commit(
     storage: &Storage,
-    request: CommitRequest,
+    request: &CommitRequest,
 ) -> Result<CommitResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let start_ts = Timestamp(request.start_version);
@@ -66,7 +66,7 @@ pub(super) fn commit_key(
             };
             return Err(KeyError { commit_ts_expired: Some(expired), ..KeyError::default() }.into());
         }
-        Some(lock) => work.changes.commit(work.reader, key, &lock, commit_ts)?,
+        Some(lock) => work.changes.commit((work.reader, work.recent), key, &lock, commit_ts)?,
         None => {
             return match work.reader.outcome(key, start_ts)? {
                 Outcome::Committed(_) => Ok(()),

@@ -282,11 +282,12 @@ impl Prewrite {
         let is_asserted = change.assertion != Assertion::None
             && (self.assertions == AssertionLevel::Strict
                 || self.assertions == AssertionLevel::Fast && !is_safe);
-        if is_safe && !change.must_be_new && !is_asserted {
+        let may_conflict = !is_safe && work.recent.may_have(work.reader, key, start_ts);
+        if !may_conflict && !change.must_be_new && !is_asserted {
             return Ok(Found::Ready(own));
         }
         let mut versions = work.reader.versions(key, Timestamp::MAX);
-        if !is_safe {
+        if may_conflict {
             self.check_conflicts(work, key, change.check, &mut versions)?;
         }
         if change.must_be_new {
@@ -434,7 +435,7 @@ impl Prewrite {
             }
             match computed {
                 Some(commit_ts) if is_one_phase => {
-                    work.changes.commit(work.reader, key, &lock, commit_ts)?;
+                    work.changes.commit((work.reader, work.recent), key, &lock, commit_ts)?;
                     if own.is_some() {
                         work.changes.unlock(key);
                     }
