@@ -3,7 +3,10 @@
 //! All kinds of request take turns in short rounds, with the same clients, so that a machine whose
 //! speed drifts treats them alike. A ratio is the median of those of the rounds. Each client has
 //! keys of its own: this measures the protocol, not conflicts.
+//!
+//! `ESKER_TXN_CLIENTS=4` has fewer clients, which leave the processors of a small machine time to spare.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use esker::model::memcomparable;
@@ -14,7 +17,9 @@ use futures_util::future::join_all;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-const CLIENTS: usize = 64;
+static CLIENTS: LazyLock<usize> = LazyLock::new(|| {
+    std::env::var("ESKER_TXN_CLIENTS").map_or(64, |count| count.parse().expect("a number"))
+});
 const ROUNDS: usize = 9;
 const LASTS: Duration = Duration::from_millis(500);
 /// Keys of one client, in each of the ranges that are written.
@@ -65,7 +70,7 @@ async fn main() {
     let embedded = cluster.local_txn_client().await.expect("a client");
     load(&embedded).await.expect("the rows are written");
     cluster.ready().await.expect("the regions have their replicas");
-    println!("{CLIENTS} clients, {ROUNDS} rounds of {LASTS:?}, values of {} bytes", VALUE.len());
+    println!("{} clients, {ROUNDS} rounds of {LASTS:?}, values of {} bytes", *CLIENTS, VALUE.len());
     measure("embedded", &embedded).await;
     measure("over gRPC", &cluster.txn_client().await.expect("a client")).await;
     cluster.stop().await;
@@ -75,7 +80,7 @@ async fn load(client: &TxnClient) -> Result<(), ClientError> {
     let bounds = ["b", "c", "p", "q", "r"].map(|bound| memcomparable::encode(bound.as_bytes()));
     client.kv().split_region(bounds.into()).await?;
     let mut txn = client.begin_optimistic().await?;
-    for (range, rows) in [('a', CLIENTS * KEYS), ('b', CLIENTS * KEYS), ('c', ROWS)] {
+    for (range, rows) in [('a', *CLIENTS * KEYS), ('b', *CLIENTS * KEYS), ('c', ROWS)] {
         for row in 0..rows {
             txn.put(key(range, row), &VALUE[..]).await?;
         }
@@ -115,7 +120,7 @@ fn sorted(mut rounds: [f64; ROUNDS]) -> [f64; ROUNDS] {
 async fn rate(client: &TxnClient, kind: Kind) -> f64 {
     let began = Instant::now();
     let clients =
-        (0..CLIENTS).map(|own| tokio::spawn(work(client.clone(), kind, own, began + LASTS)));
+        (0..*CLIENTS).map(|own| tokio::spawn(work(client.clone(), kind, own, began + LASTS)));
     let done = join_all(clients).await.into_iter();
     let done: usize = done.map(|done| done.expect("no panic").expect("no request fails")).sum();
     client.flush().await;
