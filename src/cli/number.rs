@@ -33,9 +33,8 @@ pub fn time(typed: &str) -> Result<Duration, String> {
 /// A timestamp of placement's, as one whole number.
 pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
     let number = typed.parse().ok().filter(|number| (1..u64::MAX).contains(number));
-    let number = number.ok_or(
-        "a timestamp is a number, as `esker placement tso` and `esker txn show` print them",
-    )?;
+    let number = number
+        .ok_or("write a timestamp as `esker placement tso` and `esker txn show` print them")?;
     // As timestamps these numbers lie on the first day of 1970, when no key had a value.
     let (unit, ms) = match number.ilog10() + 1 {
         10 => ("seconds", number * 1_000),

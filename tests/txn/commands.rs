@@ -123,7 +123,7 @@ async fn the_locks_of_a_client_that_died_are_listed_and_resolved() -> Result<(),
     let shown = text(&world, "txn show m/dead").await;
     assert!(shown.contains("pessimistic") && shown.ends_with("put   old\n"), "{shown}");
     world.locks_expire().await;
-    let said = "locks: 0 committed, 2 rolled back, 1 left to transactions that are alive\n";
+    let said = "locks: 0 committed, 2 rolled back, 1 left until their time to live is over\n";
     assert_eq!(text(&world, "txn locks --resolve").await, said);
     alive.commit().await?;
     assert_eq!(json(&world, "txn locks").await, json!([]));

@@ -151,7 +151,7 @@ impl fmt::Display for ResolvedView {
         write!(f, "locks: {} committed, {} rolled back", self.committed, self.rolled_back)?;
         match self.alive {
             0 => Ok(()),
-            alive => write!(f, ", {alive} left to transactions that are alive"),
+            alive => write!(f, ", {alive} left until their time to live is over"),
         }
     }
 }
