@@ -153,7 +153,8 @@ impl Storage {
     /// [`sync_max_ts`](Self::sync_max_ts) was called for them.
     pub(super) fn inherited(&self, region: &Region, term: Term) -> Option<Timestamp> {
         let (synced, ts) = *self.txn().oracle.synced.read().get(&region.id)?;
-        (synced == reign(region, term)).then(|| Timestamp::new(ts.physical() + MAX_AHEAD_MS, 0))
+        let bound = Timestamp(ts.0.saturating_add(Timestamp::new(MAX_AHEAD_MS, 0).0));
+        (synced == reign(region, term)).then_some(bound)
     }
 
     /// Forgets the regions that are led here no longer.

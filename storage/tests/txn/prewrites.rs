@@ -290,3 +290,14 @@ fn a_leader_finds_the_records_of_a_region_that_it_took_over_and_those_from_befor
     lead_for_long(&c, &c.at("a"));
     c.at("a").conflicts(loser.one_phase(&[put("a", "2")]), Reason::Optimistic);
 }
+
+#[test]
+fn a_leader_commits_in_the_last_second_that_timestamps_have() {
+    let (c, s) = Stores::one();
+    let now = esker_model::Timestamp(c.ts()).physical();
+    c.world.pass_ms(esker_model::timestamp::MAX_PHYSICAL - now - 1_000);
+    for value in ["1", "2"] {
+        s.ok(c.begin("a").one_phase(&[put("a", value)]));
+    }
+    assert_eq!(s.value("a", c.ts()), "2");
+}
