@@ -20,6 +20,7 @@ help: ## shows this list
 
 prerequisites:
 	@scripts/prerequisites.sh
+	@scripts/rocksdb.sh
 
 build: prerequisites ## builds everything
 	$(CARGO) build
@@ -86,7 +87,7 @@ parts: prerequisites ## measures one store on this disk, timestamps, transaction
 	$(CARGO) bench --profile dev $(OPTIMISED) --bench txn
 	$(CARGO) bench $(CONSENSUS_BENCH)
 
-check: ## checks the formatting, clippy's warnings and those of the documentation
+check: prerequisites ## checks the formatting, clippy's warnings and those of the documentation
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt $(CONSENSUS_BENCH) --check
