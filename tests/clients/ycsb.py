@@ -1,0 +1,120 @@
+"""go-ycsb on Esker: workloads A to F without an error, and its throughput beside `esker ycsb`."""
+
+import contextlib
+import dataclasses
+import json
+import pathlib
+import re
+import statistics
+import subprocess
+from collections.abc import Callable
+
+from cluster import Cluster
+
+MODES = ["raw", "txn"]
+# YCSB's recommended order: the workloads that insert come last.
+WORKLOADS = "abcfde"
+PHASE_TIMEOUT_SECONDS = 1800
+COMPARISON_THREADS = 16
+COMPARISON_ROUNDS = 3
+
+SUMMARY_ROW = re.compile(r"^(\w+) +- Takes\(s\): [\d.]+, Count: (\d+)", re.MULTILINE)
+DURATION = re.compile(r"Run finished, takes (?:(\d+)m(?!s))?([\d.]+)(m?s)")
+
+
+@dataclasses.dataclass
+class Phase:
+    counts: dict[str, int]
+    seconds: float
+    output: str
+
+    @property
+    def errors(self) -> int:
+        return sum(count for kind, count in self.counts.items() if kind.endswith("_ERROR"))
+
+
+@dataclasses.dataclass
+class Benchmark:
+    binary: pathlib.Path
+    workloads: pathlib.Path
+    # Also the number of operations of each workload.
+    records: int
+
+    def go_ycsb(self, cluster: Cluster, mode: str, workload: str, threads: int) -> Phase:
+        """Runs a workload, or loads the records if it is `load`."""
+        properties = {
+            "tikv.pd": cluster.placement,
+            "tikv.type": mode,
+            # The default is 128 connections to each store.
+            "tikv.conncount": 1,
+            "table": f"{mode}table",
+            "recordcount": self.records,
+            "operationcount": self.records,
+            "threadcount": threads,
+            "debug.pprof": "127.0.0.1:0",
+            "silence": "false",
+        }
+        phase, name = ("load", "a") if workload == "load" else ("run", workload)
+        command = [str(self.binary), phase, "tikv", "-P", f"{self.workloads}/workload{name}"]
+        command += [f"-p{key}={value}" for key, value in properties.items()]
+        output = subprocess.check_output(
+            command, stderr=subprocess.STDOUT, errors="replace", timeout=PHASE_TIMEOUT_SECONDS
+        )
+        duration = DURATION.search(output)
+        assert duration, output[-4000:]
+        minutes, number, unit = duration.groups()
+        seconds = 60 * int(minutes or 0) + float(number) / (1000 if unit == "ms" else 1)
+        rows = SUMMARY_ROW.findall(output[duration.end() :])
+        return Phase({kind: int(count) for kind, count in rows}, seconds, output)
+
+    def check(self, cluster: Cluster) -> None:
+        for mode in MODES:
+            for workload in ["load", *WORKLOADS]:
+                # go-ycsb does not retry a transaction after a write conflict, and counts it as an
+                # error. Updates of popular records conflict, so these workloads get one thread.
+                threads = 1 if mode == "txn" and workload in ("a", "b", "f") else 8
+                phase = self.go_ycsb(cluster, mode, workload, threads)
+                print(f"  {mode} {workload}: {phase.counts}")
+                assert phase.errors == 0, phase.output[-4000:]
+                assert phase.counts["TOTAL"] >= self.records, phase.output[-4000:]
+            # go-ycsb takes a missing record for a successful read, so the records are counted here.
+            command = "kv" if mode == "raw" else "txn"
+            keys = ["--from", f"{mode}table:", "--to", f"{mode}table;"]
+            pairs = cluster.ask(command, "scan", *keys, "--limit", str(self.records))
+            assert len(pairs) == self.records, f"{mode}: {len(pairs)} records were found"
+
+    def esker_ycsb(self, cluster: Cluster, mode: str, workload: str) -> float:
+        """Operations per second. `esker ycsb` fails if any operation does."""
+        phase = ["load", "--workload", "a"]
+        if workload != "load":
+            phase = ["run", "--workload", workload, "--operations", str(self.records)]
+        command = [cluster.esker, "ycsb", *phase, "--mode", mode, "--records", str(self.records)]
+        command += ["--threads", str(COMPARISON_THREADS), "--placement", cluster.placement]
+        output = subprocess.check_output([*command, "--json"], timeout=PHASE_TIMEOUT_SECONDS)
+        return float(json.loads(output)["phases"][0]["throughput"])
+
+    def compare(
+        self, new_cluster: Callable[[], contextlib.AbstractContextManager[Cluster]]
+    ) -> None:
+        """Prints medians. The programs take turns on one cluster, each with its own records."""
+        print(
+            "| mode | workload | go-ycsb, ops/s | `esker ycsb`, ops/s | ratio | write conflicts |"
+        )
+        print("|---|---|--:|--:|--:|--:|")
+        for mode in MODES:
+            with new_cluster() as cluster:
+                for workload in ["load", *WORKLOADS]:
+                    theirs, ours, conflicts = [], [], 0
+                    rounds = 1 if workload == "load" else COMPARISON_ROUNDS
+                    for _ in range(rounds):
+                        phase = self.go_ycsb(cluster, mode, workload, COMPARISON_THREADS)
+                        failures = re.findall(r"operation err: (.*)", phase.output)
+                        others = [text for text in failures if "write conflict" not in text]
+                        assert not others, others[:10]
+                        conflicts += len(failures)
+                        theirs.append((self.records - len(failures)) / phase.seconds)
+                        ours.append(self.esker_ycsb(cluster, mode, workload))
+                    go, esker = statistics.median(theirs), statistics.median(ours)
+                    cells = f"{go:,.0f} | {esker:,.0f} | {go / esker:.2f}"
+                    share = conflicts / (rounds * self.records)
+                    print(f"| {mode} | {workload} | {cells} | {share:.1%} |")
