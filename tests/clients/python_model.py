@@ -93,9 +93,14 @@ class Transactions:
     def write(self, puts: Pairs, delete: bytes) -> None:
         self.pessimistic = not self.pessimistic
         transaction = self.client.begin(pessimistic=self.pessimistic)
-        for key, value in puts.items():
-            transaction.put(key, value)
-        transaction.delete(delete)
+        try:
+            for key, value in puts.items():
+                transaction.put(key, value)
+            transaction.delete(delete)
+        except Exception:
+            # The client panics when an active transaction is dropped.
+            transaction.rollback()
+            raise
         transaction.commit()
 
     def get(self, keys: list[bytes]) -> Pairs:

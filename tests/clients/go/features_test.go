@@ -74,11 +74,12 @@ func failsAtOnce(t *testing.T, client txnClient, command string, call func() err
 	}
 	client.seen.before.Store(&count)
 	defer client.seen.before.Store(nil)
+	redirectsBefore := client.seen.redirects.Load()
 	err := call()
 	t.Logf("%s: %.300v", command, fmt.Sprint(err))
-	// A request may go to a former leader first.
-	if err == nil || sent.Load() == 0 || sent.Load() > 4 {
-		t.Fatalf("%s was sent %d times", command, sent.Load())
+	redirects := client.seen.redirects.Load() - redirectsBefore
+	if err == nil || sent.Load() == 0 || sent.Load() > 1+redirects {
+		t.Fatalf("%s was sent %d times, with %d redirects", command, sent.Load(), redirects)
 	}
 	return err
 }
@@ -107,11 +108,7 @@ func unboundedReverseScan(t *testing.T) {
 
 func splitDuringCommit(t *testing.T) {
 	client, splitter := newTxnClient(t, txnV1), newTxnClient(t, txnV1)
-	rounds := 8
-	if testing.Short() {
-		rounds = 2
-	}
-	for round := range rounds {
+	for round := range 8 {
 		// These keys fill the request that commits the primary.
 		prefix := fmt.Sprintf("c%d/", round)
 		keys := numberedKeys(prefix, 2000)
@@ -135,7 +132,7 @@ func splitDuringCommit(t *testing.T) {
 		client.expect(t, "v", keys...)
 	}
 	// These versions of the client resend such a commit, and so hide the error.
-	if count := client.seen.undetermined.Load(); count > 0 {
+	if count := client.seen.undeterminedCommits.Load(); count > 0 {
 		t.Errorf("%d responses left the outcome open", count)
 	}
 }
@@ -295,13 +292,13 @@ func TestLongSafeTimestampCost(t *testing.T) {
 		return best
 	}
 	before := fastest()
-	for round := range 25 {
+	for round := range 50 {
 		keys := numberedKeys(fmt.Sprintf("%02d/", round), 2000)
 		check(t, client.begin(t, "v", keys...).Commit(ctx))
 		client.expect(t, "v", keys[len(keys)-1])
 	}
 	after := fastest()
-	t.Logf("GetStoreSafeTS took %v, and %v after 50,000 keys were committed", before, after)
+	t.Logf("GetStoreSafeTS took %v, and %v after 100,000 keys were committed", before, after)
 	if after > 3*before+time.Millisecond {
 		t.Fail()
 	}

@@ -24,8 +24,10 @@ type observer struct {
 	before atomic.Pointer[func(*tikvrpc.Request)]
 	// Reads that were served as replica reads and as stale reads.
 	replicaReads, staleReads atomic.Int64
-	// Region errors that leave the outcome of a write open.
-	undetermined atomic.Int64
+	// Requests that went to a former leader or region, or met a busy store.
+	redirects atomic.Int64
+	// Commits that got any other region error, which leaves their outcome open.
+	undeterminedCommits atomic.Int64
 }
 
 func (o *observer) SendRequest(ctx context.Context, address string, request *tikvrpc.Request, timeout time.Duration) (*tikvrpc.Response, error) {
@@ -38,9 +40,11 @@ func (o *observer) SendRequest(ctx context.Context, address string, request *tik
 		return response, err
 	}
 	switch regionError, _ := response.GetRegionError(); {
+	case isRefusal(regionError):
+		o.redirects.Add(1)
 	case regionError != nil:
-		if !isRefusal(regionError) {
-			o.undetermined.Add(1)
+		if isCommit(request) {
+			o.undeterminedCommits.Add(1)
 		}
 	case isStale:
 		o.staleReads.Add(1)
