@@ -47,21 +47,30 @@ class Benchmark:
             "tikv.type": mode,
             # The default is 128 connections to each store.
             "tikv.conncount": 1,
-            "table": f"{mode}table",
+            "table": f"ycsb-{mode}",
             "recordcount": self.records,
             "operationcount": self.records,
             "threadcount": threads,
+            # As in YCSB and `esker ycsb`. go-ycsb's files have uniform keys, and scans of 1 record.
+            "requestdistribution": "latest" if workload == "d" else "zipfian",
+            "maxscanlength": 100,
             "debug.pprof": "127.0.0.1:0",
             "silence": "false",
         }
         phase, name = ("load", "a") if workload == "load" else ("run", workload)
         command = [str(self.binary), phase, "tikv", "-P", f"{self.workloads}/workload{name}"]
         command += [f"-p{key}={value}" for key, value in properties.items()]
-        output = subprocess.check_output(
-            command, stderr=subprocess.STDOUT, errors="replace", timeout=PHASE_TIMEOUT_SECONDS
+        done = subprocess.run(
+            command,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            timeout=PHASE_TIMEOUT_SECONDS,
+            check=False,
         )
+        output = done.stdout
         duration = DURATION.search(output)
-        assert duration, output[-4000:]
+        assert done.returncode == 0 and duration, output[-4000:]
         minutes, number, unit = duration.groups()
         seconds = 60 * int(minutes or 0) + float(number) / (1000 if unit == "ms" else 1)
         rows = SUMMARY_ROW.findall(output[duration.end() :])
@@ -79,7 +88,7 @@ class Benchmark:
                 assert phase.counts["TOTAL"] >= self.records, phase.output[-4000:]
             # go-ycsb takes a missing record for a successful read, so the records are counted here.
             command = "kv" if mode == "raw" else "txn"
-            keys = ["--from", f"{mode}table:", "--to", f"{mode}table;"]
+            keys = ["--from", f"ycsb-{mode}:", "--to", f"ycsb-{mode};"]
             pairs = cluster.ask(command, "scan", *keys, "--limit", str(self.records))
             assert len(pairs) == self.records, f"{mode}: {len(pairs)} records were found"
 
@@ -96,13 +105,16 @@ class Benchmark:
     def compare(
         self, new_cluster: Callable[[], contextlib.AbstractContextManager[Cluster]]
     ) -> None:
-        """Prints medians. The programs take turns on one cluster, each with its own records."""
+        """Prints medians. The programs take turns.
+
+        Each has a cluster of its own, because the scans of both have no upper bound.
+        """
         print(
             "| mode | workload | go-ycsb, ops/s | `esker ycsb`, ops/s | ratio | write conflicts |"
         )
         print("|---|---|--:|--:|--:|--:|")
         for mode in MODES:
-            with new_cluster() as cluster:
+            with new_cluster() as cluster, new_cluster() as other:
                 for workload in ["load", *WORKLOADS]:
                     theirs, ours, conflicts = [], [], 0
                     rounds = 1 if workload == "load" else COMPARISON_ROUNDS
@@ -113,7 +125,7 @@ class Benchmark:
                         assert not others, others[:10]
                         conflicts += len(failures)
                         theirs.append((self.records - len(failures)) / phase.seconds)
-                        ours.append(self.esker_ycsb(cluster, mode, workload))
+                        ours.append(self.esker_ycsb(other, mode, workload))
                     go, esker = statistics.median(theirs), statistics.median(ours)
                     cells = f"{go:,.0f} | {esker:,.0f} | {go / esker:.2f}"
                     share = conflicts / (rounds * self.records)

@@ -1,6 +1,7 @@
 package clients
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -35,6 +36,7 @@ type feature struct {
 func TestFeatures(t *testing.T) {
 	for _, f := range slices.Concat([]feature{
 		{"an unbounded reverse scan returns all keys or an error", unboundedReverseScan},
+		{"a new raw client scans all regions", unboundedRawScan},
 		{"gzip is served", gzipIsServed},
 		{"a split does not leave a commit undetermined", splitDuringCommit},
 		{"fair locking locks past a newer commit", fairLocking},
@@ -104,6 +106,20 @@ func unboundedReverseScan(t *testing.T) {
 	found, err = scan("\xff")
 	check(t, err)
 	check(t, compare("with an upper bound", found, expected))
+}
+
+// This leaves raw boundaries among the keys of the later tests, which their clients cannot decode.
+func unboundedRawScan(t *testing.T) {
+	keys, writer := []string{"\x00", "ba", "bb", "bb\x00", "bc", "gc/", "\xff"}, newRawClient(t, rawV1)
+	check(t, writer.BatchPut(ctx, toBytes(keys), toBytes(keys)))
+	for _, key := range keys[2:6] {
+		control(t, rawV1.splitRoute(key))
+	}
+	found, _, err := newRawClient(t, rawV1).Scan(ctx, nil, nil, 100)
+	check(t, err)
+	if !slices.EqualFunc(found, toBytes(keys), bytes.Equal) {
+		t.Errorf("found %q, expected %q", found, keys)
+	}
 }
 
 func splitDuringCommit(t *testing.T) {
