@@ -1,17 +1,19 @@
 //! A whole cluster in this process, for `esker playground`, tests and programs.
 
+mod readiness;
 mod size;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use esker_client::{AdminClient, KvClient, PlacementClient, TxnClient};
-use esker_model::Role;
+use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
+use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
+use esker_rpc::proto::pdpb::ErrorType;
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
+use self::readiness::Goal;
 pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
 use crate::Error;
@@ -22,13 +24,8 @@ use crate::server::neighbours::Neighbours;
 
 /// The most stores of a cluster on one machine. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;
-/// How many replicas placement gives every region, if there are that many stores.
-const REPLICAS: usize = 3;
-/// How long a cluster on one machine may take until every region has all its replicas.
-const READY_WITHIN: Duration = Duration::from_secs(60);
 /// The file in a node's folder that keeps the port at which the node listened last.
 const PORT_FILE: &str = "PORT";
-const LOOK_AGAIN: Duration = Duration::from_millis(25);
 
 /// The size and the settings of a cluster. By default it has three stores and one placement member,
 /// keeps nothing, and takes free ports.
@@ -112,7 +109,8 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts all nodes and waits until every region has all its replicas: see
-    /// [`ready`](Self::ready).
+    /// [`ready`](Self::ready). A cluster that has run before comes back as operators have left it. It is
+    /// ready when its regions are served, and a node whose store was removed stays out.
     ///
     /// # Errors
     /// [`Error::Stores`] or [`Error::Placements`] for a size that cannot be, [`Error::OtherSize`],
@@ -120,13 +118,14 @@ impl Cluster {
     /// it, [`Error::Slow`] if the cluster does not get ready, and those of
     /// [`NodeBuilder::start`](crate::NodeBuilder::start). After an error nothing keeps running.
     pub async fn start(options: ClusterOptions) -> Result<Cluster, Error> {
-        let cluster = Cluster::launch(options).await?;
-        cluster.ready().await?;
+        let size = options.check()?;
+        let has_run = options.data_dir.as_ref().is_some_and(|path| path.join(SIZE_FILE).is_file());
+        let cluster = Cluster::launch(options, size).await?;
+        cluster.wait_for(if has_run { Goal::Available } else { Goal::Replicated }).await?;
         Ok(cluster)
     }
 
-    async fn launch(options: ClusterOptions) -> Result<Cluster, Error> {
-        let size = options.check()?;
+    async fn launch(options: ClusterOptions, size: Size) -> Result<Cluster, Error> {
         let (directory, temporary) = match &options.data_dir {
             Some(directory) => (directory.clone(), None),
             None => {
@@ -186,12 +185,21 @@ impl Cluster {
                 ),
                 false => builder.join(join).roles(Roles { placement: false, store: true }),
             };
-            builder.start()
+            async move {
+                match builder.start().await {
+                    Err(error) if number >= placements && is_removed_store(&error) => {
+                        tracing::info!("node {} stays out: {error}", number + 1);
+                        Ok(None)
+                    }
+                    started => started.map(|node| Some((number, node))),
+                }
+            }
         });
         // The first failure ends all nodes, because the others might wait for the failed one for
         // ever.
-        let nodes = try_join_all(starts).await?;
-        for (number, node) in nodes.iter().enumerate() {
+        let (numbers, nodes): (Vec<usize>, Vec<Node>) =
+            try_join_all(starts).await?.into_iter().flatten().unzip();
+        for (number, node) in numbers.into_iter().zip(&nodes) {
             let folder = node_folder(&directory, number + 1);
             let path = folder.join(PORT_FILE);
             let port = node.address().rsplit(':').next().unwrap_or_default();
@@ -207,11 +215,18 @@ impl Cluster {
             size.remember(&directory)?;
         }
         let placement = nodes[0].placement().clone();
-        let placement_address = nodes[0].address().to_owned();
+        // A member that an operator has removed answers no client.
+        let members = placement.get_members().await?.members;
+        let is_member = |node: &&Node| {
+            let url = format!("http://{}", node.address());
+            members.iter().any(|member| member.client_urls.contains(&url))
+        };
+        let placement_address =
+            nodes.iter().find(is_member).unwrap_or(&nodes[0]).address().to_owned();
         Ok(Cluster { nodes, placement, placement_address, _temporary: temporary })
     }
 
-    /// `host:port` of the placement driver's first member, which any client of this cluster may be
+    /// `host:port` of the placement driver's first member at the start, which any client of this cluster may be
     /// given.
     pub fn placement_address(&self) -> &str {
         &self.placement_address
@@ -274,54 +289,30 @@ impl Cluster {
     }
 
     /// Waits until every region has a leader and all its replicas: three, or as many as there are
-    /// nodes.
+    /// stores. Where an operator has set rules or chosen replicas, any number of replicas will do.
     ///
     /// # Errors
     /// [`Error::Slow`] when that takes more than 60 s.
     pub async fn ready(&self) -> Result<(), Error> {
-        let began = Instant::now();
-        let wanted = REPLICAS.min(self.nodes.len());
-        loop {
-            let reason = match self.missing(wanted).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(reason)) => reason,
-                Err(error) => error.to_string(),
-            };
-            if began.elapsed() > READY_WITHIN {
-                return Err(Error::Slow { seconds: READY_WITHIN.as_secs(), reason });
-            }
-            tokio::time::sleep(LOOK_AGAIN).await;
-        }
+        self.wait_for(Goal::Replicated).await
     }
 
-    /// What the cluster lacks to be complete.
-    async fn missing(&self, replicas: usize) -> Result<Option<String>, Error> {
-        let regions = AdminClient::new(self.placement.clone()).regions().await?;
-        // One region for all keys, and the empty one above them.
-        const FIRST_REGIONS: usize = 2;
-        if regions.len() < FIRST_REGIONS {
-            return Ok(Some(format!("{} of {FIRST_REGIONS} regions are there", regions.len())));
-        }
-        for info in &regions {
-            let id = info.region.id;
-            let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
-            if voters < replicas || voters != info.region.peers.len() {
-                return Ok(Some(format!("region {id} has {voters} of {replicas} replicas")));
-            }
-            if info.leader.is_none() {
-                return Ok(Some(format!("region {id} has no leader")));
-            }
-            if !info.pending.is_empty() {
-                return Ok(Some(format!("a replica of region {id} is catching up")));
-            }
-        }
-        Ok(None)
+    async fn wait_for(&self, goal: Goal) -> Result<(), Error> {
+        let stores: Vec<StoreId> = self.nodes.iter().filter_map(Node::store_id).collect();
+        readiness::wait(&self.placement, &stores, goal).await
     }
 
     /// Stops all nodes and waits until their data is on disk, or deleted if it was temporary.
     pub async fn stop(self) {
         join_all(self.nodes.into_iter().map(Node::stop_at_once)).await;
     }
+}
+
+fn is_removed_store(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Client(ClientError::PlacementRefused { kind: ErrorType::StoreTombstone, .. })
+    )
 }
 
 fn node_folder(directory: &Path, number: usize) -> PathBuf {

@@ -1,6 +1,8 @@
 //! Nodes and clusters inside this process, on real disks and sockets.
 
 mod common;
+#[path = "embedding/restart.rs"]
+mod restart;
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::LazyLock;

@@ -58,7 +58,7 @@ fn greeting(cluster: &Cluster, options: &PlaygroundOptions) -> String {
         Some(directory) => format!("  data       {}\n", directory.display()),
         None => "  data       temporary, gone when this ends\n".to_owned(),
     };
-    let flag = match options.port == 2379 {
+    let flag = match placement == "127.0.0.1:2379" {
         true => String::new(),
         false => format!(" --placement {placement}"),
     };

@@ -1,0 +1,102 @@
+//! When a cluster in this process is ready for its clients.
+
+use std::time::{Duration, Instant};
+
+use esker_client::{AdminClient, PlacementClient, RegionInfo};
+use esker_model::{Peer, Role, StoreId};
+use esker_rpc::proto::esker::{ReplicaKind, RulePart, RulesResponse};
+
+use crate::Error;
+
+/// How many replicas placement gives every region, if there are that many stores.
+const REPLICAS: usize = 3;
+/// One region for all keys, and the empty one above them.
+const FIRST_REGIONS: usize = 2;
+/// How long a cluster on one machine may take to get ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// What is waited for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// Every region that can have a leader has one. Nothing that an operator may have done to the cluster
+    /// keeps it from this: which replicas a region has does not matter, nor do stores that do not run here.
+    Available,
+    /// Every region has a leader and, unless an operator wants others, the usual replicas.
+    Replicated,
+}
+
+/// Waits until the cluster whose running stores are `stores` has reached the goal.
+pub(super) async fn wait(
+    placement: &PlacementClient,
+    stores: &[StoreId],
+    goal: Goal,
+) -> Result<(), Error> {
+    let began = Instant::now();
+    loop {
+        let reason = match missing(placement, stores, goal).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(reason)) => reason,
+            Err(error) => error.to_string(),
+        };
+        if began.elapsed() > READY_TIMEOUT {
+            return Err(Error::Slow { seconds: READY_TIMEOUT.as_secs(), reason });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// What the cluster lacks.
+async fn missing(
+    placement: &PlacementClient,
+    stores: &[StoreId],
+    goal: Goal,
+) -> Result<Option<String>, Error> {
+    let regions = AdminClient::new(placement.clone()).regions().await?;
+    if regions.len() < FIRST_REGIONS {
+        return Ok(Some(format!("{} of {FIRST_REGIONS} regions are there", regions.len())));
+    }
+    let mut replicas = None;
+    if goal == Goal::Replicated && is_default(&placement.rules(false).await?) {
+        // A store that was drained since the start takes no replicas.
+        let members = placement.get_stores(true).await?;
+        let usable = members.iter().filter(|store| stores.contains(&StoreId(store.id))).count();
+        replicas = Some(REPLICAS.min(usable));
+    }
+    Ok(regions.iter().find_map(|info| missing_in(info, stores, goal, replicas)))
+}
+
+fn missing_in(
+    info: &RegionInfo,
+    stores: &[StoreId],
+    goal: Goal,
+    replicas: Option<usize>,
+) -> Option<String> {
+    let (id, peers) = (info.region.id, &info.region.peers);
+    let voters = || peers.iter().filter(|peer| peer.role != Role::Learner);
+    let runs = |peer: &&Peer| stores.contains(&peer.store);
+    if goal == Goal::Available && voters().filter(runs).count() * 2 <= voters().count() {
+        // Its other stores joined from outside, and cannot come back before this cluster is up.
+        return None;
+    }
+    if let Some(replicas) = replicas {
+        let voters = peers.iter().filter(|peer| peer.role == Role::Voter).count();
+        if voters < replicas || voters != peers.len() {
+            return Some(format!("region {id} has {voters} of {replicas} replicas"));
+        }
+    }
+    if info.leader.is_none() {
+        return Some(format!("region {id} has no leader"));
+    }
+    let is_awaited = |peer: &&Peer| goal == Goal::Replicated || runs(peer);
+    let is_behind = peers.iter().filter(is_awaited).any(|peer| info.pending.contains(&peer.id));
+    is_behind.then(|| format!("a replica of region {id} is catching up"))
+}
+
+/// Whether every region is to have the usual replicas.
+fn is_default(rules: &RulesResponse) -> bool {
+    let usual =
+        |part: &RulePart| part.kind() == ReplicaKind::Voter && part.count as usize == REPLICAS;
+    let [only] = &rules.rules[..] else { return false };
+    rules.chosen.is_empty() && only.rule.as_ref().is_none_or(|rule| rule.parts.iter().all(usual))
+}
