@@ -253,7 +253,7 @@ impl KvEngine {
         self.persist()?;
         let shared = &self.shared;
         let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         shared.db.compact_range_cf_opt(shared.family(cf), Some(start), end, &options);
         Ok(())
     }

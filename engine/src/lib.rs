@@ -53,6 +53,7 @@ mod room;
 mod snapshot;
 mod sst;
 mod statistics;
+mod usage;
 
 pub use damage::Damage;
 pub use directory::{DataDir, DirError, IDENT, Ident, Kind, replace_file};
@@ -71,3 +72,4 @@ pub use room::Room;
 pub use snapshot::{KvIter, KvSnapshot, counting_deleted};
 pub use sst::{SstBuilder, SstFile};
 pub use statistics::EngineStatistics;
+pub use usage::FamilyUsage;

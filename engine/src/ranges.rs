@@ -72,7 +72,7 @@ impl KvEngine {
         Ok(total)
     }
 
-    fn approximate_family_size(
+    pub(crate) fn approximate_family_size(
         &self,
         cf: Cf,
         start: &[u8],

@@ -70,6 +70,7 @@ mod space;
 pub mod state;
 pub mod store;
 mod survey;
+mod usage;
 mod worker;
 
 pub use apply::remembered_records;
@@ -102,3 +103,4 @@ pub use snapshot::{
 pub use space::DiskSpace;
 pub use store::{Parts, Store};
 pub use survey::{MAX_PARTS, RegionChecksum, SurveyError, Surveyor};
+pub use usage::UsageChecker;

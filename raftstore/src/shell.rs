@@ -18,6 +18,7 @@ use crate::message::Notice;
 use crate::reclaimer::Reclaimer;
 use crate::router::StoreHandle;
 use crate::store::Store;
+use crate::usage::USAGE_CHECK_INTERVAL;
 use crate::worker::Worker;
 
 /// A store whose parts run. Dropping it stops them.
@@ -81,6 +82,7 @@ impl RunningStore {
             flusher,
             reclaimer,
             mut surveyor,
+            mut usage_checker,
             fetcher,
             mut checker,
             shared,
@@ -193,6 +195,19 @@ impl RunningStore {
                 run_reclaimer(reclaimer, &*reclaim_clock, &reclaim_stopped, &reclaim_watched);
             }),
         )?;
+        let (usage_stopped, usage_watched) = (stopped.clone(), watched.clone());
+        spawn(
+            "usage".into(),
+            Box::new(move || {
+                while !usage_stopped.load(Ordering::Acquire) {
+                    match usage_watched.must_go_on(usage_checker.turn()) {
+                        Some(true) => {}
+                        Some(false) => std::thread::park_timeout(USAGE_CHECK_INTERVAL),
+                        None => return,
+                    }
+                }
+            }),
+        )?;
         let flush_stopped = stopped.clone();
         spawn(
             "flush".into(),
@@ -242,6 +257,7 @@ impl RunningStore {
         // could give them something.
         let _ = self.installs.send(Job::Stop);
         self.handle.log.reclaim_no_more();
+        self.kv.cancel_compactions();
         // The workers go and take the senders of the other parts' queues with
         // them: those end when their queues are empty.
         for thread in self.threads.drain(..) {

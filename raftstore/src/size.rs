@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::config::RegionSizes;
 
-/// The size of one region. All in bytes, and none of it exact while the region is written to.
+/// The size of one region. In bytes unless it is of keys, and none of it exact while the region is written to.
 #[derive(Debug)]
 pub struct RegionSize {
     /// By the engine. Zero where it was not asked yet: it says at least one.
@@ -19,17 +19,29 @@ pub struct RegionSize {
     written: AtomicU64,
     /// So much is to be written before they are counted again.
     patience: AtomicU64,
+    /// How many keys it has by the engine's average, which holds until they are counted.
+    guessed_keys: AtomicU64,
+    /// One more than how many keys it had when they were counted last. Zero where they were not.
+    counted_keys: AtomicU64,
 }
 
 impl RegionSize {
     pub fn unknown() -> RegionSize {
         let zero = || AtomicU64::new(0);
-        RegionSize { estimate: zero(), counted: zero(), written: zero(), patience: zero() }
+        RegionSize {
+            estimate: zero(),
+            counted: zero(),
+            written: zero(),
+            patience: zero(),
+            guessed_keys: zero(),
+            counted_keys: zero(),
+        }
     }
 
     /// Another range, or other data.
     pub fn forget(&self) {
-        for part in [&self.estimate, &self.counted, &self.written, &self.patience] {
+        let RegionSize { estimate, counted, written, patience, guessed_keys, counted_keys } = self;
+        for part in [estimate, counted, written, patience, guessed_keys, counted_keys] {
             part.store(0, Relaxed);
         }
     }
@@ -40,6 +52,23 @@ impl RegionSize {
 
     pub fn set_estimate(&self, bytes: u64) {
         self.estimate.store(bytes.max(1), Relaxed);
+    }
+
+    /// About how many keys the region has. Zero where that is not known yet.
+    pub fn keys(&self) -> u64 {
+        self.counted_keys().unwrap_or_else(|| self.guessed_keys.load(Relaxed))
+    }
+
+    pub(crate) fn counted_keys(&self) -> Option<u64> {
+        self.counted_keys.load(Relaxed).checked_sub(1)
+    }
+
+    pub(crate) fn set_counted_keys(&self, keys: u64) {
+        self.counted_keys.store(keys + 1, Relaxed);
+    }
+
+    pub(crate) fn set_guessed_keys(&self, keys: u64) {
+        self.guessed_keys.store(keys, Relaxed);
     }
 
     pub fn written(&self) -> u64 {

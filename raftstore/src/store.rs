@@ -41,6 +41,7 @@ use crate::router::StoreHandle;
 use crate::shell::RunningStore;
 use crate::space::Space;
 use crate::survey::Surveyor;
+use crate::usage::UsageChecker;
 use crate::worker::{Queues, Shared, Worker, recall};
 
 /// What a store is made of, before it runs.
@@ -65,6 +66,7 @@ pub struct Store {
     pub flusher: Flusher,
     pub reclaimer: Reclaimer,
     pub surveyor: Surveyor,
+    pub usage_checker: UsageChecker,
     pub fetcher: Fetcher,
     pub checker: Checker,
     pub(crate) shared: Arc<Shared>,
@@ -246,6 +248,7 @@ impl Store {
         let installer = Installer::new(&shared, jobs);
         let reclaimer = Reclaimer::new(store, log.clone(), shared.log_space.clone());
         let flusher = Flusher::new(kv, log, journal, points, space, &shared.config);
+        let usage_checker = UsageChecker::new(handle.clone());
         Ok(Store {
             handle,
             workers,
@@ -255,6 +258,7 @@ impl Store {
             flusher,
             reclaimer,
             surveyor,
+            usage_checker,
             fetcher,
             checker,
             shared,

@@ -113,7 +113,11 @@ impl Surveyor {
     pub(crate) fn look_at(&self, region: &ReadDelegate) -> Result<(), StoreError> {
         let descriptor = region.descriptor();
         let (start, end) = bounds(&descriptor.range);
-        region.size().set_estimate(self.kv.approximate_size(start, end)?);
+        let bytes = self.kv.approximate_size(start, end)?;
+        if region.size().counted_keys().is_none() {
+            region.size().set_guessed_keys(self.kv.approximate_keys(bytes)?);
+        }
+        region.size().set_estimate(bytes);
         if region.leads() && region.size().may_be_too_large(&self.sizes) {
             self.outbox.region_outgrown(descriptor.id);
         }

@@ -10,6 +10,7 @@ use super::log_reader::GroupLog;
 use crate::config::{ABSORBED_IS_TOLD, DOWN_AFTER, MAX_ABSORBED, REST_ROUND};
 use crate::message::AppliedNotice;
 use crate::moments::{next_moment, next_second};
+use crate::size::RegionSize;
 
 /// How soon a leader looks again whether its pending peers have caught up.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -219,8 +220,9 @@ impl Reports {
         region: &Led<'_>,
         leader: PeerMeta,
         (bytes_read, keys_read): (u64, u64),
-        approximate_size: Option<u64>,
+        size: &RegionSize,
     ) -> RegionReport {
+        let approximate_size = size.estimate();
         if approximate_size.is_none() && !std::mem::replace(&mut self.awaited_size, true) {
             self.report_by(now + SIZE_IS_FOUND);
         }
@@ -244,8 +246,7 @@ impl Reports {
             },
             // Zero stands for one that is not known yet.
             approximate_size: approximate_size.unwrap_or(0),
-            // Not counted: it would cost a look at every file.
-            approximate_keys: 0,
+            approximate_keys: size.keys(),
             absorbed: self.absorbed.iter().map(|(_, source)| *source).collect(),
             rests: self.rests,
         }

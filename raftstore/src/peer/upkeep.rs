@@ -156,7 +156,7 @@ impl Peer {
         // To find the region's size may take a read of the disk. It is for the next report. Where too
         // many are to be found already, that one asks again.
         let _ = surveys.try_send(self.delegate.clone());
-        let (read, size) = (self.delegate.take_read_load(), self.delegate.size().estimate());
+        let (read, size) = (self.delegate.take_read_load(), self.delegate.size());
         Some(self.reports.report(now, &region, self.me, read, size))
     }
 

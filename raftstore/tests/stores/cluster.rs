@@ -260,6 +260,7 @@ impl Cluster {
             busy |= store.flusher.turn(self.clock.now()).unwrap();
             busy |= store.reclaimer.turn(self.clock.now()).unwrap();
             busy |= store.surveyor.turn().unwrap();
+            busy |= store.usage_checker.turn().unwrap();
             busy |= store.checker.turn().unwrap();
             busy |= !machine.stuck_disk && store.fetcher.turn();
         }

@@ -23,4 +23,5 @@ mod sent;
 mod slow_disk;
 mod snapshots;
 mod stall;
+mod usage;
 mod witness;

@@ -1,0 +1,111 @@
+//! How many keys a range holds, and how much of its space holds none.
+//!
+//! RocksDB schedules compactions by the sizes of its levels and by the share of deletions in a file.
+//! Neither notices a few deletions of large values, a deleted range, or small values that replace large
+//! ones. A comparison of the live pairs with the files that hold them notices all three.
+
+use rocksdb::{AsRawPtr, properties};
+
+use crate::error::EngineError;
+use crate::family::{Cf, VERSION_BYTES};
+use crate::kv::KvEngine;
+use crate::operations::KEYS_END;
+
+/// The most that a file takes for a live pair besides its key and value: sequence number, lengths, filter.
+const PAIR_OVERHEAD_BYTES: u64 = 16;
+/// How many bytes are read between two questions whether to go on.
+const CANCELLATION_CHECK_BYTES: u64 = 1 << 20;
+
+/// What one column family holds of a range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FamilyUsage {
+    pub cf: Cf,
+    /// Users' keys. All versions of a transactional key count once, in [`Cf::Write`].
+    pub keys: u64,
+    /// What the live pairs would take in files without compression.
+    pub live_bytes: u64,
+    /// What the range takes in files, roughly, with deleted and overwritten pairs.
+    pub file_bytes: u64,
+    /// What it takes in memtables, very roughly.
+    pub memtable_bytes: u64,
+}
+
+impl FamilyUsage {
+    /// What a compaction of the range would free at least.
+    pub fn dead_bytes(&self) -> u64 {
+        self.file_bytes.saturating_sub(self.live_bytes)
+    }
+}
+
+impl KvEngine {
+    /// Reads the whole range of a family, past the block cache. Returns `None` if `goes_on`, which is
+    /// asked now and then, returns `false`.
+    pub fn usage(
+        &self,
+        cf: Cf,
+        start: &[u8],
+        end: Option<&[u8]>,
+        goes_on: &dyn Fn() -> bool,
+    ) -> Result<Option<FamilyUsage>, EngineError> {
+        // The sizes come first: what is written during the scan must not count as dead.
+        let shared = self.shared();
+        let range = rocksdb::Range::new(start, end.unwrap_or(&KEYS_END));
+        let file_bytes = shared.db.get_approximate_sizes_cf(shared.family(cf), &[range])[0];
+        let all_bytes = self.approximate_family_size(cf, start, end.unwrap_or(&KEYS_END))?;
+        let memtable_bytes = all_bytes.saturating_sub(file_bytes);
+        let mut usage = FamilyUsage { cf, keys: 0, live_bytes: 0, file_bytes, memtable_bytes };
+
+        let mut iter = self.snapshot().iter_uncached(cf, start, end);
+        let (mut versioned_key, mut next_check) = (Vec::new(), CANCELLATION_CHECK_BYTES);
+        iter.seek_to_first();
+        while iter.valid()? {
+            let key = iter.key();
+            usage.live_bytes += (key.len() + iter.value().len()) as u64 + PAIR_OVERHEAD_BYTES;
+            match cf {
+                Cf::Default => usage.keys += 1,
+                Cf::Write => {
+                    let key = &key[..key.len().saturating_sub(VERSION_BYTES)];
+                    if key != versioned_key {
+                        usage.keys += 1;
+                        key.clone_into(&mut versioned_key);
+                    }
+                }
+                Cf::Lock | Cf::Value | Cf::Meta => {}
+            }
+            if usage.live_bytes >= next_check {
+                if !goes_on() {
+                    return Ok(None);
+                }
+                next_check = usage.live_bytes + CANCELLATION_CHECK_BYTES;
+            }
+            iter.next();
+        }
+        Ok(Some(usage))
+    }
+
+    /// Guesses how many keys take so many [bytes](Self::approximate_size), by the average of the whole
+    /// engine. Reads no data.
+    pub fn approximate_keys(&self, bytes: u64) -> Result<u64, EngineError> {
+        if bytes == 0 {
+            return Ok(0);
+        }
+        let shared = self.shared();
+        let mut keys = 0;
+        for cf in [Cf::Default, Cf::Write] {
+            let found =
+                shared.db.property_int_value_cf(shared.family(cf), properties::ESTIMATE_NUM_KEYS);
+            keys += found.map_err(shared.at.error("a key estimate"))?.unwrap_or(0);
+        }
+        let total = self.approximate_size(b"", None)?.max(bytes);
+        Ok((u128::from(keys) * u128::from(bytes) / u128::from(total)) as u64)
+    }
+
+    /// Makes [`compact`](Self::compact) return soon, now and from now on: for a store that stops.
+    pub fn cancel_compactions(&self) {
+        // Safety: the database is open for as long as this handle exists.
+        unsafe {
+            librocksdb_sys::rocksdb_disable_manual_compaction(self.shared().db.as_raw_ptr());
+        }
+    }
+}

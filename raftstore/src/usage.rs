@@ -1,0 +1,185 @@
+//! Counts the keys of each replica, and compacts those whose files hold much dead data.
+//!
+//! Both take a scan of the replica. A replica is scanned after the store has started, and again when it
+//! has changed. All scans together get one part in [`SCAN_TIME_SHARE`] of a thread's time, so a small store
+//! is up to date within seconds and a large one takes hours or days. A scan that frees space is not
+//! counted: after a mass deletion, one replica is compacted after the other.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use esker_engine::{Cf, FamilyUsage};
+use esker_model::{Epoch, LogIndex, RegionId};
+use esker_raft::Time;
+
+use crate::error::StoreError;
+use crate::message::Notice;
+use crate::read::ReadDelegate;
+use crate::router::StoreHandle;
+use crate::state::bounds;
+
+/// How often the store looks for replicas that have changed.
+pub(crate) const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A scan owes a pause that is so many times as long.
+const SCAN_TIME_SHARE: u32 = 100;
+/// Scans go on until they owe so much.
+const MAX_OWED_PAUSE: Duration = Duration::from_secs(200);
+/// Less dead data than this is not worth a flush and a compaction.
+const MIN_DEAD_BYTES: u64 = 4 << 20;
+/// Dead data is left to RocksDB if the replica gets as many new bytes within this time: so many writes
+/// bring compactions of their own.
+const BUSY_WINDOW: Duration = Duration::from_secs(60);
+/// Placement is told early of a number of keys that has changed by one part in so many.
+const REPORTED_CHANGE_SHARE: u64 = 20;
+
+/// A replica's last scan.
+#[derive(Clone, Copy)]
+struct Scan {
+    at: Time,
+    /// What the replica was. `None` if it is to be scanned again, changed or not.
+    state: Option<(Epoch, LogIndex)>,
+    /// What had been written to it.
+    written_bytes: u64,
+}
+
+/// See the module.
+pub struct UsageChecker {
+    store: StoreHandle,
+    /// At most one for each replica of the store.
+    scans: HashMap<RegionId, Scan>,
+    /// The replicas that this round has yet to scan.
+    round: Vec<RegionId>,
+    next_round: Time,
+    /// An idle store does not look at its replicas.
+    idle: Idle,
+    /// When the pauses that scans owe are over.
+    paid_at: Time,
+    started_at: Time,
+}
+
+impl UsageChecker {
+    pub(crate) fn new(store: StoreHandle) -> UsageChecker {
+        let now = store.clock.now();
+        UsageChecker {
+            store,
+            scans: HashMap::new(),
+            round: Vec::new(),
+            next_round: now + USAGE_CHECK_INTERVAL,
+            idle: Idle::default(),
+            paid_at: now,
+            started_at: now,
+        }
+    }
+
+    /// Scans one replica if one is due. Returns whether it did.
+    ///
+    /// # Errors
+    /// When the disk fails: the store must stop.
+    pub fn turn(&mut self) -> Result<bool, StoreError> {
+        let now = self.store.clock.now();
+        if self.paid_at > now + MAX_OWED_PAUSE {
+            return Ok(false);
+        }
+        if self.round.is_empty() && now >= self.next_round {
+            self.next_round = now + USAGE_CHECK_INTERVAL;
+            self.begin_round();
+        }
+        let Some(region) = self.round.pop() else { return Ok(false) };
+        if let Some(replica) = self.store.delegates.get(region)
+            && !self.scan(now, &replica)?
+        {
+            let pause = (self.store.clock.now() - now) * SCAN_TIME_SHARE;
+            self.paid_at = self.paid_at.max(now) + pause;
+        }
+        Ok(true)
+    }
+
+    fn begin_round(&mut self) {
+        let sequence = self.store.kv.sequence();
+        if self.idle.sequence == sequence && self.idle.rounds >= 2 {
+            return;
+        }
+        let delegates = &self.store.delegates;
+        self.scans.retain(|region, _| delegates.get(*region).is_some());
+        delegates.for_each(|replica| {
+            let region = replica.descriptor().id;
+            if self.scans.get(&region).and_then(|scan| scan.state) != Some(state_of(replica)) {
+                self.round.push(region);
+            }
+        });
+        self.round.sort_unstable();
+        let is_idle = self.round.is_empty() && self.idle.sequence == sequence;
+        self.idle = Idle { sequence, rounds: if is_idle { self.idle.rounds + 1 } else { 0 } };
+    }
+
+    /// Counts the replica's keys, and compacts it if that is worth it. Returns whether space was freed.
+    fn scan(&mut self, now: Time, replica: &ReadDelegate) -> Result<bool, StoreError> {
+        let (state, descriptor) = (state_of(replica), replica.descriptor());
+        let (start, end) = bounds(&descriptor.range);
+        let written_bytes = replica.size().written();
+        let (since, written_before) = match self.scans.get(&descriptor.id) {
+            Some(last) => (last.at, last.written_bytes),
+            None => (self.started_at, 0),
+        };
+        let per_second =
+            written_bytes.saturating_sub(written_before) / (now - since).as_secs().max(1);
+        let busy_bytes = per_second.saturating_mul(BUSY_WINDOW.as_secs());
+
+        let (kv, goes_on) = (&self.store.kv, || !self.store.is_stopped());
+        let (mut keys, mut has_freed, mut is_clean) = (0, false, true);
+        for cf in Cf::DATA {
+            let Some(mut usage) = kv.usage(cf, start, end, &goes_on)? else { return Ok(false) };
+            keys += usage.keys;
+            let dead_bytes = usage.dead_bytes();
+            if is_wasteful(dead_bytes, &usage) && dead_bytes > busy_bytes {
+                kv.compact(cf, start, end)?;
+                let Some(after) = kv.usage(cf, start, end, &goes_on)? else { return Ok(false) };
+                tracing::debug!(
+                    region = %descriptor.id, %cf, before = usage.file_bytes, after = after.file_bytes,
+                    "compacted dead data"
+                );
+                metrics::counter!("esker_store_dead_data_compactions_total").increment(1);
+                // A reader's snapshot may keep the dead data.
+                has_freed |= after.dead_bytes() < dead_bytes / 2;
+                usage = after;
+            }
+            // What is dead in a memtable may reach a file with no further write to the replica.
+            let all_bytes = usage.file_bytes + usage.memtable_bytes;
+            is_clean &= !is_wasteful(all_bytes.saturating_sub(usage.live_bytes), &usage);
+        }
+        let scan = Scan { at: now, state: is_clean.then_some(state), written_bytes };
+        self.scans.insert(descriptor.id, scan);
+        // After a split or a merge meanwhile, the count is of another range.
+        if replica.descriptor().epoch.is_same_range(descriptor.epoch) {
+            self.publish(replica, keys);
+        }
+        Ok(has_freed)
+    }
+
+    fn publish(&self, replica: &ReadDelegate, keys: u64) {
+        let before = replica.size().keys();
+        replica.size().set_counted_keys(keys);
+        if replica.leads() && keys.abs_diff(before) > before / REPORTED_CHANGE_SHARE {
+            // An idle region would be reported only minutes later. A worker that is gone is stopping.
+            let region = replica.descriptor().id;
+            let _ = self.store.notices[self.store.places.of(region)].send(Notice::Used { region });
+        }
+    }
+}
+
+/// How many rounds in a row had nothing to scan while the engine stayed at one sequence number. A
+/// replica publishes its applied index a moment after the engine was written, so one round is not enough.
+#[derive(Clone, Copy, Default)]
+struct Idle {
+    sequence: u64,
+    rounds: u8,
+}
+
+fn state_of(replica: &ReadDelegate) -> (Epoch, LogIndex) {
+    (replica.descriptor().epoch, replica.position().applied())
+}
+
+/// Whether so much dead data is worth rewriting the live data: at most two bytes for each that is freed.
+fn is_wasteful(dead_bytes: u64, usage: &FamilyUsage) -> bool {
+    dead_bytes >= MIN_DEAD_BYTES.max(usage.live_bytes / 2)
+}
