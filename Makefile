@@ -9,7 +9,7 @@ export CARGO
 ARGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help prerequisites build install playground test test-apps clients neighbours simulate clusters placement mutants bench parts check fmt
+.PHONY: help prerequisites build install playground test test-clients test-apps clients neighbours simulate clusters placement mutants bench parts check fmt
 
 # Workspaces of their own: see their Cargo.toml.
 CONSENSUS_BENCH = --manifest-path benches/consensus/Cargo.toml
@@ -53,6 +53,10 @@ clients: build ## runs published Python clients, which it installs, against a cl
 	@tests/clients/run "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
 	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
 
+test-clients: build ## runs the Go, Java and Python clients and go-ycsb, which it installs, on three processes; ARGS=--help
+	@tests/clients/suite "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
+	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/debug/esker" $(ARGS)
+
 # Nor is this. SurrealDB is some hundred packages, which take about ten minutes to compile, once.
 APPS ?= juicefs surreal
 test-apps: build ## runs JuiceFS and SurrealDB, which it installs, on a cluster; APPS=juicefs for one
@@ -92,6 +96,7 @@ check: prerequisites ## checks the formatting, clippy's warnings and those of th
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt $(CONSENSUS_BENCH) --check
 	$(CARGO) fmt $(SURREAL) --check
+	scripts/lint.sh
 	$(CARGO) clippy --all-targets --features tikv-target -- -D warnings
 	$(CARGO) clippy --workspace --no-default-features -- -D warnings
 	$(CARGO) clippy $(CONSENSUS_BENCH) --all-targets --locked -- -D warnings
