@@ -5,6 +5,8 @@ mod common;
 
 #[path = "tikv_txn/bank.rs"]
 mod bank;
+#[path = "tikv_txn/boundaries.rs"]
+mod boundaries;
 #[path = "tikv_txn/conflicts.rs"]
 mod conflicts;
 #[path = "tikv_txn/dead.rs"]

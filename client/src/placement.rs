@@ -167,7 +167,8 @@ enum Attempt {
 
 impl Shared {
     fn header(&self) -> pdpb::RequestHeader {
-        pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() }
+        let caller_component = esker_rpc::boundaries::OWN_CLIENT.to_owned();
+        pdpb::RequestHeader { cluster_id: self.cluster_id, caller_component, ..Default::default() }
     }
 
     /// Makes a call on the leader until the call is answered or refused, or the deadline has

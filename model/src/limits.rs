@@ -36,6 +36,8 @@ pub static KEYS_TOP: [u8; MAX_MEMCOMPARABLE_BYTES + 9] = {
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
 /// Keys of one split command.
 pub const MAX_SPLIT_KEYS: usize = 256;
+/// Keys of one split request, which takes as many commands as it needs. client-go sends about half as many.
+pub const MAX_SPLIT_REQUEST_KEYS: usize = 4_096;
 
 /// The longest name of a store's label, and the longest value, in bytes.
 pub const MAX_LABEL_BYTES: usize = 256;

@@ -1,7 +1,7 @@
 //! The form of keys that sorts as the keys do, also when something follows it.
 //!
-//! Keys of transactions, and all keys in a key space, are stored in this form. So are the bounds of
-//! the regions that hold them. The form has groups of eight bytes, each followed by a marker: 255
+//! Keys of transactions, and all keys in a key space, are stored in this form. Their clients see the bounds
+//! of regions in it too. The form has groups of eight bytes, each followed by a marker: 255
 //! less the number of padding bytes in the group. The last group has at least one. So no form begins
 //! with another one, and the versions of a key, which follow its form, lie together.
 //!
@@ -56,6 +56,35 @@ pub fn decode_into(stored: &[u8], key: &mut Vec<u8>) -> bool {
     true
 }
 
+/// Whether `stored` is the memcomparable form of a key, with nothing after it.
+pub fn is_encoded(stored: &[u8]) -> bool {
+    length(stored) == Some(stored.len())
+}
+
+/// The least memcomparable form that is not below `bound`. It separates all forms as `bound` does.
+pub fn ceiling(bound: &[u8]) -> Bytes {
+    encode(&first_key_from(bound))
+}
+
+/// The least key whose memcomparable form is not below `bound`.
+pub fn first_key_from(bound: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(bound.len());
+    let mut rest = bound;
+    while let Some((group, [0xff, more @ ..])) = rest.split_at_checked(GROUP) {
+        key.extend_from_slice(group);
+        rest = more;
+    }
+    // Zeros at the end of the last group may be padding, or bytes of the key.
+    let group = &rest[..rest.len().min(GROUP)];
+    key.extend_from_slice(
+        &group[..group.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)],
+    );
+    while encode(&key)[..] < *bound {
+        key.push(0);
+    }
+    key.into()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -80,6 +109,25 @@ mod tests {
             b"12345678\xff",
         ] {
             assert_eq!(decode(stored), None, "{stored:?}");
+        }
+    }
+
+    #[test]
+    fn any_bound_divides_the_keys_where_it_divides_their_forms() {
+        let mut keys = vec![Vec::new()];
+        for stem in [&b""[..], b"a", b"abcdefg", b"abcdefgh", b"abcdefghi", b"\xff"] {
+            for zeros in 0..11 {
+                let key = [stem, &vec![0; zeros]].concat();
+                keys.extend([[&key[..], b"\x01"].concat(), [&key[..], b"\xfa"].concat(), key]);
+            }
+        }
+        let forms = keys.iter().map(|key| encode(key).to_vec());
+        let longer = keys.iter().map(|key| [&encode(key)[..], b"\0"].concat());
+        for bound in keys.iter().cloned().chain(forms).chain(longer) {
+            let first = first_key_from(&bound);
+            for key in &keys {
+                assert_eq!(key[..] >= first[..], encode(key)[..] >= bound[..], "{bound:?} {key:?}");
+            }
         }
     }
 

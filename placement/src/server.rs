@@ -20,6 +20,7 @@ mod headers;
 mod http;
 mod keyspace;
 mod leaving;
+mod lookup;
 mod pd;
 mod regions;
 mod roll;

@@ -184,6 +184,13 @@ impl StoreHandle {
         Ok(keys.into_iter().map(Bytes::from).collect())
     }
 
+    /// Records that a region is too large but has no key at which it may be split. It is not read again before
+    /// much more is written to it.
+    pub fn postpone_size_check(&self, region: &ReadDelegate) {
+        let (sizes, size) = (&self.region_sizes, region.size());
+        size.set_counted(sizes.max, size.written(), sizes);
+    }
+
     /// The checksum of the region's data on this store.
     ///
     /// # Errors

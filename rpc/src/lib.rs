@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`proto`] | the schemas in `proto/` | messages, clients and server traits |
 //! | [`convert`] | messages | values of `esker-model`, or typed errors; and back |
+//! | [`boundaries`] | regions as they are stored | regions whose boundaries every client can decode |
 //! | [`procedures`] | the table of a store's procedures | a request and a reply type for all of them |
 //! | [`service`] | | the trait by which a store answers requests |
 //! | [`room`] | the sizes of answers | room for them, or none, until their clients have taken them |
@@ -21,6 +22,7 @@
 //! traits.
 
 pub mod backoff;
+pub mod boundaries;
 pub mod channel;
 pub mod convert;
 pub mod members;

@@ -38,6 +38,11 @@ pub use pieces::Piecewise;
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::TikvService;
 
+/// What a call's connection has looked up so far; `None` for a call that came by no socket.
+pub fn lookup_history(call: &tonic::Extensions) -> Option<Arc<crate::boundaries::LookupHistory>> {
+    call.get::<Arc<connections::Connection>>().map(|connection| Arc::clone(&connection.lookups))
+}
+
 /// The largest message in either direction. It is above every limit of the layers behind the
 /// socket, so these layers refuse what is too large for them, with a response that gives the
 /// reason.

@@ -28,6 +28,7 @@
 //!   ([`settle`]).
 
 pub mod actors;
+pub mod boundaries;
 pub mod clock;
 pub mod damage;
 pub mod disk;

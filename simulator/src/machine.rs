@@ -365,11 +365,11 @@ impl Machine {
         let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
         let storage = storage.on_one_thread();
         self.tasks.spawn(storage.clone().upkeep());
-        self.door.open(Arc::new(storage));
+        self.door.open(Arc::new(storage.clone()));
         let disk = self.space.clone();
         let space = move || disk.now();
         self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));
-        let cutter = Cutter::new(handle.clone(), placement.clone()).on_one_thread();
+        let cutter = Cutter::new(storage, placement.clone()).on_one_thread();
         let reporting = heartbeats::run(handle, placement, waiting, space, memory, cutter);
         self.tasks.spawn(async move {
             let _ = reporting.await;

@@ -177,6 +177,7 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
         match settle::is_clean(&world, &resting) {
             Ok(()) => {
                 transactions::inspect(&world, &resting);
+                crate::boundaries::check(&mut world, &resting).await;
                 regions = Some(resting);
                 break;
             }

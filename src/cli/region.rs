@@ -100,8 +100,7 @@ enum RegionCommand {
         /// Where a new region starts; may be given more than once
         #[arg(long = "key", value_name = "KEY", allow_hyphen_values = true)]
         keys: Vec<Text>,
-        /// The keys are those of transactions, which are stored in another form. Published clients of
-        /// transactions fail in a region that was cut without this
+        /// The keys are those of transactions, which are stored in another form
         #[arg(long, requires = "keys")]
         txn: bool,
         /// How many regions there are to be afterwards [default: 2]

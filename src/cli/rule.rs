@@ -6,16 +6,19 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
-use esker_model::ReplicaKind;
 use esker_model::labels::{Constraint, MalformedConstraint};
+use esker_model::{ReplicaKind, memcomparable};
 use esker_rpc::proto::esker as wire;
 
 use self::view::RulesView;
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::Text;
-use super::output::{print, print_json};
+use super::output::{note, print, print_json};
 use super::store::silent::disconnected;
+
+/// A key and its memcomparable form begin with the same eight bytes.
+const MAX_SHARED_BOUND_BYTES: usize = 8;
 
 /// Shows and changes rules: how many replicas regions have, and on which stores
 #[derive(Debug, Args)]
@@ -81,6 +84,10 @@ struct SetArguments {
         allow_hyphen_values = true
     )]
     to: Text,
+    /// The keys are those of transactions, which are stored in another form. Without this, --from and --to of
+    /// up to 8 bytes hold for both kinds of keys, and longer ones for raw keys
+    #[arg(long)]
+    txn: bool,
     /// Replicas that vote and have all data; may be given more than once
     #[arg(long, value_name = "N[:CONDITIONS]", required = true, allow_negative_numbers = true)]
     voters: Vec<Replicas>,
@@ -177,6 +184,12 @@ impl SetArguments {
         if !to.0.is_empty() && from.0 >= to.0 {
             return Err(CliError::EmptyRange { from, to });
         }
+        let is_long =
+            |key: &Text| key.0.len() > MAX_SHARED_BOUND_BYTES && !memcomparable::is_encoded(&key.0);
+        let is_raw_only = !self.txn && (is_long(&from) || is_long(&to));
+        let stored = |key: Text| {
+            if self.txn && !key.0.is_empty() { memcomparable::encode(&key.0) } else { key.0 }
+        };
         let messages = |on: &[Constraint]| on.iter().map(wire::LabelConstraint::from).collect();
         let part = |(kind, replicas): (ReplicaKind, Replicas)| wire::RulePart {
             kind: wire::ReplicaKind::from(kind).into(),
@@ -192,12 +205,16 @@ impl SetArguments {
             parts.into_iter().flat_map(|(kind, all)| all.into_iter().map(move |one| (kind, one)));
         let rule = wire::PlacementRule {
             name: self.name,
-            keys: Some(wire::KeyBounds { start_key: from.0, end_key: to.0 }),
+            keys: Some(wire::KeyBounds { start_key: stored(from), end_key: stored(to) }),
             parts: parts.map(part).collect(),
             isolation: self.isolation.unwrap_or_default(),
             leaders: self.leaders.map_or_else(Vec::new, |on| messages(&on.0)),
         };
-        Ok(admin.set_rule(rule, self.location).await?)
+        admin.set_rule(rule, self.location).await?;
+        if is_raw_only {
+            note("these bounds are raw keys: add --txn if the rule is for keys of transactions");
+        }
+        Ok(())
     }
 }
 

@@ -469,7 +469,7 @@ async fn open_store(
     let upkeep = vital::spawn("the upkeep of the store's data", storage.clone().upkeep());
     let end_upkeep = upkeep.abort_handle();
     node.tasks.push(upkeep);
-    node.store_service.open(Arc::new(storage));
+    node.store_service.open(Arc::new(storage.clone()));
     let folder = data.path().to_owned();
     let free = move || pages::disk_space(&folder);
     let watching = space::watch(handle.clone(), free.clone());
@@ -486,7 +486,7 @@ async fn open_store(
             store.stop();
         }
     };
-    let cutter = Cutter::new(handle.clone(), placement.clone());
+    let cutter = Cutter::new(storage, placement.clone());
     let reports = heartbeats::run(handle.clone(), placement, waiting_reports, free, memory, cutter);
     let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_client::PlacementClient;
-use esker_model::{Epoch, Region, RegionId};
-use esker_raftstore::{HotRegion, ReadDelegate, StoreHandle};
+use esker_model::{Epoch, NewRegion, Region, RegionId};
+use esker_raftstore::{HotRegion, ReadDelegate};
 use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::SplitReason;
+use esker_storage::cluster::Asked;
+use esker_storage::{Storage, StorageError};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -70,7 +72,7 @@ impl Cause {
 /// Cuts regions. Cheap to clone.
 #[derive(Clone)]
 pub struct Cutter {
-    store: StoreHandle,
+    storage: Storage,
     placement: PlacementClient,
     turn: Arc<Semaphore>,
     /// Regions that are being looked at, or wait for that.
@@ -79,9 +81,9 @@ pub struct Cutter {
 }
 
 impl Cutter {
-    pub fn new(store: StoreHandle, placement: PlacementClient) -> Cutter {
+    pub fn new(storage: Storage, placement: PlacementClient) -> Cutter {
         let turn = Arc::new(Semaphore::new(AT_ONCE));
-        Cutter { store, placement, turn, under_way: Arc::default(), on_one_thread: false }
+        Cutter { storage, placement, turn, under_way: Arc::default(), on_one_thread: false }
     }
 
     /// Reads on the calling thread, for a simulator that has only one.
@@ -115,26 +117,45 @@ impl Cutter {
         let region = cause.region();
         let (reason, (epoch, keys)) = match cause {
             Cause::Size(_) | Cause::Asked(_) => {
-                let Some(delegate) = self.store.delegates().get(region) else { return Ok(None) };
+                let Some(delegate) = self.storage.store().delegates().get(region) else {
+                    return Ok(None);
+                };
                 let is_asked = matches!(cause, Cause::Asked(_));
                 let reason = if is_asked { SplitReason::Admin } else { SplitReason::Size };
                 (reason, self.find_keys(delegate, is_asked).await?)
             }
             Cause::Load(hot) => (SplitReason::Load, (hot.epoch, vec![hot.key.clone()])),
         };
-        let Some(known) = self.store.delegates().get(region) else { return Ok(None) };
-        let keys = esker_storage::split::cuts(&self.store, &known.descriptor(), keys);
+        let Some(known) = self.storage.store().delegates().get(region) else { return Ok(None) };
+        let is_too_large = matches!(cause, Cause::Size(_)) && !keys.is_empty();
+        let keys = esker_storage::split::cuts(self.storage.store(), &known.descriptor(), keys);
         if keys.is_empty() {
+            if is_too_large {
+                self.storage.store().postpone_size_check(&known);
+            }
             return Ok(None);
         }
-        let ids = async |region: &Region, count| {
-            let ids = self.placement.ask_batch_split(region, count, reason).await;
-            ids.map_err(|error| error.to_string())
-        };
         // A region that has lost its majority does not answer.
-        let parts = timeout(CUT_WITHIN, self.store.split(region, epoch, keys, ids)).await;
+        let parts = timeout(CUT_WITHIN, self.split(region, epoch, keys, reason)).await;
         let parts = parts.map_err(|_| format!("no answer within {CUT_WITHIN:?}"))?;
         parts.map(|parts| Some(parts.len())).map_err(|error| format!("{error:?}"))
+    }
+
+    /// Splits a region at these keys, and tells placement the reason.
+    pub async fn split(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        keys: Vec<Bytes>,
+        reason: SplitReason,
+    ) -> Result<Vec<Region>, StorageError> {
+        let ids = |region: Region, count| -> Asked<'_, Vec<NewRegion>> {
+            Box::pin(async move {
+                let ids = self.placement.ask_batch_split(&region, count, reason).await;
+                ids.map_err(|error| error.to_string())
+            })
+        };
+        self.storage.split_with(region, epoch, keys, ids).await
     }
 
     /// Where to cut the region, and its epoch when the search for that began. One that an operator asks
@@ -145,7 +166,7 @@ impl Cutter {
         is_asked: bool,
     ) -> Result<(Epoch, Vec<Bytes>), String> {
         let _turn = self.turn.acquire().await.map_err(|error| error.to_string())?;
-        let (store, epoch) = (self.store.clone(), region.descriptor().epoch);
+        let (store, epoch) = (self.storage.store().clone(), region.descriptor().epoch);
         let find = move || match is_asked {
             true => store
                 .middle_keys(&region.descriptor(), ASKED_PARTS)

@@ -11,7 +11,7 @@ use esker_rpc::proto::metapb::StoreMemory;
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::proto::pdpb::{ErrorType, StoreStats, TimeInterval};
 use esker_rpc::repeat::Repeated;
-use esker_storage::split::check_cuts;
+use esker_storage::StorageError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
@@ -108,7 +108,7 @@ pub async fn run(
                         saying.spawn(cutting);
                     }
                 }
-                Some(order) => carry_out(&store, &placement, order, &faults),
+                Some(order) => carry_out(&store, &cutter, order, &faults),
                 None => return Ended::Stopped,
             },
             _ = alive.tick() => {
@@ -210,7 +210,7 @@ fn may_be_ordered(region: &Region, change: PeerChange) -> bool {
 
 /// Carries out an order. An order is advice: one that no longer fits the region is dropped, and
 /// placement sees the region's state in the next report.
-fn carry_out(store: &StoreHandle, placement: &PlacementClient, order: Order, faults: &Arc<Faults>) {
+fn carry_out(store: &StoreHandle, cutter: &Cutter, order: Order, faults: &Arc<Faults>) {
     let Order { region, epoch, action, .. } = order;
     let Some(known) = store.delegates().get(region).map(|region| region.descriptor()) else {
         return;
@@ -221,7 +221,7 @@ fn carry_out(store: &StoreHandle, placement: &PlacementClient, order: Order, fau
         // The region has to be read for that, which the cutter does.
         Action::Halve => return,
         Action::Split(keys) => {
-            tokio::spawn(split_region(store.clone(), placement.clone(), region, epoch, keys));
+            tokio::spawn(split_region(cutter.clone(), region, epoch, keys, Arc::clone(faults)));
             return;
         }
         Action::TransferLeader(to) => Admin::TransferLeader(Some(to.peer)),
@@ -250,23 +250,21 @@ fn carry_out(store: &StoreHandle, placement: &PlacementClient, order: Order, fau
 }
 
 async fn split_region(
-    store: StoreHandle,
-    placement: PlacementClient,
+    cutter: Cutter,
     region: RegionId,
     epoch: Epoch,
     keys: Vec<Bytes>,
+    faults: Arc<Faults>,
 ) {
-    if let Err(error) = check_cuts(region, &keys) {
-        return tracing::warn!("not split, although placement asked: {error}");
-    }
     let count = keys.len();
-    let ids = async |region: &Region, count| {
-        let ids = placement.ask_batch_split(region, count, SplitReason::Admin).await;
-        ids.map_err(|error| error.to_string())
-    };
-    match store.split(region, epoch, keys, ids).await {
+    match cutter.split(region, epoch, keys, SplitReason::Admin).await {
         Ok(_) => tracing::info!(%region, keys = count, "split, as placement asked"),
-        // The order came twice or too late, or the members are being changed. Placement asks again.
+        Err(StorageError::Region(error @ RequestError::Split { .. })) => {
+            if let Some(times) = faults.orders.lock().failed(Instant::now()) {
+                tracing::info!(times, %error, "not split, although placement asked");
+            }
+        }
+        // The order came twice or too late. Placement asks again.
         Err(error) => tracing::debug!(%region, keys = count, ?error, "not split"),
     }
 }

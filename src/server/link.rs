@@ -27,6 +27,18 @@ impl Cluster for ClusterLink {
         })
     }
 
+    fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)> {
+        Box::pin(async move {
+            let placement = self.0.placement();
+            let mut found = asked(placement.region_by_key(key.clone())).await?;
+            if below && found.as_ref().is_some_and(|found| *found.region.range.start() == key) {
+                found = asked(placement.previous_region(key)).await?;
+            }
+            let led = found.and_then(|found| Some((found.region, found.leader?.store)));
+            led.ok_or_else(|| "placement knows no leader for the key".to_owned())
+        })
+    }
+
     fn timestamp(&self) -> Asked<'_, Timestamp> {
         asked(self.0.placement().tso(1))
     }

@@ -14,6 +14,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// Ids for `count` regions that a split of `region` creates.
     fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>>;
 
+    /// The region that holds `key`, or the keys just `below` it, and the store that leads that region.
+    fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)>;
+
     /// A timestamp after all that were handed out before this call.
     fn timestamp(&self) -> Asked<'_, Timestamp>;
 

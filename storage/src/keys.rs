@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use esker_model::limits::MAX_KEY_BYTES;
-use esker_model::memcomparable;
+use esker_model::{KeyRange, Region, memcomparable};
 use esker_raftstore::RequestError;
 use esker_rpc::proto::kvrpcpb::{ApiVersion, Context};
 
@@ -47,6 +47,19 @@ impl KeyLayout {
         match self {
             KeyLayout::Memcomparable if !key.is_empty() => memcomparable::encode(key),
             _ => key.clone(),
+        }
+    }
+
+    /// A client's range, cut off at the stored end of its region if it goes no further than the rounded end.
+    /// No key of this layout lies between the two.
+    pub fn clip(self, range: KeyRange, region: &Region) -> KeyRange {
+        match (self, range.end(), region.range.end()) {
+            (KeyLayout::Memcomparable, Some(asked), Some(end))
+                if asked > end && *asked <= memcomparable::ceiling(end) =>
+            {
+                KeyRange::new(range.start().clone(), Some(end.clone())).unwrap_or(range)
+            }
+            _ => range,
         }
     }
 

@@ -12,18 +12,21 @@
 //! | [`cluster`] | what a store needs of placement and of other stores |
 //! | [`reads`] | where and when reads go on that take long or return much |
 //! | [`split`] | the request to cut a region |
+//! | `boundaries`, `relay` | requests and replies of clients that know a region by rounded boundaries |
 //! | [`keys`] | under which key a client's key is stored |
 //! | [`target`] | which region a request is for, and what its client knows of that region |
 //! | [`error`] | why a request was not carried out, and how its client learns of that |
 //!
 //! A new request is a function in [`raw`], `txn` or [`split`], and a line in `Storage::answer`.
 
+mod boundaries;
 pub mod cluster;
 pub mod error;
 pub mod keys;
 mod pairs;
 pub mod raw;
 pub mod reads;
+mod relay;
 pub mod split;
 mod sweep;
 pub mod target;
@@ -34,9 +37,7 @@ use std::sync::Arc;
 use esker_model::StoreId;
 use esker_raftstore::StoreHandle;
 use esker_rpc::room::Room;
-use esker_rpc::service::{
-    Answer, Answered, Caller, Procedure, Reply, Request, StoreService, unimplemented,
-};
+use esker_rpc::service::{Answer, Answered, Caller, Procedure, Reply, Request, StoreService};
 
 pub use cluster::Cluster;
 pub use error::StorageError;
@@ -275,7 +276,6 @@ impl StoreService for Storage {
     }
 
     fn handle(&self, request: Request, caller: Caller) -> Answer {
-        let name = request.name();
-        self.clone().answer(request, caller).unwrap_or_else(|| unimplemented(name))
+        self.serve(request, caller)
     }
 }

@@ -240,6 +240,10 @@ pub(crate) async fn delete_range(
     let (start, end) = (target.layout.bound(&start), bound(target.layout.bound(&end)));
     let range = KeyRange::new(start, end)
         .map_err(|_| StorageError::Refused("the start of the range is after its end".into()))?;
+    let range = match storage.store().delegates().get(target.region) {
+        Some(replica) => target.layout.clip(range, &replica.descriptor()),
+        None => range,
+    };
     let applied_index = decided(storage, target, vec![Mutation::DeleteRange { cf, range }]).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }

@@ -1,73 +1,72 @@
-//! The request to cut a region at keys, and where a region may be cut.
+//! The request to split a region at keys, and where a region may be split.
+//!
+//! Any byte string can be a boundary, because clients that decode boundaries get them rounded
+//! (`esker_rpc::boundaries`). The exception is one that extends an encoded key, since it could separate that key's
+//! lock and versions. It is allowed only among raw keys, and only while the encoded key has no record.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use esker_engine::Cf;
-use esker_model::limits::MAX_SPLIT_KEYS;
-use esker_model::{Epoch, Region, RegionId, memcomparable};
+use esker_engine::{Cf, KvSnapshot};
+use esker_model::limits::{MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
+use esker_model::{Epoch, KeyRange, NewRegion, Region, RegionId, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 
+use crate::cluster::Asked;
 use crate::keys::KeyLayout;
+use crate::target::{check_key, context_of};
 use crate::txn::holds_records;
 use crate::{Storage, StorageError};
 
-/// The beginning of a raw key that stands for the raw keys around it. Its memcomparable form has one group.
-const RAW_PREFIX_BYTES: usize = 7;
+/// The encoded key that a stored key extends, as the key of a version does.
+fn extended_key(key: &Bytes) -> Option<Bytes> {
+    let length = memcomparable::length(key).filter(|length| *length < key.len())?;
+    Some(key.slice(..length))
+}
 
-/// Where to cut a region that is to be cut at about these stored keys, which come from its data.
-///
-/// No cut lies among the versions of a key. And clients of transactions fail on a region whose bounds are not
-/// in memcomparable form. So where a region has both kinds of keys, the raw ones that are cut get regions of their own.
+fn holds_raw_keys(view: &KvSnapshot, range: &KeyRange) -> bool {
+    let (start, end) = bounds(range);
+    let mut raw_keys = view.iter_briefly(Cf::Default, start, end);
+    raw_keys.seek_to_first();
+    raw_keys.valid().unwrap_or(true)
+}
+
+/// Whether the stored keys that begin with an encoded key are raw keys, and none is a record of a transaction.
+fn is_raw_prefix(view: &KvSnapshot, encoded: &Bytes) -> bool {
+    let mut end = encoded.to_vec();
+    *end.last_mut().expect("an encoded key ends with a marker below 255") += 1;
+    let range =
+        KeyRange::new(encoded.clone(), Some(end.into())).expect("the end is above the start");
+    holds_raw_keys(view, &range) && !holds_records(view, &range)
+}
+
+/// Where to split a region that is to be split at about these stored keys, which come from its data. A key among
+/// the versions of a transactional key moves down to that key.
 pub fn cuts(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
-    let (mut cuts, mut fences) = (BTreeSet::new(), BTreeSet::new());
-    for key in keys {
-        match memcomparable::length(&key) {
-            Some(length) => drop(cuts.insert(key.slice(..length))),
-            None => {
-                fences.extend(around(&key));
-                cuts.insert(key);
-            }
-        }
-    }
-    if !fences.is_empty() && holds_records(&store.engine().snapshot(), &region.range) {
-        cuts.extend(fences.into_iter().take(MAX_SPLIT_KEYS.saturating_sub(cuts.len())));
-    }
+    let view = store.engine().snapshot();
+    let boundary = |key: Bytes| {
+        extended_key(&key).filter(|encoded| !is_raw_prefix(&view, encoded)).unwrap_or(key)
+    };
+    let cuts: BTreeSet<_> = keys.into_iter().map(boundary).collect();
     cuts.into_iter().filter(|cut| cut != region.range.start() && region.contains(cut)).collect()
 }
 
-/// Memcomparable forms just below and just above the raw keys that begin like this one.
-fn around(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
-    let prefix = &key[..key.len().min(RAW_PREFIX_BYTES)];
-    let mut shorter =
-        (0..=prefix.len()).rev().map(|length| memcomparable::encode(&prefix[..length]));
-    let below = shorter.find(|form| &form[..] < key);
-    let last = prefix.iter().rposition(|byte| *byte != 0xff);
-    let above =
-        last.map(|last| memcomparable::encode(&[&prefix[..last], &[prefix[last] + 1]].concat()));
-    below.into_iter().chain(above)
-}
-
-/// Checks that a region may be cut at stored keys that somebody has named.
-///
-/// # Errors
-/// When one of them would part a key of transactions from its versions.
-pub fn check_cuts(region: RegionId, keys: &[Bytes]) -> Result<(), RequestError> {
-    let has_version =
-        |key: &&Bytes| memcomparable::length(key).is_some_and(|length| length < key.len());
-    keys.iter().find(has_version).map_or(Ok(()), |key| {
-        let reason = format!("{} lies among the versions of a transaction's key", display_key(key));
-        Err(RequestError::Split { region, reason })
+/// Checks that no boundary would separate a transactional key from its versions.
+fn check_cuts(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
+    let view = store.engine().snapshot();
+    let separates = |key: &&Bytes| extended_key(key).is_some_and(|of| !is_raw_prefix(&view, &of));
+    keys.iter().find(separates).map_or(Ok(()), |key| {
+        Err(format!("{} lies among the versions of a transaction's key", display_key(key)))
     })
 }
 
 /// Checks that an operator has not named raw keys to cut a region that holds only those of transactions.
 ///
 /// # Errors
-/// When that is so. Published clients would fail on the region's new bounds.
+/// When that is so. A raw key need not divide the keys of transactions where the operator means it to.
 pub fn check_kind(
     store: &StoreHandle,
     region: &Region,
@@ -76,10 +75,8 @@ pub fn check_kind(
     let Some(raw) = keys.iter().find(|key| memcomparable::length(key).is_none()) else {
         return Ok(());
     };
-    let (view, (start, end)) = (store.engine().snapshot(), bounds(&region.range));
-    let mut raw_keys = view.iter_briefly(Cf::Default, start, end);
-    raw_keys.seek_to_first();
-    if raw_keys.valid().unwrap_or(true) || !holds_records(&view, &region.range) {
+    let view = store.engine().snapshot();
+    if holds_raw_keys(&view, &region.range) || !holds_records(&view, &region.range) {
         return Ok(());
     }
     let reason = format!(
@@ -100,11 +97,76 @@ impl Storage {
         epoch: Epoch,
         keys: Vec<Bytes>,
     ) -> Result<Vec<Region>, StorageError> {
-        check_cuts(region, &keys)?;
+        let ids = |region, count| self.shared.cluster.split_ids(region, count);
+        self.split_with(region, epoch, keys, ids).await
+    }
+
+    /// The same with ids for the new regions from `ids`. Every split of a region with data goes through here.
+    ///
+    /// # Errors
+    /// As above, and [`RequestError::Undetermined`] when only some of many keys have become boundaries.
+    pub async fn split_with<'a>(
+        &self,
+        region: RegionId,
+        mut epoch: Epoch,
+        mut keys: Vec<Bytes>,
+        ids: impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync,
+    ) -> Result<Vec<Region>, StorageError> {
+        keys.sort_unstable();
+        keys.dedup();
+        if keys.len() > MAX_SPLIT_REQUEST_KEYS {
+            return Err(StorageError::Refused(format!(
+                "{} keys to split at: give at most {MAX_SPLIT_REQUEST_KEYS}",
+                keys.len()
+            )));
+        }
+        if keys.len() > MAX_SPLIT_KEYS {
+            // No command is proposed if a later one would be refused.
+            let view = self.view(self.target(Some(&context_of(region, epoch)))?).await?;
+            keys.iter().try_for_each(|key| check_key(view.descriptor(), key))?;
+            check_cuts(self.store(), &keys)
+                .map_err(|reason| RequestError::Split { region, reason })?;
+        }
+        let mut regions = Vec::new();
+        loop {
+            let rest = keys.split_off(keys.len().min(MAX_SPLIT_KEYS));
+            match self.split_once(region, epoch, keys, &ids).await {
+                Ok(parts) => regions.extend(parts),
+                Err(error) if regions.is_empty() => return Err(error),
+                Err(_) => return Err(RequestError::Undetermined(region).into()),
+            }
+            // The last part keeps the region's id and its leader, and has the rest of the keys.
+            match regions.pop_if(|_| !rest.is_empty()) {
+                Some(last) => (epoch, keys) = (last.epoch, rest),
+                None => return Ok(regions),
+            }
+        }
+    }
+
+    async fn split_once<'a>(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        keys: Vec<Bytes>,
+        ids: &(impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync),
+    ) -> Result<Vec<Region>, StorageError> {
+        let extended: Vec<_> = keys.iter().filter_map(extended_key).collect();
+        // No transaction gives one of these keys its first record between the check and the split.
+        let _latches = self.hold_latches(&extended).await;
+        let target = self.target(Some(&context_of(region, epoch)))?;
+        let checked = keys.clone();
         let ids = async |region: &Region, count| {
-            self.shared.cluster.split_ids(region.clone(), count).await
+            // A split that will be refused uses up no ids.
+            check_cuts(self.store(), &checked)?;
+            let ids = ids(region.clone(), count).await?;
+            if !extended.is_empty() {
+                // After a linearizable read, the engine has the writes of earlier leaders.
+                self.view(target).await.map_err(|error| self.region_error(error).message)?;
+                check_cuts(self.store(), &checked)?;
+            }
+            Ok(ids)
         };
-        Ok(self.shared.store.split(region, epoch, keys, ids).await?)
+        Ok(self.store().split(region, epoch, keys, ids).await?)
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
-use esker_model::memcomparable::encode;
+use esker_model::memcomparable::{encode, first_key_from};
 
 use crate::error::ClientError;
 use crate::kv::{At, Fence, KvClient, RegionRequest, Route, after};
@@ -63,48 +63,5 @@ impl Walk {
             true => bound.filter(|_| !self.cursor.is_empty()).cloned(),
             false => bound.map(|_| encode(&self.cursor)),
         };
-    }
-}
-
-/// The least key whose memcomparable form is not below `bound`.
-fn first_key_from(bound: &[u8]) -> Bytes {
-    let mut key = Vec::with_capacity(bound.len());
-    let mut rest = bound;
-    while let Some((group, [0xff, more @ ..])) = rest.split_at_checked(8) {
-        key.extend_from_slice(group);
-        rest = more;
-    }
-    // Zeros at the end of the last group may be padding, or bytes of the key.
-    let group = &rest[..rest.len().min(8)];
-    key.extend_from_slice(
-        &group[..group.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)],
-    );
-    while encode(&key)[..] < *bound {
-        key.push(0);
-    }
-    key.into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn any_bound_divides_the_keys_where_it_divides_their_forms() {
-        let mut keys = vec![Vec::new()];
-        for stem in [&b""[..], b"a", b"abcdefg", b"abcdefgh", b"abcdefghi", b"\xff"] {
-            for zeros in 0..11 {
-                let key = [stem, &vec![0; zeros]].concat();
-                keys.extend([[&key[..], b"\x01"].concat(), [&key[..], b"\xfa"].concat(), key]);
-            }
-        }
-        let forms = keys.iter().map(|key| encode(key).to_vec());
-        let longer = keys.iter().map(|key| [&encode(key)[..], b"\0"].concat());
-        for bound in keys.iter().cloned().chain(forms).chain(longer) {
-            let first = first_key_from(&bound);
-            for key in &keys {
-                assert_eq!(key[..] >= first[..], encode(key)[..] >= bound[..], "{bound:?} {key:?}");
-            }
-        }
     }
 }

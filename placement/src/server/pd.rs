@@ -12,6 +12,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::headers::{RequestWithHeader, ResponseWithHeader};
+use super::lookup::Client;
 use super::{
     MIN_STREAM_LIFE, Refusal, Shared, gc, global_config, regions, splits, stores, streams,
     timestamps,
@@ -269,35 +270,41 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetRegionRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
-        self.unary(request, regions::get_region).await
+        let client = Client::of(&request);
+        self.unary(request, |lead, request| regions::get_region(lead, request, client)).await
     }
 
     async fn get_prev_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
-        self.unary(request, regions::get_prev_region).await
+        let client = Client::of(&request);
+        self.unary(request, |lead, request| regions::get_prev_region(lead, request, client)).await
     }
 
     async fn get_region_by_id(
         &self,
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
-        self.unary(request, regions::get_region_by_id).await
+        let client = Client::of(&request);
+        self.unary(request, |lead, request| regions::get_region_by_id(lead, request, client)).await
     }
 
     async fn scan_regions(
         &self,
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> Result<Response<pdpb::ScanRegionsResponse>, Status> {
-        self.unary(request, regions::scan_regions).await
+        let client = Client::of(&request);
+        self.unary(request, |lead, request| regions::scan_regions(lead, request, client)).await
     }
 
     async fn batch_scan_regions(
         &self,
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> Result<Response<pdpb::BatchScanRegionsResponse>, Status> {
-        self.unary(request, regions::batch_scan_regions).await
+        let client = Client::of(&request);
+        self.unary(request, |lead, request| regions::batch_scan_regions(lead, request, client))
+            .await
     }
 
     async fn ask_split(

@@ -11,6 +11,7 @@ use esker_model::{KeyRange, Region, RegionId, RegionReport};
 use esker_rpc::convert::{bound, down_messages, pending_messages};
 use esker_rpc::proto::pdpb;
 
+use super::lookup::{Client, View};
 use super::{Refusal, checks, convert, stores};
 use crate::cluster::Cluster;
 use crate::lead::{Lead, PATIENCE};
@@ -80,10 +81,12 @@ fn found(report: &RegionReport) -> pdpb::GetRegionResponse {
 pub async fn get_region(
     lead: Arc<Lead>,
     request: pdpb::GetRegionRequest,
+    client: Client,
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&lead)?;
     let key = request.region_key;
-    let report = look_until(&lead, PATIENCE, |cluster| cluster.region_of(&key).cloned())
+    let view = client.view_of_key(&key);
+    let report = look_until(&lead, PATIENCE, |cluster| view.show(cluster.region_of(&key)?))
         .await
         .ok_or_else(|| not_found(&format!("key {}", esker_rpc::display_key(&key))))?;
     Ok(found(&report))
@@ -93,31 +96,30 @@ pub async fn get_region(
 pub async fn get_prev_region(
     lead: Arc<Lead>,
     request: pdpb::GetRegionRequest,
+    client: Client,
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&lead)?;
     let key = request.region_key;
-    let report = look_until(&lead, PATIENCE, |cluster| {
-        let holder = cluster.region_of(&key)?;
-        if holder.region.range.start().is_empty() {
-            return Some(None);
-        }
-        cluster.region_before(&key).cloned().map(Some)
-    })
-    .await
-    .ok_or_else(|| not_found(&format!("the region before key {}", esker_rpc::display_key(&key))))?;
+    let view = client.view_of_key(&key);
+    let report =
+        look_until(&lead, PATIENCE, |cluster| view.previous(cluster, &key)).await.ok_or_else(
+            || not_found(&format!("the region before key {}", esker_rpc::display_key(&key))),
+        )?;
     Ok(report.as_deref().map(found).unwrap_or_default())
 }
 
 pub async fn get_region_by_id(
     lead: Arc<Lead>,
     request: pdpb::GetRegionByIdRequest,
+    client: Client,
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&lead)?;
     let id = RegionId(request.region_id);
     let report = look_until(&lead, UNKNOWN_ID_PATIENCE, |cluster| cluster.region(id).cloned())
         .await
         .ok_or_else(|| not_found(&format!("region {id}")))?;
-    Ok(found(&report))
+    // A client that decodes boundaries never learns the id of a region that its view leaves out.
+    Ok(found(&client.view_without_key().show(&report).unwrap_or(report)))
 }
 
 /// A limit from the wire. Zero and less mean all. One region more than an answer holds shows that there are
@@ -133,14 +135,15 @@ fn limit_of(limit: i32) -> usize {
 /// than one answer holds: a caller takes fewer regions than it has asked for to be all.
 async fn scan(
     lead: &Lead,
+    view: View,
     ranges: &[KeyRange],
     limit: usize,
 ) -> Result<Vec<Arc<RegionReport>>, Refusal> {
     let whole =
-        look_until(lead, PATIENCE, |cluster| cluster.regions_in(ranges, limit, true).ok()).await;
+        look_until(lead, PATIENCE, |cluster| view.scan(cluster, ranges, limit, true).ok()).await;
     let found = match whole {
         Some(whole) => whole,
-        None => lead.cluster.read().regions_in(ranges, limit, false).unwrap_or_default(),
+        None => view.scan(&lead.cluster.read(), ranges, limit, false).unwrap_or_default(),
     };
     if found.len() > MAX_SCAN {
         let why = format!(
@@ -155,13 +158,15 @@ async fn scan(
 pub async fn scan_regions(
     lead: Arc<Lead>,
     request: pdpb::ScanRegionsRequest,
+    client: Client,
 ) -> Result<pdpb::ScanRegionsResponse, Refusal> {
     bootstrapped(&lead)?;
     let Ok(range) = KeyRange::new(request.start_key, bound(request.end_key)) else {
         // An empty range holds no region. Clients do ask for one.
         return Ok(pdpb::ScanRegionsResponse::default());
     };
-    let reports = scan(&lead, &[range], limit_of(request.limit)).await?;
+    let view = client.view_of_scan(range.start());
+    let reports = scan(&lead, view, &[range], limit_of(request.limit)).await?;
     Ok(pdpb::ScanRegionsResponse {
         region_metas: reports.iter().map(|report| (&report.region).into()).collect(),
         leaders: reports.iter().map(|report| report.leader.into()).collect(),
@@ -173,6 +178,7 @@ pub async fn scan_regions(
 pub async fn batch_scan_regions(
     lead: Arc<Lead>,
     request: pdpb::BatchScanRegionsRequest,
+    client: Client,
 ) -> Result<pdpb::BatchScanRegionsResponse, Refusal> {
     bootstrapped(&lead)?;
     if request.ranges.len() > MAX_RANGES {
@@ -192,10 +198,11 @@ pub async fn batch_scan_regions(
         return Err(Refusal::invalid("the ranges overlap or are not in key order"));
     }
     let limit = limit_of(request.limit);
-    let reports = scan(&lead, &ranges, limit).await?;
+    let view = client.view_of_scan(ranges.first().map_or(&[], |first| first.start()));
+    let reports = scan(&lead, view, &ranges, limit).await?;
     if request.contain_all_key_range {
         let cluster = lead.cluster.read();
-        if let Err(gap) = cluster.regions_in(&ranges, limit, true) {
+        if let Err(gap) = view.scan(&cluster, &ranges, limit, true) {
             return Err(Refusal::header(
                 pdpb::ErrorType::RegionsNotContainAllKeyRange,
                 gap.to_string(),

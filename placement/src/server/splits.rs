@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS};
+use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
 use esker_model::{RegionId, RegionReport};
 use esker_rpc::proto::pdpb;
 use tokio::time::Instant;
@@ -26,8 +26,6 @@ const LOOK_AGAIN: Duration = Duration::from_millis(5);
 /// How long a request waits for its regions to be cut: less than the three seconds after which published
 /// clients give up. They ask again for what is not done.
 const CUT_WITHIN: Duration = Duration::from_secs(2);
-/// Keys at which one request has regions cut.
-pub const MAX_KEYS: usize = 1_024;
 
 /// The keys at which no region begins, each with the region that reaches over it if that is known.
 fn uncut(cluster: &Cluster, keys: &[Bytes]) -> Vec<(Bytes, Option<Arc<RegionReport>>)> {
@@ -58,17 +56,23 @@ pub async fn cut(lead: &Lead, keys: Vec<Bytes>, within: Duration) -> Result<Vec<
                 keys.push(key);
             }
         }
+        let mut asked = Vec::new();
         for (report, keys) in regions.into_values() {
+            asked.extend(keys.iter().cloned());
             lead.ask_split(&report, keys);
         }
+        asked.sort_unstable();
         // Waits until the map has the cuts, or until it is time to ask again. A report of some other
         // region is no reason to ask again.
         let again = deadline.min(now + ASK_AGAIN);
         loop {
             changes.mark_unchanged();
-            left = uncut(&lead.cluster.read(), &left).into_iter().map(|(key, _)| key).collect();
-            if left.is_empty() {
-                return Ok(left);
+            let missing = uncut(&lead.cluster.read(), &left);
+            let is_next = |(key, holder): &(Bytes, Option<_>)| {
+                holder.is_some() && asked.binary_search(key).is_err()
+            };
+            if missing.iter().all(is_next) {
+                break;
             }
             tokio::select! {
                 changed = tokio::time::timeout_at(again, changes.changed()) => {
@@ -85,9 +89,11 @@ pub async fn cut(lead: &Lead, keys: Vec<Bytes>, within: Duration) -> Result<Vec<
 
 /// Keys at which regions can be cut, in ascending order and each once.
 pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
-    if keys.is_empty() || keys.len() > MAX_KEYS {
+    if keys.is_empty() || keys.len() > MAX_SPLIT_REQUEST_KEYS {
         let count = keys.len();
-        return Err(Refusal::invalid(format!("{count} keys to split at: give 1 to {MAX_KEYS}")));
+        return Err(Refusal::invalid(format!(
+            "{count} keys to split at: give 1 to {MAX_SPLIT_REQUEST_KEYS}"
+        )));
     }
     // Every key that can be stored is below, and the region from there on is empty for ever.
     let is_key = |key: &Bytes| !key.is_empty() && **key < KEYS_TOP[..];
@@ -115,7 +121,7 @@ pub async fn cut_regions(lead: &Lead, keys: Vec<Bytes>) -> Result<Cut, Refusal> 
     let left = cut(lead, keys.clone(), CUT_WITHIN).await?;
     let done = (keys.len() - left.len()) * 100 / keys.len();
     let cluster = lead.cluster.read();
-    let regions = keys.iter().filter(|key| !left.contains(key));
+    let regions = keys.iter().filter(|key| left.binary_search(key).is_err());
     let regions = regions.filter_map(|key| cluster.regions.by_key(key));
     let regions = regions.map(|report| report.region.id).collect();
     Ok(Cut { percentage: done as u64, regions })

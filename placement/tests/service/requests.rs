@@ -129,7 +129,7 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
         split_keys,
         ..Default::default()
     };
-    for keys in [Vec::new(), vec![Bytes::new()], vec!["k".into(); 1_025]] {
+    for keys in [Vec::new(), vec![Bytes::new()], vec!["k".into(); 4_097]] {
         let refused = pd.client.split_regions(at(keys)).await.unwrap().into_inner();
         let (kind, _) = error_of(&refused.header).expect("an error");
         assert_eq!(kind, pdpb::ErrorType::InvalidValue);

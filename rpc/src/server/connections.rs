@@ -117,6 +117,8 @@ pub(super) struct Connection {
     pub(super) room: Arc<ConnectionRoom>,
     /// For the requests that come by it.
     pub(super) requests: Arc<RequestShare>,
+    /// For the lookups of regions that come by it.
+    pub(super) lookups: Arc<crate::boundaries::LookupHistory>,
 }
 
 impl Connection {
@@ -268,6 +270,7 @@ impl Connections {
             writer: AtomicWaker::new(),
             room: Arc::default(),
             requests: Arc::default(),
+            lookups: Arc::default(),
         });
         register.open.insert(number, Arc::clone(&connection));
         register.staying += 1;

@@ -275,8 +275,8 @@ impl RuleView {
         let replicas: Vec<_> = self.replicas.iter().map(part).collect();
         vec![
             self.name.clone(),
-            self.start_key.bound(),
-            self.end_key.bound(),
+            self.start_key.region_bound(),
+            self.end_key.region_bound(),
             replicas.join(", "),
             or_none(self.isolation.as_deref().unwrap_or_default()),
             or_none(&self.leaders),
@@ -289,7 +289,7 @@ impl ChosenView {
         let ChosenView { voters, learners, witnesses, .. } = *self;
         let counts = ReplicaCounts { voters, learners, witnesses };
         let none = || "-".to_owned();
-        let (start, end) = (self.start_key.bound(), self.end_key.bound());
+        let (start, end) = (self.start_key.region_bound(), self.end_key.region_bound());
         vec!["(by hand)".to_owned(), start, end, counts.to_string(), none(), none()]
     }
 }

@@ -95,6 +95,7 @@ impl Read for Scan {
                 }
                 *next += 1;
                 if let Some(range) = shape.range(&range.start_key, &range.end_key)? {
+                    let range = shape.layout.clip(range, view.descriptor());
                     let begun = Walk::begin(view, shape.cf, range, shape.direction, turn.manner())?;
                     *walk = begun.map(|begun| (begun, found.len()));
                 }

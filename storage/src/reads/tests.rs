@@ -54,6 +54,10 @@ impl Cluster for Nowhere {
         nobody()
     }
 
+    fn locate(&self, _: bytes::Bytes, _: bool) -> Asked<'_, (Region, esker_model::StoreId)> {
+        nobody()
+    }
+
     fn timestamp(&self) -> Asked<'_, esker_model::Timestamp> {
         nobody()
     }

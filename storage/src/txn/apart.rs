@@ -14,8 +14,10 @@ use esker_engine::Cf;
 use esker_model::{Timestamp, memcomparable};
 use esker_raftstore::raw_value::StoredValue;
 use esker_rpc::display_key;
+use tokio::sync::oneshot;
 
 use super::key::Key;
+use super::latches;
 use super::reader::{Outcome, Reader};
 use crate::keys::KeyLayout;
 use crate::{Storage, StorageError};
@@ -80,6 +82,24 @@ pub(super) fn check_delete(
 }
 
 impl Storage {
+    /// Keeps commands of transactions off these encoded keys until the result is dropped.
+    pub(crate) async fn hold_latches(&self, keys: &[Bytes]) -> Option<oneshot::Sender<()>> {
+        if keys.is_empty() {
+            return None;
+        }
+        let hashes = keys.iter().map(|key| latches::hash(key)).collect();
+        let ((acquired, is_acquired), (release, released)) =
+            (oneshot::channel(), oneshot::channel());
+        let transactions = self.shared.transactions.clone();
+        // A wait for latches must run to its end, and the caller may be cancelled.
+        tokio::spawn(async move {
+            let _held = transactions.scheduler.latches.acquire(hashes).await;
+            let _ = acquired.send(());
+            let _ = released.await;
+        });
+        is_acquired.await.ok().map(|()| release)
+    }
+
     /// Checks that no transaction has locked these keys of a raw request, or given them a value.
     pub(crate) fn check_raw_keys<'a>(
         &self,

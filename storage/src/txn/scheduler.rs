@@ -39,7 +39,7 @@ const FEW_KEYS: usize = 64;
 const LOOK_AFTER: Duration = Duration::from_millis(250);
 
 pub(super) struct Scheduler {
-    latches: Latches,
+    pub latches: Latches,
     under_way: Arc<Semaphore>,
 }
 

@@ -45,19 +45,51 @@ fn no_cut_lies_among_the_versions_of_a_key() {
 }
 
 #[test]
-fn raw_keys_that_are_cut_beside_transactions_get_regions_of_their_own() {
+fn raw_keys_that_extend_an_encoded_key_are_split_unless_that_key_has_records() {
     let (c, s) = Stores::one();
-    let (storage, raw) = (c.storage(1), keys(&["chunks/1", "chunks/2"]));
-    assert_eq!(cuts(storage.store(), &s.region, raw.clone()), raw);
-    c.commit(&[put("a", "1"), put("z", "1")]);
-    let fenced = cuts(storage.store(), &s.region, raw.clone());
-    assert_eq!(fenced[1..3], raw);
-    c.run(storage.split_at(s.region.id, s.region.epoch, fenced)).unwrap();
-    let (a, z) = (c.at("a"), c.at("z"));
-    for bound in [a.region.range.end().unwrap(), z.region.range.start()] {
-        assert!(memcomparable::decode(bound).is_some(), "{bound:?}");
+    let storage = c.storage(1);
+    let raw = |name: &str, id: &str| {
+        Bytes::from([&memcomparable::encode(name.as_bytes()), id.as_bytes()].concat())
+    };
+    let split = |key| c.run(storage.split_at(s.region.id, s.region.epoch, vec![key]));
+    assert!(split(raw("orders", "2")).is_err(), "no raw key shows that this is not a version");
+    for key in [raw("orders", "1"), raw("orders", "2"), raw("users", "1"), raw("users", "2")] {
+        s.ok(RawPutRequest { key, ..raw_put("", 0) });
     }
-    assert_eq!([a.value("a", c.ts()), z.value("z", c.ts())], ["1", "1"]);
+    c.put("users", "1");
+    let found = cuts(storage.store(), &s.region, vec![raw("orders", "2"), raw("users", "2")]);
+    assert_eq!(found, [raw("orders", "2"), raw("users", "")]);
+    assert!(format!("{:?}", split(raw("users", "2"))).contains("among the versions"));
+    assert_eq!(split(raw("orders", "2")).unwrap().len(), 2);
+    assert_eq!(c.at("users").value("users", c.ts()), "1");
+}
+
+#[test]
+fn errors_show_transactions_boundaries_that_decode_and_raw_clients_the_stored_ones() {
+    let (c, whole) = Stores::one();
+    let at = keys(&["projects/1", "projects/2"]);
+    c.run(c.storage(1).split_at(whole.region.id, whole.region.epoch, at)).unwrap();
+    let rounded = memcomparable::encode(b"projects");
+    let start = |error: Option<esker_rpc::proto::errorpb::EpochNotMatch>| {
+        let current = error.unwrap().current_regions;
+        current.into_iter().find(|region| region.id == whole.region.id.0).unwrap().start_key
+    };
+    assert_eq!(start(whole.refuses(get("z", c.ts())).epoch_not_match), rounded);
+    assert_eq!(start(whole.refuses(raw_put("z", 0)).epoch_not_match), "projects/2");
+    assert_eq!(c.at("a").refuses(get("z", c.ts())).key_not_in_region.unwrap().end_key, rounded);
+}
+
+#[test]
+fn one_request_splits_at_more_keys_than_one_command_takes() {
+    let (_c, s) = Stores::one();
+    let key = |number: usize| bytes(&format!("k{number:04}"));
+    let request = |count| SplitRegionRequest {
+        split_keys: (0..count).rev().map(key).collect(),
+        ..Default::default()
+    };
+    let regions = s.ok(request(520)).regions;
+    let ends = regions.iter().map(|region| memcomparable::decode(&region.end_key).map(Bytes::from));
+    assert!(ends.eq((0..520).map(|number| Some(key(number))).chain([None])));
 }
 
 #[test]

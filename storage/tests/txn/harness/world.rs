@@ -230,6 +230,10 @@ impl Cluster for Link {
         Box::pin(ready(Ok((0..count).map(new).collect())))
     }
 
+    fn locate(&self, _: bytes::Bytes, _: bool) -> Asked<'_, (Region, StoreId)> {
+        Box::pin(ready(Err("this placement keeps no map of the regions".into())))
+    }
+
     fn timestamp(&self) -> Asked<'_, Timestamp> {
         let ts = self.world.placement().map(|()| Timestamp(self.world.timestamp()));
         let delay = self.world.delay.lock().take();

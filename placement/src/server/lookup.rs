@@ -1,0 +1,133 @@
+//! Whether a lookup is answered with stored or with rounded boundaries, and which regions it then finds.
+//!
+//! A lookup does not say which kind of client sends it. A client that decodes boundaries always asks for encoded
+//! keys, so such a lookup gets [`rounded`] regions. That is safe for a raw client as well.
+
+use std::sync::Arc;
+
+use esker_model::memcomparable::{ceiling, is_encoded};
+use esker_model::{KeyRange, RegionReport};
+use esker_rpc::boundaries::{LookupHistory, OWN_CLIENT, rounded};
+use esker_rpc::server::lookup_history;
+use tonic::Request;
+
+use super::PASSED_ON;
+use super::headers::RequestWithHeader;
+use crate::cluster::Cluster;
+use crate::map::Gap;
+
+const JAVA_AGENT: &str = "grpc-java";
+/// The gRPC libraries of the published clients, each of which uses a connection for one kind of key.
+const SINGLE_KIND_AGENTS: [&str; 3] = ["grpc-go/", JAVA_AGENT, "tonic/"];
+
+/// What is known of the client that looks up regions.
+pub struct Client {
+    is_own: bool,
+    is_java: bool,
+    has_single_kind: bool,
+    history: Arc<LookupHistory>,
+}
+
+impl Client {
+    pub(super) fn of(request: &Request<impl RequestWithHeader>) -> Client {
+        let (header, metadata) = (request.get_ref().header(), request.metadata());
+        let agent = metadata.get("user-agent").and_then(|agent| agent.to_str().ok()).unwrap_or("");
+        // Another member forwards the lookups of many clients on one connection.
+        let history =
+            lookup_history(request.extensions()).filter(|_| !metadata.contains_key(PASSED_ON));
+        Client {
+            is_own: header.is_some_and(|header| header.caller_component == OWN_CLIENT),
+            is_java: agent.contains(JAVA_AGENT),
+            has_single_kind: SINGLE_KIND_AGENTS.iter().any(|name| agent.contains(name)),
+            history: history.unwrap_or_default(),
+        }
+    }
+
+    /// The view for a lookup of one key.
+    pub fn view_of_key(&self, key: &[u8]) -> View {
+        self.history.record(key);
+        // A client that is known to be raw needs no relay, which stores of older releases lack. And client-go
+        // could not use a rounded region while it has cached a later version of the overlapped neighbor.
+        self.view(is_encoded(key) && !(self.has_single_kind && self.history.has_raw()))
+    }
+
+    /// The view for a scan from `start`. Some clients leave an empty key as it is.
+    pub fn view_of_scan(&self, start: &[u8]) -> View {
+        if start.is_empty() { self.view_without_key() } else { self.view_of_key(start) }
+    }
+
+    /// The view for a lookup that names no key.
+    pub fn view_without_key(&self) -> View {
+        self.view(self.history.is_all_encoded())
+    }
+
+    fn view(&self, may_decode: bool) -> View {
+        if may_decode && !self.is_own {
+            View::Rounded { marks_leader_only: self.is_java }
+        } else {
+            View::Stored
+        }
+    }
+}
+
+/// The regions that a client is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum View {
+    /// All, as they are stored.
+    Stored,
+    /// Those that can hold an encoded key, with boundaries that decode.
+    Rounded { marks_leader_only: bool },
+}
+
+impl View {
+    /// A region in this view; `None` if the view leaves it out.
+    pub fn show(self, report: &Arc<RegionReport>) -> Option<Arc<RegionReport>> {
+        let View::Rounded { marks_leader_only } = self else { return Some(Arc::clone(report)) };
+        let region = rounded(&report.region, marks_leader_only.then_some(report.leader.store))?;
+        if region.range == report.region.range {
+            return Some(Arc::clone(report));
+        }
+        let leader = region.peer(report.leader.id).copied().unwrap_or(report.leader);
+        let region = region.into_owned();
+        Some(Arc::new(RegionReport { region, leader, ..RegionReport::clone(report) }))
+    }
+
+    /// The region before the one that holds `key`, or `Some(None)` before the first. `None` while a region is
+    /// unknown.
+    pub fn previous(self, cluster: &Cluster, key: &[u8]) -> Option<Option<Arc<RegionReport>>> {
+        let mut report = cluster.region_of(key)?;
+        while !report.region.range.start().is_empty() {
+            report = cluster.region_before(report.region.range.start())?;
+            if let Some(shown) = self.show(report) {
+                return Some(Some(shown));
+            }
+        }
+        Some(None)
+    }
+
+    /// As [`Cluster::regions_in`]. Regions that the view leaves out do not count toward the limit.
+    pub fn scan(
+        self,
+        cluster: &Cluster,
+        ranges: &[KeyRange],
+        limit: usize,
+        need_all: bool,
+    ) -> Result<Vec<Arc<RegionReport>>, Gap> {
+        if self == View::Stored {
+            return cluster.regions_in(ranges, limit, need_all);
+        }
+        let mut found: Vec<Arc<RegionReport>> = Vec::new();
+        for range in ranges {
+            let from = |key: &[u8]| KeyRange::new(ceiling(key), range.end().cloned()).ok();
+            let mut rest = from(range.start());
+            while let Some(range) = rest.filter(|_| found.len() < limit) {
+                let Some(next) = cluster.regions_in(&[range], 1, need_all)?.pop() else { break };
+                if found.last().is_none_or(|last| last.region.id != next.region.id) {
+                    found.extend(self.show(&next));
+                }
+                rest = next.region.range.end().and_then(|end| from(end));
+            }
+        }
+        Ok(found)
+    }
+}

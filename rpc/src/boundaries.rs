@@ -1,0 +1,189 @@
+//! Region boundaries as clients see them. `docs/keys.md` explains the whole.
+//!
+//! A stored boundary is any byte string. Clients of transactions and of keyspaces decode every boundary that
+//! they get as a memcomparable key. They get regions from [`rounded`] alone, which rounds each boundary up to the
+//! next encoded key. That assigns every encoded key to the same region as the stored boundary does.
+//!
+//! Placement can only infer from a lookup's key which kind of client asks, so a raw client may get a rounded
+//! region too. Rounding does move raw keys. So a rounded region is marked in a field that every client sends
+//! back, the role of its peers, and the store recognizes the request by it: see [`Route`].
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use esker_model::memcomparable::{ceiling, is_encoded};
+use esker_model::{KeyRange, Peer, Region, Role, StoreId};
+
+use crate::procedures::{Reply, Request, with_procedures};
+use crate::proto::kvrpcpb::Context;
+use crate::proto::{errorpb, metapb};
+
+/// The `caller_component` of Esker's own client, which handles stored boundaries and always gets them.
+pub const OWN_CLIENT: &str = "esker";
+
+/// Whether every client can decode the boundaries of a range as they are stored.
+pub fn is_decodable(range: &KeyRange) -> bool {
+    (range.start().is_empty() || is_encoded(range.start()))
+        && range.end().is_none_or(|end| is_encoded(end))
+}
+
+/// A region as clients that decode boundaries see it; `None` if it can hold no encoded key.
+///
+/// With `mark_only`, the peers on other stores keep their roles. client-java reads from followers only if their
+/// role is `Voter`.
+pub fn rounded(region: &Region, mark_only: Option<StoreId>) -> Option<Cow<'_, Region>> {
+    let stored = &region.range;
+    let range =
+        KeyRange::new(ceiling(stored.start()), stored.end().map(|end| ceiling(end))).ok()?;
+    if is_decodable(stored) {
+        return Some(Cow::Borrowed(region));
+    }
+    let range = if stored.start().is_empty() { range.spanning(stored) } else { range };
+    let is_marked = |peer: &Peer| mark_only.is_none_or(|store| store == peer.store);
+    let peers = region.peers.iter().map(|peer| if is_marked(peer) { marked(*peer) } else { *peer });
+    let peers = peers.collect();
+    Some(Cow::Owned(Region { range, peers, ..region.clone() }))
+}
+
+/// A peer of a rounded region. A voter gets another role that votes, which makes no difference to a client and
+/// which every release of Esker accepts.
+fn marked(peer: Peer) -> Peer {
+    let role = match peer.role {
+        Role::Voter | Role::DemotingVoter if !peer.witness => Role::IncomingVoter,
+        Role::IncomingVoter if !peer.witness => Role::DemotingVoter,
+        role => role,
+    };
+    Peer { role, ..peer }
+}
+
+/// Whether a region that a store has sent may be a rounded one.
+pub fn may_be_rounded(region: &Region) -> bool {
+    region.peers.iter().any(|peer| peer.role.is_joint()) && is_decodable(&region.range)
+}
+
+/// Which boundaries the sender of a request knows for its region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// The stored ones.
+    Stored,
+    /// Those of [`rounded`].
+    Rounded,
+    /// Either: the request names another epoch, in which its peer may really have had the marked role.
+    Unknown,
+}
+
+impl Route {
+    /// Whether a request's route can be anything but [`Route::Stored`]. It takes no look at the region.
+    pub fn may_be_rounded(context: &Context) -> bool {
+        context.peer.is_some_and(|peer| Role::from(peer.role()).is_joint())
+    }
+
+    /// The route of a request to a region, as the store has the region now.
+    pub fn of(context: &Context, region: &Region) -> Route {
+        let Some(asked) = context.peer.filter(|_| Route::may_be_rounded(context)) else {
+            return Route::Stored;
+        };
+        let epoch = context.region_epoch.unwrap_or_default();
+        if epoch.version == region.epoch.version && is_decodable(&region.range) {
+            return Route::Stored;
+        }
+        if epoch != region.epoch.into() {
+            return Route::Unknown;
+        }
+        match region.peers.iter().find(|peer| peer.id.0 == asked.id) {
+            Some(peer) if peer.role != asked.role().into() => Route::Rounded,
+            _ => Route::Stored,
+        }
+    }
+
+    /// Keeps the mark on a client's route when an error names another leader. Clients take that peer from the
+    /// error, or from their own list, where it may be unmarked. So a raw client is sent to placement instead.
+    pub fn keep_in(self, error: &mut errorpb::Error, is_raw: bool) {
+        let Some(errorpb::NotLeader { leader, .. }) = &mut error.not_leader else { return };
+        match self {
+            Route::Stored => {}
+            Route::Rounded if !is_raw => {
+                *leader = leader.and_then(|peer| Some(marked(peer.try_into().ok()?).into()));
+            }
+            Route::Rounded | Route::Unknown => *leader = None,
+        }
+    }
+}
+
+/// Rounds the regions of a response, and leaves out those that can hold no encoded key.
+fn round_all(regions: &mut Vec<metapb::Region>, store: StoreId) {
+    let stored = std::mem::take(regions).into_iter().filter_map(|one| Region::try_from(one).ok());
+    regions.extend(
+        stored.filter_map(|region| Some(metapb::Region::from(&*rounded(&region, Some(store))?))),
+    );
+}
+
+/// Rounds every boundary in a store's reply to a client that decodes boundaries.
+pub fn round_reply(reply: &mut Reply, store: StoreId) {
+    if let Reply::SplitRegion(response) = reply {
+        round_all(&mut response.regions, store);
+        response.left = response.regions.first().cloned().map(Box::new);
+        response.right = response.regions.last().cloned().map(Box::new);
+    }
+    let Some(error) = region_error(reply) else { return };
+    if let Some(mismatch) = &mut error.epoch_not_match {
+        round_all(&mut mismatch.current_regions, store);
+    }
+    if let Some(outside) = &mut error.key_not_in_region {
+        for bound in [&mut outside.start_key, &mut outside.end_key] {
+            if !bound.is_empty() {
+                *bound = ceiling(bound);
+            }
+        }
+    }
+}
+
+/// The kinds of keys that a connection has looked up in placement.
+#[derive(Debug, Default)]
+pub struct LookupHistory {
+    encoded: AtomicBool,
+    raw: AtomicBool,
+}
+
+impl LookupHistory {
+    /// Records the key of a lookup.
+    pub fn record(&self, key: &[u8]) {
+        let kind = if is_encoded(key) { &self.encoded } else { &self.raw };
+        kind.store(true, Relaxed);
+    }
+
+    /// Whether it has looked up a key that only a raw client sends.
+    pub fn has_raw(&self) -> bool {
+        self.raw.load(Relaxed)
+    }
+
+    /// Whether it has looked up keys, and all of them were encoded.
+    pub fn is_all_encoded(&self) -> bool {
+        self.encoded.load(Relaxed) && !self.has_raw()
+    }
+}
+
+/// The reply that refuses any request with a region error.
+pub fn refusal(request: &Request, error: errorpb::Error) -> Reply {
+    request.region_error()(error)
+}
+
+macro_rules! accessors {
+    ($($group:ident { $($name:ident($request:ident) -> $response:ident = $method:ident,)* })*) => {
+        /// The context of any request.
+        pub fn context(request: &Request) -> Option<&Context> {
+            match request {
+                $($(Request::$name(request) => request.context.as_ref(),)*)*
+            }
+        }
+
+        /// The region error of any reply.
+        pub fn region_error(reply: &mut Reply) -> Option<&mut errorpb::Error> {
+            match reply {
+                $($(Reply::$name(response) => response.region_error.as_deref_mut(),)*)*
+            }
+        }
+    };
+}
+
+with_procedures!(accessors);

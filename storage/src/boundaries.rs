@@ -1,0 +1,77 @@
+//! Every request passes here, so that its client gets boundaries that it can decode, and an answer for the
+//! boundaries that it knows. The rules are in `esker_rpc::boundaries`.
+
+use std::future::ready;
+
+use esker_model::{Region, RegionId};
+use esker_raftstore::RequestError;
+use esker_rpc::boundaries::{self, Route};
+use esker_rpc::service::{Answer, Caller, Reply, Request, unimplemented};
+
+use crate::Storage;
+use crate::error::for_habit;
+use crate::keys::KeyLayout;
+use crate::relay::{Relay, depends_on_boundaries};
+
+/// Whether the sender of a request decodes boundaries. All do but raw clients without a keyspace.
+fn decodes_boundaries(request: &Request) -> bool {
+    let is_raw = match request {
+        Request::SplitRegion(split) => split.is_raw_kv,
+        other => other.name().starts_with("Raw"),
+    };
+    !is_raw || KeyLayout::of(boundaries::context(request)) == KeyLayout::Memcomparable
+}
+
+impl Storage {
+    pub(crate) fn serve(&self, request: Request, caller: Caller) -> Answer {
+        let (name, decodes) = (request.name(), decodes_boundaries(&request));
+        let mut route = Route::Stored;
+        if let Some(context) = boundaries::context(&request).filter(|of| Route::may_be_rounded(of))
+            && self.target(Some(context)).is_ok()
+            && let Some(replica) = self.store().delegates().get(RegionId(context.region_id))
+        {
+            let region = replica.descriptor();
+            route = Route::of(context, &region);
+            if route != Route::Stored && !decodes && depends_on_boundaries(&request) {
+                let (Route::Rounded, Some(rounded)) = (route, boundaries::rounded(&region, None))
+                else {
+                    return outdated(&request, &region, &caller);
+                };
+                let (stored, rounded) = (Region::clone(&region), rounded.range.clone());
+                let relay = Relay::new(self.clone(), stored, rounded, caller.clone());
+                if relay.is_needed(&request) {
+                    // Only the region itself can recognize a repeated write.
+                    if context.write_tag.is_some() {
+                        return outdated(&request, &region, &caller);
+                    }
+                    return Box::pin(relay.run(request));
+                }
+            }
+        }
+        let answer = self.clone().answer(request, caller).unwrap_or_else(|| unimplemented(name));
+        if route == Route::Stored && !decodes {
+            return answer;
+        }
+        let store = self.store().store_id();
+        Box::pin(async move {
+            let mut answered = answer.await?;
+            if decodes {
+                boundaries::round_reply(&mut answered.reply, store);
+            }
+            if let Some(error) = boundaries::region_error(&mut answered.reply) {
+                route.keep_in(error, !decodes);
+            }
+            Ok(answered)
+        })
+    }
+}
+
+/// Tells a raw client the region as it is stored.
+fn outdated(request: &Request, region: &Region, caller: &Caller) -> Answer {
+    let error = RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] };
+    let reply = match boundaries::refusal(request, error.to_proto()) {
+        Reply::RawScan(scan) => for_habit(Ok(scan), caller.scans).map(Reply::RawScan),
+        reply => Ok(reply),
+    };
+    Box::pin(ready(reply.map(Into::into)))
+}
