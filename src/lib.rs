@@ -66,6 +66,7 @@ pub mod parts {
     pub use crate::server::known_stores::KnownStores;
     pub use crate::server::late::LateStore;
     pub use crate::server::link::ClusterLink;
+    pub use crate::server::lock_resolver::ClientResolver;
     pub use crate::server::member::{MemberState, first_region, member_of, store_config, store_of};
     pub use crate::server::newcomer::{FoundingService, LateMember};
     pub use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, RegionLeader};

@@ -15,6 +15,7 @@ pub mod heartbeats;
 pub mod known_stores;
 pub mod late;
 pub mod link;
+pub mod lock_resolver;
 pub mod member;
 mod membership;
 pub mod neighbours;

@@ -8,6 +8,8 @@ mod bugs;
 mod commands;
 #[path = "txn/faults.rs"]
 mod faults;
+#[path = "txn/gc.rs"]
+mod gc;
 #[path = "txn/methods.rs"]
 mod methods;
 #[path = "txn/sizes.rs"]

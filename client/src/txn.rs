@@ -121,12 +121,13 @@ pub struct TxnClient {
     background: Arc<background::Background>,
     /// The latest timestamp that placement has given to this client.
     latest: Arc<AtomicU64>,
+    holds: Arc<gc::holds::Holds>,
 }
 
 impl TxnClient {
     /// A client that reaches the stores as `kv` does, with its deadline for each request.
     pub fn new(kv: KvClient) -> Self {
-        TxnClient { kv, background: Arc::default(), latest: Arc::default() }
+        TxnClient { kv, background: Arc::default(), latest: Arc::default(), holds: Arc::default() }
     }
 
     /// The client that carries the requests.
@@ -144,6 +145,8 @@ impl TxnClient {
     /// Has placement get past a timestamp that is to be read at. That of a commit may be the one which placement
     /// hands out next, and another transaction could still commit at it.
     async fn pass(&self, at: Timestamp) -> Result<(), ClientError> {
+        // The snapshot may have been made outside of a runtime.
+        self.holds.ensure_reported(self.kv.placement());
         if at.0 > self.latest.load(Relaxed) && at != Timestamp::MAX {
             Box::pin(self.timestamp()).await?;
         }

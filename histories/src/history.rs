@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
+use bytes::Bytes;
 use esker_model::Timestamp;
 
 use crate::workload::Workload;
@@ -153,6 +155,10 @@ pub struct History {
     pub(crate) newest: Timestamp,
     /// The greatest safe point that anybody has asked for.
     pub(crate) safe_point: Timestamp,
+    /// For how long the cluster keeps versions, if it collects by itself within the run.
+    pub gc_life_time: Option<Duration>,
+    /// Secondary keys that were left locked on purpose, with the commit of their primary.
+    pub abandoned: Vec<(Bytes, Timestamp)>,
     /// Transactions that set out to append.
     pub(crate) appends: u64,
     now: Moment,
@@ -160,6 +166,16 @@ pub struct History {
 }
 
 impl History {
+    /// To be called before a safe point is asked for.
+    pub fn note_safe_point(&mut self, point: Timestamp) {
+        self.safe_point = self.safe_point.max(point);
+    }
+
+    /// The greatest safe point that anybody has asked for.
+    pub fn requested_safe_point(&self) -> Timestamp {
+        self.safe_point
+    }
+
     /// A moment after all that were returned before.
     pub fn now(&mut self) -> Moment {
         self.now += 1;

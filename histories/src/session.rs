@@ -73,10 +73,7 @@ impl Session {
     /// Collects garbage up to the end of its last collection. So the caller's pause between two of
     /// them is how far the safe point is behind. Returns a line that says what happened.
     pub async fn collect(&mut self) -> String {
-        {
-            let mut history = self.history.lock();
-            history.safe_point = history.safe_point.max(self.safe_point.unwrap_or_default());
-        }
+        self.history.lock().note_safe_point(self.safe_point.unwrap_or_default());
         let line = match self.safe_point {
             None => "nothing to collect".to_owned(),
             Some(safe_point) => match self.client.gc(safe_point).await {
@@ -171,7 +168,9 @@ impl Session {
         let way = [Way::Gets, Way::Batch, Way::Scan][self.rng.random_range(0..ways)];
         let keys = workload.keys_after(self.history.lock().appends);
         let read = self.read(self.record(workload, began, at), &snapshot, &keys, way).await;
-        if let Err(refused @ ClientError::TxnRefused { .. }) = &read {
+        if let Err(refused @ ClientError::TxnRefused { .. }) = &read
+            && !self.has_expired(at).await?
+        {
             let mut history = self.history.lock();
             if at >= history.safe_point {
                 history.nonsense.push(format!("a read at {at} is not too old: {refused}"));
@@ -180,6 +179,13 @@ impl Session {
         let line = read?;
         self.count(format!("snapshots read {place}"));
         Ok(format!("{line} ({way:?} {place})"))
+    }
+
+    /// Whether automatic collection may have passed a timestamp.
+    async fn has_expired(&self, at: Timestamp) -> Result<bool, ClientError> {
+        let Some(life_time) = self.history.lock().gc_life_time else { return Ok(false) };
+        let age_ms = self.client.timestamp().await?.physical().saturating_sub(at.physical());
+        Ok(Duration::from_millis(age_ms) >= life_time)
     }
 
     async fn read(

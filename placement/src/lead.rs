@@ -42,6 +42,7 @@ use crate::rules::ChosenReplicas;
 use crate::rules::layers::Layers;
 use crate::schedule::tuning::Tuning;
 use crate::server::convert;
+use crate::server::gc::worker::Collector;
 use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::timestamp::{TimestampError, TimestampOracle};
 
@@ -92,7 +93,10 @@ struct Counters {
 /// Durable facts other than stores and windows, as they were last written.
 #[derive(Debug, Default)]
 pub struct Facts {
+    /// The point that stores collect up to. Only the GC worker moves it.
     pub gc_safe_point: u64,
+    /// The point that clients have asked for.
+    pub gc_requested: u64,
     pub services: HashMap<Vec<u8>, ServiceSafePoint>,
     pub chosen: ChosenReplicas,
     pub tuning: Tuning,
@@ -128,6 +132,7 @@ pub struct Lead {
     pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
     /// Held by the task that has key spaces cut, because others would ask for the same cuts.
     pub cutting: tokio::sync::Mutex<()>,
+    pub(crate) gc: Collector,
     streams: Mutex<HashMap<StoreId, OrderStream>>,
     ended: watch::Sender<bool>,
 }
@@ -475,6 +480,7 @@ mod tests {
             facts: Arc::default(),
             etcd: Arc::new(EtcdPairs::resume(Vec::new()).into()),
             cutting: tokio::sync::Mutex::default(),
+            gc: Collector::default(),
             streams: Mutex::default(),
             ended: watch::Sender::new(false),
         })

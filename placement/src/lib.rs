@@ -28,12 +28,14 @@
 //! | [`ids`], [`timestamp`] | sequences with a durable window | none |
 //! | [`pace`] | how time goes on in timestamps, whatever the clocks do | none |
 //! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
+//! | [`gc`] | how far automatic garbage collection may go, and when | none |
 //! | [`state`] | what is durable, and the key space that it is in | behind a trait |
 //! | [`lead`] | one term of office: loads, keeps windows, schedules, ends | yes |
 //! | [`server`] | gRPC and HTTP | yes |
 
 pub mod cluster;
 pub mod etcd;
+pub mod gc;
 pub mod global_config;
 pub mod ids;
 pub mod keyspaces;
@@ -53,7 +55,7 @@ mod testing;
 pub use esker_model::MemberId;
 pub use operator::OperatorLimits;
 pub use schedule::ScheduleConfig;
-pub use server::{LocalTimestamps, PlacementConfig, PlacementServer};
+pub use server::{LocalTimestamps, LockResolver, PlacementConfig, PlacementServer};
 pub use state::{
     DamagedState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
     behind_lost_windows,

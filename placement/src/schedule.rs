@@ -93,6 +93,8 @@ pub struct ScheduleConfig {
     pub merge_below: u64,
     /// For how many milliseconds both must have had their ranges before that.
     pub merge_rest_ms: u64,
+    /// For how many milliseconds old versions are kept. See [`crate::gc::life_time`].
+    pub gc_life_time_ms: u64,
     /// Stores cut a region that has so many bytes.
     pub region_max: u64,
     /// What persons have decided of the schedulers and the stores.
@@ -118,6 +120,7 @@ impl Default for ScheduleConfig {
             max_leader_batch: 384,
             merge_below: 20 << 20,
             merge_rest_ms: 60 * 60_000,
+            gc_life_time_ms: crate::gc::life_time::DEFAULT_MS,
             region_max: 144 << 20,
             tuning: Tuning::default(),
         }

@@ -14,7 +14,7 @@ pub(crate) mod checks;
 mod control;
 pub(crate) mod convert;
 mod etcd;
-mod gc;
+pub(crate) mod gc;
 mod global_config;
 mod headers;
 mod http;
@@ -58,6 +58,7 @@ use crate::state::{DamagedState, MemberInfo, ReplicatedState};
 
 pub use admin::AdminService;
 pub use etcd::EtcdService;
+pub use gc::worker::LockResolver;
 pub use keyspace::KeyspaceService;
 pub use pd::PdService;
 pub use roll::MembersService;
@@ -352,6 +353,15 @@ impl PlacementServer {
     pub fn run(&self) -> impl Future<Output = Result<(), DamagedState>> + Send + 'static {
         let running = Running(Arc::clone(&self.shared));
         async move { office::run(Arc::clone(&running.0)).await }
+    }
+
+    /// The GC worker, which works while this member leads and never completes. Without it, the safe point
+    /// of a cluster that has stores does not move.
+    pub fn collect_garbage<R: LockResolver>(
+        &self,
+        resolver: R,
+    ) -> impl Future<Output = ()> + Send + use<R> {
+        gc::worker::run(Arc::clone(&self.shared), resolver)
     }
 
     /// Completes when this member leads and serves, for programs that start the member in their own

@@ -119,6 +119,10 @@ const MAX_REPLICAS: &[u8] = b"pd/max_replicas";
 const CHOSEN_REPLICAS: &[u8] = b"pd/chosen_replicas";
 const TUNING: &[u8] = b"pd/tuning";
 const GC_SAFE_POINT: &[u8] = b"pd/gc/safe_point";
+/// What clients have asked for. Earlier releases ignore it, and so act on nothing whose locks are unresolved.
+const GC_REQUESTED: &[u8] = b"pd/gc/requested";
+/// No version is older than this. A cluster without it is older than automatic collection.
+const GC_HISTORY_START: &[u8] = b"pd/gc/history_start";
 const GC_SERVICE: &[u8] = b"pd/gc/service/";
 const STORE: &[u8] = b"pd/store/";
 /// What operators have set of a store. A release that does not know it leaves it as it is.
@@ -164,6 +168,8 @@ pub struct DurableState {
     pub chosen_replicas: wire::ChosenReplicas,
     pub tuning: wire::Tuning,
     pub gc_safe_point: u64,
+    pub gc_requested: u64,
+    pub gc_history_start: Option<u64>,
     pub services: Vec<(Vec<u8>, ServiceSafePoint)>,
     pub stores: Vec<metapb::Store>,
     /// By the stores' ids.
@@ -190,6 +196,8 @@ pub enum Fact {
     ChosenReplicas(wire::ChosenReplicas),
     Tuning(wire::Tuning),
     GcSafePoint(u64),
+    GcRequested(u64),
+    GcHistoryStart(u64),
     Service(Vec<u8>, ServiceSafePoint),
     ServiceGone(Vec<u8>),
     Store(Box<metapb::Store>),
@@ -215,6 +223,8 @@ impl Fact {
             Self::ChosenReplicas(chosen) => put(CHOSEN_REPLICAS, &chosen.encode_to_vec()),
             Self::Tuning(tuning) => put(TUNING, &tuning.encode_to_vec()),
             Self::GcSafePoint(point) => put(GC_SAFE_POINT, &point.to_be_bytes()),
+            Self::GcRequested(point) => put(GC_REQUESTED, &point.to_be_bytes()),
+            Self::GcHistoryStart(start) => put(GC_HISTORY_START, &start.to_be_bytes()),
             Self::Service(id, point) => {
                 let mut value = point.safe_point.to_be_bytes().to_vec();
                 value.extend(point.expires_at_s.to_be_bytes());
@@ -291,6 +301,8 @@ impl DurableState {
                     .map_err(|error| error.to_string())?;
             }
             GC_SAFE_POINT => self.gc_safe_point = number(payload)?,
+            GC_REQUESTED => self.gc_requested = number(payload)?,
+            GC_HISTORY_START => self.gc_history_start = Some(number(payload)?),
             RULES => {
                 self.rules = wire::PlacementRules::decode(Bytes::copy_from_slice(payload))
                     .map_err(|error| error.to_string())?;
@@ -385,6 +397,8 @@ mod tests {
             Fact::ChosenReplicas(chosen_replicas.clone()),
             Fact::Tuning(tuning.clone()),
             Fact::GcSafePoint(6),
+            Fact::GcRequested(7),
+            Fact::GcHistoryStart(2),
             Fact::Service(b"backup".to_vec(), point.clone()),
             Fact::Store(Box::new(store.clone())),
             Fact::StoreSettings(4, settings.clone()),
@@ -411,6 +425,8 @@ mod tests {
             chosen_replicas,
             tuning,
             gc_safe_point: 6,
+            gc_requested: 7,
+            gc_history_start: Some(2),
             services: vec![(b"backup".to_vec(), point)],
             stores: vec![store],
             store_settings: vec![(4, settings)],

@@ -196,6 +196,7 @@ impl Client<'_> {
             Actor::FollowerRead => self.follower_read().await,
             Actor::Crowd(crowd) => self.gather(crowd).await,
             Actor::Transact { workload, pause_ms } => self.transact(workload, pause_ms).await,
+            Actor::CollectCarelessly { pause_ms } => self.collect_carelessly(pause_ms).await,
             Actor::Collect { pause_ms } => self.collect(pause_ms).await,
         }
     }

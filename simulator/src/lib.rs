@@ -16,6 +16,7 @@
 //! - the history of every key is linearizable ([`history`]); scans, times to live, timestamps and
 //!   ids are as promised ([`actors`]);
 //! - transactions have snapshot isolation, and leave no lock that cannot be resolved ([`transactions`]);
+//! - no safe point is in the future, or passes an unresolved lock ([`safe_points`]);
 //! - what a message between stores promises is in its sender's log ([`wire`]);
 //! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that does not
 //!   divide is left alone ([`actors::crowd`]);
@@ -45,6 +46,7 @@ pub mod office;
 pub mod operator;
 pub mod plan;
 pub mod run;
+pub mod safe_points;
 pub mod settle;
 pub mod shrink;
 pub mod strain;

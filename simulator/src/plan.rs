@@ -44,6 +44,10 @@ pub enum Actor {
     Collect {
         pause_ms: u64,
     },
+    /// The same without resolving locks: see [`crate::safe_points`].
+    CollectCarelessly {
+        pause_ms: u64,
+    },
 }
 
 impl Actor {

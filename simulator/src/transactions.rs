@@ -16,6 +16,7 @@ use esker_model::memcomparable;
 use crate::history::{short, text};
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
+use crate::safe_points;
 use crate::settle::Regions;
 use crate::world::{Surroundings, World};
 
@@ -36,15 +37,19 @@ pub fn places(workloads: &[Workload]) -> Vec<Bytes> {
     places
 }
 
-/// Resolves all locks, and reads every key for the history.
+/// Resolves all locks, reads every key for the history, and audits the safe points.
 pub async fn conclude(world: &mut World) {
     let around = world.around.clone();
-    if around.transactions.lock().records.is_empty() {
-        return;
-    }
     let concluding = async {
         let client = KvClient::new(connect(&around, HOST).await, []).with_deadline(SERVED_WITHIN);
-        Session::new(TxnClient::new(client), around.transactions.clone(), 0).conclude().await
+        let client = TxnClient::new(client);
+        safe_points::audit(&client, &around, false).await?;
+        // Only the actors of transactions set it.
+        if around.transactions.lock().gc_life_time.is_none() {
+            return Ok(());
+        }
+        Session::new(client.clone(), around.transactions.clone(), 0).conclude().await?;
+        safe_points::audit(&client, &around, true).await
     };
     if let Err(error) = world.drive(concluding).await {
         around.journal.violated("every lock can be resolved", error.to_string());

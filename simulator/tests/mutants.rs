@@ -669,7 +669,7 @@ fn table(bug: Bug) -> Found {
             Txn("faults::a_causal_commit_after_a_newer_version_asks_for_a_timestamp_all_the_same")
         }
         Bug::LocksAreResolvedBeforeGc => {
-            Txn("methods::gc_finishes_old_transactions_first_and_stops_at_a_barrier")
+            Txn("gc::a_safe_point_that_is_moved_without_resolving_locks_tears_no_transaction")
         }
     }
 }

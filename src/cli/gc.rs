@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use esker_client::TxnClient;
+use esker_client::placement::GcStatus;
 use esker_client::txn::Collected;
+use esker_client::{ClientError, TxnClient};
 use esker_model::Timestamp;
+use esker_placement::gc::life_time;
 use esker_rpc::proto::pdpb::GcState;
 use serde::Serialize;
 
@@ -24,7 +26,7 @@ use super::view::duration;
 /// before it and have not committed are rolled back. The stores remove the versions in the
 /// background. The point never moves back, and stops at the barriers that programs have set.
 ///
-/// Esker does not move the point by itself: run this regularly, unless a database on top does.
+/// Placement also moves the point by itself, unless `gc-life-time` is off: see `esker config`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker gc\n  esker gc --keep 2h\n  \
                         esker gc --safe-point 471398437355126785\n  esker gc --show")]
@@ -36,7 +38,7 @@ pub struct GcArguments {
     #[arg(long, value_name = "TIMESTAMP", conflicts_with = "keep", allow_negative_numbers = true,
           value_parser = timestamp)]
     safe_point: Option<Timestamp>,
-    /// Shows the safe point and the barriers, and moves nothing
+    /// Shows the life time, the safe point and what holds it back, and moves nothing
     #[arg(long, conflicts_with_all = ["keep", "safe_point"])]
     show: bool,
     #[command(flatten)]
@@ -65,6 +67,9 @@ struct StateView {
     /// It is ahead while a collection resolves locks, and after one that failed to.
     txn_safe_point: u64,
     barriers: Vec<BarrierView>,
+    /// `None` if automatic collection is off.
+    life_time_ms: Option<u64>,
+    held_by: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -75,8 +80,9 @@ struct BarrierView {
     ttl_ms: Option<u64>,
 }
 
-impl From<GcState> for StateView {
-    fn from(state: GcState) -> Self {
+impl StateView {
+    /// A placement leader of an earlier release has no `status`, and collects nothing by itself.
+    fn new(state: GcState, status: Option<GcStatus>) -> Self {
         let barriers = state.gc_barriers.into_iter().map(|barrier| BarrierView {
             name: Text(barrier.barrier_id.into()),
             timestamp: barrier.barrier_ts,
@@ -84,14 +90,17 @@ impl From<GcState> for StateView {
                 .then(|| u64::try_from(barrier.ttl_seconds).unwrap_or(0).saturating_mul(1_000)),
         });
         StateView {
-            safe_point: state.gc_safe_point,
+            safe_point: status.as_ref().map_or(state.gc_safe_point, |status| status.safe_point.0),
             txn_safe_point: state.txn_safe_point,
             barriers: barriers.collect(),
+            life_time_ms: status
+                .as_ref()
+                .and_then(|status| status.life_time)
+                .map(|time| time.as_millis() as u64),
+            held_by: status.and_then(|status| status.held_by),
         }
     }
-}
 
-impl StateView {
     fn text(&self, now: Timestamp) -> String {
         let mut text = match self.safe_point {
             0 => "there is no safe point yet: all versions are kept".to_owned(),
@@ -101,6 +110,18 @@ impl StateView {
             let ahead = ago(Timestamp(self.txn_safe_point), now);
             text += &format!("\na collection up to {ahead} has begun, and has not ended");
         }
+        if let Some(holder) = &self.held_by {
+            text += &format!("\nit is held back by {holder}");
+        }
+        text += &match self.life_time_ms {
+            Some(ms) => {
+                format!("\nautomatic collection is on: gc-life-time is {}", life_time::text(ms))
+            }
+            None => {
+                "\nautomatic collection is off: `esker config set gc-life-time 10m` turns it on"
+                    .to_owned()
+            }
+        };
         if self.barriers.is_empty() {
             return text + "\nthere are no barriers";
         }
@@ -121,7 +142,13 @@ impl GcArguments {
         let client = TxnClient::new(self.cluster.kv().await?);
         let now = client.timestamp().await?;
         if self.show {
-            let state = StateView::from(client.kv().placement().gc_state().await?);
+            let placement = client.kv().placement();
+            let status = match placement.gc_status().await {
+                Ok(status) => Some(status),
+                Err(ClientError::PlacementRefused { .. }) => None,
+                Err(error) => return Err(error.into()),
+            };
+            let state = StateView::new(placement.gc_state().await?, status);
             return if self.cluster.json { print_json(&state) } else { print(&state.text(now)) };
         }
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);

@@ -41,6 +41,7 @@ use crate::server::health::{Health, Part};
 use crate::server::known_stores::KnownStores;
 use crate::server::late::LateStore;
 use crate::server::link::ClusterLink;
+use crate::server::lock_resolver::ClientResolver;
 use crate::server::member::{MemberDirectory, MemberStore};
 use crate::server::newcomer::{FoundingService, Known, LateMember};
 use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
@@ -355,6 +356,8 @@ fn serve(
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
+        let collecting = placement.collect_garbage(ClientResolver::new(Dialer::default()));
+        starting.tasks.push(vital::spawn("garbage collection", collecting));
         let driver = placement.run();
         starting.tasks.push(vital::spawn("placement", async move {
             if let Err(error) = driver.await {

@@ -27,6 +27,11 @@ fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
         ..Default::default()
     };
     vec![
+        one("/esker.PlacementAdmin/GcStatus", wire::GcStatusRequest { header: header() }),
+        one(
+            "/esker.PlacementAdmin/HoldSnapshots",
+            wire::HoldSnapshotsRequest { header: header(), client_id: 1, oldest_ts: Some(7) },
+        ),
         one("/esker.PlacementAdmin/MapFaults", wire::MapFaultsRequest { header: header() }),
         one(
             "/esker.PlacementAdmin/Rules",
@@ -65,7 +70,7 @@ pub fn talks(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
     let header = || Some(RequestHeader { cluster_id, ..Default::default() });
     // Regions with acknowledged writes are cut, too, which does not hurt these.
     let keys = || vec![Bytes::from([&region.region.range.start()[..], b"y-cut"].concat())];
-    let scope = || Some(KeyspaceScope { keyspace_id: Some(0) });
+    let scope = || Some(KeyspaceScope { keyspace_id: Some(u32::MAX) });
     let path = || "/shared".to_owned();
     let item = GlobalConfigItem { name: "a".into(), payload: "1".into(), ..Default::default() };
     let mut talks = placement(cluster_id, region);

@@ -74,8 +74,15 @@ async fn keys_are_written_read_and_shown_and_their_old_versions_collected() {
 
     let (status, said) = failure(&world, "gc --keep 0s").await;
     assert!(status == 2 && said.contains("from 1s") && said.contains("rolled back"), "{said}");
-    let untouched = "there is no safe point yet: all versions are kept\nthere are no barriers\n";
+    let untouched = "there is no safe point yet: all versions are kept\n\
+                     automatic collection is on: gc-life-time is 10m\nthere are no barriers\n";
     assert_eq!(text(&world, "gc --show").await, untouched);
+    let (status, said) = failure(&world, "config set gc-life-time 3600").await;
+    assert!(status == 1 && said.contains("with its unit"), "{said}");
+    text(&world, "config set gc-life-time 1h30m").await;
+    assert_eq!(json(&world, "gc --show").await["life_time_ms"], 5_400_000);
+    text(&world, "config set gc-life-time off").await;
+    assert!(text(&world, "gc --show").await.contains("automatic collection is off"));
     assert_eq!(json(&world, "gc --show").await["safe_point"], 0);
     assert!(text(&world, "gc").await.contains("(10 min ago)"));
     assert_eq!(text(&world, &then).await, "one\n");

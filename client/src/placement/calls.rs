@@ -102,6 +102,8 @@ macro_rules! call {
 mod gc;
 mod stores;
 
+pub use gc::GcStatus;
+
 // Where a call sets every field of its request, the update syntax is superfluous.
 #[allow(clippy::needless_update)]
 impl PlacementClient {
@@ -486,8 +488,9 @@ impl PlacementClient {
         Ok(answer.safe_point)
     }
 
-    /// Moves the safe point forward. Returns its position after that, which is further ahead if it
-    /// was so already. Refused for a point more than a day ahead of the clock.
+    /// Requests the safe point to move forward. Returns the accepted point, which is further ahead if
+    /// it was so already. [`gc_safe_point`](Self::gc_safe_point) follows when placement has resolved
+    /// the locks up to it. Refused for a point in the future.
     pub async fn update_gc_safe_point(&self, safe_point: u64) -> Result<u64, ClientError> {
         let answer = call!(
             self,

@@ -1,18 +1,25 @@
 //! Garbage collection, as far as it is a client's work. The stores remove the versions.
 //!
-//! The order must hold. First placement promises that no transaction reads before a point. Then all
-//! locks up to it are resolved, in all regions. Only then may versions go, because the version of a
-//! primary key is the only record that its transaction has committed.
+//! A client only requests a safe point. Placement's leader publishes it to the stores when it has
+//! resolved the locks up to it, by [`TxnClient::resolve_for_gc`]. The leader waits for live
+//! transactions, so [`TxnClient::gc`] ends them first.
+
+pub(super) mod holds;
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
+use tokio::time::{sleep, timeout};
 
 use super::TxnClient;
 use super::inspect::MAX_LOCK_PAGE;
-use super::resolve::{Purpose, Resolved};
+use super::resolve::{Fate, Purpose, Resolved};
 use super::walk::Walk;
 use crate::error::ClientError;
+
+/// How often [`TxnClient::gc`] asks whether its safe point is published.
+const PUBLICATION_POLL: Duration = Duration::from_millis(200);
 
 /// What a garbage collection did.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,18 +53,59 @@ impl TxnClient {
         let state = placement.gc_state().await?;
         let (mut point, mut held_by) = (safe_point, None);
         if safe_point.0 > state.txn_safe_point {
-            (point, held_by) = placement.advance_txn_safe_point(safe_point).await?;
+            (point, held_by) = match placement.advance_txn_safe_point(safe_point).await {
+                Ok(moved) => moved,
+                // Automatic collection or another caller may have passed it meanwhile.
+                Err(_) if placement.gc_state().await?.txn_safe_point >= point.0 => (point, None),
+                Err(error) => return Err(error),
+            };
         }
         let previous = Timestamp(state.gc_safe_point);
         let mut done =
             Collected { previous, safe_point: previous, held_by, locks: Resolved::default() };
         if point > previous {
-            if !broken!(LocksAreResolvedBeforeGc) {
-                done.locks = self.resolve_locks(point).await?;
-            }
-            done.safe_point = placement.advance_gc_safe_point(point).await?;
+            done.locks = self.resolve_locks(point).await?;
+            done.safe_point = match placement.advance_gc_safe_point(point).await {
+                Ok(moved) => moved,
+                Err(error) => {
+                    let passed = Timestamp(placement.gc_state().await?.gc_safe_point);
+                    if passed < point {
+                        return Err(error);
+                    }
+                    passed
+                }
+            };
+            let published = async {
+                while placement.gc_safe_point().await.is_ok_and(|known| known < point.0) {
+                    sleep(PUBLICATION_POLL).await;
+                }
+            };
+            // The request is durable, and placement carries it out without this client.
+            let _ = timeout(self.kv.deadline, published).await;
         }
         Ok(done)
+    }
+
+    /// For placement's GC worker. Resolves the locks of transactions that began at `up_to` or before,
+    /// in all regions. Live transactions are left alone, unless they began before `evict_before`.
+    /// Returns the start of the oldest that was left.
+    #[doc(hidden)]
+    pub async fn resolve_for_gc(
+        &self,
+        up_to: Timestamp,
+        evict_before: Timestamp,
+    ) -> Result<Option<Timestamp>, ClientError> {
+        let mut walk = Walk::new(Bytes::new(), Bytes::new(), false);
+        let mut oldest_live = None;
+        while let Some(locks) = self.next_locks(&mut walk, up_to, MAX_LOCK_PAGE).await? {
+            let (overdue, recent) =
+                locks.into_iter().partition(|lock| lock.lock_version < evict_before.0);
+            let mut met = self.resolve(overdue, Purpose::Evict).await?;
+            met.extend(self.resolve(recent, Purpose::Write).await?);
+            let live = met.iter().filter(|met| matches!(met.fate, Fate::Alive | Fate::Later));
+            oldest_live = live.map(|met| Timestamp(met.lock.lock_version)).chain(oldest_live).min();
+        }
+        Ok(oldest_live)
     }
 
     /// Ends every transaction that began at `up_to` or before and has a lock, in all regions. Those

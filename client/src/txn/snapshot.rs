@@ -3,12 +3,15 @@
 //! A lock from before the timestamp may become a version that the read must see. So the read finds
 //! out what becomes of the lock's transaction, tells the store in the context, and asks again.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::{
     BatchGetRequest, Context, GetRequest, IsolationLevel, KeyError, LockInfo, ScanRequest,
 };
 
+use super::gc::holds::Hold;
 use super::resolve::{Fate, Patience, Purpose};
 use super::walk::Walk;
 use super::{TxnClient, failure};
@@ -18,8 +21,11 @@ use crate::kv::{At, Pair, RegionRequest, Route};
 /// Transactions that one read names to the stores as decided. Then it begins the list anew.
 const MAX_PASSED: usize = 1024;
 
-/// The keys as they were at one timestamp. Cheap to clone, and holds nothing in the cluster: reads
-/// fail with [`ClientError::TxnRefused`] once the safe point has passed the timestamp.
+/// The keys as they were at one timestamp. Cheap to clone.
+///
+/// Automatic garbage collection does not pass a snapshot while it or a clone exists, so drop it when
+/// it is no longer needed. A safe point that is moved explicitly does pass it. Reads then fail with
+/// [`ClientError::TxnRefused`].
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) client: TxnClient,
@@ -27,11 +33,20 @@ pub struct Snapshot {
     stale: bool,
     on_followers: bool,
     isolation: IsolationLevel,
+    _hold: Arc<Hold>,
 }
 
 impl Snapshot {
     pub(super) fn new(client: TxnClient, at: Timestamp) -> Self {
-        Snapshot { client, at, stale: false, on_followers: false, isolation: IsolationLevel::Si }
+        let _hold = Arc::new(client.holds.take(at, client.kv.placement()));
+        Snapshot {
+            client,
+            at,
+            stale: false,
+            on_followers: false,
+            isolation: IsolationLevel::Si,
+            _hold,
+        }
     }
 
     /// The timestamp that is read at.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use esker_model::{StoreId, Time};
+use esker_model::{StoreId, Time, Timestamp};
 use esker_mutants::broken;
 use esker_rpc::repeat::Repeated;
 use parking_lot::{Mutex, RwLock};
@@ -18,11 +18,13 @@ use tracing::{debug, info, warn};
 use super::{Counters, Facts, Lead, departures, memory};
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
+use crate::gc::Automatic;
 use crate::global_config::GlobalConfig;
 use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
 use crate::map::StoreMap;
 use crate::pace::{Pace, Reading, is_shared, is_time_of_stores, usual};
+use crate::server::gc::{upgrade, worker::Collector};
 use crate::server::{Shared, convert};
 use crate::state::{
     CLUSTER_ID_PREFIX, DamagedState, DurableState, Fact, Leadership, PREFIX, StateError,
@@ -136,12 +138,14 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
         facts.push(Fact::ClusterId(id));
         id
     });
-    let begin_ms = match known.timestamp_bound {
+    let timestamp_bound = upgrade::timestamp_bound(&known);
+    let begin_ms = match timestamp_bound {
         Some(bound) => bound,
         None => usual(shared.clock.wall_ms(), &shared.clocks().await),
     };
+    facts.extend(upgrade::corrections(&known, begin_ms));
     let mut counters = Counters {
-        timestamps: TimestampOracle::resume(known.timestamp_bound),
+        timestamps: TimestampOracle::resume(timestamp_bound),
         pace: Pace::resume(begin_ms, Reading::of(&*shared.clock)),
         ids: IdAllocator::resume(known.id_bound),
     };
@@ -188,6 +192,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
         let (key, why) = (b"pd/rules".to_vec(), error.to_string());
         DamagedState { key, why }
     })?;
+    let history_start = Timestamp(durable.gc_history_start.unwrap_or_default());
     Ok(Arc::new_cyclic(|me| Lead {
         me: me.clone(),
         term,
@@ -202,6 +207,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
         bootstrapped: AtomicBool::new(durable.bootstrapped),
         facts: Arc::new(tokio::sync::Mutex::new(Facts {
             gc_safe_point: durable.gc_safe_point,
+            gc_requested: durable.gc_requested,
             services: durable.services.into_iter().collect(),
             chosen,
             tuning,
@@ -213,6 +219,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
         })),
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
         cutting: tokio::sync::Mutex::default(),
+        gc: Collector::new(Automatic::new(history_start, !durable.bootstrapped)),
         streams: Mutex::default(),
         ended: watch::Sender::new(false),
     }))

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use thiserror::Error;
 
 use super::ScheduleConfig;
+use crate::gc::life_time;
 use crate::operator::OperatorLimits;
 
 /// The setting that is durable under a key of its own, which earlier releases read, too.
@@ -131,6 +132,13 @@ pub const SETTINGS: &[Setting] = &[
         read: |_, limits| limits.store.bytes_out >> 20,
         write: |_, limits, value| limits.store.bytes_out = value << 20,
     },
+    Setting {
+        name: life_time::NAME,
+        range: life_time::OFF..=life_time::MAX_MS,
+        meaning: "for how long old versions of transactional keys are kept. Set as a duration such as `10m` or `1h30m`, or `off`; listed in milliseconds, with 0 for `off`",
+        read: |config, _| config.gc_life_time_ms,
+        write: |config, _, value| config.gc_life_time_ms = value,
+    },
 ];
 
 /// Why a setting was not changed.
@@ -142,6 +150,10 @@ pub enum SettingError {
         "{name} = {value} is out of range: it is a whole number from {low} to {high}, or `default`"
     )]
     OutOfRange { name: &'static str, value: String, low: u64, high: u64 },
+    #[error(
+        "gc-life-time is a duration with its unit from 1s to 3650d, such as `10m` or `1h30m`, or `off`, or `default`"
+    )]
+    LifeTime,
 }
 
 impl Setting {
@@ -167,6 +179,9 @@ impl Setting {
     pub fn parse(&self, typed: &str) -> Result<Option<u64>, SettingError> {
         if typed == DEFAULT {
             return Ok(None);
+        }
+        if self.name == life_time::NAME {
+            return life_time::parse(typed).map(Some).ok_or(SettingError::LifeTime);
         }
         let value = typed.parse::<u64>().ok().filter(|value| self.range.contains(value));
         // The message is one line, whatever was typed.

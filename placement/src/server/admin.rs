@@ -99,6 +99,20 @@ impl PlacementAdmin for AdminService {
         pd::unary(&self.shared, request, map_faults).await
     }
 
+    async fn hold_snapshots(
+        &self,
+        request: Request<wire::HoldSnapshotsRequest>,
+    ) -> Result<Response<wire::HoldSnapshotsResponse>, Status> {
+        pd::unary(&self.shared, request, super::gc::hold_snapshots).await
+    }
+
+    async fn gc_status(
+        &self,
+        request: Request<wire::GcStatusRequest>,
+    ) -> Result<Response<wire::GcStatusResponse>, Status> {
+        pd::unary(&self.shared, request, super::gc::gc_status).await
+    }
+
     async fn scheduling(
         &self,
         request: Request<wire::SchedulingRequest>,

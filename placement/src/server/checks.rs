@@ -9,7 +9,7 @@
 use std::time::Instant;
 
 use esker_model::limits::MAX_LABEL_BYTES;
-use esker_model::{DownPeer, PeerId, Region, RegionReport, StoreId, Timestamp, Traffic};
+use esker_model::{DownPeer, PeerId, Region, RegionReport, StoreId, Traffic};
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
@@ -160,16 +160,6 @@ pub fn stats(store: u64, stats: &StoreStats) -> Result<(), Malformed> {
     }
     if stats.log_sequence > MAX_LOG_SEQUENCE {
         return Err(Malformed::Store { store, what: "a log longer than any" });
-    }
-    Ok(())
-}
-
-/// Checks that a GC safe point is a time that has come or soon will. A safe point that is far ahead
-/// could never be taken back, and would let everything be collected.
-pub fn safe_point(safe_point: u64, wall_ms: u64) -> Result<(), Malformed> {
-    let physical = Timestamp(safe_point).physical();
-    if physical > wall_ms.saturating_add(MAX_AHEAD_MS) {
-        return Err(Malformed::Future { physical, wall_ms });
     }
     Ok(())
 }

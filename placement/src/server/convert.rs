@@ -26,8 +26,6 @@ pub enum Malformed {
     Region { region: u64, what: &'static str },
     #[error("store {store}: {what}")]
     Store { store: u64, what: &'static str },
-    #[error("a safe point of {physical} ms lies in the future: it is {wall_ms} ms")]
-    Future { physical: u64, wall_ms: u64 },
 }
 
 pub fn region(message: Option<metapb::Region>) -> Result<Region, Malformed> {

@@ -20,7 +20,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::{PASSED_ON, PASSED_ON_WITHIN, Shared, pd};
+use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, gc, pd};
 use crate::etcd::PutError;
 use crate::lead::Lead;
 use crate::state::Fact;
@@ -126,6 +126,11 @@ impl EtcdService {
     ) -> Result<wire::PutResponse, Status> {
         if request.lease != 0 {
             return Err(Status::unimplemented("placement has no leases: put the key without one"));
+        }
+        match gc::check_etcd_pair(&lead, &request.key, &request.value).await {
+            Ok(()) => {}
+            Err(Refusal::Header(error)) => return Err(Status::invalid_argument(error.message)),
+            Err(Refusal::Status(status)) => return Err(status),
         }
         let pairs = lead.etcd_turn().await;
         let pair = pairs.plan(&request.key, &request.value).map_err(|refused| match refused {

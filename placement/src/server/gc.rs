@@ -1,25 +1,34 @@
-//! The safe points of garbage collection as newer clients know them, and the external timestamp.
+//! The calls that move the safe points of garbage collection, and the external timestamp.
 //!
-//! There is one state for the whole cluster, whichever key space a request names. It is the state that
-//! the older methods in `server/stores.rs` read and write, too:
+//! There is one state for the whole cluster, so a change that is scoped to a keyspace is refused.
 //!
-//! - A **barrier** is what they call the safe point of a service: it keeps versions from a time on.
+//! - A **barrier**, which older clients call the safe point of a service, keeps versions from a time on.
 //! - The **transactions' safe point**, before which no transaction may read, is that of the service
 //!   `gc_worker`. It never passes a barrier.
-//! - The **GC safe point**, up to which versions may be removed, follows it. Older clients move it alone,
-//!   and then it stops at a barrier, too.
+//! - The **requested safe point** follows it. Older clients move it alone, and then it stops at a barrier, too.
+//! - The **published safe point** is the one that stores collect up to. No call sets it: see [`worker`].
+//!
+//! Every point that a caller names passes [`check_not_future`].
+
+pub(crate) mod upgrade;
+pub(crate) mod worker;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use esker_model::Timestamp;
 use esker_mutants::broken;
-use esker_rpc::proto::pdpb;
+use esker_rpc::proto::{esker as wire, pdpb};
 
+use super::Refusal;
 use super::stores::{MAX_GC_SERVICE_ID, MAX_GC_SERVICES};
-use super::{Refusal, checks};
 use crate::lead::{Facts, Lead, LeadError, Turn};
 use crate::state::{Fact, ServiceSafePoint};
 
+/// The keyspace id by which clients name the whole cluster.
+const NULL_KEYSPACE: u32 = u32::MAX;
+/// The etcd key at which TiDB and client-go share the transactions' safe point, in decimal.
+const ETCD_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 /// The service whose safe point is that of the transactions.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 /// Stands for no end.
@@ -27,10 +36,48 @@ const FOR_EVER: i64 = i64::MAX;
 
 type Services = HashMap<Vec<u8>, ServiceSafePoint>;
 
+/// Refuses a point that is later than a fresh timestamp. A safe point never moves back, and every transaction
+/// would be refused until its time has come.
+pub(super) async fn check_not_future(lead: &Lead, point: u64) -> Result<(), Refusal> {
+    let now = lead.timestamps(1).await?;
+    if point <= now.0 {
+        return Ok(());
+    }
+    let ahead_ms = Timestamp(point).physical() - now.physical();
+    Err(Refusal::invalid(format!(
+        "the safe point {point} lies in the future, by {ahead_ms} ms: choose a timestamp up to {}",
+        now.0
+    )))
+}
+
+/// The same for a pair that is put by etcd's protocol. Go clients refuse to read before the point in it.
+pub(super) async fn check_etcd_pair(lead: &Lead, key: &[u8], value: &[u8]) -> Result<(), Refusal> {
+    match str::from_utf8(value).ok().and_then(|text| text.parse().ok()) {
+        Some(point) if key == ETCD_SAFE_POINT => check_not_future(lead, point).await,
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a change that is meant for one keyspace, because it would affect all.
+fn check_unscoped(scope: Option<&pdpb::KeyspaceScope>) -> Result<(), Refusal> {
+    match scope.and_then(|scope| scope.keyspace_id) {
+        None | Some(NULL_KEYSPACE) => Ok(()),
+        Some(id) => Err(Refusal::invalid(format!(
+            "keyspace {id} has no GC state of its own: safe points and barriers apply to the whole \
+             cluster, so send the request without a keyspace"
+        ))),
+    }
+}
+
+/// The GC safe point as callers have to assume it: published, or requested and soon to be.
+pub(super) fn accepted_safe_point(facts: &Facts) -> u64 {
+    facts.gc_requested.max(facts.gc_safe_point)
+}
+
 /// The transactions' safe point. What may be removed already is not read, whatever else is known.
 fn txn_safe_point(facts: &Facts) -> u64 {
     let known = facts.services.get(GC_WORKER).map_or(0, |point| point.safe_point);
-    known.max(facts.gc_safe_point)
+    known.max(accepted_safe_point(facts))
 }
 
 /// The barriers that hold, by name.
@@ -44,10 +91,55 @@ fn barriers(services: &Services, now_s: i64) -> Vec<(&[u8], &ServiceSafePoint)> 
     barriers
 }
 
-/// How far a safe point may move that is to reach `target`: up to the first barrier before it.
-pub(super) fn allowed(facts: &Facts, target: u64, now_s: i64) -> u64 {
-    let held = barriers(&facts.services, now_s).into_iter().map(|(_, point)| point.safe_point);
-    held.filter(|_| !broken!(BarrierHolds)).fold(target, u64::min)
+/// The first barrier before `target`, and its description.
+fn first_barrier(facts: &Facts, target: u64, now_s: i64) -> Option<(u64, String)> {
+    let (id, point) = barriers(&facts.services, now_s)
+        .into_iter()
+        .filter(|(_, point)| point.safe_point < target && !broken!(BarrierHolds))
+        .min_by_key(|(_, point)| point.safe_point)?;
+    let at = point.safe_point;
+    Some((at, format!("barrier {} at {at}", String::from_utf8_lossy(id))))
+}
+
+/// Requests the GC safe point to move to `target`, or to the first barrier before it. Returns the accepted
+/// point. A target that was passed already changes nothing.
+pub(super) async fn request(lead: &Lead, facts: Turn, target: u64) -> Result<u64, LeadError> {
+    let point = first_barrier(&facts, target, lead.time_s()).map_or(target, |(at, _)| at);
+    let point = point.max(accepted_safe_point(&facts));
+    worker::submit(lead, facts, point).await?;
+    Ok(point)
+}
+
+/// The published safe point. Stores ask for it every second once they have transactional data.
+pub(super) async fn published_safe_point(lead: &Lead) -> u64 {
+    lead.gc.automatic.lock().note_transactions();
+    lead.facts.lock().await.gc_safe_point
+}
+
+/// Takes a client's report of its oldest live transaction or snapshot.
+pub async fn hold_snapshots(
+    lead: Arc<Lead>,
+    request: wire::HoldSnapshotsRequest,
+) -> Result<wire::HoldSnapshotsResponse, Refusal> {
+    // Under the lock, so that no point is published between this answer and the hold.
+    let facts = lead.facts.lock().await;
+    lead.gc.automatic.lock().hold(request.client_id, request.oldest_ts.map(Timestamp));
+    Ok(wire::HoldSnapshotsResponse { safe_point: facts.gc_safe_point, ..Default::default() })
+}
+
+/// Where collection stands, for operators.
+pub async fn gc_status(
+    lead: Arc<Lead>,
+    _: wire::GcStatusRequest,
+) -> Result<wire::GcStatusResponse, Refusal> {
+    let facts = lead.facts.lock().await;
+    let obstacle = lead.gc.obstacle.lock().clone();
+    Ok(wire::GcStatusResponse {
+        life_time_ms: worker::life_time_ms(&lead),
+        safe_point: facts.gc_safe_point,
+        held_by: obstacle.or_else(|| worker::target(&lead, &facts).1).unwrap_or_default(),
+        ..Default::default()
+    })
 }
 
 fn barrier_message(id: &[u8], point: &ServiceSafePoint, now_s: i64) -> pdpb::GcBarrierInfo {
@@ -79,12 +171,8 @@ pub(super) async fn advance(
     target: u64,
 ) -> Result<(Turn, Option<String>), LeadError> {
     let old = txn_safe_point(&facts);
-    let first = barriers(&facts.services, lead.time_s())
-        .into_iter()
-        .filter(|(_, point)| point.safe_point < target && !broken!(BarrierHolds))
-        .min_by_key(|(_, point)| point.safe_point)
-        .map(|(id, point)| (String::from_utf8_lossy(id).into_owned(), point.safe_point));
-    let new = first.as_ref().map_or(target, |(_, barrier)| *barrier);
+    let first = first_barrier(&facts, target, lead.time_s());
+    let new = first.as_ref().map_or(target, |(at, _)| *at);
     if new > old {
         let point = ServiceSafePoint { safe_point: new, expires_at_s: FOR_EVER };
         let writes = vec![Fact::Service(GC_WORKER.to_vec(), point.clone())];
@@ -93,7 +181,7 @@ pub(super) async fn advance(
         };
         facts = facts.commit(writes, show).await?;
     }
-    Ok((facts, first.map(|(id, barrier)| format!("barrier {id} at {barrier}"))))
+    Ok((facts, first.map(|(_, description)| description)))
 }
 
 /// Moves the transactions' safe point forward, as far as barriers allow.
@@ -102,7 +190,8 @@ pub async fn advance_txn_safe_point(
     request: pdpb::AdvanceTxnSafePointRequest,
 ) -> Result<pdpb::AdvanceTxnSafePointResponse, Refusal> {
     let target = request.target;
-    checks::safe_point(target, lead.time_ms())?;
+    check_unscoped(request.keyspace_scope.as_ref())?;
+    check_not_future(&lead, target).await?;
     let facts = lead.turn().await;
     let old = txn_safe_point(&facts);
     if target < old {
@@ -119,27 +208,25 @@ pub async fn advance_txn_safe_point(
     })
 }
 
-/// Moves the GC safe point forward. It stays behind that of the transactions.
+/// Requests the GC safe point to move forward. It stays behind that of the transactions.
 pub async fn advance_gc_safe_point(
     lead: Arc<Lead>,
     request: pdpb::AdvanceGcSafePointRequest,
 ) -> Result<pdpb::AdvanceGcSafePointResponse, Refusal> {
     let target = request.target;
+    check_unscoped(request.keyspace_scope.as_ref())?;
+    check_not_future(&lead, target).await?;
     let facts = lead.turn().await;
-    let (old, txn) = (facts.gc_safe_point, txn_safe_point(&facts));
+    let (old, txn) = (accepted_safe_point(&facts), txn_safe_point(&facts));
     if target < old || target > txn {
         return Err(Refusal::invalid(format!(
             "the GC safe point is {old} and may move up to {txn}, the transactions' safe point: \
              {target} is neither"
         )));
     }
-    if target > old {
-        let writes = vec![Fact::GcSafePoint(target)];
-        facts.commit(writes, move |_, facts| facts.gc_safe_point = target).await?;
-    }
     Ok(pdpb::AdvanceGcSafePointResponse {
         old_gc_safe_point: old,
-        new_gc_safe_point: target,
+        new_gc_safe_point: self::request(&lead, facts, target).await?,
         ..Default::default()
     })
 }
@@ -149,11 +236,12 @@ pub async fn set_gc_barrier(
     lead: Arc<Lead>,
     request: pdpb::SetGcBarrierRequest,
 ) -> Result<pdpb::SetGcBarrierResponse, Refusal> {
+    check_unscoped(request.keyspace_scope.as_ref())?;
     let id = barrier_id(&request.barrier_id)?;
     if request.ttl_seconds <= 0 {
         return Err(Refusal::invalid("a barrier holds for at least a second"));
     }
-    checks::safe_point(request.barrier_ts, lead.time_ms())?;
+    check_not_future(&lead, request.barrier_ts).await?;
     let now_s = lead.time_s();
     let facts = lead.turn().await;
     let txn = txn_safe_point(&facts);
@@ -208,6 +296,7 @@ pub async fn delete_gc_barrier(
     lead: Arc<Lead>,
     request: pdpb::DeleteGcBarrierRequest,
 ) -> Result<pdpb::DeleteGcBarrierResponse, Refusal> {
+    check_unscoped(request.keyspace_scope.as_ref())?;
     let id = barrier_id(&request.barrier_id)?;
     let facts = lead.turn().await;
     let Some(point) = facts.services.get(&id).cloned() else {
@@ -236,7 +325,7 @@ pub async fn get_gc_state(
         keyspace_scope: request.keyspace_scope,
         is_keyspace_level_gc: false,
         txn_safe_point: txn_safe_point(&facts),
-        gc_safe_point: facts.gc_safe_point,
+        gc_safe_point: accepted_safe_point(&facts),
         gc_barriers: barriers.iter().map(|(id, point)| barrier_message(id, point, now_s)).collect(),
     };
     Ok(pdpb::GetGcStateResponse { gc_state: Some(state), ..Default::default() })

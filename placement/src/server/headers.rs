@@ -35,6 +35,8 @@ macro_rules! responses {
 requests![
     esker::CancelOperatorRequest,
     esker::ChangeReplicasRequest,
+    esker::GcStatusRequest,
+    esker::HoldSnapshotsRequest,
     esker::MapFaultsRequest,
     esker::MergeProgressRequest,
     esker::MergeRegionRequest,
@@ -89,6 +91,8 @@ requests![
 responses![
     esker::CancelOperatorResponse,
     esker::ChangeReplicasResponse,
+    esker::GcStatusResponse,
+    esker::HoldSnapshotsResponse,
     esker::MapFaultsResponse,
     esker::MergeProgressResponse,
     esker::MergeRegionResponse,

@@ -322,27 +322,20 @@ pub async fn get_gc_safe_point(
     _: pdpb::GetGcSafePointRequest,
 ) -> Result<pdpb::GetGcSafePointResponse, Refusal> {
     Ok(pdpb::GetGcSafePointResponse {
-        safe_point: lead.facts.lock().await.gc_safe_point,
+        safe_point: gc::published_safe_point(&lead).await,
         ..Default::default()
     })
 }
 
-/// Moves the safe point forward, as far as the safe points of services allow. An older one changes nothing.
-/// Returns the safe point that holds.
+/// Requests the safe point to move forward, as far as the safe points of services allow. An older one changes
+/// nothing. Returns the point that was accepted.
 pub async fn update_gc_safe_point(
     lead: Arc<Lead>,
     request: pdpb::UpdateGcSafePointRequest,
 ) -> Result<pdpb::UpdateGcSafePointResponse, Refusal> {
-    checks::safe_point(request.safe_point, lead.time_ms())?;
-    let mut facts = lead.turn().await;
-    // Some clients do not ask the services first, and stores would remove what those need.
-    let safe_point = gc::allowed(&facts, request.safe_point, lead.time_s());
-    if safe_point > facts.gc_safe_point {
-        let writes = vec![Fact::GcSafePoint(safe_point)];
-        facts = facts.commit(writes, move |_, facts| facts.gc_safe_point = safe_point).await?;
-    }
+    gc::check_not_future(&lead, request.safe_point).await?;
     Ok(pdpb::UpdateGcSafePointResponse {
-        new_safe_point: facts.gc_safe_point,
+        new_safe_point: gc::request(&lead, lead.turn().await, request.safe_point).await?,
         ..Default::default()
     })
 }
@@ -363,7 +356,10 @@ pub async fn update_service_gc_safe_point(
             id.len()
         )));
     }
-    checks::safe_point(request.safe_point, lead.time_ms())?;
+    // Tools give a service up with any point, the greatest one included.
+    if request.ttl > 0 {
+        gc::check_not_future(&lead, request.safe_point).await?;
+    }
     let now_s = lead.time_s();
     let mut facts = lead.turn().await;
     if id == gc::GC_WORKER {
@@ -390,7 +386,7 @@ pub async fn update_service_gc_safe_point(
         }
     } else {
         let smallest = services.values().map(|point| point.safe_point).min();
-        let floor = smallest.unwrap_or(0).max(facts.gc_safe_point);
+        let floor = smallest.unwrap_or(0).max(gc::accepted_safe_point(&facts));
         if request.safe_point >= floor {
             if services.len() >= MAX_GC_SERVICES && !services.contains_key(&id) {
                 return Err(Refusal::invalid(format!(
@@ -419,11 +415,11 @@ fn smallest(facts: &Facts, now_s: i64) -> pdpb::UpdateServiceGcSafePointResponse
             service_id: id.clone().into(),
             ttl: point.expires_at_s.saturating_sub(now_s),
             // A caller that asked for less than this knows that it is not kept.
-            min_safe_point: point.safe_point.max(facts.gc_safe_point),
+            min_safe_point: point.safe_point.max(gc::accepted_safe_point(facts)),
             ..Default::default()
         },
         None => pdpb::UpdateServiceGcSafePointResponse {
-            min_safe_point: facts.gc_safe_point,
+            min_safe_point: gc::accepted_safe_point(facts),
             ..Default::default()
         },
     }

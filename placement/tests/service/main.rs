@@ -3,6 +3,7 @@
 
 mod door;
 mod etcd;
+mod gc;
 mod group;
 mod hanging_up;
 mod members;

@@ -7,11 +7,13 @@ use esker_histories::{Session, Workload};
 use rand::RngExt as _;
 
 use super::Client;
+use crate::safe_points::{self, Careless, LIFE_TIME};
 
 impl Client<'_> {
     fn session(&mut self) -> &mut Session {
         self.session.get_or_insert_with(|| {
             let history = self.work.around.transactions.clone();
+            history.lock().gc_life_time = Some(LIFE_TIME);
             Session::new(TxnClient::new(self.client.clone()), history, self.rng.random())
         })
     }
@@ -27,6 +29,16 @@ impl Client<'_> {
         let line = self.session().collect().await;
         self.note(line);
         self.pause(pause_ms).await;
+    }
+
+    pub(super) async fn collect_carelessly(&mut self, pause_ms: u64) {
+        let ahead = Duration::from_secs(self.rng.random_range(1..=3_600));
+        let (client, around) = (TxnClient::new(self.client.clone()), &self.work.around);
+        around.transactions.lock().gc_life_time = Some(LIFE_TIME);
+        let careless = Careless { client, around };
+        let acted = careless.act(self.pause(pause_ms), ahead).await;
+        let audited = safe_points::audit(&careless.client, around, false).await;
+        self.note(format_args!("collects carelessly: {acted:?}; audit: {audited:?}"));
     }
 
     /// Ends early when the actor is told to stop.

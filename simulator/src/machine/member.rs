@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker::parts::{
-    self, Adoption, Audience, Candidate, FoundingService, LateMember, MemberBook, MemberState,
-    Members, Record, RegionLeader,
+    self, Adoption, Audience, Candidate, ClientResolver, FoundingService, LateMember, MemberBook,
+    MemberState, Members, Record, RegionLeader,
 };
 use esker_engine::{DataDir, Ident, Kind};
 use esker_model::StoreId;
@@ -81,7 +81,8 @@ impl Machine {
 
     fn serve_member(&mut self, around: &Surroundings, late: &Arc<LateMember>, dialer: Dialer) {
         let mut config = PlacementConfig::new(late.name());
-        config.dialer = dialer;
+        config.dialer = dialer.clone();
+        config.schedule.gc_life_time_ms = crate::safe_points::LIFE_TIME.as_millis() as u64;
         config.schedule.leader_rest_ms = 2_000;
         config.schedule.stores.disconnected_after_ms = 4_000;
         config.schedule.stores.down_after_ms = 6_000;
@@ -93,6 +94,7 @@ impl Machine {
             .add_service(server.admin_service())
             .add_service(FoundingServer::new(FoundingService(Some(late.clone()))));
         self.serve(around, routes);
+        self.tasks.spawn(server.collect_garbage(ClientResolver::new(dialer)));
         let (running, journal, host) = (server.run(), around.journal.clone(), self.host);
         self.tasks.spawn(async move {
             if let Err(error) = running.await {

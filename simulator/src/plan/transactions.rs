@@ -47,6 +47,10 @@ impl Plan {
         if rng.random_bool(0.6) {
             actors.push(Actor::Collect { pause_ms: pause_ms + rng.random_range(500..4_000) });
         }
+        if rng.random_bool(0.5) {
+            let pause_ms = pause_ms + rng.random_range(1_000..4_000);
+            actors.push(Actor::CollectCarelessly { pause_ms });
+        }
         self.actors.extend((self.actors.len()..).zip(actors));
         let places = self.places..self.places + crate::transactions::places(&self.workloads).len();
         for at in [2_200, 2_600] {

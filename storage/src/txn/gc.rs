@@ -43,6 +43,11 @@ const AT_ONCE: usize = 4;
 /// Every so many rounds the regions are looked at although the safe point is the same: others may be led here now.
 const ROUNDS_BETWEEN_LOOKS: u64 = 10;
 
+/// A walk is followed by a round of pause for so many records that it has read, up to a limit. The safe point
+/// moves all the time, and a store with much data would otherwise never stop reading it.
+const RECORDS_PER_PAUSED_ROUND: u64 = 100_000;
+const MAX_PAUSED_ROUNDS: u64 = 600;
+
 /// After so many rounds without removals, a store flushes.
 const ROUNDS_BEFORE_FLUSH: u32 = 5;
 
@@ -72,12 +77,15 @@ struct Garbage {
     rest: Option<Bytes>,
     /// The oldest record above the safe point.
     next: Timestamp,
+    /// Records that were read.
+    read: usize,
 }
 
 impl Storage {
     /// Follows placement's safe point, for ever.
     pub(crate) async fn collect_garbage(&self) {
         let (mut known, mut last) = (HashMap::<RegionId, Collected>::new(), Timestamp::ZERO);
+        let mut paused_until = 0;
         for round in 0u64.. {
             sleep(ROUND).await;
             if !self.txn().is_used() {
@@ -85,6 +93,7 @@ impl Storage {
             }
             let Ok(safe_point) = self.learn_safe_point(RegionId(0)).await else { continue };
             if safe_point == Timestamp::ZERO
+                || round < paused_until
                 || safe_point == last && round % ROUNDS_BETWEEN_LOOKS != 0
             {
                 continue;
@@ -98,15 +107,18 @@ impl Storage {
             let collect = |led: Led| async move {
                 let Led { target, index, .. } = led;
                 // What fails is tried again, here or by the next leader.
-                let next = self.collect_region(target, safe_point).await.ok()?;
-                Some((
-                    target.region,
-                    Collected { version: target.context.epoch.version, index, safe_point, next },
-                ))
+                let (next, read) = self.collect_region(target, safe_point).await.ok()?;
+                let version = target.context.epoch.version;
+                Some((target.region, Collected { version, index, safe_point, next }, read))
             };
             let collected: Vec<_> =
                 stream::iter(due).map(collect).buffer_unordered(AT_ONCE).collect().await;
-            known.extend(collected.into_iter().flatten());
+            let mut records = 0;
+            for (region, collected, read) in collected.into_iter().flatten() {
+                known.insert(region, collected);
+                records += read as u64;
+            }
+            paused_until = round + (records / RECORDS_PER_PAUSED_ROUND).min(MAX_PAUSED_ROUNDS);
         }
     }
 
@@ -132,17 +144,18 @@ impl Storage {
         }
     }
 
-    /// Returns the first safe point for which more may go.
+    /// Returns the first safe point for which more may go, and how many records were read.
     async fn collect_region(
         &self,
         target: Target,
         safe_point: Timestamp,
-    ) -> Result<Timestamp, StorageError> {
-        let (mut from, mut next) = (Some(Bytes::new()), Timestamp::MAX);
+    ) -> Result<(Timestamp, usize), StorageError> {
+        let (mut from, mut next, mut read) = (Some(Bytes::new()), Timestamp::MAX, 0);
         while let Some(start) = from {
             let look = move |view: &RegionSnapshot| find(view, &start, safe_point);
             let garbage = self.sweep_step(target, sweep::KEEPING_UP, look).await?;
             (from, next) = (garbage.rest, next.min(garbage.next));
+            read += garbage.read;
             let mut keys: Arc<[Key]> = garbage.keys.into();
             while !keys.is_empty() {
                 let needs = Needs { time: true, ..Needs::default() };
@@ -152,7 +165,7 @@ impl Storage {
                 keys = keys[done..].into();
             }
         }
-        Ok(next)
+        Ok((next, read))
     }
 }
 
@@ -165,16 +178,16 @@ fn find(
     let (start, end) = bounds(&view.descriptor().range);
     let mut records = view.uncounted().iter_uncached(Cf::Write, start, end);
     records.seek(from.max(start));
-    let mut garbage = Garbage { keys: Vec::new(), rest: None, next: Timestamp::MAX };
+    let mut garbage = Garbage { keys: Vec::new(), rest: None, next: Timestamp::MAX, read: 0 };
     // The key whose put stays.
-    let (mut kept, mut read) = (Vec::new(), 0);
+    let mut kept = Vec::new();
     while records.valid()? {
         let (stored, ts) = key::parts(records.key())?;
-        if kept != stored && (read >= MAX_READ || garbage.keys.len() >= MAX_KEYS) {
+        if kept != stored && (garbage.read >= MAX_READ || garbage.keys.len() >= MAX_KEYS) {
             garbage.rest = Some(Bytes::copy_from_slice(records.key()));
             break;
         }
-        read += 1;
+        garbage.read += 1;
         if ts > safe_point {
             garbage.next = garbage.next.min(ts);
         } else if kept != stored && Write::decode(stored, records.value())?.0.kind == WriteKind::Put
@@ -230,7 +243,7 @@ fn collect(work: Work<'_>, safe_point: Timestamp) -> Result<usize, StorageError>
     Ok(done)
 }
 
-/// `KvGC`: collects one region now. Only placement moves the safe point, because only it knows the barriers.
+/// `KvGC`: collects one region now. Only placement moves the safe point, because it resolves the locks first.
 pub(crate) async fn gc(storage: &Storage, request: GcRequest) -> Result<GcResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     storage.txn().set_used();

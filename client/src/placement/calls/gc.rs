@@ -4,6 +4,10 @@
 use std::time::Duration;
 
 use esker_model::Timestamp;
+use esker_rpc::proto::esker::placement_admin_client::PlacementAdminClient;
+use esker_rpc::proto::esker::{
+    GcStatusRequest, GcStatusResponse, HoldSnapshotsRequest, HoldSnapshotsResponse,
+};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::*;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
@@ -16,11 +20,53 @@ answered!(
     AdvanceGcSafePointResponse,
     AdvanceTxnSafePointResponse,
     DeleteGcBarrierResponse,
+    GcStatusResponse,
     GetGcStateResponse,
+    HoldSnapshotsResponse,
     SetGcBarrierResponse,
 );
 
+/// Where garbage collection stands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GcStatus {
+    /// The setting `gc-life-time`. `None` if automatic collection is off.
+    pub life_time: Option<Duration>,
+    /// The point that stores collect up to. It is behind a requested one until its locks are resolved.
+    pub safe_point: Timestamp,
+    /// What keeps it from moving on, as placement describes it.
+    pub held_by: Option<String>,
+}
+
+// Where a call sets every field of its request, the update syntax is superfluous.
+#[allow(clippy::needless_update)]
 impl PlacementClient {
+    /// Where garbage collection stands. Only Esker's placement driver answers this.
+    pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
+        let status = call!(self, PlacementAdminClient::gc_status, GcStatusRequest {}).await?;
+        Ok(GcStatus {
+            life_time: (status.life_time_ms != 0)
+                .then(|| Duration::from_millis(status.life_time_ms)),
+            safe_point: Timestamp(status.safe_point),
+            held_by: Some(status.held_by).filter(|said| !said.is_empty()),
+        })
+    }
+
+    /// Reports a client's oldest live snapshot, or that it has none. Returns the safe point.
+    pub(crate) async fn hold_snapshots(
+        &self,
+        client: u64,
+        oldest: Option<Timestamp>,
+    ) -> Result<Timestamp, ClientError> {
+        let oldest = oldest.map(|oldest| oldest.0);
+        let held = call!(
+            self,
+            PlacementAdminClient::hold_snapshots,
+            HoldSnapshotsRequest { client_id: client, oldest_ts: oldest }
+        );
+        Ok(Timestamp(held.await?.safe_point))
+    }
+
     /// The two safe points, and the barriers that hold them back.
     pub async fn gc_state(&self) -> Result<GcState, ClientError> {
         let answer = call!(self, PdClient::get_gc_state, GetGcStateRequest {}).await?;
@@ -68,7 +114,7 @@ impl PlacementClient {
         Ok((Timestamp(moved.new_txn_safe_point), held_by))
     }
 
-    /// Moves the point up to which versions may be removed. No lock may be left before it.
+    /// Requests the point up to which versions may be removed.
     pub(crate) async fn advance_gc_safe_point(
         &self,
         target: Timestamp,

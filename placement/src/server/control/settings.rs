@@ -8,6 +8,7 @@ use super::super::{Refusal, rules, scheduling};
 use super::scheduler::hold_back;
 use super::{accepted, unsupported};
 use crate::cluster::Decision;
+use crate::gc::life_time;
 use crate::lead::Lead;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
@@ -80,7 +81,9 @@ pub fn schedule_settings(lead: &Lead) -> Value {
             let shown = if is_duration { duration(value).into() } else { value.into() };
             all.insert((*other).to_owned(), shown);
         }
-        if name != MAX_REPLICAS {
+        if name == life_time::NAME {
+            all.insert(name.to_owned(), life_time::text(value).into());
+        } else if name != MAX_REPLICAS {
             all.insert(name.to_owned(), value.into());
         }
     }

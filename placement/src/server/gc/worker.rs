@@ -1,0 +1,211 @@
+//! The GC worker of placement's leader: the only code that moves the safe point on which stores act.
+//!
+//! Flows in: the safe point that clients have requested, and the goal of [`Automatic`]. Flows out: the
+//! published safe point. A round resolves the locks up to its target in all regions, whatever their
+//! keyspace, and then publishes. It guarantees that **no transaction that commits at or before the
+//! published point has a lock left**, so no lock depends on a commit record that stores may remove.
+//!
+//! Stores need no fence against locks that arrive behind the scan, because a scan is a read at its target:
+//!
+//! - A two-phase commit takes its timestamp after its last prewrite. If that is at or before the target,
+//!   which is in the past, all its locks existed before the scan began.
+//! - An async commit's lock that the scan has missed forces a commit after the target, also across leader
+//!   changes, splits and merges. A later round finds that lock.
+//! - A rollback record may go: no record means the same, and a region that has collected refuses the prewrite.
+//!
+//! A round leaves no state behind until it publishes, so the next leader simply begins again.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_model::Timestamp;
+use esker_mutants::broken;
+use esker_rpc::repeat::Repeated;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::first_barrier;
+use crate::gc::{self, Automatic, MAX_LOCK_AGE_MS, TICK};
+use crate::lead::{Facts, Lead, LeadError, Turn};
+use crate::server::Shared;
+use crate::state::Fact;
+
+/// How the worker reaches the stores.
+pub trait LockResolver: Send + Sync + 'static {
+    /// Resolves the locks of all transactions that began at `up_to` or before, in every region. Live
+    /// transactions are left alone, unless they began before `evict_before`. Returns the start of the
+    /// oldest that was left. `placement` is the address of this member.
+    fn resolve(
+        &self,
+        placement: String,
+        up_to: Timestamp,
+        evict_before: Timestamp,
+    ) -> BoxFuture<'_, Result<Option<Timestamp>, String>>;
+}
+
+/// What the worker shares with the services during one term.
+#[derive(Default)]
+pub struct Collector {
+    pub(super) automatic: Mutex<Automatic>,
+    /// Why the last round did not reach its target.
+    pub(super) obstacle: Mutex<Option<String>>,
+    requested: Notify,
+    /// The last point that was published in this term.
+    published: watch::Sender<u64>,
+}
+
+impl Collector {
+    pub fn new(automatic: Automatic) -> Self {
+        Collector { automatic: Mutex::new(automatic), ..Collector::default() }
+    }
+}
+
+/// How long a request waits for its point to be published. Clients give up an attempt after two seconds.
+const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Makes a request for a safe point durable. Returns when the point is published, or after a moment: the
+/// worker goes on without the caller.
+pub(super) async fn submit(lead: &Lead, mut facts: Turn, requested: u64) -> Result<(), LeadError> {
+    // Without stores there are no locks.
+    if requested <= facts.gc_safe_point || !lead.is_bootstrapped() {
+        return publish(facts, requested).await;
+    }
+    if requested > facts.gc_requested {
+        let writes = vec![Fact::GcRequested(requested)];
+        facts = facts.commit(writes, move |_, facts| facts.gc_requested = requested).await?;
+    }
+    drop(facts);
+    lead.gc.requested.notify_one();
+    let mut published = lead.gc.published.subscribe();
+    let _ = timeout(PUBLICATION_TIMEOUT, published.wait_for(|point| *point >= requested)).await;
+    Ok(())
+}
+
+async fn publish(facts: Turn, point: u64) -> Result<(), LeadError> {
+    if point > facts.gc_safe_point {
+        let show = move |lead: &Lead, facts: &mut Facts| {
+            facts.gc_safe_point = point;
+            lead.gc.published.send_replace(point);
+        };
+        facts.commit(vec![Fact::GcSafePoint(point)], show).await?;
+    }
+    Ok(())
+}
+
+pub(super) fn life_time_ms(lead: &Lead) -> u64 {
+    lead.cluster.read().config.gc_life_time_ms
+}
+
+/// How far the safe point is to move now, and what keeps automatic collection from going further.
+pub(super) fn target(lead: &Lead, facts: &Facts) -> (u64, Option<String>) {
+    let (life_time_ms, now_s) = (life_time_ms(lead), lead.time_s());
+    let automatic = lead.gc.automatic.lock();
+    let (mut point, mut held_by) = (automatic.goal(life_time_ms).unwrap_or_default().0, None);
+    if let Some(oldest) = automatic.oldest_hold().filter(|oldest| oldest.0 <= point) {
+        // A transaction that began exactly at the safe point could not write.
+        point = oldest.previous().0;
+        held_by = Some(format!("a client's transaction or snapshot at {}", oldest.0));
+    }
+    point = point.max(facts.gc_requested);
+    if let Some((barrier, description)) = first_barrier(facts, point, now_s) {
+        (point, held_by) = (barrier, Some(description));
+    }
+    (point, held_by)
+}
+
+/// Works whenever this member leads.
+pub(in crate::server) async fn run(shared: Arc<Shared>, resolver: impl LockResolver) {
+    let mut leads = shared.lead.subscribe();
+    loop {
+        let lead = leads.borrow_and_update().clone();
+        let term = async {
+            let Some(lead) = lead else { return std::future::pending().await };
+            tokio::select! {
+                never = tick(&lead) => never,
+                never = work(&shared, &lead, &resolver) => never,
+            }
+        };
+        tokio::select! {
+            biased;
+            // The sender is a field of `shared`, so the wait ends only with a change.
+            _ = leads.changed() => {}
+            never = term => match never {},
+        }
+    }
+}
+
+async fn tick(lead: &Lead) -> Infallible {
+    loop {
+        sleep(TICK).await;
+        if lead.is_current() {
+            let now_ms = lead.time_ms();
+            lead.gc.automatic.lock().tick(now_ms);
+        }
+    }
+}
+
+async fn work(shared: &Shared, lead: &Lead, resolver: &impl LockResolver) -> Infallible {
+    let mut failures = Repeated::new();
+    // Of the last round, if it succeeded: when it ended, how long it took, and the request that it knew.
+    let mut last: Option<(Instant, Duration, u64)> = None;
+    loop {
+        let _ = timeout(TICK, lead.gc.requested.notified()).await;
+        let (target, published, requested) = {
+            let facts = lead.facts.lock().await;
+            (target(lead, &facts).0, facts.gc_safe_point, facts.gc_requested)
+        };
+        if target <= published {
+            *lead.gc.obstacle.lock() = None;
+            continue;
+        }
+        if let Some((ended, took, known)) = last
+            && requested == known
+            && ended.elapsed() < gc::pause(life_time_ms(lead), took, requested > published)
+        {
+            continue;
+        }
+        let began = Instant::now();
+        let outcome = round(shared, lead, resolver, Timestamp(target)).await;
+        last = outcome.is_ok().then(|| (Instant::now(), began.elapsed(), requested));
+        *lead.gc.obstacle.lock() = match outcome {
+            Ok(live) => live.map(|start| format!("a lock of the live transaction {}", start.0)),
+            Err(error) => {
+                if let Some(times) = failures.failed(std::time::Instant::now()) {
+                    tracing::warn!(
+                        times,
+                        "the GC safe point waits for locks to be resolved: {error}"
+                    );
+                }
+                Some(format!("locks that could not be resolved: {error}"))
+            }
+        };
+    }
+}
+
+/// Resolves locks and publishes. Returns the start of the live transaction at which it stopped.
+async fn round(
+    shared: &Shared,
+    lead: &Lead,
+    resolver: &impl LockResolver,
+    up_to: Timestamp,
+) -> Result<Option<Timestamp>, String> {
+    let now = lead.timestamps(1).await.map_err(|error| error.to_string())?;
+    let up_to = up_to.min(now);
+    let evict_before = Timestamp::new(now.physical().saturating_sub(MAX_LOCK_AGE_MS), 0);
+    let me = shared.state.members().into_iter().find(|member| member.id == shared.state.me());
+    let me = me.ok_or("this member has left placement")?;
+    let live = if broken!(LocksAreResolvedBeforeGc) {
+        None
+    } else {
+        resolver.resolve(me.address, up_to, evict_before).await?
+    };
+    let resolved = live.map_or(up_to, |start| start.previous().min(up_to));
+    let facts = lead.turn().await;
+    // A barrier, a hold or a longer life time may have come during the scan.
+    let point = resolved.0.min(target(lead, &facts).0);
+    publish(facts, point).await.map_err(|error| error.to_string())?;
+    Ok(live)
+}

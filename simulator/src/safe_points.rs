@@ -1,0 +1,155 @@
+//! The invariant of garbage collection: no safe point is in the future, and none that stores act on passes
+//! the commit of a transaction that still has a lock.
+//!
+//! A careless client ([`Careless`]) provokes both. It commits primaries, abandons their secondaries where no
+//! reader resolves them, and moves the safe point without resolving anything, or ahead of time. [`audit`] runs
+//! after each of its turns and at the end of every seed.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_client::{ClientError, KvClient, TxnClient};
+use esker_histories::workload::PREFIX;
+use esker_model::{Timestamp, memcomparable};
+use esker_rpc::proto::kvrpcpb::{CommitRequest, Context, Mutation, PrewriteRequest};
+use esker_rpc::service::{Reply, Request};
+
+use crate::history::text;
+use crate::world::Surroundings;
+
+/// The setting `gc-life-time` of simulated clusters.
+pub const LIFE_TIME: Duration = Duration::from_secs(6);
+
+const LOCK_TTL_MS: u64 = 600;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client that leaves everything to the cluster.
+pub struct Careless<'a> {
+    pub client: TxnClient,
+    pub around: &'a Surroundings,
+}
+
+impl Careless<'_> {
+    /// Abandons one transaction, and moves the safe point past it after `pause`. Also asks for a safe
+    /// point that is `ahead` of time.
+    pub async fn act(
+        &self,
+        pause: impl Future<Output = ()>,
+        ahead: Duration,
+    ) -> Result<(), ClientError> {
+        let (placement, journal) = (self.client.kv().placement(), &self.around.journal);
+        // Before and after the keys of all workloads, so that a split often lies between them.
+        let primary = Bytes::from(format!("{PREFIX}!primary"));
+        if let Some(abandoned) = self.abandon(&primary).await {
+            self.around.transactions.lock().abandoned.push(abandoned);
+        }
+        // Now the primary's commit record is garbage.
+        self.client.put(primary, "later").await?;
+        let point = self.client.timestamp().await?;
+        pause.await;
+        self.around.transactions.lock().note_safe_point(point);
+        placement.update_gc_safe_point(point.0).await?;
+        journal.count("safe points set without resolving locks");
+
+        let now = self.client.timestamp().await?;
+        let future = Timestamp::new(now.physical() + ahead.as_millis() as u64, 0);
+        match placement.update_gc_safe_point(future.0).await {
+            Err(ClientError::PlacementRefused { .. }) => {
+                journal.count("future safe points refused")
+            }
+            // Its time may have come meanwhile. The audit decides.
+            _ => self.around.transactions.lock().note_safe_point(future),
+        }
+        Ok(())
+    }
+
+    /// Commits the primary of two keys. Returns the other key and the commit, if that was acknowledged.
+    async fn abandon(&self, primary: &Bytes) -> Option<(Bytes, Timestamp)> {
+        let start = self.client.timestamp().await.ok()?;
+        let secondary = Bytes::from(format!("{PREFIX}~secondary/{}", start.0));
+        for key in [primary, &secondary] {
+            let prewrite = |context| PrewriteRequest {
+                context,
+                mutations: vec![Mutation {
+                    key: key.clone(),
+                    value: "1".into(),
+                    ..Default::default()
+                }],
+                primary_lock: primary.clone(),
+                start_version: start.0,
+                lock_ttl: LOCK_TTL_MS,
+                ..Default::default()
+            };
+            match send(self.client.kv(), key, prewrite).await? {
+                Reply::Prewrite(done) if done.region_error.is_none() && done.errors.is_empty() => {}
+                _ => return None,
+            }
+        }
+        let commit_ts = self.client.timestamp().await.ok()?;
+        let commit = |context| CommitRequest {
+            context,
+            keys: vec![primary.clone()],
+            start_version: start.0,
+            commit_version: commit_ts.0,
+            ..Default::default()
+        };
+        match send(self.client.kv(), primary, commit).await? {
+            Reply::Commit(done) if done.region_error.is_none() && done.error.is_none() => {
+                Some((secondary, commit_ts))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Sends one request to the leader of a key's region, once.
+async fn send<R: Into<Request>>(
+    kv: &KvClient,
+    key: &Bytes,
+    request: impl FnOnce(Option<Context>) -> R,
+) -> Option<Reply> {
+    let found = kv.placement().region_by_key(memcomparable::encode(key)).await.ok()??;
+    let leader = found.leader?;
+    let context = Context {
+        region_id: found.region.id.0,
+        region_epoch: Some(found.region.epoch.into()),
+        peer: Some(leader.into()),
+        ..Default::default()
+    };
+    let asked = kv.ask_store(leader.store, request(Some(context)).into());
+    tokio::time::timeout(REQUEST_TIMEOUT, asked).await.ok()?.ok()
+}
+
+/// Checks the invariant for the safe points of this moment. It resolves no lock. With `is_final`, all
+/// locks have been resolved, and every abandoned secondary must be committed.
+pub async fn audit(
+    client: &TxnClient,
+    around: &Surroundings,
+    is_final: bool,
+) -> Result<(), ClientError> {
+    let (placement, journal) = (client.kv().placement(), &around.journal);
+    let published = placement.gc_status().await?.safe_point;
+    let state = placement.gc_state().await?;
+    let now = client.timestamp().await?;
+    let highest = published.0.max(state.gc_safe_point).max(state.txn_safe_point);
+    if highest > now.0 {
+        journal.violated("no safe point is in the future", format!("{highest} at {}", now.0));
+    }
+    if is_final && published > around.transactions.lock().requested_safe_point() {
+        journal.count("safe points moved automatically");
+    }
+    let abandoned = around.transactions.lock().abandoned.clone();
+    for (key, commit) in abandoned.iter().filter(|(_, commit)| is_final || *commit <= published) {
+        let found = client.history(key.clone()).await?;
+        if found.lock.is_some() || found.versions.iter().all(|known| known.commit_ts != *commit) {
+            let what = format!(
+                "{} was committed at {commit}, the safe point is {published}, and it has {found:?}",
+                text(key)
+            );
+            journal.violated("no safe point passes an unresolved lock", what);
+        }
+        journal.count("abandoned secondaries checked");
+        around.transactions.lock().abandoned.retain(|(other, _)| other != key);
+    }
+    Ok(())
+}
