@@ -1,12 +1,14 @@
 //! The data directory of a store: which process uses it, and which store owns it.
 //!
 //! ```text
-//! LOCK     held by the process that uses the directory
-//! IDENT    which store of which cluster it belongs to, once it was started
-//! DAMAGED  what was found damaged, if anything ever was
-//! kv/      the key-value engine
-//! log/     the raft log
-//! snap/    snapshots under way
+//! LOCK       held by the process that uses the directory
+//! IDENT      which store of which cluster it belongs to, once it was started
+//! WATERMARK  how far the log is known to be synced
+//! DAMAGED    what was found damaged, if anything ever was
+//! DISCARD    there while the directory is being emptied
+//! kv/        the key-value engine
+//! log/       the raft log
+//! snap/      snapshots under way
 //! ```
 //!
 //! `IDENT` is written last, when both engines carry the same mark (see [`crate::mark`]). So a
@@ -22,11 +24,13 @@ use thiserror::Error;
 
 use crate::error::EngineError;
 use crate::mark::{Fault, Mark, Part};
+use crate::watermark::WATERMARK;
 
 const LOCK: &str = "LOCK";
 /// Written last when a directory gets an owner.
 pub const IDENT: &str = "IDENT";
 const DAMAGED: &str = "DAMAGED";
+const DISCARD: &str = "DISCARD";
 /// The extension of a file that is not yet complete.
 const NEW: &str = "new";
 /// The file that every RocksDB instance has.
@@ -256,6 +260,9 @@ impl DataDir {
     ) -> Result<Option<Mark>, DirError> {
         create_dirs(path, created).map_err(|source| make_error(path, source))?;
         lock(path, created)?;
+        if path.join(DISCARD).exists() {
+            finish_discard(path)?;
+        }
         let mark = read_mark(path)?;
         if let Some(mark) = mark {
             require_parts(path, kind, mark.owner)?;
@@ -289,6 +296,25 @@ impl DataDir {
     /// Whether there are engines in the directory, of any owner.
     pub fn holds_engines(&self) -> bool {
         [self.kv(), self.log()].iter().any(|engine| engine.join(CURRENT).exists())
+    }
+
+    pub(crate) fn holds_log(&self) -> bool {
+        self.log().join(CURRENT).exists()
+    }
+
+    pub(crate) fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Deletes the owner's identity and all its data, so that the directory is as new. After a crash
+    /// the next [`open`](Self::open) finishes that. The engines must not be open.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn discard(&mut self) -> Result<(), DirError> {
+        self.write_file(DISCARD, b"", "writing DISCARD")?;
+        self.mark = None;
+        finish_discard(&self.path)
     }
 
     /// The mark of the last start; `None` until the directory was used for the first time.
@@ -440,6 +466,32 @@ pub fn replace_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()>
     file.sync_all()?;
     fs::rename(&new, folder.join(name))?;
     File::open(folder)?.sync_all()
+}
+
+fn finish_discard(path: &Path) -> Result<(), DirError> {
+    let remove = |file: PathBuf| match fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    };
+    let discard = || {
+        // The folders stay, and so do folders in them: each may be the root of a disk.
+        for folder in [KV, LOG, SNAP].map(|name| path.join(name)).iter().filter(|it| it.is_dir()) {
+            for entry in fs::read_dir(folder)? {
+                let entry = entry?;
+                if !entry.file_type()?.is_dir() {
+                    remove(entry.path())?;
+                }
+            }
+            File::open(folder)?.sync_all()?;
+        }
+        // `DISCARD` goes last, and durably before the directory gets its next owner.
+        for name in [WATERMARK, IDENT, DISCARD] {
+            remove(path.join(name))?;
+            File::open(path)?.sync_all()?;
+        }
+        Ok(())
+    };
+    discard().map_err(|source| DirError::Io { path: path.to_owned(), what: "emptying it", source })
 }
 
 /// Checks that a directory that was used has both engines, and that nothing was found damaged.

@@ -37,6 +37,7 @@
 
 mod damage;
 mod directory;
+mod durability;
 mod environment;
 mod error;
 mod family;
@@ -54,9 +55,12 @@ mod snapshot;
 mod sst;
 mod statistics;
 mod usage;
+mod wal;
+mod watermark;
 
 pub use damage::Damage;
 pub use directory::{DataDir, DirError, IDENT, Ident, Kind, replace_file};
+pub use durability::LogLoss;
 pub use environment::{Environment, MemoryEnv};
 pub use error::{EngineError, EngineName};
 pub use family::{Cf, VERSION_BYTES};
@@ -73,3 +77,4 @@ pub use snapshot::{KvIter, KvSnapshot, counting_deleted};
 pub use sst::{SstBuilder, SstFile};
 pub use statistics::EngineStatistics;
 pub use usage::FamilyUsage;
+pub use watermark::WATERMARK;

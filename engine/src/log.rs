@@ -21,7 +21,8 @@
 //! does not depend on how much is in the memtable, nor on how many groups there are.
 //!
 //! Values are the caller's bytes. RocksDB's checksums guard them: WAL records are checked when the
-//! engine opens, a block whenever it is read.
+//! engine opens, a block whenever it is read. That the WAL has lost no synced write is checked
+//! before: see [`crate::durability`].
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +32,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use esker_mutants::broken;
 use metrics::{Counter, Histogram};
+use parking_lot::RwLock;
 use rocksdb::{
     AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, DBRawIterator, ReadOptions,
     WriteBatch, WriteOptions,
@@ -45,13 +47,14 @@ use crate::options::EngineOptions;
 use crate::ranges::approximate_size;
 use crate::room::Room;
 use crate::statistics::EngineStatistics;
+use crate::watermark::Watermark;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_engine_log_write_seconds"));
 static WRITE_BYTES: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_engine_log_write_bytes_total"));
 
-const MARK: u8 = 0x01;
+pub(crate) const MARK: u8 = 0x01;
 const STATE: u8 = 0x02;
 const ENTRY: u8 = 0x03;
 const NOTE: u8 = 0x04;
@@ -112,10 +115,44 @@ struct LogShared {
     at: Location,
     /// Every change up to this sequence number is synced.
     synced: AtomicU64,
+    /// Shared by synced writes, exclusive for an unsynced one. So when a synced write returns,
+    /// everything that RocksDB has published is synced, and synced writes still share an fsync.
+    sync_order: RwLock<()>,
+    /// Follows `synced` from the start of a data directory on. A log without a directory has none.
+    watermark: RwLock<Option<Watermark>>,
+    /// Whether closing the log stands for a crash: see [`EngineOptions::lose_memtables_on_close`].
+    crashes_on_close: bool,
     /// Bytes that were written since the log was opened.
     written: AtomicU64,
     /// See [`EngineOptions::compacts`].
     compacts: bool,
+}
+
+impl Drop for LogShared {
+    fn drop(&mut self) {
+        if let Some(watermark) =
+            self.watermark.get_mut().as_ref().filter(|_| !self.crashes_on_close)
+        {
+            watermark.sync();
+        }
+    }
+}
+
+/// The last sequence number in the SST files of the log in `dir`, and the mark there. Changes nothing.
+/// `without_wal` is any directory that has no WAL files.
+pub(crate) fn flushed_state(
+    dir: &Path,
+    without_wal: &Path,
+    options: &EngineOptions,
+) -> Result<(u64, Option<Mark>), EngineError> {
+    let at = Location::new(EngineName::Log, dir, 0);
+    let mut database = options.log_database();
+    database.set_wal_dir(without_wal);
+    let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family());
+    let db = DB::open_cf_descriptors_read_only(&database, dir, [family], false)
+        .map_err(|error| at.open_error(error))?;
+    let mark = db.get([MARK]).map_err(at.error("a read"))?;
+    Ok((db.latest_sequence_number(), mark.and_then(|stored| Mark::decode(&stored))))
 }
 
 impl LogShared {
@@ -135,18 +172,34 @@ impl LogShared {
         self.db.raw_iterator_cf_opt(self.family(), options)
     }
 
-    /// Writes what `batch` returns, which is asked again if there was no room for it.
-    fn write(&self, batch: impl Fn() -> WriteBatch, sync: bool) -> Result<(), EngineError> {
+    /// Writes and syncs what `batch` returns, which is asked again if there was no room for it.
+    fn write_synced(&self, batch: impl Fn() -> WriteBatch) -> Result<(), EngineError> {
         let mut options = WriteOptions::default();
-        options.set_sync(sync);
-        self.at.with_room(|| self.db.write_opt(batch(), &options).map_err(self.at.error("a write")))
+        options.set_sync(!broken!(LogIsSynced));
+        let synced = self.at.with_room(|| {
+            let batch = batch();
+            let _no_unsynced_write = self.sync_order.read();
+            self.db.write_opt(batch, &options).map_err(self.at.error("a write"))?;
+            Ok(self.db.latest_sequence_number())
+        })?;
+        // After the fsync, and before the caller acknowledges anything.
+        if let Some(watermark) = &*self.watermark.read() {
+            watermark.advance(synced);
+        }
+        self.synced.fetch_max(synced, Ordering::Release);
+        Ok(())
     }
 
+    /// Only for deletions: [`crate::wal`] takes a put for a synced write.
     fn write_unsynced(&self, batch: &LogBatch) -> Result<(), EngineError> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.write(|| batch.0.to_write_batch(|_| self.family()), false)
+        self.at.with_room(|| {
+            let batch = batch.0.to_write_batch(|_| self.family());
+            let _no_synced_write = self.sync_order.write();
+            self.db.write(batch).map_err(self.at.error("a write"))
+        })
     }
 }
 
@@ -163,8 +216,17 @@ impl LogEngine {
         .map_err(|error| at.open_error(error))?;
         // Everything in a log that was just opened comes from the disk.
         let synced = AtomicU64::new(db.latest_sequence_number());
-        let (written, compacts) = (AtomicU64::new(0), options.compacts);
-        Ok(LogEngine { shared: Arc::new(LogShared { db, at, synced, written, compacts }) })
+        let shared = LogShared {
+            db,
+            at,
+            synced,
+            sync_order: RwLock::default(),
+            watermark: RwLock::default(),
+            crashes_on_close: options.lose_memtables_on_close,
+            written: AtomicU64::new(0),
+            compacts: options.compacts,
+        };
+        Ok(LogEngine { shared: Arc::new(shared) })
     }
 
     /// Makes the batch durable, all of it or nothing. On a full disk a running store [waits](Room)
@@ -190,11 +252,7 @@ impl LogEngine {
             operations
         };
         let started = Instant::now();
-        // Everything that any thread wrote before is in the WAL before this batch, and so is synced
-        // with it.
-        let before = self.shared.db.latest_sequence_number();
-        self.shared.write(operations, !broken!(LogIsSynced))?;
-        self.shared.synced.fetch_max(before, Ordering::Release);
+        self.shared.write_synced(operations)?;
         self.shared.written.fetch_add(bytes as u64, Ordering::Relaxed);
         WRITE_SECONDS.record(started.elapsed());
         WRITE_BYTES.increment(bytes as u64);
@@ -328,6 +386,18 @@ impl LogEngine {
     /// and never goes back unless the log was exchanged for an older copy.
     pub fn sequence(&self) -> u64 {
         self.shared.synced.load(Ordering::Acquire)
+    }
+
+    /// Makes the watermark durable, if it has moved. It waits for the disk, so it is for a background
+    /// thread. After a power loss, a loss of writes up to the last call is certain to be detected.
+    pub fn sync_watermark(&self) {
+        if let Some(watermark) = &*self.shared.watermark.read() {
+            watermark.sync();
+        }
+    }
+
+    pub(crate) fn set_watermark(&self, watermark: Watermark) {
+        *self.shared.watermark.write() = Some(watermark);
     }
 
     /// The mark of this part of a data directory.

@@ -9,6 +9,7 @@ use crate::kv::KvEngine;
 use crate::log::LogEngine;
 use crate::mark::{Mark, check};
 use crate::options::EngineOptions;
+use crate::watermark::{Slot, Watermark};
 
 /// The engines of one data directory.
 #[derive(Clone)]
@@ -22,10 +23,11 @@ impl DataDir {
     /// directory, both must be blank.
     ///
     /// # Errors
-    /// When an engine does not open, or when a part is new, older than the others, or another
-    /// store's.
+    /// When an engine does not open, when a part is new, older than the others, or another
+    /// store's, or when the log has [lost synced writes](Self::log_loss).
     pub fn open_engines(&self, options: &EngineOptions) -> Result<Engines, DirError> {
         let kv = KvEngine::open(&self.kv(), options)?;
+        self.prepare_log(options)?;
         let log = LogEngine::open(&self.log(), options)?;
         match self.mark() {
             Some(ident) => {
@@ -83,6 +85,10 @@ impl DataDir {
 
     /// Writes the marks in the order that [`crate::mark`] requires.
     fn mark_all(&mut self, mark: Mark, engines: &Engines) -> Result<(), DirError> {
+        let Mark { lineage, generation, .. } = mark;
+        let slot = Slot { lineage, generation, sequence: engines.log.sequence() };
+        let watermark = Watermark::create(self.path(), slot);
+        engines.log.set_watermark(watermark.map_err(self.io_error("writing WATERMARK"))?);
         engines.log.put_mark(&mark)?;
         engines.kv.put_mark(&mark)?;
         engines.kv.persist()?;

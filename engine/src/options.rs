@@ -223,9 +223,8 @@ impl EngineOptions {
 
     pub(crate) fn log_database(&self) -> Options {
         let mut options = self.database();
-        // A record that a crash cut short at the very end was never acknowledged;
-        // a bad record before that is damage, and the store must not start. WALs
-        // are not recycled: the end of a recycled file looks like damage.
+        // `wal.rs` has judged the WAL of a data directory and dropped a torn tail. It reads only
+        // the plain format, so WALs are neither recycled nor compressed.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         // With a single column family this bounds the preallocation and nothing else: a memtable is
         // still flushed when it is full.

@@ -132,6 +132,7 @@ impl Flusher {
             return Ok(false);
         }
         self.next_look = now + FLUSH_LOOK;
+        self.log.sync_watermark();
         // A point that was set is a write, too.
         if self.kv.sequence() > self.marked && self.waiting.len() < MAX_POINTS {
             self.set_point(now)?;

@@ -2,6 +2,7 @@
 //! binary, because each binary that links RocksDB is large.
 
 mod directory;
+mod durability;
 mod full;
 mod kv;
 mod log;

@@ -1,0 +1,124 @@
+//! The one place that decides whether a log still has everything that it synced.
+//!
+//! A replica that has lost a suffix of its synced log has forgotten votes and acknowledgements, and
+//! must never speak again. Stores and placement members get their engines only from
+//! [`DataDir::open_engines`], which refuses such a log.
+//!
+//! In: the [watermark](crate::watermark) and a [scan](crate::wal) of the WAL files. Out: a
+//! [`LogLoss`], or a log without its torn tail. A log with a loss is not changed, so every later
+//! start finds the same loss.
+
+use std::fmt;
+use std::io;
+
+use crate::directory::{DataDir, DirError};
+use crate::log::flushed_state;
+use crate::options::EngineOptions;
+use crate::wal::{self, Position, Scan, Tail};
+use crate::watermark::Slot;
+
+/// Evidence that a log has lost writes that it had synced. It displays as a predicate: "has lost…".
+#[derive(Debug)]
+pub struct LogLoss(Evidence);
+
+#[derive(Debug)]
+enum Evidence {
+    BehindWatermark { end: u64, synced: u64 },
+    Corrupt(Position),
+}
+
+impl fmt::Display for LogLoss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("has lost synced writes: ")?;
+        match &self.0 {
+            Evidence::BehindWatermark { end, synced } => write!(
+                f,
+                "it ends at change {end} of at least {synced}, so its WAL is truncated, corrupt, \
+                 missing or an older copy"
+            ),
+            Evidence::Corrupt(Position { file, offset }) => {
+                write!(
+                    f,
+                    "its WAL is corrupt or has a gap before byte {offset} of {}",
+                    file.display()
+                )
+            }
+        }
+    }
+}
+
+enum Verdict {
+    /// The log has all that is known to have been synced, and perhaps a torn tail.
+    Intact(Scan),
+    Lost(LogLoss),
+    /// There is no log, or not the one of the last start. The [marks](crate::mark) say what it is.
+    OtherLog,
+}
+
+impl DataDir {
+    /// Whether the log has lost synced writes. Changes nothing. The engines must not be open.
+    ///
+    /// # Errors
+    /// When the log cannot be read.
+    pub fn log_loss(&self, options: &EngineOptions) -> Result<Option<LogLoss>, DirError> {
+        Ok(match self.judge_log(options)? {
+            Verdict::Lost(loss) => Some(loss),
+            Verdict::Intact(_) | Verdict::OtherLog => None,
+        })
+    }
+
+    /// Refuses a log that has lost synced writes, and drops the torn tail of any other.
+    pub(crate) fn prepare_log(&self, options: &EngineOptions) -> Result<(), DirError> {
+        match (self.judge_log(options)?, self.ident()) {
+            (Verdict::Intact(scan), _) => {
+                scan.truncate().map_err(self.io_error("dropping the torn tail of the WAL"))
+            }
+            (Verdict::Lost(loss), Some(owner)) => Err(DirError::NotWhole {
+                kind: self.kind(),
+                owner,
+                part: self.log(),
+                what: loss.to_string(),
+            }),
+            (Verdict::Lost(_), None) => Err(self.no_ident(self.log())),
+            (Verdict::OtherLog, _) => Ok(()),
+        }
+    }
+
+    fn judge_log(&self, options: &EngineOptions) -> Result<Verdict, DirError> {
+        if !self.holds_log() {
+            return Ok(Verdict::OtherLog);
+        }
+        let (flushed, flushed_mark) = flushed_state(&self.log(), &self.snap(), options)?;
+        let scan = wal::scan(&self.log(), flushed).map_err(self.io_error("reading the WAL"))?;
+        let watermark = Slot::read(self.path()).map_err(self.io_error("reading WATERMARK"))?;
+        let ident = self.mark();
+        let watermark = watermark.filter(|slot| ident.is_none_or(|it| it.lineage == slot.lineage));
+        // Without a watermark of the last run, nothing says that a bad last record was unacknowledged.
+        let is_current =
+            watermark.is_some_and(|slot| ident.is_none_or(|it| slot.generation >= it.generation));
+        let scan = match scan.tail {
+            Tail::Corrupt(at) => return Ok(Verdict::Lost(LogLoss(Evidence::Corrupt(at)))),
+            Tail::Ambiguous(at) if !is_current => {
+                return Ok(Verdict::Lost(LogLoss(Evidence::Corrupt(at))));
+            }
+            Tail::Ambiguous(_) | Tail::Torn => scan,
+        };
+        let Some(ident) = ident else { return Ok(Verdict::Intact(scan)) };
+        // A start flushes the log before it writes its mark, which may be lost with the WAL.
+        let is_of_last_start = scan.mark.or(flushed_mark).is_some_and(|mark| {
+            (mark.owner, mark.lineage) == (ident.owner, ident.lineage)
+                && (mark.generation >= ident.generation || flushed >= ident.log_sequence)
+        });
+        Ok(match watermark {
+            _ if !is_of_last_start && scan.has_files => Verdict::OtherLog,
+            Some(Slot { sequence: synced, .. }) if scan.end < synced => {
+                Verdict::Lost(LogLoss(Evidence::BehindWatermark { end: scan.end, synced }))
+            }
+            _ => Verdict::Intact(scan),
+        })
+    }
+
+    pub(crate) fn io_error(&self, what: &'static str) -> impl Fn(io::Error) -> DirError + '_ {
+        move |source| DirError::Io { path: self.path().to_owned(), what, source }
+    }
+}

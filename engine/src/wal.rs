@@ -1,0 +1,254 @@
+//! Reads the log's WAL files before RocksDB recovers them.
+//!
+//! RocksDB's recovery cannot be the judge of a WAL. It takes a corrupt length in the last block for
+//! the end of the file, replays a file whose predecessor is missing, refuses a torn record that was
+//! never acknowledged, and then deletes the evidence. [`scan`] changes nothing. It returns how far
+//! the sequence numbers run without a gap, and what lies behind that point.
+//!
+//! # RocksDB's format
+//!
+//! A file consists of blocks of 32 KiB. A write batch is stored as one fragment, or as several if it
+//! crosses blocks. Numbers are little-endian.
+//!
+//! ```text
+//! fragment   masked CRC-32C of type and payload (4), length (2), type (1), payload
+//! batch      first sequence number (8), count of changes (4), changes
+//! ```
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Buf;
+
+use crate::log::MARK;
+use crate::mark::Mark;
+
+const BLOCK_BYTES: usize = 32 << 10;
+const FRAGMENT_HEADER_BYTES: usize = 7;
+const BATCH_HEADER_BYTES: usize = 12;
+/// How much of a batch is looked at: enough for one that holds the directory's mark.
+const BATCH_PREFIX_BYTES: usize = 64;
+/// A file that ends in so many zeros was extended by a write whose data did not reach the disk.
+const MIN_UNWRITTEN_BYTES: usize = 32;
+
+/// The types of fragments.
+const FULL: u8 = 1;
+const FIRST: u8 = 2;
+const MIDDLE: u8 = 3;
+const LAST: u8 = 4;
+/// The tag of a put in a batch.
+const PUT: u8 = 1;
+
+/// What the WAL files hold.
+#[derive(Debug)]
+pub(crate) struct Scan {
+    /// The last sequence number before the first gap or flaw.
+    pub end: u64,
+    /// The last mark of the directory up to there.
+    pub mark: Option<Mark>,
+    pub tail: Tail,
+    /// RocksDB always leaves at least one file.
+    pub has_files: bool,
+    /// The files that hold anything behind `end`, each with the length of its intact prefix.
+    excess: Vec<(PathBuf, u64)>,
+}
+
+/// What lies behind the intact prefix.
+#[derive(Debug)]
+pub(crate) enum Tail {
+    /// Nothing, or a batch that is cut short or ends in zeros.
+    Torn,
+    /// A torn write, or a corrupt last one: the bytes do not say which.
+    Ambiguous(Position),
+    /// A flaw or a gap with later writes behind it. No interrupted write leaves that.
+    Corrupt(Position),
+}
+
+#[derive(Debug)]
+pub(crate) struct Position {
+    pub file: PathBuf,
+    pub offset: usize,
+}
+
+impl Scan {
+    /// Removes what lies behind the intact prefix, so that RocksDB recovers exactly that prefix. It
+    /// need not be durable: after a crash the next scan finds the same.
+    pub fn truncate(&self) -> io::Result<()> {
+        for (file, length) in &self.excess {
+            tracing::warn!(file = %file.display(), offset = length, "dropping the torn tail of a WAL");
+            OpenOptions::new().write(true).open(file)?.set_len(*length)?;
+        }
+        Ok(())
+    }
+}
+
+/// Scans the WAL files in `directory`, whose SST files hold the changes up to `flushed`. Holds one
+/// file in memory at a time, which is about the size of a memtable.
+pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
+    let files = files(directory)?;
+    let has_files = !files.is_empty();
+    let mut scan =
+        Scan { end: flushed, mark: None, tail: Tail::Torn, has_files, excess: Vec::new() };
+    // Set behind a gap between two files: whether the last batch there was certainly synced.
+    let mut orphan_was_synced: Option<bool> = None;
+    for file in files {
+        let data = fs::read(&file)?;
+        let position = |offset| Position { file: file.clone(), offset };
+        let (mut at, mut intact) = (0, 0);
+        while at < data.len() {
+            let batch = match Batch::read(&data, at) {
+                Ok(batch) => batch,
+                Err(_) if orphan_was_synced.is_some() => break,
+                Err(_) if has_later_batch(&data, at, scan.end) => {
+                    return Ok(Scan { tail: Tail::Corrupt(position(at)), ..scan });
+                }
+                Err(flaw) => {
+                    let mut last_bytes = data[at..].iter().rev().take(MIN_UNWRITTEN_BYTES);
+                    if flaw == Flaw::Invalid && last_bytes.any(|byte| *byte != 0) {
+                        scan.tail = Tail::Ambiguous(position(at));
+                    }
+                    break;
+                }
+            };
+            match orphan_was_synced {
+                // A file that was flushed and not yet deleted has lower numbers.
+                None if batch.first <= scan.end + 1 => {
+                    if batch.last() > scan.end {
+                        (scan.end, scan.tail) = (batch.last(), Tail::Torn);
+                        scan.mark = batch.mark().or(scan.mark);
+                    }
+                    intact = batch.end;
+                }
+                // A power loss may take the unsynced end of one file and leave the beginning of the
+                // next. But a sync covers all earlier files, and ends before the next write begins.
+                None if at == 0 => {
+                    scan.tail = Tail::Ambiguous(position(at));
+                    orphan_was_synced = Some(batch.is_synced());
+                }
+                Some(false) => orphan_was_synced = Some(batch.is_synced()),
+                None | Some(true) => return Ok(Scan { tail: Tail::Corrupt(position(at)), ..scan }),
+            }
+            at = batch.end;
+        }
+        if intact < data.len() {
+            scan.excess.push((file, intact as u64));
+        }
+    }
+    Ok(scan)
+}
+
+/// The WAL files, oldest first.
+fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut numbered = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        let number = name.to_str().and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok());
+        numbered.extend(number.map(|number| (number, entry.path())));
+    }
+    numbered.sort();
+    Ok(numbered.into_iter().map(|(_, path)| path).collect())
+}
+
+/// Whether an intact batch that comes after sequence number `end` begins behind the flaw at `flaw`.
+/// The flaw may be in a length, so every offset is tried.
+fn has_later_batch(data: &[u8], flaw: usize, end: u64) -> bool {
+    (flaw + 1..data.len()).any(|at| {
+        // Each change takes more than a byte. The bound keeps out a WAL that a user stored as a value.
+        let possible = end + 1..=end + (at - flaw) as u64;
+        let Ok(Fragment { kind: FULL | FIRST, payload, .. }) = Fragment::locate(data, at) else {
+            return false;
+        };
+        // The number is cheaper to check than the checksum.
+        payload.first_chunk().is_none_or(|first| possible.contains(&u64::from_le_bytes(*first)))
+            && Batch::read(data, at).is_ok_and(|batch| possible.contains(&batch.first))
+    })
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flaw {
+    /// The file ends inside the batch.
+    CutShort,
+    Invalid,
+}
+
+struct Fragment<'a> {
+    kind: u8,
+    payload: &'a [u8],
+    masked_checksum: u32,
+    /// The offset behind it.
+    end: usize,
+}
+
+impl Fragment<'_> {
+    /// The fragment at `at`, or in the next block if this one has no room for a header. Unverified.
+    fn locate(data: &[u8], at: usize) -> Result<Fragment<'_>, Flaw> {
+        let left = BLOCK_BYTES - at % BLOCK_BYTES;
+        let (at, left) =
+            if left < FRAGMENT_HEADER_BYTES { (at + left, BLOCK_BYTES) } else { (at, left) };
+        let start = at + FRAGMENT_HEADER_BYTES;
+        let mut header = data.get(at..start).ok_or(Flaw::CutShort)?;
+        let (masked_checksum, length) = (header.get_u32_le(), usize::from(header.get_u16_le()));
+        if FRAGMENT_HEADER_BYTES + length > left {
+            return Err(Flaw::Invalid);
+        }
+        let payload = data.get(start..start + length).ok_or(Flaw::CutShort)?;
+        Ok(Fragment { kind: header.get_u8(), payload, masked_checksum, end: start + length })
+    }
+
+    fn is_intact(&self) -> bool {
+        const MASK_DELTA: u32 = 0xa282_ead8;
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&[self.kind]), self.payload);
+        checksum.rotate_right(15).wrapping_add(MASK_DELTA) == self.masked_checksum
+    }
+}
+
+struct Batch {
+    first: u64,
+    count: u32,
+    /// The beginning of its changes.
+    changes: Vec<u8>,
+    /// The offset behind it.
+    end: usize,
+}
+
+impl Batch {
+    fn read(data: &[u8], start: usize) -> Result<Batch, Flaw> {
+        let mut prefix = Vec::with_capacity(BATCH_PREFIX_BYTES);
+        let mut at = start;
+        loop {
+            let fragment = Fragment::locate(data, at)?;
+            let expected = if at == start { [FULL, FIRST] } else { [MIDDLE, LAST] };
+            if !expected.contains(&fragment.kind) || !fragment.is_intact() {
+                return Err(Flaw::Invalid);
+            }
+            prefix.extend(fragment.payload.iter().take(BATCH_PREFIX_BYTES - prefix.len()));
+            at = fragment.end;
+            if matches!(fragment.kind, FULL | LAST) {
+                break;
+            }
+        }
+        let mut header = prefix.get(..BATCH_HEADER_BYTES).ok_or(Flaw::Invalid)?;
+        let (first, count) = (header.get_u64_le(), header.get_u32_le());
+        prefix.drain(..BATCH_HEADER_BYTES);
+        Ok(Batch { first, count, changes: prefix, end: at })
+    }
+
+    fn last(&self) -> u64 {
+        (self.first + u64::from(self.count)).saturating_sub(1)
+    }
+
+    /// Whether it was certainly written with a sync: the log's unsynced writes only delete.
+    fn is_synced(&self) -> bool {
+        self.changes.first() == Some(&PUT)
+    }
+
+    /// The directory's mark, which is always written alone.
+    fn mark(&self) -> Option<Mark> {
+        match self.changes.as_slice() {
+            [PUT, 1, MARK, _length, value @ ..] => Mark::decode(value),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! A log that has lost synced writes is refused, and one with a torn tail opens.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use esker_engine::{DataDir, DirError, EngineOptions, Engines, Ident, Kind, LogBatch, WATERMARK};
+use tempfile::TempDir;
+
+const GROUP: u64 = 1;
+const BLOCK_BYTES: usize = 32 << 10;
+
+/// A data directory whose store has stopped.
+struct Stopped {
+    folder: TempDir,
+    /// The last entry that was acknowledged.
+    last: u64,
+}
+
+fn start(path: &Path) -> Result<(DataDir, Engines), DirError> {
+    let mut directory = DataDir::open(path, Kind::Store)?;
+    let engines = directory.open_engines(&EngineOptions::default())?;
+    if directory.ident().is_none() {
+        directory.found(Ident { cluster_id: 7, store_id: 4 }, 9, &engines)?;
+    }
+    directory.begin(&engines)?;
+    Ok((directory, engines))
+}
+
+impl Stopped {
+    fn new() -> Stopped {
+        Stopped { folder: tempfile::tempdir().expect("a temporary folder"), last: 0 }
+    }
+
+    /// One run with a synced write of each size. Returns the WAL's length before the first and after each.
+    fn run(&mut self, sizes: &[usize]) -> Vec<usize> {
+        let (_directory, engines) = start(self.folder.path()).expect("a start");
+        let mut ends = vec![self.read_wal().len()];
+        for size in sizes {
+            self.last += 1;
+            let mut batch = LogBatch::new();
+            batch.append(GROUP, self.last, &vec![0xe5; *size]);
+            engines.log.write(&batch).expect("a write");
+            ends.push(self.read_wal().len());
+        }
+        ends
+    }
+
+    fn wal(&self) -> PathBuf {
+        let files = fs::read_dir(self.folder.path().join("log")).expect("the log's folder");
+        let files = files.map(|entry| entry.expect("an entry").path());
+        files.filter(|file| file.extension().is_some_and(|it| it == "log")).max().expect("a WAL")
+    }
+
+    fn read_wal(&self) -> Vec<u8> {
+        fs::read(self.wal()).expect("the WAL")
+    }
+
+    fn write_wal(&self, data: &[u8]) {
+        fs::write(self.wal(), data).expect("the WAL");
+    }
+
+    fn watermark(&self) -> PathBuf {
+        self.folder.path().join(WATERMARK)
+    }
+
+    fn has_loss(&self) -> bool {
+        let directory = DataDir::open(self.folder.path(), Kind::Store).expect("the directory");
+        directory.log_loss(&EngineOptions::default()).expect("a readable log").is_some()
+    }
+
+    /// Twice, because a refusal must not destroy its evidence.
+    fn assert_refused(&self) {
+        for _ in 0..2 {
+            let line = start(self.folder.path()).err().expect("a refusal").to_string();
+            assert!(line.contains("has lost synced writes") && !line.contains('\n'), "{line}");
+        }
+    }
+
+    fn assert_starts_whole(&self) {
+        let (_directory, engines) = start(self.folder.path()).expect("a start");
+        let entries = engines.log.entries(GROUP, 1, self.last + 1, usize::MAX).expect("no gap");
+        assert_eq!(entries.len() as u64, self.last);
+        assert_eq!(engines.log.bounds(GROUP).expect("a read"), Some((1, self.last)));
+    }
+}
+
+#[test]
+fn a_wal_that_lost_any_suffix_is_refused_until_it_is_put_back() {
+    let mut store = Stopped::new();
+    store.run(&[10]);
+    let ends = store.run(&[10, 40_000, 10]);
+    let (file, whole) = (store.wal(), store.read_wal());
+    for length in [0, 3, BLOCK_BYTES].into_iter().chain(ends[..3].iter().copied()) {
+        store.write_wal(&whole[..length]);
+        assert!(store.has_loss(), "{length} of {} bytes", whole.len());
+    }
+    store.write_wal(&whole[..whole.len() - 1]);
+    store.assert_refused();
+    fs::remove_file(&file).expect("the WAL");
+    store.assert_refused();
+    fs::write(&file, whole).expect("the WAL");
+    store.assert_starts_whole();
+}
+
+#[test]
+fn a_missing_wal_of_the_first_run_is_refused() {
+    let mut store = Stopped::new();
+    store.run(&[10]);
+    fs::remove_file(store.wal()).expect("the WAL");
+    store.assert_refused();
+}
+
+#[test]
+fn a_flipped_bit_in_an_acknowledged_record_is_detected() {
+    let mut store = Stopped::new();
+    let ends = store.run(&[10, 10, 10]);
+    let whole = store.read_wal();
+    let flip_each = |record: usize| {
+        // Every bit of its length and type, and one of its checksum, sequence number and value.
+        for bit in (32..56).chain([0, 56, 8 * (ends[record + 1] - ends[record]) - 1]) {
+            let mut data = whole.clone();
+            data[ends[record] + bit / 8] ^= 1 << (bit % 8);
+            store.write_wal(&data);
+            assert!(store.has_loss(), "bit {bit} of record {record}");
+        }
+    };
+    flip_each(2);
+    // The record behind it is evidence enough.
+    fs::remove_file(store.watermark()).expect("the watermark");
+    flip_each(1);
+    store.assert_refused();
+}
+
+#[test]
+fn a_torn_unacknowledged_write_is_dropped() {
+    let tears: [fn(&mut Vec<u8>, usize); 5] = [
+        |data, start| data.truncate(start + 3),
+        |data, start| data.truncate(start + 100),
+        |data, start| data[start + 100..].fill(0),
+        |data, start| data[start..].fill(0x5a),
+        // Its later blocks have reached the disk, and the first has not.
+        |data, start| data[start..BLOCK_BYTES].fill(0),
+    ];
+    let mut store = Stopped::new();
+    for tear in tears {
+        // The watermark is put back to where it was before the write in flight.
+        let (_directory, engines) = start(store.folder.path()).expect("a start");
+        store.last += 1;
+        let mut batch = LogBatch::new();
+        batch.append(GROUP, store.last, b"acknowledged");
+        engines.log.write(&batch).expect("a write");
+        let (watermark, end) =
+            (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
+        batch.clear();
+        batch.append(GROUP, store.last + 1, &vec![0xe5; 3 * BLOCK_BYTES]);
+        engines.log.write(&batch).expect("a write");
+        drop((engines, _directory));
+        fs::write(store.watermark(), watermark).expect("a file");
+        let mut data = store.read_wal();
+        tear(&mut data, end);
+        store.write_wal(&data);
+        store.assert_starts_whole();
+    }
+}
+
+#[test]
+fn a_gap_between_two_wal_files_is_detected() {
+    let mut store = Stopped::new();
+    store.run(&[10]);
+    let ends = store.run(&[10, 10, 10, 10]);
+    // As while a memtable is flushed: the writes go on in the next file.
+    let (older, whole) = (store.wal(), store.read_wal());
+    fs::write(older.with_file_name("000999.log"), &whole[ends[2]..]).expect("a file");
+    fs::remove_file(store.watermark()).expect("the watermark");
+    fs::write(&older, &whole[..ends[1]]).expect("a file");
+    store.assert_refused();
+    fs::remove_file(&older).expect("a file");
+    store.assert_refused();
+    fs::write(&older, &whole[..ends[2]]).expect("a file");
+    store.assert_starts_whole();
+}
+
+#[test]
+fn a_missing_stale_or_corrupt_watermark_raises_no_alarm() {
+    let mut store = Stopped::new();
+    store.run(&[10]);
+    let stale = fs::read(store.watermark()).expect("a file");
+    store.run(&[10]);
+    for content in [&stale[..], &[], &[0xff; 5_000]] {
+        fs::write(store.watermark(), content).expect("a file");
+        store.assert_starts_whole();
+    }
+    fs::remove_file(store.watermark()).expect("a file");
+    store.assert_starts_whole();
+}
+
+#[test]
+fn one_intact_slot_of_the_watermark_detects_a_loss() {
+    let mut store = Stopped::new();
+    let ends = store.run(&[10, 10]);
+    store.write_wal(&store.read_wal()[..ends[0]]);
+    let whole = fs::read(store.watermark()).expect("a file");
+    for byte in [0, whole.len() - 1] {
+        let mut content = whole.clone();
+        content[byte] ^= 1;
+        fs::write(store.watermark(), content).expect("a file");
+        assert!(store.has_loss(), "byte {byte}");
+    }
+}
+
+#[test]
+fn without_a_watermark_only_a_last_record_that_looks_torn_is_dropped() {
+    let mut store = Stopped::new();
+    let ends = store.run(&[10, 600]);
+    fs::remove_file(store.watermark()).expect("a file");
+    let mut data = store.read_wal();
+    data[ends[1] + 100] ^= 1;
+    store.write_wal(&data);
+    store.assert_refused();
+    data[ends[1] + 100..].fill(0);
+    store.write_wal(&data);
+    store.last -= 1;
+    store.assert_starts_whole();
+}
+
+#[test]
+fn deletions_at_the_end_of_a_flushed_memtable_leave_no_gap() {
+    let mut store = Stopped::new();
+    for deleted in [1, 1_000] {
+        let (directory, engines) = start(store.folder.path()).expect("a start");
+        engines.log.forget_notes(0, deleted).expect("a write");
+        // Flushes the memtable, and compacts the deletions away.
+        engines.log.reclaim();
+        store.last += 1;
+        let mut batch = LogBatch::new();
+        batch.append(GROUP, store.last, b"entry");
+        engines.log.write(&batch).expect("a write");
+        drop((engines, directory));
+        store.assert_starts_whole();
+    }
+}
+
+#[test]
+fn an_interrupted_discard_is_finished_by_the_next_start() {
+    let mut store = Stopped::new();
+    store.run(&[10]);
+    let path = store.folder.path();
+    fs::write(path.join("DISCARD"), b"").expect("a file");
+    fs::remove_file(path.join("kv/CURRENT")).expect("a file");
+    let directory = DataDir::open(path, Kind::Store).expect("an empty directory");
+    assert!(directory.ident().is_none() && !directory.holds_engines());
+    drop(directory);
+    store.last = 0;
+    store.run(&[10]);
+    store.assert_starts_whole();
+}
