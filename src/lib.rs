@@ -71,6 +71,7 @@ pub mod parts {
     pub use crate::server::newcomer::{FoundingService, LateMember};
     pub use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, RegionLeader};
     pub use crate::server::pages::DiskSpace;
+    pub use crate::server::rejoin::introduce_or_rejoin;
     pub use crate::server::space;
 }
 

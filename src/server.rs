@@ -24,6 +24,7 @@ pub mod outbox;
 pub mod pages;
 pub mod recall;
 mod recovering;
+pub mod rejoin;
 pub mod space;
 mod strays;
 pub mod traffic;

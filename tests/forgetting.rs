@@ -2,6 +2,8 @@
 //! forgotten without an error, and the operator learns which part is lost and what to do.
 
 mod common;
+#[path = "forgetting/wal.rs"]
+mod wal;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -47,7 +47,7 @@ use crate::server::newcomer::{FoundingService, Known, LateMember};
 use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
 use crate::server::recall::{self, Recall};
 use crate::server::traffic::Traffic;
-use crate::server::{bootstrap, heartbeats, pages, space};
+use crate::server::{bootstrap, heartbeats, pages, rejoin, space};
 
 /// How long one search for placement lasts before it is logged and repeated.
 const PLACEMENT_SEARCH: Duration = Duration::from_secs(10);
@@ -453,7 +453,7 @@ async fn open_store(
         replace: builder.replace,
     };
     let Introduced { ident, engines, memory } =
-        bootstrap::introduce(&mut data, &placement, &options, newcomer).await?;
+        rejoin::introduce_or_rejoin(&mut data, &placement, &options, newcomer).await?;
     let (reports, waiting_reports) = mpsc::channel(MAX_WAITING_REPORTS);
     let plan = Plan {
         store: StoreId(ident.store_id),

@@ -1,0 +1,223 @@
+//! How a store that has lost synced writes of its log comes back: as a new store, without a vote.
+//!
+//! The store has forgotten entries, terms, votes and journal notes, and cannot know which. So none
+//! of its peers ever speaks again (the remedy of *Paxos Made Live*, §5.1):
+//!
+//! ```text
+//! wait until each of its regions has a quorum without it → placement removes the store
+//!   → the directory is emptied → it starts as a new store
+//! ```
+//!
+//! Placement then replaces the old peers by learners, which get snapshots and are promoted when they
+//! have caught up. Until the store is removed nothing on its disk changes, because it may hold the
+//! last copy of acknowledged writes.
+
+use std::time::Duration;
+
+use esker_client::placement::RegionInfo;
+use esker_client::{AdminClient, ClientError, PlacementClient};
+use esker_engine::{DataDir, EngineError, EngineName, EngineOptions};
+use esker_model::{Peer, Region, RegionId, Role, StoreId};
+use esker_rpc::proto::metapb::StoreState;
+use esker_rpc::proto::{esker as wire, pdpb::ErrorType};
+use esker_rpc::repeat::Repeated;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::{Instant, sleep};
+
+use super::bootstrap::{self, Introduced, Newcomer};
+use crate::Error;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long placement must show a region that can have no quorum without the store, before the store
+/// is refused. Placement may not have heard of the region's last change yet.
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_CONCURRENT_QUERIES: usize = 16;
+
+/// [Introduces](bootstrap::introduce) the store in `data`, or a new one in its place if its log has
+/// lost synced writes. Waits for as long as a region lacks a quorum without the old store.
+///
+/// # Errors
+/// Those of [`bootstrap::introduce`]; and when the log has lost writes and no wait can help.
+pub async fn introduce_or_rejoin(
+    data: &mut DataDir,
+    placement: &PlacementClient,
+    options: &EngineOptions,
+    newcomer: Newcomer<'_>,
+) -> Result<Introduced, Error> {
+    let refusal =
+        match bootstrap::introduce(data, placement, options, Newcomer { ..newcomer }).await {
+            Err(refusal @ Error::Directory(esker_engine::DirError::NotWhole { .. })) => refusal,
+            outcome => return outcome,
+        };
+    let ident = data.ident().filter(|ident| ident.cluster_id == placement.cluster_id());
+    let (Some(ident), Some(loss)) = (ident, data.log_loss(options)?) else { return Err(refusal) };
+    let (store, log) = (StoreId(ident.store_id), data.log());
+    tracing::error!(
+        "the raft log in {} {loss}; store {store} does not vote with it, and can rejoin as a new \
+         store only if its regions have a quorum without it",
+        log.display()
+    );
+    match remove_when_redundant(placement, store).await {
+        Ok(()) => {}
+        // The node ends: its placement member has nobody to serve.
+        Err(Refusal::OnlyStore) => {
+            let reason = format!(
+                "the log {loss}; store {store} is the only one of its cluster, so no replica can \
+                 repair it: put an intact copy of the log back, or restore the node from a backup"
+            );
+            return Err(Error::Damaged { path: log, reason });
+        }
+        Err(Refusal::NoQuorum(region)) => {
+            let reason = format!(
+                "it {loss}; region {region} has no quorum without store {store}, so the data is \
+                 kept: put an intact copy of the log back, or give the store up with `esker region \
+                 recover`"
+            );
+            return Err(EngineError::Open { engine: EngineName::Log, dir: log, reason }.into());
+        }
+        Err(Refusal::NotInService) => return Err(refusal),
+    }
+    data.discard()?;
+    tracing::warn!("store {store} was removed and its data deleted; a new store takes its place");
+    bootstrap::introduce(data, placement, options, newcomer).await
+}
+
+/// Why a store does not rejoin by itself.
+enum Refusal {
+    OnlyStore,
+    NoQuorum(RegionId),
+    /// An operator has drained or removed it, and decides what becomes of its data.
+    NotInService,
+}
+
+/// Why a store is not removed now.
+enum Obstacle {
+    Final(Refusal),
+    /// Without the store this region has too few voters, even if all of them run.
+    TooFewVoters(RegionId),
+    Temporary(String),
+}
+
+impl From<ClientError> for Obstacle {
+    fn from(error: ClientError) -> Obstacle {
+        Obstacle::Temporary(error.to_string())
+    }
+}
+
+/// Has placement remove the store, as soon as the cluster has everything without it.
+async fn remove_when_redundant(placement: &PlacementClient, store: StoreId) -> Result<(), Refusal> {
+    let admin = AdminClient::new(placement.clone());
+    let mut waiting = Repeated::new();
+    let mut too_few_since = None;
+    let mut removal_in_doubt = false;
+    loop {
+        let Err(obstacle) = try_remove(&admin, store, &mut removal_in_doubt).await else {
+            return Ok(());
+        };
+        match obstacle {
+            Obstacle::Final(refusal) => return Err(refusal),
+            Obstacle::TooFewVoters(region) => {
+                if too_few_since.get_or_insert_with(Instant::now).elapsed() >= NO_QUORUM_TIMEOUT {
+                    return Err(Refusal::NoQuorum(region));
+                }
+            }
+            Obstacle::Temporary(reason) => {
+                too_few_since = None;
+                if let Some(times) = waiting.failed(Instant::now().into_std()) {
+                    tracing::warn!(
+                        times,
+                        "store {store} keeps its data and waits to rejoin: {reason}"
+                    );
+                }
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// `in_doubt` says that an earlier attempt asked for the removal and did not learn the outcome.
+async fn try_remove(
+    admin: &AdminClient,
+    store: StoreId,
+    in_doubt: &mut bool,
+) -> Result<(), Obstacle> {
+    let stores = admin.placement().get_stores(true).await?;
+    match stores.iter().find(|known| known.id == store.0).map(|known| known.state()) {
+        None if *in_doubt => return Ok(()),
+        _ if stores.iter().all(|known| known.id == store.0) => {
+            return Err(Obstacle::Final(Refusal::OnlyStore));
+        }
+        Some(StoreState::Up) => {}
+        _ => return Err(Obstacle::Final(Refusal::NotInService)),
+    }
+    confirm_redundancy(admin, store).await?;
+    // Placement refuses until the store has been silent for ten seconds.
+    admin.placement().remove_stores(&[store]).await.map_err(|error| {
+        *in_doubt |= !matches!(
+            error,
+            ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. }
+        );
+        error.into()
+    })
+}
+
+/// Confirms that every region with a peer on `store` has all that it committed on a quorum of others.
+async fn confirm_redundancy(admin: &AdminClient, store: StoreId) -> Result<(), Obstacle> {
+    let mut regions = admin.regions().await?;
+    let mut reached = Some(bytes::Bytes::new());
+    let is_gapless = regions.iter().all(|RegionInfo { region, .. }| {
+        let before = std::mem::replace(&mut reached, region.range.end().cloned());
+        before.as_ref() == Some(region.range.start())
+    });
+    if !is_gapless || reached.is_some() {
+        return Err(Obstacle::Temporary("placement does not know all regions yet".to_owned()));
+    }
+    regions.retain(|info| info.region.peer_on(store).is_some());
+    if let Some(info) = regions.iter().find(|info| !is_quorum(&info.region, |it| it.store != store))
+    {
+        return Err(Obstacle::TooFewVoters(info.region.id));
+    }
+    let confirm = |info| confirm_region(admin, store, info);
+    stream::iter(regions).map(Ok).try_for_each_concurrent(MAX_CONCURRENT_QUERIES, confirm).await
+}
+
+/// Asks the region's leader, because what placement knows of it may be from before the loss.
+async fn confirm_region(
+    admin: &AdminClient,
+    store: StoreId,
+    info: RegionInfo,
+) -> Result<(), Obstacle> {
+    let RegionInfo { region, leader, .. } = info;
+    if let Some(leader) = leader.filter(|leader| leader.store != store)
+        && !region.has_witness_on(leader.store)
+    {
+        let detail = admin.replica(region.id, leader.store, false).await?;
+        // Progress begins at zero in each term, so a match is an acknowledgement to this leader.
+        let has_all = |peer: &Peer| {
+            let is_peer =
+                |it: &&wire::PeerProgress| it.peer.as_ref().is_some_and(|it| it.id == peer.id.0);
+            let progress = detail.progress.iter().find(is_peer);
+            peer.store != store && progress.is_some_and(|it| it.match_index >= detail.commit_index)
+        };
+        let known = detail.region.clone().and_then(|known| Region::try_from(known).ok());
+        if detail.role() == wire::Role::Leader
+            && known.is_some_and(|known| known.epoch == region.epoch)
+            && is_quorum(&region, has_all)
+        {
+            return Ok(());
+        }
+    }
+    Err(Obstacle::Temporary(format!(
+        "region {} has no leader and quorum without it; start the other stores, or, if they are lost \
+         for good, see `esker region recover --help`",
+        region.id
+    )))
+}
+
+/// Whether the peers that count are a majority of the voters, in both halves of a joint configuration.
+fn is_quorum(region: &Region, counts: impl Fn(&Peer) -> bool) -> bool {
+    [Role::IncomingVoter, Role::DemotingVoter].into_iter().all(|half| {
+        let voters = || region.peers.iter().filter(|peer| [Role::Voter, half].contains(&peer.role));
+        voters().filter(|peer| counts(peer)).count() * 2 > voters().count()
+    })
+}
