@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-const SCHEMAS: [&str; 13] = [
+const SCHEMAS: [&str; 14] = [
     "proto/command.proto",
     "proto/deadlock.proto",
     "proto/eraftpb.proto",
@@ -12,6 +12,7 @@ const SCHEMAS: [&str; 13] = [
     "proto/health.proto",
     "proto/keyspacepb.proto",
     "proto/kvrpcpb.proto",
+    "proto/meta_storagepb.proto",
     "proto/metapb.proto",
     "proto/mvccpb.proto",
     "proto/pdpb.proto",

@@ -22,6 +22,16 @@ pub type Batched = tikvpb::batch_commands_request::request::Cmd;
 /// The response to a command of a `BatchCommands` stream.
 pub type BatchedReply = tikvpb::batch_commands_response::response::Cmd;
 
+/// A region error that all clients take as final and show to their callers: an entry that is too large,
+/// without a size.
+pub(crate) fn final_error(why: &str) -> errorpb::Error {
+    errorpb::Error {
+        message: why.to_owned(),
+        raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
+        ..Default::default()
+    }
+}
+
 /// Passes the table to a macro.
 macro_rules! with_procedures {
     ($macro:ident) => {
@@ -149,19 +159,12 @@ macro_rules! types {
             /// A function that makes the reply which refuses the request in a batch, from the
             /// reason.
             ///
-            /// A batch has no status for each response. So the refusal is a region error that all
-            /// clients take as final and show to their callers: an entry that is too large, without
-            /// a size. Some clients would take an error in a pair, or an empty response, for data.
+            /// A batch has no status for each response. So the refusal is a [`final_error`]. Some
+            /// clients would take an error in a pair, or an empty response, for data.
             /// After a response without a command, Go clients treat the store as dead for a while.
             pub(crate) fn refusal(&self) -> impl FnOnce(&str) -> Reply + use<> {
                 let reply = self.region_error();
-                move |why| {
-                    reply(errorpb::Error {
-                        message: why.to_owned(),
-                        raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
-                        ..Default::default()
-                    })
-                }
+                move |why| reply(final_error(why))
             }
 
             /// A function that makes the reply with this error.
@@ -212,6 +215,24 @@ macro_rules! types {
                         std::mem::take(pairs)
                     }
                     _ => Vec::new(),
+                }
+            }
+
+            /// The text of the error in the reply to a raw request.
+            pub(crate) fn raw_error(&self) -> Option<&str> {
+                match self {
+                    Reply::RawGet(RawGetResponse { error, .. })
+                    | Reply::RawPut(RawPutResponse { error, .. })
+                    | Reply::RawBatchPut(RawBatchPutResponse { error, .. })
+                    | Reply::RawDelete(RawDeleteResponse { error, .. })
+                    | Reply::RawBatchDelete(RawBatchDeleteResponse { error, .. })
+                    | Reply::RawDeleteRange(RawDeleteRangeResponse { error, .. })
+                    | Reply::RawCompareAndSwap(RawCasResponse { error, .. })
+                    | Reply::RawGetKeyTtl(RawGetKeyTtlResponse { error, .. })
+                    | Reply::RawChecksum(RawChecksumResponse { error, .. }) => {
+                        (!error.is_empty()).then_some(error.as_str())
+                    }
+                    _ => None,
                 }
             }
 

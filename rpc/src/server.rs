@@ -8,11 +8,13 @@
 mod batch;
 mod calls;
 mod connections;
+mod dispatch;
 mod greeting;
 mod intake;
 mod pieces;
 mod socket;
 mod tikv;
+mod unserved;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -30,13 +32,14 @@ pub use connections::{
     ConnectionLimits, DEFAULT_CONNECTIONS, GREETING_TIMEOUT, HTTP1_CALL_TIMEOUT,
     HTTP1_IDLE_TIMEOUT, MAX_ENDING,
 };
+pub use dispatch::Dispatch;
 pub use intake::{
     ANSWER_PATIENCE, BATCH_PATIENCE, Bounded, DEFAULT_REQUEST_BYTES, LEAST_REQUEST_BYTES,
     MAX_WAITING_PER_CONNECTION, MESSAGE_PATIENCE, ROOM_PATIENCE, RequestRoom, SMALL_REQUEST_BYTES,
 };
 pub use pieces::Piecewise;
 pub use socket::{LISTEN_BACKLOG, listen};
-pub use tikv::TikvService;
+pub use tikv::{TikvService, is_tikv_client};
 
 /// What a call's connection has looked up so far; `None` for a call that came by no socket.
 pub fn lookup_history(call: &tonic::Extensions) -> Option<Arc<crate::boundaries::LookupHistory>> {
@@ -57,6 +60,14 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// Calls that may be open at once on one connection.
 pub const MAX_CONCURRENT_STREAMS: u32 = 4096;
+
+/// Calls of one connection that their client may cancel before the server has read them. One more closes
+/// the connection, which bounds their memory. Every call whose deadline passes while the process is paused
+/// is one, and the client goes on to send others, so this is well above [`MAX_CONCURRENT_STREAMS`].
+pub const MAX_PENDING_RESET_STREAMS: usize = 8 * MAX_CONCURRENT_STREAMS as usize;
+
+/// The call whose messages have many requests.
+const BATCH_COMMANDS_PATH: &str = "/tikvpb.Tikv/BatchCommands";
 
 /// A connection on which nothing is heard for this long is sent a ping.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -103,6 +114,7 @@ pub async fn serve(
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESET_STREAMS))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         .add_routes(routes)

@@ -26,13 +26,12 @@ use tonic::Status;
 use super::intake::{ANSWER_PATIENCE, Admitted, Intake, Taken};
 use super::pieces::{Message, PIECE_BYTES};
 use super::tikv::undecided;
+use super::unserved::{Batch, Command, RefusedBatch, Unserved};
 use crate::procedures::{Batched, BatchedReply};
 use crate::proto::kvrpcpb::KvPair;
-use crate::proto::tikvpb::batch_commands_request::Request as Command;
 use crate::proto::tikvpb::batch_commands_response::Response;
 use crate::proto::tikvpb::{
-    BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsRequest,
-    BatchCommandsResponse,
+    BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsResponse,
 };
 use crate::repeat::Repeated;
 use crate::room::{ConnectionRoom, Room};
@@ -112,6 +111,8 @@ pub(super) struct Responses<S, I> {
     /// The next message is not read before.
     waiting: Option<Commands>,
     in_flight: FuturesUnordered<Work>,
+    /// Commands that are not served, until their responses are sent. They count as in flight.
+    unserved: Vec<(u64, Unserved)>,
     /// A large response that is sent after the small ones that were ready before it.
     large: Option<Done>,
     /// An error that ends the stream when the responses that are ready have been sent.
@@ -123,7 +124,7 @@ pub(super) struct Responses<S, I> {
 impl<S, I> Responses<S, I>
 where
     S: StoreService,
-    I: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+    I: Stream<Item = Result<Batch, Status>> + Unpin,
 {
     pub(super) fn new(
         service: Arc<S>,
@@ -140,6 +141,7 @@ where
             ended: false,
             waiting: None,
             in_flight: FuturesUnordered::new(),
+            unserved: Vec::new(),
             large: None,
             failed: None,
             until: None,
@@ -163,7 +165,7 @@ where
         self.until = Some(Box::pin(sleep(LAST_ANSWERS)));
     }
 
-    fn accept(&mut self, batch: BatchCommandsRequest) {
+    fn accept(&mut self, batch: Batch) {
         let (admitted, large) = self.intake.take();
         let batch = match large.is_empty() {
             true => batch,
@@ -198,9 +200,12 @@ where
 
     /// Reads and begins requests while there is room for them.
     fn begin(&mut self, context: &mut Context<'_>) {
-        while self.in_flight.len() < MAX_IN_FLIGHT_PER_STREAM {
+        while self.in_flight.len() + self.unserved.len() < MAX_IN_FLIGHT_PER_STREAM {
             if let Some((request, id)) = self.next_waiting() {
-                self.in_flight.push(self.start(id, request.cmd));
+                match request.served() {
+                    Ok(command) => self.in_flight.push(self.start(id, command)),
+                    Err(command) => self.unserved.push((id, command)),
+                }
                 continue;
             }
             if self.ended {
@@ -226,8 +231,8 @@ where
             command => command.and_then(Request::of_batched),
         };
         let Some(request) = request else {
-            // This version does not know the command. An empty response makes the client's call
-            // fail. Without a response the call would wait for ever.
+            // The request has no command. An empty response makes the client's call fail. Without a
+            // response the call would wait for ever.
             return ready(Ok(Done::small(id, None))).boxed();
         };
         let long = may_take_long(&request);
@@ -274,7 +279,7 @@ fn may_take_long(request: &Request) -> bool {
 }
 
 /// Reads a large message, unless it has too many requests, or more ids.
-fn decode_large(message: Bytes) -> Result<BatchCommandsRequest, Status> {
+fn decode_large(message: Bytes) -> Result<Batch, Status> {
     /// Fields of the message.
     const REQUESTS: u32 = 1;
     const REQUEST_IDS: u32 = 2;
@@ -301,7 +306,7 @@ fn decode_large(message: Bytes) -> Result<BatchCommandsRequest, Status> {
             message.len()
         )));
     }
-    BatchCommandsRequest::decode(message).map_err(unreadable)
+    Batch::decode(message).map_err(unreadable)
 }
 
 /// A request of a large message, which keeps its room until it is answered, and not for ever.
@@ -353,13 +358,18 @@ impl Drop for Spawned {
 impl<S, I> Stream for Responses<S, I>
 where
     S: StoreService,
-    I: Stream<Item = Result<BatchCommandsRequest, Status>> + Unpin,
+    I: Stream<Item = Result<Batch, Status>> + Unpin,
 {
     type Item = Result<Message, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         this.begin(context);
+        if !this.unserved.is_empty() {
+            let count = this.unserved.len().min(MAX_RESPONSES_PER_BATCH);
+            let batch: RefusedBatch = this.unserved.drain(..count).collect();
+            return Poll::Ready(Some(Ok(Message::whole(&batch, batch.encoded_len(), Vec::new()))));
+        }
         let mut batch = BatchCommandsResponse::default();
         let (mut rooms, mut bytes) = (Vec::new(), 0);
         while this.large.is_none()
@@ -404,6 +414,8 @@ where
 mod tests {
     use super::*;
     use crate::proto::kvrpcpb::{Context as Region, RawPutRequest};
+    use crate::proto::tikvpb::BatchCommandsRequest;
+    use crate::proto::tikvpb::batch_commands_request::Request as Command;
 
     /// A batch of writes that each name a region, as clients send them.
     fn batch(requests: usize) -> BatchCommandsRequest {
@@ -426,7 +438,10 @@ mod tests {
     fn a_large_message_has_a_bounded_number_of_requests_and_ids() {
         let decoded = |batch: &BatchCommandsRequest| decode_large(batch.encode_to_vec().into());
         let full = batch(MAX_REQUESTS_PER_MESSAGE);
-        assert_eq!(decoded(&full).expect("as many as allowed"), full);
+        assert_eq!(
+            decoded(&full).expect("as many as allowed").encode_to_vec(),
+            full.encode_to_vec()
+        );
         assert!(decoded(&batch(MAX_REQUESTS_PER_MESSAGE + 1)).is_err());
         let empty = BatchCommandsRequest {
             requests: vec![Command::default(); 10_000],

@@ -21,7 +21,11 @@
 //! room back, and its client is told that the outcome is not known. A client that does not read its
 //! answers holds up its stream, and with it the messages there: their room lasts for twice that time, and
 //! then the connection is closed.
+//!
+//! A message that is compressed with gzip is decompressed here, because gRPC would do so without room. It
+//! first gets room for its own length, and when it has arrived, for the length of its content.
 
+mod gzip;
 mod room;
 #[cfg(test)]
 mod tests;
@@ -38,13 +42,14 @@ use axum::http::{HeaderMap, Request, Response};
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 use tonic::server::NamedService;
 use tower::Service;
 
 use super::connections::Connection;
-use super::{MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
+use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 
 pub use room::{
     ANSWER_PATIENCE, DEFAULT_REQUEST_BYTES, LEAST_REQUEST_BYTES, MAX_WAITING_PER_CONNECTION,
@@ -62,14 +67,16 @@ pub const ROOM_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a batch waits. Clients wait for twice as long for what is in it.
 pub const BATCH_PATIENCE: Duration = Duration::from_secs(15);
 
-/// The call whose messages have many requests.
-const BATCHES: &str = "/tikvpb.Tikv/BatchCommands";
+/// A larger message is decompressed on a blocking thread, so that it holds up no other calls.
+const MAX_INLINE_GZIP_BYTES: usize = 256 << 10;
 
 /// Why a request that found no room was not read.
 pub(super) const NO_ROOM: &str = "the store has no room for more large requests";
 
 /// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
 const HEAD_BYTES: usize = 5;
+
+const EMPTY_MESSAGE: &[u8] = &[0; HEAD_BYTES];
 
 /// What became of a message that was read.
 #[derive(Clone, Debug, Default)]
@@ -81,6 +88,12 @@ pub(super) enum Admitted {
     Large(Arc<Taken>),
     /// There was no room, and there is an empty message in its place.
     Refused,
+}
+
+impl Admitted {
+    fn of(taken: Option<Taken>) -> Self {
+        taken.map_or(Admitted::Small, |taken| Admitted::Large(Arc::new(taken)))
+    }
 }
 
 /// Tells the reader of a call what became of its last message. A large batch is here, and an empty one
@@ -102,15 +115,22 @@ struct Call {
     intake: Intake,
     /// Whether the messages are batches, of which there may be any number.
     batched: bool,
+    /// Whether messages that are flagged as compressed are gzip. Otherwise the reader refuses them.
+    gzip: bool,
     /// How long a message may wait.
     patience: Duration,
 }
 
-/// A large batch that comes in.
+/// A large batch or a compressed message that comes in.
 struct Collected {
-    taken: Taken,
+    /// `None` for a small one.
+    taken: Option<Taken>,
     bytes: BytesMut,
+    is_compressed: bool,
 }
+
+/// A decompressed message with its head, and its room if it is large.
+type Decompressed = Result<(Bytes, Option<Taken>), Status>;
 
 /// The body of a call, of which no large message is read without room.
 pub struct Watched<B> {
@@ -129,10 +149,11 @@ pub struct Watched<B> {
     /// meanwhile. Those that still matter, which are few: only large messages wait.
     waited: VecDeque<(u64, Duration)>,
     collected: Option<Collected>,
+    decompressing: Option<JoinHandle<Decompressed>>,
     /// Runs out when nothing has come for too long, while a message has room.
     silence: Option<Pin<Box<Sleep>>>,
     heard: Instant,
-    /// A large one, of a unary call.
+    /// A large or compressed one, of a unary call.
     has_message: bool,
     ended: bool,
 }
@@ -149,6 +170,7 @@ impl<B> Watched<B> {
             waiting: None,
             waited: VecDeque::new(),
             collected: None,
+            decompressing: None,
             silence: None,
             heard: Instant::now(),
             has_message: false,
@@ -164,7 +186,7 @@ impl<B> Watched<B> {
             free += come;
             self.missing -= come;
             match self.next_length(free) {
-                Some(length) if self.missing == 0 && !needs_room(length) => {
+                Some(length) if self.missing == 0 && !needs_room(length) && !self.is_gzip(free) => {
                     free += HEAD_BYTES;
                     self.missing = length;
                 }
@@ -179,14 +201,28 @@ impl<B> Watched<B> {
         Some(u32::from_be_bytes(*length) as usize)
     }
 
-    /// Room for the message that begins what came; `None` where there is none in time.
-    fn place(&mut self, context: &mut Context<'_>, length: usize) -> Poll<Option<Taken>> {
+    /// Whether a message begins at this place that is to be decompressed.
+    fn is_gzip(&self, at: usize) -> bool {
+        self.call.gzip
+            && self.next_length(at).is_some_and(|length| length <= MAX_MESSAGE_BYTES)
+            && self.ahead[at] == 1
+    }
+
+    /// Room for the present message, of which `collected` bytes are read; `None` where there is none in
+    /// time.
+    fn place(
+        &mut self,
+        context: &mut Context<'_>,
+        length: usize,
+        collected: usize,
+    ) -> Poll<Option<Taken>> {
         if self.waiting.is_none() {
-            let begins_at = self.come - self.ahead.len() as u64;
+            let begins_at = self.come - (self.ahead.len() + collected) as u64;
             while self.waited.pop_front_if(|(sent, _)| *sent <= begins_at).is_some() {}
             let waited = self.waited.iter().map(|(_, waited)| *waited).sum();
+            let is_compressed = collected == 0 && self.is_gzip(0);
             let Call { room, connection, patience, .. } = &self.call;
-            match room.take(connection, length, patience.saturating_sub(waited)) {
+            match room.take(connection, length, is_compressed, patience.saturating_sub(waited)) {
                 Some(Place::Taken(taken)) => return Poll::Ready(Some(taken)),
                 Some(Place::Waiting(waiting)) => self.waiting = Some((Instant::now(), waiting)),
                 None => return Poll::Ready(None),
@@ -199,51 +235,100 @@ impl<B> Watched<B> {
         Poll::Ready(taken.ok().flatten())
     }
 
-    /// Lets the message in that begins what came. Returns what is to be passed on in place of its head.
+    /// Lets the large or compressed message in that begins what came, if it has the room that it needs.
+    /// Returns what is to be passed on in place of its head.
     fn admit(&mut self, length: usize, taken: Option<Taken>) -> Result<Bytes, Status> {
+        let is_compressed = self.is_gzip(0);
         let head = self.ahead.split_to(HEAD_BYTES);
         if !self.call.batched && std::mem::replace(&mut self.has_message, true) {
             return Err(Status::invalid_argument("a call that takes one request has several"));
         }
-        let Some(taken) = taken else {
-            metrics::counter!("esker_store_busy_total").increment(1);
-            if self.call.batched {
-                return Err(Status::unavailable(NO_ROOM));
+        if needs_room(length) {
+            if taken.is_none() {
+                self.refused = length;
+                return self.refuse();
             }
-            self.call.intake.0.lock().0 = Admitted::Refused;
-            self.refused = length;
-            return Ok(Bytes::from_static(&[0; HEAD_BYTES]));
-        };
-        self.heard = Instant::now();
-        self.silence = Some(Box::pin(sleep(MESSAGE_PATIENCE)));
-        if self.call.batched {
-            // The flag for compression belongs to a message that is not passed on.
-            if head[0] != 0 {
-                return Err(Status::unimplemented("compressed requests are not served"));
-            }
-            self.collected = Some(Collected { taken, bytes: BytesMut::with_capacity(length) });
-            self.missing = length;
-            return Ok(Bytes::new());
+            self.heard = Instant::now();
+            self.silence = Some(Box::pin(sleep(MESSAGE_PATIENCE)));
         }
-        self.call.intake.0.lock().0 = Admitted::Large(Arc::new(taken));
         self.missing = length;
-        Ok(head)
+        if !self.call.batched && !is_compressed {
+            self.call.intake.0.lock().0 = Admitted::of(taken);
+            return Ok(head);
+        }
+        // The reader never sees this head, so it cannot refuse the flag.
+        if head[0] != 0 && !is_compressed {
+            return Err(Status::internal(
+                "a request is compressed, but its call names no encoding",
+            ));
+        }
+        let bytes = BytesMut::with_capacity(length);
+        self.collected = Some(Collected { taken, bytes, is_compressed });
+        Ok(Bytes::new())
     }
 
-    /// Takes in what came of a large batch. Returns what is passed on in its place when it is here.
-    fn collect(&mut self) -> Option<Bytes> {
-        let collected = self.collected.as_mut()?;
+    /// Returns what is passed on in place of a message that found no room.
+    fn refuse(&mut self) -> Result<Bytes, Status> {
+        metrics::counter!("esker_store_busy_total").increment(1);
+        if self.call.batched {
+            return Err(Status::unavailable(NO_ROOM));
+        }
+        self.call.intake.0.lock().0 = Admitted::Refused;
+        Ok(EMPTY_MESSAGE.into())
+    }
+
+    /// Takes in what came of the message that is collected. When all of it is here, returns what is passed
+    /// on in its place, which is nothing while it is being decompressed.
+    fn collect(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+        let Some(collected) = &mut self.collected else { return Poll::Ready(Ok(None)) };
         let come = self.missing.min(self.ahead.len());
         collected.bytes.extend_from_slice(&self.ahead[..come]);
         self.ahead.advance(come);
         self.missing -= come;
         if self.missing > 0 {
-            return None;
+            return Poll::Ready(Ok(None));
         }
-        let Collected { taken, bytes } = self.collected.take()?;
-        *self.call.intake.0.lock() = (Admitted::Large(Arc::new(taken)), bytes.freeze());
         self.silence = None;
-        Some(Bytes::from_static(&[0; HEAD_BYTES]))
+        let arrived = collected.bytes.len();
+        let held = if collected.taken.is_some() { arrived } else { 0 };
+        let length = if collected.is_compressed {
+            gzip::declared_length(&collected.bytes)?
+        } else {
+            arrived
+        };
+        let grows = needs_room(length) && length > held;
+        let growth = if grows { ready!(self.place(context, length - held, arrived)) } else { None };
+        let Collected { taken, bytes, is_compressed } =
+            self.collected.take().expect("a message is collected");
+        if !is_compressed {
+            *self.call.intake.0.lock() = (Admitted::of(taken), bytes.freeze());
+            return Poll::Ready(Ok(Some(EMPTY_MESSAGE.into())));
+        }
+        if grows && growth.is_none() {
+            return Poll::Ready(self.refuse().map(Some));
+        }
+        let taken = match taken {
+            Some(taken) => Some(taken.grown(growth)),
+            None => growth,
+        };
+        // The room goes with the work, which goes on if the call is cancelled.
+        let decompress = move || -> Decompressed { Ok((gzip::decompress(&bytes)?, taken)) };
+        if length.max(arrived) <= MAX_INLINE_GZIP_BYTES {
+            return Poll::Ready(self.pass_on(decompress()).map(Some));
+        }
+        self.decompressing = Some(spawn_blocking(decompress));
+        Poll::Ready(Ok(Some(Bytes::new())))
+    }
+
+    /// Returns what is passed on for a decompressed message: the same as if it had come uncompressed.
+    fn pass_on(&mut self, decompressed: Decompressed) -> Result<Bytes, Status> {
+        let (message, taken) = decompressed?;
+        if self.call.batched && taken.is_some() {
+            *self.call.intake.0.lock() = (Admitted::of(taken), message.slice(HEAD_BYTES..));
+            return Ok(EMPTY_MESSAGE.into());
+        }
+        self.call.intake.0.lock().0 = Admitted::of(taken);
+        Ok(message)
     }
 
     /// Something came.
@@ -298,9 +383,17 @@ where
         let this = &mut *self;
         let data = |bytes| Poll::Ready(Some(Ok(Frame::data(bytes))));
         loop {
+            if let Some(decompressing) = &mut this.decompressing {
+                let done = ready!(Pin::new(decompressing).poll(context));
+                this.decompressing = None;
+                let done = done.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
+                return data(this.pass_on(done)?);
+            }
             if this.collected.is_some() {
-                if let Some(instead) = this.collect() {
-                    return data(instead);
+                match ready!(this.collect(context))? {
+                    Some(instead) if instead.is_empty() => continue,
+                    Some(instead) => return data(instead),
+                    None => {}
                 }
             } else {
                 let refused = this.refused.min(this.ahead.len());
@@ -313,7 +406,11 @@ where
                 if this.missing == 0
                     && let Some(length) = this.next_length(0)
                 {
-                    let taken = ready!(this.place(context, length));
+                    let taken = if needs_room(length) {
+                        ready!(this.place(context, length, 0))
+                    } else {
+                        None
+                    };
                     match this.admit(length, taken) {
                         Ok(head) if head.is_empty() => continue,
                         Ok(head) => return data(head),
@@ -343,7 +440,8 @@ where
     }
 
     fn is_end_stream(&self) -> bool {
-        self.ahead.is_empty() && self.body.is_end_stream()
+        let is_held_back = self.collected.is_some() || self.decompressing.is_some();
+        !is_held_back && self.ahead.is_empty() && self.body.is_end_stream()
     }
 }
 
@@ -378,7 +476,7 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let connection = request.extensions().get::<Arc<Connection>>();
-        let batched = request.uri().path() == BATCHES;
+        let batched = request.uri().path() == BATCH_COMMANDS_PATH;
         let call = Call {
             room: self.room.clone(),
             connection: connection
@@ -386,6 +484,7 @@ where
                 .unwrap_or_default(),
             intake: Intake::default(),
             batched,
+            gzip: request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip"),
             patience: if batched { BATCH_PATIENCE } else { patience(request.headers()) },
         };
         request.extensions_mut().insert(call.intake.clone());

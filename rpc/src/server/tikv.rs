@@ -2,22 +2,20 @@
 
 use std::sync::Arc;
 
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use tokio::time::timeout;
-use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
-use tonic::{Extensions, Request, Response, Status, Streaming};
+use tonic::{Extensions, Request, Response, Status};
 
 use super::connections::Connection;
+use super::dispatch::Dispatch;
 use super::intake::{ANSWER_PATIENCE, Admitted, Bounded, Intake, NO_ROOM, RequestRoom};
 use super::pieces::{Message, Piecewise, respond};
-use super::{MAX_MESSAGE_BYTES, batch};
-use crate::procedures::with_procedures;
-use crate::proto::tikvpb::tikv_server::{Tikv, TikvServer};
-use crate::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
+use crate::procedures::{final_error, with_procedures};
+use crate::proto::tikvpb::tikv_server::Tikv;
 use crate::proto::{errorpb, kvrpcpb};
 use crate::room::ConnectionRoom;
-use crate::service::{self, Answered, Caller, Procedure, ScanHabit, StoreService};
+use crate::service::{self, Answered, Caller, Procedure, ScanHabit, StoreService, is_refusal};
 
 /// Serves the calls of the `Tikv` service from a store.
 #[derive(Debug)]
@@ -45,23 +43,33 @@ impl<S: StoreService> TikvService<S> {
         let connection = room_of(request.extensions());
         let caller = Caller { scans: scan_habit(request.metadata()), connection };
         let admitted = admitted(request.extensions());
+        let is_java = header(request.metadata(), "user-agent").contains("grpc-java");
         let request: service::Request = request.into_inner().into();
         let (name, region_error) = (request.name(), request.region_error());
         // Some clients take a region error for no data.
         let takes_errors = caller.scans != ScanHabit::IgnoresRegionErrors;
-        let Answered { mut reply, room } = match admitted {
-            Admitted::Refused if takes_errors => region_error(busy()).into(),
-            Admitted::Refused => return Err(Status::unavailable(NO_ROOM)),
-            Admitted::Small => self.service.handle(request, caller).await?,
+        let mut answered = match admitted {
+            Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
+            Admitted::Refused => Err(Status::unavailable(NO_ROOM)),
+            Admitted::Small => self.service.handle(request, caller).await,
             Admitted::Large(_) => {
                 let answer = self.service.handle(request, caller);
                 match timeout(ANSWER_PATIENCE, answer).await {
-                    Ok(answer) => answer?,
-                    Err(_) if takes_errors => region_error(undecided()).into(),
-                    Err(_) => return Err(Status::deadline_exceeded(undecided().message)),
+                    Ok(answer) => answer,
+                    Err(_) if takes_errors => Ok(region_error(undecided()).into()),
+                    Err(_) => Err(Status::deadline_exceeded(undecided().message)),
                 }
             }
         };
+        // The Java client retries a raw request after an error text and after any status, until its
+        // timeout. It even starts with a get of the empty key.
+        if is_java
+            && name.starts_with("Raw")
+            && let Some(error) = refusal_text(&answered).map(final_error)
+        {
+            answered = Ok(region_error(error).into());
+        }
+        let Answered { mut reply, room } = answered?;
         let pairs = if room.is_none() { Vec::new() } else { reply.take_pairs() };
         let response = P::response(reply).ok_or_else(|| {
             Status::internal(format!("the store answered {name} with another reply"))
@@ -74,13 +82,23 @@ impl<S: StoreService> TikvService<S> {
     }
 
     /// The service with the limits of this crate, ready for [`tonic::service::Routes`].
-    pub fn into_server(self) -> Bounded<Piecewise<TikvServer<Self>>> {
-        let requests = self.requests.clone();
-        let server = TikvServer::new(self)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        Bounded::new(Piecewise(server), requests)
+    pub fn into_server(self) -> Bounded<Piecewise<Dispatch<S>>> {
+        let (store, requests) = (Arc::clone(&self.service), self.requests.clone());
+        Bounded::new(Piecewise(Dispatch::new(store, self)), requests)
     }
+}
+
+/// Why a raw request was refused, if it was.
+fn refusal_text(answered: &Result<Answered, Status>) -> Option<&str> {
+    match answered {
+        Ok(answered) => answered.reply.raw_error(),
+        Err(status) => is_refusal(status).then(|| status.message()),
+    }
+}
+
+/// The value of a header; empty if there is none.
+fn header<'a>(headers: &'a MetadataMap, name: &str) -> &'a str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
 /// What became of the message of a unary call.
@@ -109,25 +127,29 @@ fn busy() -> errorpb::Error {
 }
 
 /// The room of the connection that a call came by.
-fn room_of(call: &Extensions) -> Option<Arc<ConnectionRoom>> {
+pub(super) fn room_of(call: &Extensions) -> Option<Arc<ConnectionRoom>> {
     call.get::<Arc<Connection>>().map(|connection| Arc::clone(&connection.room))
 }
 
-/// Recognises two published clients with special habits by their headers. Both are built on
-/// tonic 0.10, which no other published client uses. Only the later accepts compressed answers.
+/// Whether a `user-agent` is that of `tikv-client`, in Rust or in Python. Both are built on tonic 0.10,
+/// which no other published client uses. An application may put its own name before tonic's.
+pub fn is_tikv_client(user_agent: &str) -> bool {
+    user_agent.split(' ').any(|part| part.starts_with("tonic/0.10."))
+}
+
+/// Recognises two published clients with special habits by their headers. Only the later accepts
+/// compressed answers.
 fn scan_habit(headers: &MetadataMap) -> ScanHabit {
-    let of = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    // An application may put its own name before tonic's.
-    let by_tonic_0_10 = of("user-agent").split(' ').any(|part| part.starts_with("tonic/0.10."));
+    let of = |name| header(headers, name);
     let takes_gzip = of("grpc-accept-encoding").split(',').any(|kind| kind.trim() == "gzip");
-    match (by_tonic_0_10, takes_gzip) {
+    match (is_tikv_client(of("user-agent")), takes_gzip) {
         (true, true) => ScanHabit::StopsOrWraps,
         (true, false) => ScanHabit::IgnoresRegionErrors,
         (false, _) => ScanHabit::Walks,
     }
 }
 
-/// Generates the service from the table of procedures.
+/// Generates the unary methods from the table of procedures.
 macro_rules! tikv_service {
     (
         batched { $($batched:ident($bq:ident) -> $br:ident = $bm:ident,)* }
@@ -151,20 +173,6 @@ macro_rules! tikv_service {
                     self.answer(request).await
                 }
             )*
-            async fn batch_commands(
-                &self,
-                request: Request<Streaming<BatchCommandsRequest>>,
-            ) -> Result<Response<BoxStream<BatchCommandsResponse>>, Status> {
-                let connection = room_of(request.extensions());
-                let intake = request.extensions().get::<Intake>().cloned().unwrap_or_default();
-                let responses = batch::Responses::new(
-                    Arc::clone(&self.service),
-                    connection,
-                    intake,
-                    request.into_inner(),
-                );
-                Ok(respond(stream::empty().boxed(), responses))
-            }
         }
     };
 }

@@ -2,6 +2,9 @@
 
 mod batch_commands;
 mod connections;
+mod gzip;
+mod resets;
 mod serve;
 mod support;
 mod transport;
+mod unserved;

@@ -75,7 +75,7 @@ impl Server {
     }
 }
 
-/// A store that answers a get with its own key, at once.
+/// A store that answers a get with its own key, at once, and refuses the key `refused`.
 struct Echo;
 
 impl StoreService for Echo {
@@ -85,7 +85,8 @@ impl StoreService for Echo {
 
     fn handle(&self, request: Request, _: Caller) -> Answer {
         let Request::RawGet(request) = request else { return unimplemented(request.name()) };
-        let reply = RawGetResponse { value: request.key, ..Default::default() };
+        let error = if request.key == "refused" { "a bad key" } else { "" }.to_owned();
+        let reply = RawGetResponse { value: request.key, error, ..Default::default() };
         Box::pin(std::future::ready(Ok(Reply::RawGet(reply).into())))
     }
 }

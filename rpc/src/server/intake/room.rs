@@ -36,6 +36,10 @@ pub const MAX_WAITING_PER_CONNECTION: usize =
 /// For so many bytes of a store's room one message may wait.
 const ROOM_BYTES_PER_WAITING: usize = 64 << 10;
 
+/// Compressed messages may hold the room divided by this. They need more once their length is known, so
+/// the rest must be held by messages that give it back without waiting for any.
+const COMPRESSED_DIVISOR: usize = 4;
+
 /// A store's room for large requests.
 #[derive(Clone, Debug)]
 pub struct RequestRoom {
@@ -43,6 +47,10 @@ pub struct RequestRoom {
     /// How much of it the messages of one connection may take.
     share: usize,
     waiting: Arc<Semaphore>,
+    /// How much of it messages may hold while they are compressed, and what is left of that. A larger
+    /// message takes all of it.
+    compressed_share: usize,
+    compressed: Arc<Semaphore>,
 }
 
 /// What the large messages of one connection do.
@@ -89,18 +97,30 @@ pub(in crate::server) struct Taken {
     connection: Arc<RequestShare>,
     open: (Instant, u64),
     _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    /// Its part of the share of compressed messages.
+    _compressed: Option<OwnedSemaphorePermit>,
+    /// The additional room that it has taken to be decompressed.
+    _growth: Option<Box<Taken>>,
 }
 
 impl Taken {
     fn new(
         connection: Arc<RequestShare>,
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+        compressed: Option<OwnedSemaphorePermit>,
     ) -> Taken {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let until = Instant::now() + time_with_room(permits.0.num_permits());
         let open = (until, NUMBER.fetch_add(1, Ordering::Relaxed));
         connection.open.lock().insert(open);
-        Taken { connection, open, _permits: permits }
+        Taken { connection, open, _permits: permits, _compressed: compressed, _growth: None }
+    }
+
+    /// The room of a compressed message that needs no more than this and `growth`.
+    pub(super) fn grown(mut self, growth: Option<Taken>) -> Taken {
+        self._compressed = None;
+        self._growth = growth.map(Box::new);
+        self
     }
 }
 
@@ -118,6 +138,8 @@ impl RequestRoom {
             free: Arc::new(Semaphore::new(bytes)),
             share: (bytes / 2).max(LEAST_REQUEST_BYTES),
             waiting: Arc::new(Semaphore::new(bytes / ROOM_BYTES_PER_WAITING)),
+            compressed_share: bytes / COMPRESSED_DIVISOR,
+            compressed: Arc::new(Semaphore::new(bytes / COMPRESSED_DIVISOR)),
         }
     }
 
@@ -126,18 +148,25 @@ impl RequestRoom {
         &self,
         connection: &Arc<RequestShare>,
         bytes: usize,
+        is_compressed: bool,
         patience: Duration,
     ) -> Option<Place> {
+        let compressed_bytes = u32::try_from(bytes.min(self.compressed_share)).ok()?;
+        let compressed = is_compressed.then(|| Arc::clone(&self.compressed));
         let bytes = u32::try_from(bytes).ok()?;
         let share = connection.free.get_or_init(|| Arc::new(Semaphore::new(self.share)));
         let (share, free) = (Arc::clone(share), Arc::clone(&self.free));
         let now = || {
+            let compressed = compressed.clone();
+            let compressed = compressed.map(|share| share.try_acquire_many_owned(compressed_bytes));
+            let compressed = compressed.transpose().ok()?;
             let of_connection = Arc::clone(&share).try_acquire_many_owned(bytes).ok()?;
-            Some((of_connection, Arc::clone(&free).try_acquire_many_owned(bytes).ok()?))
+            let of_store = Arc::clone(&free).try_acquire_many_owned(bytes).ok()?;
+            Some(((of_connection, of_store), compressed))
         };
         let connection = Arc::clone(connection);
-        if let Some(permits) = now() {
-            return Some(Place::Taken(Taken::new(connection, permits)));
+        if let Some((permits, compressed)) = now() {
+            return Some(Place::Taken(Taken::new(connection, permits, compressed)));
         }
         let of_connection = Arc::clone(&connection.waiting).try_acquire_owned().ok()?;
         let of_store = Arc::clone(&self.waiting).try_acquire_owned().ok()?;
@@ -146,11 +175,15 @@ impl RequestRoom {
         let waiting = tokio::spawn(async move {
             let _waits = (of_connection, of_store);
             let soon = async {
+                let compressed = match compressed {
+                    Some(share) => Some(share.acquire_many_owned(compressed_bytes).await.ok()?),
+                    None => None,
+                };
                 let of_connection = share.acquire_many_owned(bytes).await.ok()?;
-                Some((of_connection, free.acquire_many_owned(bytes).await.ok()?))
+                Some(((of_connection, free.acquire_many_owned(bytes).await.ok()?), compressed))
             };
-            let permits = timeout(patience, soon).await.ok()??;
-            Some(Taken::new(connection, permits))
+            let (permits, compressed) = timeout(patience, soon).await.ok()??;
+            Some(Taken::new(connection, permits, compressed))
         });
         Some(Place::Waiting(Waiting(waiting)))
     }

@@ -1,5 +1,9 @@
+use std::io::Write;
+
 use axum::http::HeaderValue;
 use esker_model::StoreId;
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use futures_util::future::{pending, poll_fn};
 use futures_util::{FutureExt, StreamExt, stream};
 use prost::Message as _;
@@ -14,6 +18,7 @@ use crate::proto::tikvpb::tikv_server::Tikv as _;
 use crate::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use crate::server::TikvService;
 use crate::server::batch::Responses;
+use crate::server::unserved::Batch;
 use crate::service::{self, Answer, Caller, StoreService};
 
 const LARGE: usize = LEAST_REQUEST_BYTES / 2;
@@ -50,6 +55,7 @@ impl Client {
             connection: Arc::default(),
             intake: intake.clone(),
             batched,
+            gzip: true,
             patience: ROOM_PATIENCE,
         };
         let body = Watched::new(Sent(sent), call);
@@ -157,17 +163,104 @@ async fn a_call_that_waits_in_vain_gets_an_empty_message_and_is_refused() {
 async fn one_connection_leaves_room_to_others_and_few_of_its_messages_wait() {
     let room = RequestRoom::new(2 * LEAST_REQUEST_BYTES);
     let connection: Arc<RequestShare> = Arc::default();
-    let take = || room.take(&connection, LARGE, ROOM_PATIENCE);
+    let take = || room.take(&connection, LARGE, false, ROOM_PATIENCE);
     let taken = [take(), take()];
     assert!(taken.iter().all(|place| matches!(place, Some(Place::Taken(_)))));
     let mut waiting: Vec<_> = (0..MAX_WAITING_PER_CONNECTION).map(|_| take()).collect();
     assert!(waiting.iter().all(|place| matches!(place, Some(Place::Waiting(_)))));
     assert!(take().is_none(), "too many wait");
-    let other = room.take(&Arc::default(), LARGE, ROOM_PATIENCE);
+    let other = room.take(&Arc::default(), LARGE, false, ROOM_PATIENCE);
     assert!(matches!(other, Some(Place::Taken(_))), "others have room");
     drop(taken);
     let Some(Some(Place::Waiting(mut first))) = waiting.drain(..1).next() else { return };
     assert!((&mut first.0).await.expect("no panic").is_some());
+}
+
+/// A message with this content, compressed.
+fn gzipped(content: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(content).expect("it is in memory");
+    let compressed = encoder.finish().expect("it is in memory");
+    [&[1], &head(compressed.len())[1..], &compressed[..]].concat()
+}
+
+/// Bytes that compress to about a half.
+fn hex_digits(length: usize) -> Vec<u8> {
+    (0..length).map(|_| rand::random_range(0..16)).collect()
+}
+
+#[tokio::test]
+async fn compressed_messages_are_passed_on_as_if_they_were_not_however_they_are_cut() {
+    let room = RequestRoom::default();
+    let contents = [0, 3, SMALL_REQUEST_BYTES + 1, 1, 50_000, 2].map(hex_digits);
+    let plain = |content: &Vec<u8>| [head(content.len()), content.clone()].concat();
+    let sent: Vec<u8> = contents.iter().flat_map(|it| [gzipped(it), plain(it)].concat()).collect();
+    let all: Vec<u8> = contents.iter().flat_map(|it| plain(it).repeat(2)).collect();
+    for size in [1, 3, 1_000, sent.len()] {
+        let mut call = Client::call(&room, true);
+        let mut passed = Vec::new();
+        for part in sent.chunks(size) {
+            call.send(part.to_vec());
+            passed.extend(call.passed());
+        }
+        assert!(passed == all, "cut into parts of {size} bytes");
+    }
+    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES, "all was given back");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_compressed_message_takes_room_for_its_content_and_is_refused_without_it() {
+    const CONTENT: usize = 100_000;
+    for content in [vec![0; CONTENT], hex_digits(CONTENT)] {
+        let room = RequestRoom::new(LEAST_REQUEST_BYTES);
+        let mut call = Client::call(&room, false);
+        call.send(gzipped(&content));
+        assert_eq!(call.passed().len(), HEAD_BYTES + CONTENT);
+        assert_eq!(room.free.available_permits(), LEAST_REQUEST_BYTES - CONTENT);
+
+        // What is left is enough for the message as it comes, but not for its content.
+        let rest = LEAST_REQUEST_BYTES - 2 * CONTENT + 1;
+        let _held = room.take(&Arc::default(), rest, false, ROOM_PATIENCE);
+        let mut refused = Client::call(&room, false);
+        refused.send(gzipped(&content));
+        assert_eq!(refused.next().await.unwrap().unwrap(), message(0));
+        assert!(matches!(refused.intake.take().0, Admitted::Refused));
+        assert_eq!(room.free.available_permits(), CONTENT - 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_are_still_compressed_leave_room_to_decompress_them() {
+    let room = RequestRoom::default();
+    let take =
+        |bytes, is_compressed| room.take(&Arc::default(), bytes, is_compressed, ROOM_PATIENCE);
+    let Some(Place::Taken(first)) = take(LARGE, true) else { panic!("there is room") };
+    let Some(Place::Waiting(mut second)) = take(LARGE, true) else { panic!("it has to wait") };
+    let Some(Place::Taken(growth)) = take(LARGE, false) else { panic!("there is room") };
+    let _first = first.grown(Some(growth));
+    assert!((&mut second.0).await.expect("no panic").is_some());
+}
+
+#[tokio::test]
+async fn gzip_that_is_corrupt_or_declares_a_wrong_length_is_refused() {
+    let room = RequestRoom::default();
+    let good = gzipped(&[7; 100_000]);
+    let declaring = |length: u32| [&good[..good.len() - 4], &length.to_le_bytes()].concat();
+    let mut wrong_checksum = good.clone();
+    wrong_checksum[good.len() - 5] ^= 1;
+    for (sent, why) in [
+        (declaring(10), "longer than it declares"),
+        (declaring(1 << 20), "not valid gzip"),
+        (declaring(MAX_MESSAGE_BYTES as u32 + 1), "the limit is"),
+        (wrong_checksum, "not valid gzip"),
+        (vec![1, 0, 0, 0, 0], "truncated"),
+    ] {
+        let mut call = Client::call(&room, true);
+        call.send(sent);
+        let error = call.next().await.expect("an error").expect_err(why);
+        assert!(error.to_string().contains(why), "{error}");
+        assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES);
+    }
 }
 
 /// A store whose regions do not answer.
@@ -186,13 +279,14 @@ impl StoreService for Silent {
 #[tokio::test(start_paused = true)]
 async fn a_large_write_that_is_not_answered_gives_its_room_back_with_an_unknown_outcome() {
     let (room, intake) = (RequestRoom::default(), Intake::default());
-    let Some(Place::Taken(taken)) = room.take(&Arc::default(), LARGE, ROOM_PATIENCE) else {
+    let Some(Place::Taken(taken)) = room.take(&Arc::default(), LARGE, false, ROOM_PATIENCE) else {
         panic!("there is room");
     };
     intake.0.lock().0 = Admitted::Large(Arc::new(taken));
     let put = Command { cmd: Some(Batched::RawPut(RawPutRequest::default())) };
     let (requests, request_ids) = (vec![put], vec![7]);
     let batch = BatchCommandsRequest { requests, request_ids, ..Default::default() };
+    let batch = Batch::decode(&batch.encode_to_vec()[..]).expect("a batch");
     let sent = stream::iter([Ok(batch)]).chain(stream::pending());
     let mut responses = Responses::new(Arc::new(Silent), None, intake, sent);
     let began = Instant::now();
@@ -212,7 +306,8 @@ async fn a_large_unary_call_that_is_not_answered_is_no_empty_answer_to_any_clien
     let room = RequestRoom::default();
     let scan = |client: &'static str| {
         let mut request = tonic::Request::new(RawScanRequest::default());
-        let Some(Place::Taken(taken)) = room.take(&Arc::default(), LARGE, ROOM_PATIENCE) else {
+        let Some(Place::Taken(taken)) = room.take(&Arc::default(), LARGE, false, ROOM_PATIENCE)
+        else {
             panic!("there is room");
         };
         let intake = Intake::default();
@@ -235,10 +330,10 @@ async fn a_connection_with_a_large_message_that_keeps_its_room_is_stuck_whatever
     let (room, connection) = (RequestRoom::default(), Arc::<RequestShare>::default());
     let later = || Instant::now().into_std() + room::time_with_room(LARGE);
     assert!(!connection.is_stuck(later()), "it has none");
-    let taken = room.take(&connection, LARGE, ROOM_PATIENCE);
+    let taken = room.take(&connection, LARGE, false, ROOM_PATIENCE);
     let until = later();
     assert!(!connection.is_stuck(until - ANSWER_PATIENCE));
-    drop(room.take(&connection, 1, ROOM_PATIENCE));
+    drop(room.take(&connection, 1, false, ROOM_PATIENCE));
     assert!(connection.is_stuck(until), "another that was answered does not matter");
     drop(taken);
     assert!(!connection.is_stuck(later()));
