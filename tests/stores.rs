@@ -1,6 +1,8 @@
 //! Stores that are emptied, removed and replaced, and replicas that are where labels and rules say, on nodes as
 //! processes of their own.
 
+#[path = "stores/clients.rs"]
+mod clients;
 mod common;
 
 use common::eventually;

@@ -134,6 +134,8 @@ pub struct Lead {
     pub cutting: tokio::sync::Mutex<()>,
     pub(crate) gc: Collector,
     streams: Mutex<HashMap<StoreId, OrderStream>>,
+    /// When the stream of a store closed, until it opens another.
+    disconnected: Mutex<HashMap<StoreId, tokio::time::Instant>>,
     ended: watch::Sender<bool>,
 }
 
@@ -327,6 +329,7 @@ impl Lead {
     /// Sends the orders for `store` to this stream from now on.
     pub fn connect(&self, store: StoreId, stream: OrderStream) {
         let replaced = self.streams.lock().insert(store, stream);
+        self.disconnected.lock().remove(&store);
         debug!(%store, again = replaced.is_some(), "a store reports its regions");
         // The end of the term of office clears the streams once. A stream that connects in that
         // moment must not stay.
@@ -349,7 +352,13 @@ impl Lead {
         let mut streams = self.streams.lock();
         if streams.get(&store).is_some_and(|known| known.same_channel(stream)) {
             streams.remove(&store);
+            self.disconnected.lock().insert(store, tokio::time::Instant::now());
         }
+    }
+
+    /// Whether the stream of `store` closed less than `period` ago, and it has not opened another.
+    pub fn disconnected_within(&self, store: StoreId, period: Duration) -> bool {
+        self.disconnected.lock().get(&store).is_some_and(|since| since.elapsed() < period)
     }
 
     /// Asks the leader of a region to cut it at keys, or without any in the middle. As with [`Lead::tell`], the
@@ -482,6 +491,7 @@ mod tests {
             cutting: tokio::sync::Mutex::default(),
             gc: Collector::default(),
             streams: Mutex::default(),
+            disconnected: Mutex::default(),
             ended: watch::Sender::new(false),
         })
     }

@@ -5,7 +5,8 @@
 //! A member that does not lead answers `GetMembers` with the leader's address (`server/roll.rs`), and
 //! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
 //! again. The wait matters, because published clients retry at once a small number of times, but
-//! look up the leader at most once a second.
+//! look up the leader at most once a second. For the calls that it forwards instead, see
+//! `server/forwarding.rs`.
 //!
 //! A request for another cluster is an error in the response's header. The connection stays open.
 
@@ -14,6 +15,7 @@ pub(crate) mod checks;
 mod control;
 pub(crate) mod convert;
 mod etcd;
+mod forwarding;
 pub(crate) mod gc;
 mod global_config;
 mod headers;
@@ -21,6 +23,7 @@ mod http;
 mod keyspace;
 mod leaving;
 mod lookup;
+mod meta_storage;
 mod pd;
 mod regions;
 mod roll;
@@ -29,6 +32,7 @@ mod scheduling;
 mod splits;
 mod stores;
 mod streams;
+mod tikv_client;
 mod timestamps;
 
 use std::future::Future;
@@ -44,11 +48,14 @@ use esker_rpc::proto::esker::placement_admin_server::PlacementAdminServer;
 use esker_rpc::proto::etcdserverpb::cluster_server::ClusterServer;
 use esker_rpc::proto::etcdserverpb::kv_server::KvServer;
 use esker_rpc::proto::keyspacepb::keyspace_server::KeyspaceServer;
+use esker_rpc::proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use esker_rpc::proto::pdpb;
 use esker_rpc::proto::pdpb::pd_server::PdServer;
 use tokio::sync::watch;
+use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Response, Status};
 
+use self::forwarding::LeaderChannel;
 use self::headers::ResponseWithHeader;
 use self::roll::{Roll, RollCall};
 use crate::lead::{Lead, LeadError, PATIENCE, office};
@@ -58,6 +65,7 @@ use crate::state::{DamagedState, MemberInfo, ReplicatedState};
 
 pub use admin::AdminService;
 pub use etcd::EtcdService;
+pub use forwarding::Forwarding;
 pub use gc::worker::LockResolver;
 pub use keyspace::KeyspaceService;
 pub use pd::PdService;
@@ -115,6 +123,7 @@ pub(crate) struct Shared {
     /// The background task has ended, or was dropped: no term of office will begin.
     is_stopped: watch::Sender<bool>,
     roll_call: RollCall,
+    leader_channel: LeaderChannel,
 }
 
 /// The background task of a member, until this is dropped.
@@ -303,18 +312,21 @@ impl PlacementServer {
                 lead: watch::Sender::new(None),
                 is_stopped: watch::Sender::new(false),
                 roll_call: RollCall::default(),
+                leader_channel: LeaderChannel::default(),
             }),
         }
     }
 
     /// The service `pdpb.PD`.
-    pub fn pd_service(&self) -> PdServer<PdService> {
-        PdServer::new(PdService::new(Arc::clone(&self.shared)))
+    pub fn pd_service(&self) -> Forwarding<PdServer<PdService>> {
+        let local = PdServer::new(PdService::new(Arc::clone(&self.shared)));
+        Forwarding::new(Arc::clone(&self.shared), local.accept_compressed(Gzip))
     }
 
     /// The service `keyspacepb.Keyspace`. Clients expect it at the same address.
-    pub fn keyspace_service(&self) -> KeyspaceServer<KeyspaceService> {
-        KeyspaceServer::new(KeyspaceService::new(Arc::clone(&self.shared)))
+    pub fn keyspace_service(&self) -> Forwarding<KeyspaceServer<KeyspaceService>> {
+        let local = KeyspaceServer::new(KeyspaceService::new(Arc::clone(&self.shared)));
+        Forwarding::new(Arc::clone(&self.shared), local.accept_compressed(Gzip))
     }
 
     /// The service `etcdserverpb.KV`. TiKV's Go clients expect it at the same address.
@@ -325,6 +337,11 @@ impl PlacementServer {
     /// The service `etcdserverpb.Cluster`, for the same clients.
     pub fn etcd_cluster_service(&self) -> ClusterServer<EtcdService> {
         ClusterServer::new(EtcdService::new(Arc::clone(&self.shared)))
+    }
+
+    /// The service `meta_storagepb.MetaStorage`, for newer Go clients.
+    pub fn meta_storage_service(&self) -> MetaStorageServer<EtcdService> {
+        MetaStorageServer::new(EtcdService::new(Arc::clone(&self.shared))).accept_compressed(Gzip)
     }
 
     /// The service `esker.Members`, which the other members call at the same address.

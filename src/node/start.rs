@@ -352,6 +352,7 @@ fn serve(
             .add_service(placement.keyspace_service())
             .add_service(placement.etcd_kv_service())
             .add_service(placement.etcd_cluster_service())
+            .add_service(placement.meta_storage_service())
             .add_service(placement.members_service())
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
@@ -432,7 +433,7 @@ async fn until_it_left(
     stop: impl FnOnce() + Send + 'static,
 ) {
     if reports.await == heartbeats::Ended::Left {
-        health.fail(Part::Store);
+        health.remove_store();
         tracing::info!("nothing is left on this store, and it has left the cluster");
         let _ = tokio::task::spawn_blocking(stop).await;
         departed.send_replace(true);

@@ -39,6 +39,8 @@ enum Readiness {
     Ready,
     /// It never serves again, for example after damage.
     Failed,
+    /// The store has left the cluster.
+    Removed,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +57,8 @@ impl State {
         let ready = match service {
             TIKV => self.store,
             PD => self.placement,
+            // Java clients use a placement leader only if this says that it serves.
+            "" if self.store == Some(Readiness::Removed) => self.placement.or(self.store),
             // For a client of the store the placement member beside it does not matter.
             "" => self.store.or(self.placement),
             _ => None,
@@ -85,6 +89,11 @@ impl Health {
     /// Sets that a part does not serve any more. Later calls of [`Health::set`] do not change that.
     pub fn fail(&self, part: Part) {
         self.change(part, Readiness::Failed);
+    }
+
+    /// Sets that the store has left the cluster. From now on the node is as healthy as its placement member.
+    pub fn remove_store(&self) {
+        self.state.send_modify(|state| state.store = Some(Readiness::Removed));
     }
 
     fn change(&self, part: Part, readiness: Readiness) {
@@ -177,6 +186,18 @@ mod tests {
         health.stop();
         health.set(Part::Store, true);
         assert_eq!(health.status(TIKV), Some(ServingStatus::NotServing));
+    }
+
+    #[test]
+    fn a_node_whose_store_was_removed_serves_if_its_placement_member_does() {
+        for has_member in [true, false] {
+            let health = Health::new(true, has_member);
+            health.set(Part::Placement, true);
+            health.remove_store();
+            health.set(Part::Store, true);
+            assert_eq!(health.status(TIKV), Some(ServingStatus::NotServing));
+            assert_eq!(health.status("") == Some(ServingStatus::Serving), has_member);
+        }
     }
 
     #[test]

@@ -98,6 +98,11 @@ macro_rules! call {
     };
 }
 
+/// A store with its release of Esker, in place of the version that TiKV's clients are told.
+fn with_own_version(store: Store) -> Store {
+    Store { version: esker_rpc::version::own(&store.version).to_owned(), ..store }
+}
+
 // Here, because they use the macros above.
 mod gc;
 mod stores;
@@ -194,7 +199,7 @@ impl PlacementClient {
     pub async fn get_store(&self, id: StoreId) -> Result<(Store, StoreStats), ClientError> {
         let answer = call!(self, PdClient::get_store, GetStoreRequest { store_id: id.0 }).await?;
         let store = answer.store.ok_or(ClientError::NoStore { store: id })?;
-        Ok((store, answer.stats.unwrap_or_default()))
+        Ok((with_own_version(store), answer.stats.unwrap_or_default()))
     }
 
     /// All stores in any state, or, with `exclude_tombstones`, only those that have not left the
@@ -206,7 +211,7 @@ impl PlacementClient {
             GetAllStoresRequest { exclude_tombstone_stores: exclude_tombstones }
         )
         .await?;
-        Ok(answer.stores)
+        Ok(answer.stores.into_iter().map(with_own_version).collect())
     }
 
     /// Every store, whether placement has heard from it, and whether its data is damaged;

@@ -221,6 +221,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
         cutting: tokio::sync::Mutex::default(),
         gc: Collector::new(Automatic::new(history_start, !durable.bootstrapped)),
         streams: Mutex::default(),
+        disconnected: Mutex::default(),
         ended: watch::Sender::new(false),
     }))
 }

@@ -6,8 +6,8 @@ pub mod rules;
 use std::collections::HashSet;
 
 use esker_model::{Order, Region, RegionReport, ReplicaCounts, StoreId, Time};
-use esker_rpc::convert;
 use esker_rpc::proto::{esker as wire, metapb, pdpb};
+use esker_rpc::{convert, version};
 use thiserror::Error;
 
 use super::checks;
@@ -62,7 +62,7 @@ pub fn store_descriptor(message: metapb::Store) -> Result<StoreDescriptor, Malfo
             .into_iter()
             .map(|label| Label { key: label.key, value: label.value })
             .collect(),
-        version: message.version,
+        version: version::own(&message.version).to_owned(),
         git_hash: message.git_hash,
         deploy_path: message.deploy_path,
         start_timestamp: message.start_timestamp,
@@ -128,6 +128,14 @@ pub fn stored_store(store: &Store) -> metapb::Store {
 /// A store in its form on the wire. It has the labels that count, and not those that it was started with.
 pub fn store_message(store: &Store) -> metapb::Store {
     metapb::Store { labels: rules::label_messages(&store.labels), ..stored_store(store) }
+}
+
+/// The same for TiKV's clients, which choose their behaviour by its version.
+pub fn advertised_store(store: &Store) -> metapb::Store {
+    metapb::Store {
+        version: version::advertised(&store.descriptor.version),
+        ..store_message(store)
+    }
 }
 
 /// The time of a store's last heartbeat in milliseconds. Zero if there was none.

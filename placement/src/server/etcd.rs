@@ -20,6 +20,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use super::forwarding::unanswered;
 use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, gc, pd};
 use crate::etcd::PutError;
 use crate::lead::Lead;
@@ -32,7 +33,7 @@ const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 
 /// etcd's services over one member of the placement driver.
 pub struct EtcdService {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl EtcdService {
@@ -63,11 +64,8 @@ impl EtcdService {
             // The members do not agree yet on which of them leads.
             return Err(shared.not_leader());
         }
-        let address = &leader.address;
-        let silent =
-            |why| Status::unavailable(format!("the leader does not answer: {address}: {why}"));
-        let channel = shared.config.dialer.connect_lazy(address);
-        let channel = channel.map_err(|error| silent(error.to_string()))?;
+        let silent = |why: String| unanswered(&leader, why);
+        let channel = shared.channel_to(&leader)?;
         let mut onward = Request::new(request);
         onward.metadata_mut().insert(PASSED_ON, MetadataValue::from_static("1"));
         // The metadata of what comes back is about the connection between the members.

@@ -21,6 +21,7 @@ const JAVA_AGENT: &str = "grpc-java";
 const SINGLE_KIND_AGENTS: [&str; 3] = ["grpc-go/", JAVA_AGENT, "tonic/"];
 
 /// What is known of the client that looks up regions.
+#[derive(Clone)]
 pub struct Client {
     is_own: bool,
     is_java: bool,

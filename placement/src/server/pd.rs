@@ -15,7 +15,7 @@ use super::headers::{RequestWithHeader, ResponseWithHeader};
 use super::lookup::Client;
 use super::{
     MIN_STREAM_LIFE, Refusal, Shared, gc, global_config, regions, splits, stores, streams,
-    timestamps,
+    tikv_client, timestamps,
 };
 use crate::lead::Lead;
 use crate::state::MemberInfo;
@@ -42,6 +42,27 @@ impl PdService {
         F: Future<Output = Result<R, Refusal>> + Send,
     {
         unary(&self.shared, request, handle).await
+    }
+
+    /// The same for a lookup of one region, whose result the client caches.
+    async fn lookup<Q, F>(
+        &self,
+        request: Request<Q>,
+        handle: impl Fn(Arc<Lead>, Q, Client) -> F + Send + Sync,
+    ) -> Result<Response<pdpb::GetRegionResponse>, Status>
+    where
+        Q: RequestWithHeader + Clone + Sync,
+        F: Future<Output = Result<pdpb::GetRegionResponse, Refusal>> + Send,
+    {
+        let client = Client::of(&request);
+        if !tikv_client::is_sender(request.metadata().as_ref()) {
+            return self.unary(request, |lead, request| handle(lead, request, client)).await;
+        }
+        self.unary(request, |lead, request| async move {
+            let lookup = || handle(Arc::clone(&lead), request.clone(), client.clone());
+            tikv_client::with_live_leader(&lead, lookup).await
+        })
+        .await
     }
 }
 
@@ -148,8 +169,9 @@ impl Pd for PdService {
     ) -> Result<Response<BoxStream<pdpb::TsoResponse>>, Status> {
         let opened = Instant::now();
         let lead = self.shared.lead_within(MIN_STREAM_LIFE).await?;
-        let requests = request.into_inner();
-        let answers = timestamps::answer(Arc::clone(&self.shared), lead, requests, opened);
+        let outlives_term = tikv_client::is_sender(request.metadata().as_ref());
+        let (shared, requests) = (Arc::clone(&self.shared), request.into_inner());
+        let answers = timestamps::answer(shared, lead, requests, opened, outlives_term);
         Ok(Response::new(answers))
     }
 
@@ -270,8 +292,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetRegionRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
-        let client = Client::of(&request);
-        self.unary(request, |lead, request| regions::get_region(lead, request, client)).await
+        self.lookup(request, regions::get_region).await
     }
 
     async fn get_prev_region(
@@ -286,8 +307,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::GetRegionByIdRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
-        let client = Client::of(&request);
-        self.unary(request, |lead, request| regions::get_region_by_id(lead, request, client)).await
+        self.lookup(request, regions::get_region_by_id).await
     }
 
     async fn scan_regions(

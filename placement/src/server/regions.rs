@@ -108,6 +108,8 @@ pub async fn get_prev_region(
     Ok(report.as_deref().map(found).unwrap_or_default())
 }
 
+/// A response without a region says that there is none, as PD's does, and Go clients take that as final.
+/// While the map has a gap the region may be in it, so the response is an error that they retry.
 pub async fn get_region_by_id(
     lead: Arc<Lead>,
     request: pdpb::GetRegionByIdRequest,
@@ -115,11 +117,16 @@ pub async fn get_region_by_id(
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&lead)?;
     let id = RegionId(request.region_id);
-    let report = look_until(&lead, UNKNOWN_ID_PATIENCE, |cluster| cluster.region(id).cloned())
-        .await
-        .ok_or_else(|| not_found(&format!("region {id}")))?;
-    // A client that decodes boundaries never learns the id of a region that its view leaves out.
-    Ok(found(&client.view_without_key().show(&report).unwrap_or(report)))
+    look_until(&lead, UNKNOWN_ID_PATIENCE, |cluster| cluster.region(id).cloned()).await;
+    let cluster = lead.cluster.read();
+    match cluster.region(id) {
+        // A client that decodes boundaries never learns the id of a region that its view leaves out.
+        Some(report) => {
+            Ok(found(client.view_without_key().show(report).as_ref().unwrap_or(report)))
+        }
+        None if cluster.regions.covers_all_keys() => Ok(pdpb::GetRegionResponse::default()),
+        None => Err(not_found(&format!("region {id}"))),
+    }
 }
 
 /// A limit from the wire. Zero and less mean all. One region more than an answer holds shows that there are

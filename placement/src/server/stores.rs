@@ -212,9 +212,12 @@ pub async fn get_store(
 ) -> Result<pdpb::GetStoreResponse, Refusal> {
     let id = StoreId(request.store_id);
     let cluster = lead.cluster.read();
-    let store = cluster.stores.get(id).ok_or_else(|| unknown_store(id))?;
+    // Go clients recognise this error by PD's wording, and retry every other.
+    let store = cluster.stores.get(id).ok_or_else(|| {
+        Refusal::header(pdpb::ErrorType::EntryNotFound, format!("invalid store ID {id}, not found"))
+    })?;
     Ok(pdpb::GetStoreResponse {
-        store: Some(convert::store_message(store)),
+        store: Some(convert::advertised_store(store)),
         stats: Some(convert::stats_message(store)),
         ..Default::default()
     })
@@ -232,7 +235,7 @@ pub async fn get_all_stores(
             let is_gone = store.descriptor.state == StoreState::Tombstone;
             !(is_gone && request.exclude_tombstone_stores)
         })
-        .map(convert::store_message)
+        .map(convert::advertised_store)
         .collect();
     Ok(pdpb::GetAllStoresResponse { stores, ..Default::default() })
 }

@@ -20,6 +20,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 
 use super::streams::{next, reply};
+use super::tikv_client::relay_timestamps;
 use super::{MIN_STREAM_LIFE, Refusal, Shared};
 use crate::lead::{Lead, LeadError};
 use crate::timestamp::TimestampError;
@@ -48,41 +49,68 @@ struct Open {
     shared: Arc<Shared>,
     lead: Arc<Lead>,
     requests: Streaming<TsoRequest>,
-    /// An error does not end the stream before this.
-    least: Instant,
     /// Answers that the client has not taken yet.
     answers: VecDeque<TsoResponse>,
 }
 
-/// Answers requests only as fast as the client reads. The stream ends with the term of office.
+/// What a stream does next.
+enum Phase {
+    Leading(Box<Open>),
+    /// The term of office has ended, and this member may relay requests to the leader.
+    Relaying(Box<(Arc<Shared>, Streaming<TsoRequest>)>),
+    Ended,
+}
+
+/// Answers requests only as fast as the client reads. The stream ends with the term of office. With
+/// `outlives_term`, an idle one stays open until [`relay_timestamps`] refuses a request.
 pub fn answer(
     shared: Arc<Shared>,
     lead: Arc<Lead>,
     requests: Streaming<TsoRequest>,
     opened: Instant,
+    outlives_term: bool,
 ) -> BoxStream<TsoResponse> {
+    // An error does not end the stream before this.
     let least = opened + MIN_STREAM_LIFE;
-    let open = Box::new(Open { shared, lead, requests, least, answers: VecDeque::new() });
-    Box::pin(stream::unfold(Some(open), |open| async move {
-        let mut open = open?;
-        if open.answers.is_empty()
-            && let Err(status) = open.take().await
-        {
-            tokio::time::sleep_until(open.least).await;
-            return Some((Err(status), None));
-        }
-        // Without an answer the client has closed the stream.
-        let answer = open.answers.pop_front()?;
-        Some((Ok(answer), Some(open)))
+    let open = Box::new(Open { shared, lead, requests, answers: VecDeque::new() });
+    Box::pin(stream::unfold(Phase::Leading(open), move |mut phase| async move {
+        let status = loop {
+            phase = match phase {
+                Phase::Leading(mut open) => {
+                    if let Some(answer) = open.answers.pop_front() {
+                        return Some((Ok(answer), Phase::Leading(open)));
+                    }
+                    match next(&open.shared, &open.lead, &mut open.requests).await {
+                        // Without a request the client has closed the stream.
+                        Ok(first) => match open.take(first?).await {
+                            Ok(()) => Phase::Leading(open),
+                            Err(status) => break status,
+                        },
+                        Err(_) if outlives_term => {
+                            Phase::Relaying(Box::new((open.shared, open.requests)))
+                        }
+                        Err(status) => break status,
+                    }
+                }
+                Phase::Relaying(mut relay) => {
+                    let (shared, requests) = &mut *relay;
+                    let request = requests.message().await.ok()??;
+                    match relay_timestamps(shared, request).await {
+                        Ok(answer) => return Some((Ok(answer), Phase::Relaying(relay))),
+                        Err(status) => break status,
+                    }
+                }
+                Phase::Ended => return None,
+            };
+        };
+        tokio::time::sleep_until(least).await;
+        Some((Err(status), Phase::Ended))
     }))
 }
 
 impl Open {
-    /// Waits for a request, and answers all that are there.
-    async fn take(&mut self) -> Result<(), Status> {
-        let Some(first) = next(&self.shared, &self.lead, &mut self.requests).await? else {
-            return Ok(());
-        };
+    /// Answers a request, and all that have come after it.
+    async fn take(&mut self, first: TsoRequest) -> Result<(), Status> {
         let mut requests = vec![first];
         while requests.len() < MAX_TOGETHER
             && let Some(Ok(Some(request))) = self.requests.message().now_or_never()

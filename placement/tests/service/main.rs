@@ -1,6 +1,7 @@
 //! The placement driver's services over real connections, on a group that the tests elect, depose
 //! and damage.
 
+mod compatibility;
 mod door;
 mod etcd;
 mod gc;
@@ -150,8 +151,11 @@ async fn a_store_needs_an_id_of_this_cluster_and_an_address_of_its_own() {
     let known = pd.client.get_store(request(second)).await.unwrap();
     assert_eq!(
         known.into_inner().store,
-        Some(store_message(second))
-            .map(|store| metapb::Store { node_state: metapb::NodeState::Serving.into(), ..store })
+        Some(metapb::Store {
+            node_state: metapb::NodeState::Serving.into(),
+            version: esker_rpc::version::advertised(""),
+            ..store_message(second)
+        })
     );
     let unknown = pd.client.get_store(request(77)).await.unwrap().into_inner();
     assert!(error_of(&unknown.header).is_some());

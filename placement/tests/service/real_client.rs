@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
+use esker_rpc::proto::pdpb::AllocIdRequest;
+use esker_rpc::proto::pdpb::pd_client::PdClient;
 use tikv_client::TimestampExt;
 use tikv_client::{Config, TransactionClient};
+use tonic::transport::Endpoint;
 
-use super::pair;
+use super::group::{Group, TestClock};
+use super::server::{Served, listeners};
+use super::{NOON, pair};
 
 #[tokio::test]
 async fn the_tikv_client_gets_growing_timestamps_across_a_change_of_leader() {
@@ -25,4 +30,38 @@ async fn the_tikv_client_gets_growing_timestamps_across_a_change_of_leader() {
     assert!(after > before, "{after} after {before}");
     group.elect(1);
     assert!(client.current_timestamp().await.unwrap().version() > after);
+}
+
+#[tokio::test]
+async fn a_former_leader_relays_for_the_tikv_client_while_a_member_is_frozen() {
+    let (group, clock) = (Group::default(), TestClock::new(NOON));
+    let (mut listening, members) = listeners(3).await;
+    group.introduce(members);
+    let first = Served::start(listening.remove(0), 1, group.member(1), clock.clone()).await;
+    let second = Served::start(listening.remove(0), 2, group.member(2), clock.clone()).await;
+    let third = Served::start(listening.remove(0), 3, group.member(3), clock).await;
+    group.elect(1);
+    first.server.serving().await;
+    let client = TransactionClient::new(vec![first.address.to_string()]).await.unwrap();
+    let mut last = client.current_timestamp().await.unwrap().version();
+
+    // After a refusal the client would ask the second member first.
+    group.elect(3);
+    third.server.serving().await;
+    let request = AllocIdRequest { header: third.header(), count: 1 };
+    first.client.clone().alloc_id(request.clone()).await.expect_err("its term has ended");
+    second.freeze();
+    let go_on = async {
+        for _ in 0..3 {
+            let next = client.current_timestamp().await.unwrap().version();
+            assert!(next > last, "{next} after {last}");
+            last = next;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), go_on).await.expect("the client hangs");
+
+    // Its unary calls are relayed as well.
+    let endpoint = Endpoint::from_shared(format!("http://{}", first.address)).unwrap();
+    let channel = endpoint.user_agent("tonic/0.10.2").unwrap().connect().await.unwrap();
+    assert_ne!(PdClient::new(channel).alloc_id(request).await.unwrap().into_inner().id, 0);
 }

@@ -2,8 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
 use bytes::Bytes;
 use esker_model::Clock;
 use esker_placement::{MemberId, MemberInfo, PlacementConfig, PlacementServer, ReplicatedState};
@@ -36,6 +40,17 @@ pub async fn listeners(count: u64) -> (Vec<TcpListener>, Vec<MemberInfo>) {
     (listeners, members)
 }
 
+async fn unless_frozen(
+    is_frozen: State<Arc<AtomicBool>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if is_frozen.load(Ordering::SeqCst) {
+        std::future::pending::<()>().await;
+    }
+    next.run(request).await
+}
+
 /// A member that is served until this is dropped.
 pub struct Served {
     pub server: PlacementServer,
@@ -46,6 +61,7 @@ pub struct Served {
     pub etcd_members: ClusterClient<Channel>,
     pub admin: PlacementAdminClient<Channel>,
     pub task: JoinSet<Result<(), esker_placement::DamagedState>>,
+    is_frozen: Arc<AtomicBool>,
     _serving: JoinSet<()>,
 }
 
@@ -62,14 +78,17 @@ impl Served {
         let server = PlacementServer::new(config, state, clock);
         let mut task = JoinSet::new();
         task.spawn(server.run());
+        let is_frozen = Arc::new(AtomicBool::new(false));
         let router = tonic::service::Routes::new(server.pd_service())
             .add_service(server.keyspace_service())
             .add_service(server.etcd_kv_service())
             .add_service(server.etcd_cluster_service())
+            .add_service(server.meta_storage_service())
             .add_service(server.members_service())
             .add_service(server.admin_service())
             .into_axum_router()
-            .merge(server.http());
+            .merge(server.http())
+            .layer(from_fn_with_state(Arc::clone(&is_frozen), unless_frozen));
         let mut serving = JoinSet::new();
         serving.spawn(async move {
             axum::serve(listener, router).await.expect("the server runs");
@@ -88,8 +107,14 @@ impl Served {
             etcd_members: ClusterClient::new(channel.clone()),
             admin: PlacementAdminClient::new(channel),
             task,
+            is_frozen,
             _serving: serving,
         }
+    }
+
+    /// From now on the member accepts calls and never responds.
+    pub fn freeze(&self) {
+        self.is_frozen.store(true, Ordering::SeqCst);
     }
 
     pub fn header(&self) -> Option<pdpb::RequestHeader> {
