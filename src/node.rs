@@ -118,7 +118,7 @@ pub struct NodeBuilder {
 ///   A store whose data does not match its checksums is another matter: it stops serving, the node
 ///   lives on to report that, and other nodes take over.
 /// - It logs by the crate `tracing` and counts by the crate `metrics`. Both go where the program
-///   sends them. The node's page `/metrics` is empty unless the program is `esker`.
+///   sends them. The node's `/metrics` has only its region counts unless the program is `esker`.
 /// - There is no authentication and no TLS. Whoever reaches the port can read and write everything.
 pub struct Node {
     address: String,

@@ -133,7 +133,6 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
         delete(404, "/pd/api/v1/members/name/nobody"),
         delete(404, "/pd/api/v1/members/id/999999"),
         post(404, "/pd/api/v1/leader/transfer/nobody", Value::Null),
-        delete(406, "/pd/api/v1/stores/remove-tombstone"),
         get(404, "/pd/api/v1/store/999999"),
         delete(404, "/pd/api/v1/store/999999"),
         delete(400, "/pd/api/v1/store/{store}?force=perhaps"),
@@ -145,7 +144,7 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
         post(400, "/pd/api/v1/store/{store}/weight", json!({ "leader": -1, "region": 1 })),
         post(400, "/pd/api/v1/store/{store}/limit", json!({ "rate": "much" })),
         post(400, "/pd/api/v1/store/{store}/limit", json!({ "rate": 1, "type": "odd" })),
-        post(406, "/pd/api/v1/stores/limit", json!({ "rate": 1, "labels": { "zone": "a" } })),
+        post(404, "/pd/api/v1/stores/limit", json!({ "rate": 1, "labels": { "zone": "a" } })),
         (400, "DELETE", "/pd/api/v1/store/{store}/label", json!({ "zone": "" })),
         get(400, "/pd/api/v1/operators?kind=odd"),
         get(400, "/pd/api/v1/operators/records?from=yesterday"),
@@ -320,6 +319,11 @@ async fn tools_read_and_change_a_node_by_its_pages() {
     pages.region = found["id"].as_u64().expect("its id");
 
     every_page_is_like_its_example(&pages).await;
+    let metrics = common::http::page(&pages.address, "/metrics").await;
+    let leaders = metrics.lines().find_map(|line| {
+        line.strip_prefix("tikv_raftstore_region_count{type=\"leader\"} ")?.parse::<u64>().ok()
+    });
+    assert!(leaders > Some(0), "rolling updates count a store's leaders so: {metrics}");
     bad_requests_are_refused_with_the_reason(&pages).await;
     regions_are_cut_spread_and_merged(&pages).await;
     a_new_key_space_can_be_used(&pages).await;

@@ -10,7 +10,7 @@ use common::load::{self, Load};
 use common::nodes::{Nodes, REPLICAS, words};
 use common::process::{PATIENCE, Process, free_address};
 use esker_client::RegionInfo;
-use esker_model::StoreId;
+use esker_model::{Role, StoreId};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{GetAllStoresRequest, RequestHeader};
 
@@ -212,6 +212,32 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
                    there is none";
     assert!(checked.output.lines().any(|line| line == missing), "{checked:?}");
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_moves_when_a_rule_needs_its_store_for_a_learner() {
+    let nodes = Nodes::start(5).await;
+    let client = nodes.operator.kv().clone().with_deadline(PATIENCE);
+    client.put("log/1", "v").await.expect("a write");
+    // The only store of zone c has a voter, which leads.
+    let (region, only) = nodes.region_of("log/1").await;
+    let voters = region.peers.iter().map(|peer| peer.store.0).filter(|store| *store != only);
+    let others = voters.chain(nodes.without(&region)).zip(["a", "b", "a", "b"]);
+    for (store, zone) in others.chain([(only, "c")]) {
+        nodes.json(&words(format!("store label {store} zone={zone}"))).await;
+    }
+    nodes.json(&words("rule set log --voters 3:disk!=ssd --learners 1:zone=c".to_owned())).await;
+    eventually("the rule is met", PATIENCE, async || {
+        let found = nodes.operator.placement().region_by_key("log/1".into()).await;
+        let found = found.map_err(|error| error.to_string())?.ok_or("no region")?.region;
+        let voters = found.peers.iter().filter(|peer| peer.role == Role::Voter).count();
+        let learns = found.peer_on(StoreId(only)).is_some_and(|peer| peer.role == Role::Learner);
+        if voters == 3 && learns { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+    let checked = nodes.json(&words("rule check".to_owned())).await;
+    assert_eq!(checked["stranded_regions"], 0, "{checked}");
+    assert_eq!(client.get("log/1").await.expect("a read").as_deref(), Some(&b"v"[..]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

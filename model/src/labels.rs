@@ -25,7 +25,8 @@ pub struct Constraint {
 /// What the value of a label must be.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Test {
-    /// One of these: `zone=a,zone=b`.
+    /// One of these: `zone=a,zone=b`. The empty value stands for a store without the label: see
+    /// [`Constraint::absent`].
     In(Vec<String>),
     /// None of these: `zone!=a,zone!=b`. A store without the label will do.
     NotIn(Vec<String>),
@@ -36,18 +37,26 @@ pub enum Test {
 /// A text that is no condition for a label.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is no condition for a label: write zone=a, zone!=a or zone, with commas between several"
+    "`{0}` is no condition for a label: write zone=a, zone!=a, zone or !zone, with commas between several"
 )]
 pub struct MalformedConstraint(String);
 
 impl Constraint {
+    /// The store must not have the label: `!zone`.
+    pub fn absent(key: impl Into<String>) -> Constraint {
+        Constraint { key: key.into(), test: Test::In(vec![String::new()]) }
+    }
+
+    /// Whether this is what [`Constraint::absent`] makes.
+    pub fn is_absent(&self) -> bool {
+        matches!(&self.test, Test::In(values) if values[..] == [""])
+    }
+
     /// Whether a store will do for which the label has this value. `None` if the store does not have the label.
     pub fn is_met(&self, value: Option<&str>) -> bool {
-        let is_in =
-            |values: &[String]| values.iter().map(String::as_str).any(|one| Some(one) == value);
         match &self.test {
-            Test::In(values) => is_in(values),
-            Test::NotIn(values) => !is_in(values),
+            Test::In(values) => values.iter().any(|one| one == value.unwrap_or_default()),
+            Test::NotIn(values) => !values.iter().any(|one| Some(one.as_str()) == value),
             Test::Exists => value.is_some(),
         }
     }
@@ -59,17 +68,22 @@ impl Constraint {
     pub fn parse_all(text: &str) -> Result<Vec<Constraint>, MalformedConstraint> {
         let mut all: Vec<Constraint> = Vec::new();
         for part in text.split(',') {
+            let is_name = |key: &&str| !key.is_empty() && !key.contains(['=', '!']);
+            if let Some(key) = part.strip_prefix('!').filter(is_name) {
+                all.push(Constraint::absent(key));
+                continue;
+            }
             let (key, sign, value) = match (part.split_once("!="), part.split_once('=')) {
                 (Some((key, value)), _) => (key, "!=", value),
                 (None, Some((key, value))) => (key, "=", value),
                 (None, None) => (part, "", ""),
             };
-            let is_plain = !key.is_empty() && !key.contains(['=', '!']) && !value.contains('=');
+            let is_plain = is_name(&key) && !value.contains('=');
             if !is_plain || value.is_empty() != sign.is_empty() {
                 return Err(MalformedConstraint(part.to_owned()));
             }
-            let known =
-                all.iter_mut().filter(|known| known.key == key).map(|known| &mut known.test);
+            let known = all.iter_mut().filter(|known| known.key == key && !known.is_absent());
+            let known = known.map(|known| &mut known.test);
             let mut values = known.filter_map(|test| match test {
                 Test::In(values) if sign == "=" => Some(values),
                 Test::NotIn(values) if sign == "!=" => Some(values),
@@ -99,6 +113,7 @@ impl Constraint {
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (sign, values) = match &self.test {
+            _ if self.is_absent() => return write!(f, "!{}", self.key),
             Test::In(values) => ("=", values),
             Test::NotIn(values) => ("!=", values),
             Test::Exists => return f.write_str(&self.key),
@@ -117,13 +132,19 @@ mod tests {
 
     #[test]
     fn conditions_read_back_as_they_are_printed() {
-        for text in ["zone=a", "zone=a,zone=b,disk,rack!=1,rack!=2", "disk", "zone=a,zone!=a"] {
+        for text in [
+            "zone=a",
+            "zone=a,zone=b,disk,rack!=1,rack!=2",
+            "disk",
+            "zone=a,zone!=a",
+            "!disk,disk=a",
+        ] {
             let read = Constraint::parse_all(text).unwrap();
             assert_eq!(Constraint::list(&read), text);
         }
         let apart = Constraint::parse_all("zone=a,disk,zone=b").unwrap();
         assert_eq!(Constraint::list(&apart), "zone=a,zone=b,disk");
-        for wrong in ["", "=a", "zone=", "zone!=", "zone=a,", "zone=a=b", "!=a"] {
+        for wrong in ["", "=a", "zone=", "zone!=", "zone=a,", "zone=a=b", "!=a", "!", "!a=b"] {
             assert!(Constraint::parse_all(wrong).is_err(), "{wrong}");
         }
     }
@@ -134,6 +155,7 @@ mod tests {
             ("zone=a,zone=c", [true, false, false]),
             ("zone!=a,zone!=c", [false, true, true]),
             ("zone", [true, true, false]),
+            ("!zone", [false, false, true]),
         ] {
             let wanted = &Constraint::parse_all(wanted).unwrap()[0];
             assert_eq!([Some("a"), Some("b"), None].map(|value| wanted.is_met(value)), expected);

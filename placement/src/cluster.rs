@@ -204,7 +204,8 @@ impl Cluster {
             return None;
         }
         // A new replica would be copied from the leader. Without an id for it, none is planned.
-        let may_send = self.operators.may_send(report.leader.store);
+        let may_send = self.operators.may_send(report.leader.store)
+            && self.operators.may_schedule(OperatorKind::Replica);
         let mut fresh = || if may_send { fresh() } else { None };
         let proposed = replicas::check(&self.view(now), &report, &mut fresh)?;
         match self.is_early(&proposed, now) {
@@ -272,6 +273,11 @@ impl Cluster {
 
     /// Admits an operator that a scheduler proposes, and returns its first step.
     fn start(&mut self, operator: Operator, now: Time) -> Option<Order> {
+        // A joint configuration needs two majorities, so no limit keeps a region in one.
+        let leaves_joint = operator.steps().0 == [Step::LeaveJoint];
+        if !leaves_joint && !self.operators.may_schedule(operator.kind) {
+            return None;
+        }
         self.admit(operator, now).unwrap_or_default()
     }
 
@@ -291,6 +297,7 @@ impl Cluster {
     /// Looks at the next part of the regions, and balances the cluster once all regions are known.
     pub fn tick(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<Order> {
         self.operators.expire(now);
+        self.expire_overrides(now);
         self.regions.advance(now);
         self.memory.advance(now);
         let from = KeyRange::from(self.patrol_from.clone());
@@ -304,7 +311,9 @@ impl Cluster {
         let mut orders: Vec<_> =
             regions.into_iter().filter_map(|id| self.attend(id, now, &mut *fresh)).collect();
         if !self.is_paused(Scheduler::Place, now) {
-            for proposed in places::improve(&self.view(now), &part, &mut *fresh) {
+            let may_move = self.operators.may_schedule(OperatorKind::Place);
+            let mut fresh = || if may_move { fresh() } else { None };
+            for proposed in places::improve(&self.view(now), &part, &mut fresh) {
                 orders.extend(self.start(proposed, now));
             }
         }

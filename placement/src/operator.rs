@@ -20,7 +20,7 @@ mod limits;
 mod set;
 mod step;
 
-pub use limits::{OperatorLimits, Room, StoreLimits};
+pub use limits::{MAX_OPERATORS, OperatorLimits, Room, ScheduleLimits, StoreLimits};
 pub use set::{Admission, Finished, OperatorSet, RESEND_AFTER_MS};
 pub use step::{Exchange, Progress, Step};
 
@@ -44,7 +44,7 @@ const COPIED_IN_A_MS: u64 = 4 << 10;
 const CHANGED: &str = "somebody else changed its members";
 
 /// Why an operator exists, as far as limits and timeouts are concerned.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OperatorKind {
     /// Repairs the set of replicas; may copy a region's data.
     Replica,

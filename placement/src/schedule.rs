@@ -33,6 +33,7 @@ pub mod fit;
 pub mod hot;
 pub mod leaders;
 pub mod leaving;
+mod matching;
 pub mod merges;
 pub mod moves;
 pub mod places;
@@ -88,6 +89,21 @@ pub struct ScheduleConfig {
     pub leader_batch: usize,
     /// The same however much they differ.
     pub max_leader_batch: usize,
+    /// Transfers that one round proposes at most for each store that is not to lead.
+    pub evict_batch: usize,
+    /// By how many hundredths a store must be less busy than the average to get a hot region. Zero: it only has to
+    /// be less busy than the store that gives the region.
+    pub hot_target_tolerance: u64,
+    /// A region with fewer bytes a second is not moved for its bytes.
+    pub min_hot_bytes: u64,
+    /// The same for keys.
+    pub min_hot_keys: u64,
+    /// The same for requests.
+    pub min_hot_requests: u64,
+    /// A store with so many replicas that are not caught up gets no further one. Zero: no limit.
+    pub max_pending_peers: u64,
+    /// Regions with more keys than this are not merged unless a user asks for it. Zero: none are.
+    pub max_merge_keys: u64,
     /// Regions with less than so many bytes are merged into a neighbour if they are hardly used. Zero:
     /// none are.
     pub merge_below: u64,
@@ -97,6 +113,8 @@ pub struct ScheduleConfig {
     pub gc_life_time_ms: u64,
     /// Stores cut a region that has so many bytes.
     pub region_max: u64,
+    /// A store that uses more than so many thousandths of its disk gets no replica.
+    pub low_space_permille: u64,
     /// What persons have decided of the schedulers and the stores.
     pub tuning: Tuning,
 }
@@ -118,10 +136,18 @@ impl Default for ScheduleConfig {
             region_rest_ms: 2 * 60_000,
             leader_batch: 8,
             max_leader_batch: 384,
+            evict_batch: 384,
+            hot_target_tolerance: 0,
+            min_hot_bytes: 0,
+            min_hot_keys: 0,
+            min_hot_requests: 0,
+            max_pending_peers: 0,
+            max_merge_keys: u32::MAX.into(),
             merge_below: 20 << 20,
             merge_rest_ms: 60 * 60_000,
             gc_life_time_ms: crate::gc::life_time::DEFAULT_MS,
             region_max: 144 << 20,
+            low_space_permille: 950,
             tuning: Tuning::default(),
         }
     }
@@ -188,12 +214,25 @@ impl View<'_> {
         self.stores.get(store).is_some_and(|store| store.stats.is_full())
     }
 
+    /// Whether a store has disk for a further replica.
+    pub fn has_free_disk(&self, store: &Store) -> bool {
+        let (capacity, available) = (store.stats.capacity, store.stats.available);
+        let reserved = 1_000_u64.saturating_sub(self.config.low_space_permille);
+        !store.stats.is_full()
+            && u128::from(available) * 1_000 >= u128::from(capacity) * u128::from(reserved)
+    }
+
+    /// Whether an operator wants `store` to hold no replica that another store can hold as well.
+    pub fn has_no_data_weight(&self, store: StoreId) -> bool {
+        self.config.tuning.store(store).data_weight == 0
+    }
+
     /// Whether `store` is to lead as few regions as possible, because its disk is full or slow, or because a
     /// person wants that.
     pub fn leads_badly(&self, store: StoreId) -> bool {
         let policy = self.config.tuning.store(store);
         let reports = self.stores.get(store).is_none_or(|store| store.stats.leads_badly());
-        policy.leads_nothing || policy.is_slow || reports
+        policy.leads_nothing || policy.leader_weight == 0 || policy.is_slow || reports
     }
 
     /// Whether the disk of a store does not keep up, or did not lately.
@@ -242,6 +281,15 @@ impl View<'_> {
 
     /// Whether the limits leave room for one more operator at `store`.
     pub fn has_room(&self, store: StoreId, kind: OperatorKind) -> bool {
-        self.operators.has_room(store, kind)
+        self.operators.has_room(store, kind) && self.pending_room(store) > 0
+    }
+
+    /// How many more replicas `store` may get before it has too many that are not caught up.
+    pub fn pending_room(&self, store: StoreId) -> usize {
+        if self.config.max_pending_peers == 0 {
+            return usize::MAX;
+        }
+        let pending = self.regions.load(store).map_or(0, |load| load.pending);
+        usize::try_from(self.config.max_pending_peers).unwrap_or(usize::MAX).saturating_sub(pending)
     }
 }

@@ -52,6 +52,10 @@ pub enum CliError {
     )]
     RulesNotMet(usize),
     #[error(
+        "regions that cannot meet their rules on these stores: {0}; start another store, or change the rules"
+    )]
+    RegionsStranded(u64),
+    #[error(
         "region {0} has no operator, and had none since the placement driver has its present leader"
     )]
     NoOperator(RegionId),

@@ -39,7 +39,7 @@ enum RuleCommand {
     List,
     /// Says that all rules are met, or which stores are missing and how many regions are not as the rules want
     ///
-    /// The exit status is 1 if a rule cannot be met.
+    /// The exit status is 1 if a rule cannot be met, or a region needs a replica that no store can take.
     #[command(after_help = "Example:\n  esker rule check")]
     Check,
     Set(Box<SetArguments>),
@@ -56,7 +56,7 @@ enum RuleCommand {
 ///
 /// Regions are cut where a rule begins and ends, and their replicas move until the rule is met. A number of
 /// replicas can have conditions for the labels of their stores: `zone=a` (or `zone=a,zone=b` for one of the two),
-/// `zone!=a`, and `zone` for any value. The rule `default` has a number of voters, an isolation and the location
+/// `zone!=a`, `zone` for any value, and `!zone` for none. The rule `default` has a number of voters, an isolation and the location
 /// labels.
 #[derive(Debug, Args)]
 #[command(
@@ -171,8 +171,9 @@ impl RuleArguments {
         } else {
             print(&rules.text())?
         }
-        match rules.unmet() {
-            unmet @ 1.. if is_check => Err(CliError::RulesNotMet(unmet)),
+        match (rules.unmet(), rules.stranded()) {
+            (unmet @ 1.., _) if is_check => Err(CliError::RulesNotMet(unmet)),
+            (_, stranded @ 1..) => Err(CliError::RegionsStranded(stranded)),
             _ => Ok(()),
         }
     }

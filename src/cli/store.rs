@@ -22,7 +22,7 @@ use super::region::store;
 use super::view::{RegionView, StoreView, USUAL_WEIGHT, labels_text, store_table};
 
 /// The weights that a store can have, in hundredths.
-const LEAST_WEIGHT: u32 = 1;
+const LEAST_WEIGHT: u32 = 0;
 const MOST_WEIGHT: u32 = 10_000;
 /// The most replicas that may be copied to a store or from it at the same time, and the most MiB in a second.
 const MAX_COPIES: u32 = 1_024;
@@ -366,6 +366,7 @@ mod tests {
         state.settings = Some(wire::StoreSettings {
             labels: vec![label("zone", "a"), label("rack", "")],
             successor_store_id: 5,
+            is_pruned: false,
         });
         let limits = CopyLimits { incoming: 2, bytes_out: 20 << 20, ..Default::default() };
         state.policy = Some(wire::StorePolicy {

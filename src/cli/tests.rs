@@ -135,7 +135,7 @@ fn a_wrong_number_is_refused_by_the_name_of_its_option() {
         ("esker store drain -1", "'<ID>'"),
         ("esker store replace 4 --by -1", "'--by <STORE>'"),
         ("esker store limit 4 --incoming 0", "'--incoming <N>'"),
-        ("esker store weigh 4 --data 0", "'--data <PERCENT>'"),
+        ("esker store weigh 4 --data 10001", "'--data <PERCENT>'"),
         ("esker store evict-leaders -1", "'<ID>'"),
         ("esker rule set eu --voters -1", "'--voters <N[:CONDITIONS]>'"),
         ("esker playground --stores -1", "'--stores <N>'"),

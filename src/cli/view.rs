@@ -292,8 +292,11 @@ impl StoreView {
         };
         let settings = known.settings.unwrap_or_default();
         // Placement of an earlier release says nothing of it.
-        let policy = known.policy.unwrap_or_default();
-        let weight = |given: u32| if given == 0 { USUAL_WEIGHT } else { given };
+        let policy = known.policy.unwrap_or(wire::StorePolicy {
+            leader_weight: USUAL_WEIGHT,
+            data_weight: USUAL_WEIGHT,
+            ..Default::default()
+        });
         let given = |number: u64| Some(number).filter(|number| *number != 0);
         StoreView {
             id,
@@ -312,8 +315,8 @@ impl StoreView {
             regions: replicas,
             leaders,
             bytes: known.bytes,
-            leader_weight: weight(policy.leader_weight),
-            data_weight: weight(policy.data_weight),
+            leader_weight: policy.leader_weight,
+            data_weight: policy.data_weight,
             limits: policy.limits.map(LimitsView::from),
             successor: given(settings.successor_store_id),
             stranded_region: given(known.stranded_region_id),

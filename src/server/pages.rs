@@ -7,6 +7,7 @@ use axum::Json;
 use axum::Router;
 use axum::routing::get;
 pub use esker_raftstore::DiskSpace;
+use esker_raftstore::StoreHandle;
 #[cfg(feature = "cli")]
 use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -47,8 +48,23 @@ struct Status {
     regions: usize,
 }
 
+/// The store's replicas and leaders under TiKV's name for them. Rolling updates wait until the leaders are gone. They
+/// are counted for each request, because the recorder is shared by all stores of a process.
+fn region_counts(store: &StoreHandle) -> String {
+    const NAME: &str = "tikv_raftstore_region_count";
+    let (mut regions, mut leaders) = (0, 0);
+    store.delegates().for_each(|region| {
+        regions += 1;
+        leaders += usize::from(region.leads());
+    });
+    format!(
+        "# TYPE {NAME} gauge\n{NAME}{{type=\"region\"}} {regions}\n{NAME}{{type=\"leader\"}} {leaders}\n"
+    )
+}
+
 /// `/metrics` in Prometheus' format, `/status` as JSON.
 pub fn router(address: String, store: Arc<LateStore>, metrics: Option<PrometheusHandle>) -> Router {
+    let counted = Arc::clone(&store);
     let status = move || {
         let service = store.get();
         let status = Status {
@@ -60,10 +76,11 @@ pub fn router(address: String, store: Arc<LateStore>, metrics: Option<Prometheus
         std::future::ready(Json(status))
     };
     let render = move || {
-        let text = metrics.as_ref().map_or_else(
+        let mut text = metrics.as_ref().map_or_else(
             || "# metrics are collected by `esker start` and `esker playground`\n".to_owned(),
             PrometheusHandle::render,
         );
+        text.extend(counted.get().map(|service| region_counts(service.store())));
         std::future::ready(text)
     };
     Router::new().route("/status", get(status)).route("/metrics", get(render))

@@ -6,6 +6,18 @@
 //!
 //! runs a quarter of an hour of a thousand stores and a million regions, and also checks what placement itself costs then.
 
+#[path = "scenarios/assignment.rs"]
+mod assignment;
+#[path = "scenarios/obedient.rs"]
+mod obedient;
+#[path = "scenarios/settings.rs"]
+mod settings;
+#[path = "../../src/testing.rs"]
+#[allow(dead_code, reason = "placement's own tests use the rest")]
+mod testing;
+
+// `testing` finds these at the root of its crate.
+use esker_placement::{map, rules};
 use esker_placement_simulator::outcome::Sample;
 use esker_placement_simulator::{Outcome, Scenario, Size, World};
 

@@ -36,9 +36,13 @@ impl Cluster {
                 self.judge_stores(now);
             }
             let (view, flows) = (self.view(now), &self.flows);
+            let may_schedule = |kind| self.operators.may_schedule(kind);
             let proposed = match scheduler {
                 Scheduler::EvictLeader => evict::leaders(&view, flows),
                 Scheduler::EvictSlowStore => evict::slow_stores(&view, flows),
+                // These draw ids for new replicas, which would be lost.
+                Scheduler::BalanceHotRegion if !may_schedule(OperatorKind::Hot) => Vec::new(),
+                Scheduler::BalanceRegion if !may_schedule(OperatorKind::Region) => Vec::new(),
                 Scheduler::BalanceLeader => leaders::balance(&view, flows),
                 Scheduler::BalanceHotRegion => hot::balance(&view, flows, &mut *fresh),
                 Scheduler::BalanceRegion => regions::balance(&view, flows, &mut *fresh),

@@ -14,7 +14,7 @@ use crate::schedule::tuning::{StorePolicy, Tuning};
 /// Stands for every scheduler.
 pub const ALL_SCHEDULERS: &str = "all";
 /// The weights that a store can have, in hundredths.
-const WEIGHTS: std::ops::RangeInclusive<u32> = 1..=10_000;
+const WEIGHTS: std::ops::RangeInclusive<u32> = 0..=10_000;
 
 /// One decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +31,12 @@ pub enum Decision {
     Set {
         name: String,
         value: String,
+    },
+    /// The setting has this value for so many milliseconds, and then its own again. Zero ends an override.
+    Override {
+        name: String,
+        value: u64,
+        for_ms: u64,
     },
     Store {
         store: StoreId,
@@ -85,12 +91,17 @@ pub(super) fn settings(config: &ScheduleConfig, limits: &OperatorLimits) -> Vec<
 }
 
 impl Cluster {
-    /// All settings with their values.
+    /// All settings with their values. Overrides are not shown: a tool that saves the settings and restores them
+    /// would make them permanent.
     pub fn settings(&self) -> Vec<SettingState> {
         let known = SETTINGS.iter().zip(&self.defaults);
         let state = |(setting, default): (&'static Setting, &u64)| SettingState {
             setting,
-            value: setting.read(&self.config, &self.operators.limits),
+            value: if self.config.tuning.overrides.contains_key(setting.name) {
+                self.config.tuning.set.get(setting.name).copied().unwrap_or(*default)
+            } else {
+                setting.read(&self.config, &self.operators.limits)
+            },
             default: *default,
         };
         known.map(state).collect()
@@ -98,7 +109,8 @@ impl Cluster {
 
     /// Takes up what was decided under earlier leaders.
     pub fn take_up(&mut self, tuning: Tuning) {
-        for (name, value) in &tuning.set {
+        let overrides = tuning.overrides.iter().map(|(name, (value, _))| (name, value));
+        for (name, value) in tuning.set.iter().chain(overrides) {
             // A setting that only a later release knows is kept for that.
             if let Ok(setting) = Setting::named(name) {
                 setting.write(&mut self.config, &mut self.operators.limits, *value);
@@ -121,6 +133,13 @@ impl Cluster {
                 self.config.tuning.paused.retain(|scheduler, _| !resumed.contains(scheduler));
             }
             Decision::Set { name, value } => self.set(name, value)?,
+            Decision::Override { name, value, for_ms } => {
+                let setting = Setting::named(name)?;
+                let until = now.plus_millis(*for_ms);
+                self.config.tuning.overrides.insert(name.clone(), (*value, until));
+                setting.write(&mut self.config, &mut self.operators.limits, *value);
+                self.expire_overrides(now);
+            }
             Decision::Store { store, change } => self.change_store(*store, change)?,
         }
         Ok(())
@@ -133,11 +152,25 @@ impl Cluster {
         default.map_or(0, |(_, default)| *default)
     }
 
+    /// Gives the settings whose overrides are over their own values again.
+    pub(super) fn expire_overrides(&mut self, now: Time) {
+        let overrides = self.config.tuning.overrides.iter();
+        let expired = overrides.filter(|(_, (_, until))| *until <= now);
+        for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.config.tuning.overrides.remove(&name);
+            let Ok(setting) = Setting::named(&name) else { continue };
+            let own = self.config.tuning.set.get(&name).copied();
+            let own = own.unwrap_or_else(|| self.default_of(setting));
+            setting.write(&mut self.config, &mut self.operators.limits, own);
+        }
+    }
+
     fn set(&mut self, name: &str, typed: &str) -> Result<(), SettingError> {
         let setting = Setting::named(name)?;
         let value = setting.parse(typed)?;
         let effect = value.unwrap_or_else(|| self.default_of(setting));
         setting.write(&mut self.config, &mut self.operators.limits, effect);
+        self.config.tuning.overrides.remove(name);
         let set = &mut self.config.tuning.set;
         match value {
             // It has a place of its own, where earlier releases find it, too.
@@ -251,11 +284,11 @@ mod tests {
         let mut cluster = cluster();
         let before = cluster.config.clone();
         let store = |store, change| Decision::Store { store: StoreId(store), change };
-        let weight = StoreChange { data_weight: Some(0), ..StoreChange::default() };
+        let weight = StoreChange { data_weight: Some(10_001), ..StoreChange::default() };
         for (decision, expected) in [
             (Decision::Resume { name: "balance".to_owned() }, "there is no scheduler `balance`"),
             (store(9, StoreChange::default()), "there is no store 9"),
-            (store(1, weight), "from 1 to 10000, in hundredths"),
+            (store(1, weight), "from 0 to 10000, in hundredths"),
         ] {
             let refused = cluster.decide(&decision, NOW).unwrap_err().to_string();
             assert!(refused.contains(expected), "{refused}");

@@ -74,6 +74,8 @@ pub struct StoreSettings {
     pub labels: Vec<Label>,
     /// The store that gets what this one has when it is emptied, as far as that is a good place for it.
     pub successor: Option<StoreId>,
+    /// The store is a tombstone that lists leave out. Placement still knows its id, so it cannot come back.
+    pub is_pruned: bool,
 }
 
 impl StoreSettings {

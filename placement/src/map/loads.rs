@@ -15,6 +15,8 @@ pub struct StoreLoad {
     pub size: u64,
     /// Bytes of the regions that the store leads.
     pub led_size: u64,
+    /// Replicas that their leaders report as not caught up.
+    pub pending: usize,
 }
 
 /// The loads of all stores.
@@ -34,6 +36,7 @@ impl Loads {
         for peer in &report.region.peers {
             let load = self.stores.entry(peer.store).or_default();
             load.replicas.insert(id);
+            load.pending += usize::from(report.pending.contains(&peer.id));
             if !peer.witness {
                 load.size = load.size.saturating_add(size);
             }
@@ -49,6 +52,7 @@ impl Loads {
         for peer in &report.region.peers {
             if let Some(load) = self.stores.get_mut(&peer.store) {
                 load.replicas.remove(&id);
+                load.pending -= usize::from(report.pending.contains(&peer.id));
                 if !peer.witness {
                     load.size = load.size.saturating_sub(size);
                 }
@@ -60,7 +64,7 @@ impl Loads {
         }
     }
 
-    /// Counts another size of a region whose replicas and leader are the same as before.
+    /// Counts another size of a region whose replicas, pending ones and leader are the same as before.
     pub fn change(&mut self, report: &RegionReport, size_before: u64) {
         let size = report.approximate_size;
         if size == size_before {

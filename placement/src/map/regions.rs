@@ -283,7 +283,8 @@ impl RegionMap {
     fn renew(&mut self, mut report: RegionReport, history: History) {
         let Some(known) = self.by_id.get_mut(&report.region.id) else { return };
         (known.history, known.is_released) = (history, false);
-        let has_moved = known.report.leader.store != report.leader.store;
+        let has_moved = known.report.leader.store != report.leader.store
+            || known.report.pending != report.pending;
         let size_before = known.report.approximate_size;
         if has_moved {
             self.loads.remove(&known.report);

@@ -515,6 +515,11 @@ impl StoreMap {
         self.stores.values()
     }
 
+    /// Every store that operators and clients are shown: all but pruned tombstones.
+    pub fn listed(&self) -> impl Iterator<Item = &Store> {
+        self.iter().filter(|store| !store.settings.is_pruned)
+    }
+
     /// Whether this store has been heard from. A leader that has just begun relies on what an
     /// earlier leader recorded of a silence. But it replaces no replicas for that alone, because
     /// the store must have had time to report.

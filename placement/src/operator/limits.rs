@@ -21,6 +21,44 @@ const AHEAD_MS: u64 = 10_000;
 /// wait, too.
 const LONGEST_WAIT_MS: u64 = 60_000;
 
+/// The most operators that a cluster can be set to run at once.
+pub const MAX_OPERATORS: usize = 65_536;
+
+/// How many operators of each kind the schedulers may have running. Zero stops that kind of scheduling. Operators
+/// that a user asks for are not held back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScheduleLimits {
+    pub leader: usize,
+    pub region: usize,
+    /// Repairs, and moves for rules and labels.
+    pub replica: usize,
+    pub merge: usize,
+    /// Moves and splits of hot regions.
+    pub hot: usize,
+}
+
+impl Default for ScheduleLimits {
+    fn default() -> Self {
+        let all = MAX_OPERATORS;
+        Self { leader: all, region: all, replica: all, merge: 4, hot: all }
+    }
+}
+
+impl ScheduleLimits {
+    /// The limit for a kind of operator, with all kinds that count against it.
+    pub(super) fn of(&self, kind: OperatorKind) -> Option<(usize, &'static [OperatorKind])> {
+        use OperatorKind::{Admin, Hot, Leader, Merge, Place, Region, Replica, Scatter, Split};
+        match kind {
+            Leader => Some((self.leader, &[Leader])),
+            Region => Some((self.region, &[Region])),
+            Replica | Place => Some((self.replica, &[Replica, Place])),
+            Merge => Some((self.merge, &[Merge])),
+            Hot | Split => Some((self.hot, &[Hot, Split])),
+            Admin | Scatter => None,
+        }
+    }
+}
+
 /// What one store may take part in. Of a store with limits of its own, zero stands for that of all stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
@@ -53,6 +91,9 @@ pub struct OperatorLimits {
     pub store: StoreLimits,
     /// Those of some stores.
     pub stores: BTreeMap<StoreId, StoreLimits>,
+    /// Caps the incoming and the outgoing replicas of every store. Zero counts as one.
+    pub max_snapshots: usize,
+    pub schedule: ScheduleLimits,
 }
 
 impl Default for OperatorLimits {
@@ -62,6 +103,8 @@ impl Default for OperatorLimits {
             leader_per_store: 128,
             store: StoreLimits::default(),
             stores: BTreeMap::new(),
+            max_snapshots: 1_024,
+            schedule: ScheduleLimits::default(),
         }
     }
 }
@@ -75,10 +118,11 @@ impl OperatorLimits {
     /// The limits of a store.
     pub fn of(&self, store: StoreId) -> StoreLimits {
         let usual = self.store;
-        let Some(own) = self.stores.get(&store) else { return usual };
+        let own = self.stores.get(&store).unwrap_or(&StoreLimits::AS_USUAL);
+        let most = self.max_snapshots.max(1);
         StoreLimits {
-            incoming: if own.incoming == 0 { usual.incoming } else { own.incoming },
-            outgoing: if own.outgoing == 0 { usual.outgoing } else { own.outgoing },
+            incoming: most.min(if own.incoming == 0 { usual.incoming } else { own.incoming }),
+            outgoing: most.min(if own.outgoing == 0 { usual.outgoing } else { own.outgoing }),
             bytes_in: if own.bytes_in == 0 { usual.bytes_in } else { own.bytes_in },
             bytes_out: if own.bytes_out == 0 { usual.bytes_out } else { own.bytes_out },
         }

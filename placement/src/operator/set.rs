@@ -67,6 +67,8 @@ pub struct OperatorSet {
     usage: Usage,
     /// Running operators that are no repairs, and that no person has asked for.
     balancing: usize,
+    /// Running operators of each kind.
+    by_kind: HashMap<OperatorKind, usize>,
     /// Oldest first.
     finished: VecDeque<Finished>,
     /// How many have left `finished` again.
@@ -87,6 +89,7 @@ impl OperatorSet {
             merge_targets: HashMap::new(),
             usage: Usage::default(),
             balancing: 0,
+            by_kind: HashMap::new(),
             finished: VecDeque::new(),
             forgotten: 0,
             last: HashMap::new(),
@@ -154,6 +157,13 @@ impl OperatorSet {
         self.running.len() >= self.limits.total
     }
 
+    /// Whether the schedulers may start one more operator of a kind: see [`super::ScheduleLimits`].
+    pub fn may_schedule(&self, kind: OperatorKind) -> bool {
+        self.limits.schedule.of(kind).is_none_or(|(limit, kinds)| {
+            kinds.iter().filter_map(|kind| self.by_kind.get(kind)).sum::<usize>() < limit
+        })
+    }
+
     /// Starts an operator, unless its region has one or a limit forbids it.
     pub fn admit(&mut self, operator: Operator) -> Result<(), Admission> {
         let into = operator.merges_into();
@@ -175,6 +185,7 @@ impl OperatorSet {
         }
         self.usage.begin(&operator, &self.limits, self.now);
         self.balancing += usize::from(balances);
+        *self.by_kind.entry(operator.kind).or_default() += 1;
         self.merge_targets.extend(into.map(|into| (into, operator.region)));
         let told = None;
         self.running.insert(operator.region, Running { operator, told });
@@ -259,6 +270,7 @@ impl OperatorSet {
         metrics::counter!("esker_placement_operators_ended_total", "kind" => kind, "end" => end)
             .increment(1);
         self.usage.end(&operator);
+        *self.by_kind.get_mut(&operator.kind).expect("a running operator is counted") -= 1;
         self.balancing -= usize::from(!operator.kind.comes_first());
         if self.finished.len() == MAX_FINISHED
             && let Some(oldest) = self.finished.pop_front()

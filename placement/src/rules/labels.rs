@@ -17,7 +17,9 @@ pub fn contradiction(constraints: &[Constraint]) -> Option<&str> {
     let is_impossible = |one: &&Constraint| {
         let Test::In(values) = &one.test else { return false };
         let others = || constraints.iter().filter(|other| other.key == one.key);
-        !values.iter().any(|value| others().all(|other| other.is_met(Some(value))))
+        let mut values =
+            values.iter().map(|value| Some(value.as_str()).filter(|of| !of.is_empty()));
+        !values.any(|value| others().all(|other| other.is_met(value)))
     };
     constraints.iter().find(is_impossible).map(|one| one.key.as_str())
 }
@@ -44,6 +46,9 @@ mod tests {
             ("zone=a,zone=b,zone!=a", None),
             ("zone=a,disk!=a,zone", None),
             ("zone!=a,zone", None),
+            ("!zone,zone!=a", None),
+            ("!zone,zone", Some("zone")),
+            ("!zone,zone=a", Some("zone")),
         ] {
             assert_eq!(contradiction(&constraints(wanted)), expected, "{wanted}");
         }

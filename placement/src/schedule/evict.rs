@@ -25,7 +25,7 @@ pub fn leaders(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
         match (policy.leads_nothing, store.stats.is_full()) {
             (true, _) => Some("is to lead nothing"),
             (false, true) => Some("has a full disk"),
-            (false, false) => None,
+            (false, false) => (policy.leader_weight == 0).then_some("has a leader weight of 0"),
         }
     })
 }
@@ -56,7 +56,7 @@ fn evict(
             continue;
         };
         let Some(load) = round.load(at) else { continue };
-        for region in round.some(&load.leaders, view.config.max_leader_batch) {
+        for region in round.some(&load.leaders, view.config.evict_batch) {
             if !round.shares.may_transfer(at) {
                 break;
             }

@@ -16,11 +16,9 @@ use esker_model::{KeyRange, RegionReport, ReplicaCounts, ReplicaKind, StoreId};
 use esker_mutants::broken;
 
 use super::View;
+use super::matching::KINDS;
 use crate::map::{Label, Nearness, Store};
 use crate::rules::{self, Part, Rule, labels};
-
-/// Below this fraction of free disk (one in so many), a store gets no replica.
-const MIN_FREE_ONE_IN: u64 = 20;
 
 /// A replica that a region has, or would have.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +69,15 @@ impl<'a> Fit<'a> {
         self.rule.filter(|rule| rule.counts() == self.counts)
     }
 
+    /// The parts of the rule, if there is one. Replicas that an operator has chosen beyond it may be anywhere.
+    pub fn parts(&self) -> Option<Vec<Part>> {
+        let rule = self.rule?;
+        let asked = rule.counts();
+        let beyond = KINDS
+            .map(|kind| Part::anywhere(kind, self.counts.of(kind).saturating_sub(asked.of(kind))));
+        Some(rule.parts.iter().cloned().chain(beyond).filter(|part| part.count > 0).collect())
+    }
+
     /// The name of the rule, for people.
     pub fn rule_name(&self) -> &'a str {
         self.rule.map_or(rules::DEFAULT, |rule| rule.name.as_str())
@@ -100,11 +107,23 @@ impl<'a> Fit<'a> {
     pub fn standing(&self, one: Held<'_>, others: &[Held<'_>]) -> Standing {
         let alike = others.iter().filter(|held| held.kind == one.kind).chain([&one]);
         let stores: Vec<_> = alike.map(|held| held.store.labels.as_slice()).collect();
+        Standing {
+            misfits: self.misfits(one.kind, &stores),
+            near: self.nearness(one.store, others),
+        }
+    }
+
+    /// How near a store is to the voters among some replicas.
+    pub fn nearness(&self, store: &Store, others: &[Held<'_>]) -> Nearness {
         // What happens to one place is to take no two votes.
         let votes = others.iter().filter(|held| held.kind != ReplicaKind::Learner);
         let places = votes.map(|held| held.store.place);
-        let near = self.view.stores.site().nearness(one.store.place, places, self.isolation);
-        Standing { misfits: self.misfits(one.kind, &stores), near }
+        self.view.stores.site().nearness(store.place, places, self.isolation)
+    }
+
+    /// Whether the rule has no place for one of these replicas.
+    pub fn has_misfit(&self, replicas: &[Held<'_>]) -> bool {
+        KINDS.into_iter().any(|kind| self.misfits_among(kind, replicas) > 0)
     }
 
     /// Whether the rule has a place for a replica beside others.
@@ -126,7 +145,7 @@ impl<'a> Fit<'a> {
         is_free: impl Fn(StoreId) -> bool,
     ) -> Vec<(Standing, &'a Store)> {
         let most = self.misfits_among(kind, others);
-        let stores = self.view.good_stores().filter(|store| has_free_disk(store));
+        let stores = self.view.good_stores().filter(|store| self.view.has_free_disk(store));
         stores
             .filter(|store| is_free(store.descriptor.id))
             .map(|store| (self.standing(Held { store, kind }, others), store))
@@ -151,12 +170,6 @@ impl Standing {
     pub fn is_bad(self) -> bool {
         self != Self::default()
     }
-}
-
-/// Whether a store has disk for a further replica.
-pub fn has_free_disk(store: &Store) -> bool {
-    let stats = &store.stats;
-    stats.capacity == 0 || stats.available >= stats.capacity / MIN_FREE_ONE_IN
 }
 
 /// The replicas of a region beside the one on a store. `voters` are the stores of all its voters with data, as they are

@@ -67,12 +67,18 @@ pub fn balance(
 ) -> Vec<Operator> {
     let mut round = Round::new(view, flows);
     let gap = view.gap(view.config.hot_tolerance, OperatorKind::Hot);
-    let goal = |measure| Goal { measure, gap, outweighs: OUTWEIGHS, turns: TURNS };
+    let below = Some(view.config.hot_target_tolerance).filter(|percent| *percent > 0);
+    let goal = |round: &Round<'_>, measure| {
+        let ceiling = below.map(|by| round.shares.middle(measure) / (1.0 + by as f64 / 100.0));
+        Goal { measure, gap, outweighs: OUTWEIGHS, turns: TURNS, ceiling }
+    };
     for measure in [Measure::Requests, Measure::BytesRead, Measure::KeysRead] {
-        spread_reads(&mut round, &goal(measure), fresh);
+        let goal = goal(&round, measure);
+        spread_reads(&mut round, &goal, fresh);
     }
     for measure in [Measure::BytesWritten, Measure::KeysWritten] {
-        spread_writes(&mut round, &goal(measure), fresh);
+        let goal = goal(&round, measure);
+        spread_writes(&mut round, &goal, fresh);
     }
     round.proposed
 }
@@ -192,14 +198,21 @@ fn that_matter(
     all.filter(|region| part_of_share(round, from, *region, measure) >= least).collect()
 }
 
-/// How much a region has of a store's share of something.
+/// How much a region has of a store's share of something. Zero for a region below the least rate that counts as hot.
 fn part_of_share(round: &Round<'_>, at: usize, region: RegionId, measure: Measure) -> f64 {
     let Some(report) = round.view.regions.get(region) else { return 0.0 };
     let flow = round.flows.of(region);
     let (led, held) = (of_leader(flow), of_replica(report, flow));
     let amount = led[measure as usize].max(held[measure as usize]);
+    let config = round.view.config;
+    let least = match measure {
+        Measure::Requests => config.min_hot_requests,
+        Measure::BytesRead | Measure::BytesWritten => config.min_hot_bytes,
+        Measure::KeysRead | Measure::KeysWritten => config.min_hot_keys,
+        Measure::Leaders | Measure::Data | Measure::Replicas => 0,
+    };
     match round.shares.share(at, measure) {
-        share if share > 0.0 => amount / share,
+        share if share > 0.0 && amount >= least as f64 => amount / share,
         _ => 0.0,
     }
 }

@@ -36,9 +36,9 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     let under_way: usize = slow.map(|store| view.regions.leader_count(store.descriptor.id)).sum();
     let on_its_way = under_way as f64 / round.shares.mean(measure);
     let gap = view.gap(config.leader_tolerance, OperatorKind::Leader) + on_its_way;
-    let goal = Goal { measure, gap, outweighs: 1.0, turns: 0.0 };
+    let goal = Goal { measure, gap, outweighs: 1.0, turns: 0.0, ceiling: None };
     let wanted = (round.shares.surplus(measure) / SHARE_OF_SURPLUS) as usize;
-    let batch = wanted.min(config.max_leader_batch).max(config.leader_batch);
+    let batch = wanted.max(config.leader_batch).min(config.max_leader_batch);
     let sample = (MAX_REGIONS / batch.max(1)).clamp(*SAMPLE.start(), *SAMPLE.end());
     // The leaders that move change nothing about it.
     let middle = round.shares.middle(measure);

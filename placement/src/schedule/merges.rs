@@ -19,8 +19,6 @@ use super::{View, moves};
 use crate::map::{StoreHealth, bounds};
 use crate::operator::{Admission, Operator, OperatorKind, Step};
 
-/// Merges that run at the same time without anybody having asked for them.
-const MAX_MERGES: usize = 4;
 /// For this part of [`ScheduleConfig::merge_rest_ms`](super::ScheduleConfig) (one in so many) neither
 /// region may have been in use.
 const UNUSED_ONE_IN: u64 = 6;
@@ -256,14 +254,16 @@ pub fn small_neighbours(
     fresh_peer: &mut dyn FnMut() -> Option<PeerId>,
 ) -> Option<Operator> {
     let config = view.config;
-    let is_merge = |operator: &&Operator| operator.kind == OperatorKind::Merge;
-    if config.merge_below == 0 || view.operators.iter().filter(is_merge).count() >= MAX_MERGES {
+    let is_off = config.merge_below == 0 || config.max_merge_keys == 0;
+    if is_off || !view.operators.may_schedule(OperatorKind::Merge) {
         return None;
     }
     part.iter().find_map(|report| {
         let (region, size) = (&report.region, report.approximate_size);
         // Zero stands for a size that is not known.
-        if size == 0 || size >= config.merge_below || !is_settled(view, report) {
+        let is_small =
+            size < config.merge_below && report.approximate_keys <= config.max_merge_keys;
+        if size == 0 || !is_small || !is_settled(view, report) {
             return None;
         }
         // What was merged must not be cut again when it grows a little. And the smaller one moves.

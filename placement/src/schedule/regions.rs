@@ -8,6 +8,8 @@
 //! of replicas, with more tolerance. Only small ones move for that. Others would upset the data, and more would
 //! be copied to even that out again.
 //!
+//! A store of weight 0 gives away every replica that another store can hold as well.
+//!
 //! Of a store's regions a few are looked at, and the one moves that evens out most. A follower moves rather
 //! than a leader. A leader hands over to another voter, so what its clients ask counts against the move. A region
 //! that lacks a replica is repaired first. One that was moved, or whose replicas a person has changed, stays where it
@@ -43,13 +45,41 @@ pub fn balance(
 ) -> Vec<Operator> {
     let config = view.config;
     let mut round = Round::new(view, flows);
+    vacate(&mut round, fresh);
     for (measure, tolerance) in
         [(Measure::Data, config.data_tolerance), (Measure::Replicas, config.region_tolerance)]
     {
         let gap = view.gap(tolerance, OperatorKind::Region);
-        even_out(&mut round, &Goal { measure, gap, outweighs: OUTWEIGHS, turns: 0.0 }, fresh);
+        let goal = Goal { measure, gap, outweighs: OUTWEIGHS, turns: 0.0, ceiling: None };
+        even_out(&mut round, &goal, fresh);
     }
     round.proposed
+}
+
+/// Moves replicas away from the stores of weight 0.
+fn vacate(round: &mut Round<'_>, fresh: &mut dyn FnMut() -> Option<PeerId>) {
+    let view = round.view;
+    let goal =
+        Goal { measure: Measure::Replicas, gap: 0.0, outweighs: 0.0, turns: 0.0, ceiling: None };
+    let stores = view.good_stores().map(|store| store.descriptor.id);
+    for store in stores.filter(|store| view.has_no_data_weight(*store)) {
+        let Some(from) = round.shares.place(store) else { continue };
+        let Some(load) = round.load(from) else { continue };
+        // The emptiest stores may all be ruled out by their labels, so in a large cluster the stores take turns.
+        let out_of_turn = round.out_of_turn(MAX_LOOKS);
+        for region in round.some(&load.replicas, SAMPLE) {
+            if round.proposed.len() >= MAX_MOVES {
+                return;
+            }
+            let shares = &round.shares;
+            let may_take = |at: usize| !out_of_turn[at] && shares.may_receive(at);
+            let targets = shares.lowest(Measure::Data, MAX_LOOKS, may_take);
+            if let Some(best) = round.best_relocation([region], from, &targets, false, &goal) {
+                let why = format!("store {store} has a region weight of 0");
+                round.relocate(&best, OperatorKind::Region, &why, fresh);
+            }
+        }
+    }
 }
 
 fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Option<PeerId>) {

@@ -9,6 +9,8 @@
 //! stores that are down, and those on stores that are to leave. When nothing of that is left, [`misplaced`] moves a
 //! replica to where it lies better. See [`super::fit`] for what that is.
 //!
+//! Where the parts of a rule compete for stores, one replica at a time is not enough: see `target.rs`.
+//!
 //! Two rules hold in every proposal. A replica that answers loses its vote only when as many others
 //! as wanted have all data and keep theirs, or in the same change in which a caught-up replica gets it. And the
 //! leader is moved away before its replica is touched.
@@ -20,6 +22,7 @@
 //! has one is for others to decide. But of too many voters, a witness that nobody has chosen is the first to go.
 
 pub mod survey;
+mod target;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +32,7 @@ use std::collections::HashMap;
 use esker_model::{Peer, PeerId, RegionReport, ReplicaKind, Role, Seat, StoreId};
 use esker_mutants::broken;
 
+use self::target::Target;
 use super::fit::{Fit, Held, Standing};
 use super::{View, moves};
 use crate::map::{Store, StoreHealth};
@@ -50,12 +54,32 @@ pub fn check(
         ));
     }
     let replicas = Replicas::of(view, report);
-    replicas
-        .surplus()
-        .or_else(|| replicas.learner())
-        .or_else(|| replicas.missing(fresh_peer))
-        .or_else(|| replicas.witness(fresh_peer))
-        .or_else(|| replicas.other_kind(fresh_peer))
+    let target = if replicas.is_complete() { None } else { Target::of(&replicas) };
+    let Some(target) = target else { return replicas.remedy(fresh_peer) };
+    // A learner has the data already, so it is the quickest repair, even if the rule wants it back afterwards.
+    let needs_voter = replicas.lacks_data() || replicas.bad_voter().is_some();
+    if needs_voter
+        && !target.needs_rebuild()
+        && let Some(repair) = replicas.learner()
+    {
+        return Some(repair);
+    }
+    // A voter is repaired also where no safe step leads to the rule.
+    if needs_voter && !target.has_next_step() {
+        return replicas.missing(fresh_peer);
+    }
+    target.approach(OperatorKind::Replica, |fresh_peer| replicas.remedy(fresh_peer), fresh_peer)
+}
+
+/// Whether a region violates its rule, although the stores allow a placement that meets it.
+pub fn awaits_rule(view: &View<'_>, report: &RegionReport) -> bool {
+    Target::of(&Replicas::of(view, report)).is_some()
+}
+
+/// Whether a region has the replicas that it is to have, each on a store that its rule allows.
+pub fn meets_rule(view: &View<'_>, report: &RegionReport) -> bool {
+    let replicas = Replicas::of(view, report);
+    replicas.is_complete() && !replicas.has_misfit()
 }
 
 /// Whether no replica of a region could lie better, whatever stores there were. To know that takes a moment, and to
@@ -73,9 +97,19 @@ pub fn misplaced(
     fresh_peer: &mut dyn FnMut() -> Option<PeerId>,
 ) -> Option<Operator> {
     // No order comes of the question, so the id in it does not matter.
-    match check(view, report, &mut || Some(PeerId(0))) {
-        Some(_) => None,
-        None => Replicas::of(view, report).misplaced(fresh_peer),
+    if check(view, report, &mut || Some(PeerId(0))).is_some() {
+        return None;
+    }
+    let replicas = Replicas::of(view, report);
+    let is_well = |replica: &Replica| replica.health == StoreHealth::Good && replica.is_caught_up;
+    if !replicas.all().all(is_well) || replicas.is_to_be_cut() {
+        return None;
+    }
+    match Target::of(&replicas) {
+        Some(target) => {
+            target.approach(OperatorKind::Place, |fresh| replicas.misplaced(fresh), fresh_peer)
+        }
+        None => replicas.misplaced(fresh_peer),
     }
 }
 
@@ -146,6 +180,15 @@ impl<'a> Replicas<'a> {
             wanted_learners: wanted.learners,
             wanted_witnesses: wanted.witnesses,
         }
+    }
+
+    /// The remedy for the most urgent defect.
+    fn remedy(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
+        self.surplus()
+            .or_else(|| self.learner())
+            .or_else(|| self.missing(fresh_peer))
+            .or_else(|| self.witness(fresh_peer))
+            .or_else(|| self.other_kind(fresh_peer))
     }
 
     /// A replica with data that has to be replaced. One that does not answer comes before one that does.
@@ -451,11 +494,6 @@ impl<'a> Replicas<'a> {
 
     /// Moves the first replica that lies badly and for which there is a better store.
     fn misplaced(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
-        let is_well =
-            |replica: &Replica| replica.health == StoreHealth::Good && replica.is_caught_up;
-        if !self.voters.iter().chain(&self.learners).all(is_well) || self.is_to_be_cut() {
-            return None;
-        }
         let mut badly = self.lying_badly().into_iter();
         let (worse, store) = badly.find_map(|worse| Some((worse, self.better_store(worse)?)))?;
         let (add, remove) = (Seat { peer: fresh_peer()?, store }, seat(&worse.peer));
@@ -556,6 +594,10 @@ impl<'a> Replicas<'a> {
         candidates.retain(|(standing, _)| *standing == least);
         if candidates.iter().any(|&(_, store)| is_successor(store)) {
             candidates.retain(|&(_, store)| is_successor(store));
+        }
+        let has_weight = |store: &Store| !self.view.has_no_data_weight(store.descriptor.id);
+        if candidates.iter().any(|&(_, store)| has_weight(store)) {
+            candidates.retain(|&(_, store)| has_weight(store));
         }
         let mut coming: HashMap<StoreId, usize> = HashMap::new();
         for store in self.view.operators.iter().filter_map(Operator::adds_replica_on) {

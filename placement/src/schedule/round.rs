@@ -10,7 +10,7 @@ use esker_model::{
 };
 
 use super::shares::{Amounts, Goal, Measure, Shares, of_leader, of_replica, together};
-use super::{View, heir_on, moves, places};
+use super::{View, heir_on, moves, places, replicas};
 use crate::map::{Flows, StoreLoad};
 use crate::operator::{Operator, OperatorKind, Status, Step};
 
@@ -222,7 +222,8 @@ impl<'a> Round<'a> {
                 if !may_hold || leads && places::keeps_leader(view, report, target) {
                     continue;
                 }
-                if view.is_whole(report) {
+                // A region on its way to its rule may have freed this store for another replica.
+                if view.is_whole(report) && !replicas::awaits_rule(view, report) {
                     best = Some((is_follower, Relocation { report, from, to, leads, worth }));
                 }
                 break;

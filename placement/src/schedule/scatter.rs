@@ -179,8 +179,9 @@ fn spread_replicas(view: &View<'_>, regions: &mut [Spread<'_>]) {
     let mut ways_left = MAX_WAYS;
     let targets: BTreeSet<StoreId> = view
         .good_stores()
-        .filter(|store| fit::has_free_disk(store) && !view.is_slow(store))
+        .filter(|store| view.has_free_disk(store) && !view.is_slow(store))
         .map(|store| store.descriptor.id)
+        .filter(|store| !view.has_no_data_weight(*store) && view.pending_room(*store) > 0)
         .collect();
     let mut searches = MAX_WAYS / view.stores.iter().count().max(1);
     for spread in &mut *regions {

@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::ScheduleConfig;
 use crate::gc::life_time;
-use crate::operator::OperatorLimits;
+use crate::operator::{MAX_OPERATORS, OperatorLimits};
 
 /// The setting that is durable under a key of its own, which earlier releases read, too.
 pub const MAX_REPLICAS: &str = "max-replicas";
@@ -18,11 +18,14 @@ const DEFAULT: &str = "default";
 /// Characters of a wrong value that are repeated in the refusal.
 const MAX_SHOWN: usize = 64;
 
+/// The largest count. Backup tools lift a limit by setting it to 2³¹ − 1.
+const MAX_COUNT: u64 = u32::MAX as u64;
+
 /// One setting.
 #[derive(Clone, Debug)]
 pub struct Setting {
-    /// The end names the unit: `-mib` is 2²⁰ bytes, `-ms` milliseconds, `-percent` hundredths. Without such
-    /// an end it is a number of things.
+    /// The end names the unit: `-mib` is 2²⁰ bytes, `-ms` milliseconds, `-percent` hundredths, `-permille`
+    /// thousandths. Without such an end it is a number of things.
     pub name: &'static str,
     /// The values that are accepted.
     pub range: RangeInclusive<u64>,
@@ -98,8 +101,113 @@ pub const SETTINGS: &[Setting] = &[
         write: |config, _, value| config.merge_rest_ms = value,
     },
     Setting {
+        name: "leader-schedule-limit",
+        range: 0..=MAX_COUNT,
+        meaning: "leader transfers that balance, eviction and rules run at the same time. 0 stops them",
+        read: |_, limits| limits.schedule.leader as u64,
+        write: |_, limits, value| limits.schedule.leader = value as usize,
+    },
+    Setting {
+        name: "region-schedule-limit",
+        range: 0..=MAX_COUNT,
+        meaning: "the same for replicas that move for balance",
+        read: |_, limits| limits.schedule.region as u64,
+        write: |_, limits, value| limits.schedule.region = value as usize,
+    },
+    Setting {
+        name: "replica-schedule-limit",
+        range: 0..=MAX_COUNT,
+        meaning: "the same for repairs, and for replicas that move for rules and labels. At 0 no lost replica is replaced",
+        read: |_, limits| limits.schedule.replica as u64,
+        write: |_, limits, value| limits.schedule.replica = value as usize,
+    },
+    Setting {
+        name: "merge-schedule-limit",
+        range: 0..=MAX_COUNT,
+        meaning: "the same for merges of small regions",
+        read: |_, limits| limits.schedule.merge as u64,
+        write: |_, limits, value| limits.schedule.merge = value as usize,
+    },
+    Setting {
+        name: "hot-region-schedule-limit",
+        range: 0..=MAX_COUNT,
+        meaning: "the same for moves and splits of hot regions",
+        read: |_, limits| limits.schedule.hot as u64,
+        write: |_, limits, value| limits.schedule.hot = value as usize,
+    },
+    Setting {
+        name: "max-merge-region-keys",
+        range: 0..=MAX_COUNT,
+        meaning: "a region with more keys is not merged, however little data it has. 0: only on request",
+        read: |config, _| config.max_merge_keys,
+        write: |config, _, value| config.max_merge_keys = value,
+    },
+    Setting {
+        name: "max-snapshot-count",
+        range: 0..=MAX_COUNT,
+        meaning: "caps the replicas that are copied to any store, and from it, at the same time. 0 counts as 1",
+        read: |_, limits| limits.max_snapshots as u64,
+        write: |_, limits, value| limits.max_snapshots = value as usize,
+    },
+    Setting {
+        name: "max-pending-peer-count",
+        range: 0..=MAX_COUNT,
+        meaning: "a store with so many replicas that are not caught up gets no further one. 0: no limit",
+        read: |config, _| config.max_pending_peers,
+        write: |config, _, value| config.max_pending_peers = value,
+    },
+    Setting {
+        name: "low-space-permille",
+        range: 0..=1_000,
+        meaning: "a store that uses more of its disk gets no further replica",
+        read: |config, _| config.low_space_permille,
+        write: |config, _, value| config.low_space_permille = value,
+    },
+    Setting {
+        name: "balance-leader-batch",
+        range: 1..=4_096,
+        meaning: "leader transfers that one round of balance starts at most",
+        read: |config, _| config.max_leader_batch as u64,
+        write: |config, _, value| config.max_leader_batch = value as usize,
+    },
+    Setting {
+        name: "evict-leader-batch",
+        range: 1..=4_096,
+        meaning: "the same for each store whose leaders are evicted",
+        read: |config, _| config.evict_batch as u64,
+        write: |config, _, value| config.evict_batch = value as usize,
+    },
+    Setting {
+        name: "hot-target-tolerance-percent",
+        range: 0..=100,
+        meaning: "how much less than an average store one must be read or written to get a hot region. 0: less than the store that gives it",
+        read: |config, _| config.hot_target_tolerance,
+        write: |config, _, value| config.hot_target_tolerance = value,
+    },
+    Setting {
+        name: "min-hot-byte-rate",
+        range: 0..=MAX_COUNT,
+        meaning: "a region with fewer bytes a second is not moved or split for them",
+        read: |config, _| config.min_hot_bytes,
+        write: |config, _, value| config.min_hot_bytes = value,
+    },
+    Setting {
+        name: "min-hot-key-rate",
+        range: 0..=MAX_COUNT,
+        meaning: "the same for keys",
+        read: |config, _| config.min_hot_keys,
+        write: |config, _, value| config.min_hot_keys = value,
+    },
+    Setting {
+        name: "min-hot-query-rate",
+        range: 0..=MAX_COUNT,
+        meaning: "the same for requests",
+        read: |config, _| config.min_hot_requests,
+        write: |config, _, value| config.min_hot_requests = value,
+    },
+    Setting {
         name: "max-operators",
-        range: 8..=65_536,
+        range: 8..=MAX_OPERATORS as u64,
         meaning: "changes of regions that are carried out at the same time. Half of them may be for balance",
         read: |_, limits| limits.total as u64,
         write: |_, limits, value| limits.total = value as usize,

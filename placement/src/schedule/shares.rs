@@ -19,7 +19,7 @@ use std::collections::HashMap;
 use esker_model::{RegionReport, StoreId};
 use esker_mutants::broken;
 
-use super::{View, fit};
+use super::View;
 use crate::map::{BUSY, Flow, Flows, Store, StoreHealth, StoreState};
 use crate::operator::{Operator, Room};
 
@@ -117,6 +117,8 @@ pub struct Goal {
     /// Which part of the difference there may be afterwards the other way round. Always less than one: then the same
     /// thing does not move back for what is left.
     pub turns: f64,
+    /// The highest level of a store that gets something.
+    pub ceiling: Option<f64>,
 }
 
 /// What a move does to one measure.
@@ -168,9 +170,10 @@ impl Row {
         };
         let mut room = view.operators.room(id);
         // A disk that does not keep up gets no more to do.
-        if !fit::has_free_disk(store) || view.is_slow(store) {
+        if !view.has_free_disk(store) || view.is_slow(store) {
             room.incoming = 0;
         }
+        room.incoming = room.incoming.min(view.pending_room(id));
         Self {
             store: id,
             has,
@@ -380,8 +383,13 @@ impl Shares {
         goal: &Goal,
         mut upset: f64,
     ) -> Option<f64> {
-        if amounts[goal.measure as usize] <= 0.0 {
+        let level = self.level(to, goal.measure)?;
+        if amounts[goal.measure as usize] <= 0.0 || goal.ceiling.is_some_and(|most| level > most) {
             return None;
+        }
+        // A store of weight 0 has no share of the replicas, so each that leaves it is worth the move.
+        if goal.measure == Measure::Replicas && self.level(from, goal.measure).is_none() {
+            return Some(1.0);
         }
         let mut evened = 0.0;
         for Effect { at, before, after, change } in self.effects(from, to, amounts) {

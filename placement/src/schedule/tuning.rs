@@ -43,6 +43,8 @@ impl Default for StorePolicy {
 pub struct Tuning {
     /// The settings that were set, by their names. A later release may know some that this one does not.
     pub set: BTreeMap<String, u64>,
+    /// Values that take the place of those until a time.
+    pub overrides: BTreeMap<String, (u64, Time)>,
     /// The schedulers that do nothing until then; without a time, until they are resumed.
     pub paused: BTreeMap<Scheduler, Option<Time>>,
     /// The stores of which something unusual is wanted.

@@ -174,7 +174,7 @@ async fn store_states(
         let is_leaving = schedule::leaving::is_leaving(store);
         is_leaving.then(|| schedule::leaving::stranded(&view, store.descriptor.id, ASKED)).flatten()
     };
-    let stores = cluster.stores.iter().map(|store| wire::StoreState {
+    let stores = cluster.stores.listed().map(|store| wire::StoreState {
         store: Some(convert::store_message(store)),
         replicas: load(store).map_or(0, |load| load.replicas.len() as u64),
         leaders: load(store).map_or(0, |load| load.leaders.len() as u64),

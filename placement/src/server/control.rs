@@ -28,10 +28,13 @@ pub use scheduler::{
     Activity, add_scheduler, evicted, lead_again, lead_nothing, pause_scheduler, remove_scheduler,
     schedulers,
 };
-pub use settings::{change_settings, change_settings_for, replication_settings, schedule_settings};
+pub use settings::{
+    change_scheduler_settings, change_settings, change_settings_for, replication_settings,
+    schedule_settings, scheduler_settings,
+};
 pub use store::{
-    Copies, forget_stores, give_up_store, keep_store, label_store, limit_store, limit_stores,
-    remove_store, store_limits, weigh_store,
+    Copies, give_up_store, keep_store, label_store, limit_store, limit_stores, remove_store,
+    store_limits, weigh_store,
 };
 
 /// How long the members may take to take one of them out, or to have another one lead.

@@ -246,7 +246,13 @@ pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning 
         until_ms: until.map_or(0, |until| wall_ms.saturating_add(until.millis_since(now)).max(1)),
     });
     let stores = tuning.stores().map(|(store, policy)| policy_message(store, &policy));
+    let overrides = tuning.overrides.iter().map(|(name, (value, until))| wire::SettingOverride {
+        name: name.clone(),
+        value: *value,
+        until_ms: wall_ms.saturating_add(until.millis_since(now)),
+    });
     wire::Tuning {
+        overrides: overrides.collect(),
         settings: settings.collect(),
         paused: paused.collect(),
         stores: stores.collect(),
@@ -259,6 +265,9 @@ pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
     for wire::SettingValue { name, value } in message.settings {
         tuning.set.insert(name, value);
     }
+    for wire::SettingOverride { name, value, until_ms } in message.overrides {
+        tuning.overrides.insert(name, (value, now.plus_millis(until_ms.saturating_sub(wall_ms))));
+    }
     for wire::PausedScheduler { name, until_ms } in message.paused {
         let left = Some(until_ms).filter(|until_ms| *until_ms != 0);
         let until = left.map(|until_ms| now.plus_millis(until_ms.saturating_sub(wall_ms)));
@@ -268,8 +277,8 @@ pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
     }
     for policy in message.stores {
         let known = StorePolicy {
-            leader_weight: policy.leader_weight.max(1),
-            data_weight: policy.data_weight.max(1),
+            leader_weight: policy.leader_weight,
+            data_weight: policy.data_weight,
             leads_nothing: policy.leads_nothing,
             is_slow: policy.is_slow,
             limits: policy.limits.map(limits),

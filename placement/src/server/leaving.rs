@@ -67,7 +67,8 @@ pub async fn retire_store(
     store.descriptor.state = state;
     if state == StoreState::Tombstone {
         // Its id never comes back, and nothing that was set of it matters any more.
-        store.settings = StoreSettings::default();
+        store.settings =
+            StoreSettings { is_pruned: store.settings.is_pruned, ..Default::default() };
     }
     store.settings.successor = successor;
     let mut facts = vec![settings_fact(id, &store.settings)];
@@ -87,6 +88,38 @@ pub async fn retire_store(
     .await?;
     let successor_store_id = successor.map_or(0, |store| store.0);
     Ok(wire::RetireStoreResponse { successor_store_id, ..Default::default() })
+}
+
+/// Leaves the tombstones out of all lists from now on. One on which a region still has a replica stays listed, because
+/// a recovery of that region has to know that the store is lost.
+pub(super) async fn prune_tombstones(lead: &Lead) -> Result<(), Refusal> {
+    let turn = lead.turn().await;
+    let pruned: Vec<StoreId> = {
+        let cluster = lead.cluster.read();
+        let gone = cluster.stores.listed().map(|store| &store.descriptor);
+        let gone = gone.filter(|store| store.state == StoreState::Tombstone).map(|store| store.id);
+        let gone: Vec<_> = gone.filter(|id| cluster.regions.replica_count(*id) == 0).collect();
+        if gone.is_empty() {
+            return Ok(());
+        }
+        if !cluster.regions.covers_all_keys() {
+            let why = "placement has not heard of all regions yet: try again in 10 s";
+            return Err(Refusal::Status(tonic::Status::unavailable(why)));
+        }
+        gone
+    };
+    let settings = StoreSettings { is_pruned: true, ..StoreSettings::default() };
+    let facts = pruned.iter().map(|id| settings_fact(*id, &settings)).collect();
+    turn.commit(facts, move |lead, _| {
+        let mut cluster = lead.cluster.write();
+        // No store comes or goes, so replicas need not wait before they move.
+        let changed = cluster.stores.changed();
+        for id in pruned {
+            cluster.stores.set(id, settings.clone(), changed);
+        }
+    })
+    .await?;
+    Ok(())
 }
 
 fn unknown(id: StoreId) -> Refusal {

@@ -230,7 +230,7 @@ pub async fn get_all_stores(
     let cluster = lead.cluster.read();
     let stores = cluster
         .stores
-        .iter()
+        .listed()
         .filter(|store| {
             let is_gone = store.descriptor.state == StoreState::Tombstone;
             !(is_gone && request.exclude_tombstone_stores)

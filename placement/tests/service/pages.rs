@@ -260,3 +260,100 @@ async fn rules_of_tools_add_up_and_follow_the_default_and_the_next_leader_knows_
     assert_eq!(status, 400, "there are four stores in all: {refused}");
     assert!(refused["error"].as_str().expect("a text").contains("2 more stores are needed"));
 }
+
+#[tokio::test]
+async fn what_pd_ctl_and_tiup_set_reads_back_under_the_next_leader() {
+    let (group, _, mut first, second) = pair().await;
+    assert_eq!(first.alloc(3).await, 3);
+    assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
+    let post = async |path: &str, sent: Value| {
+        first.send("POST", &format!("/pd/api/v1/{path}"), sent).await.0
+    };
+    let mut schedule = json!({
+        "leader-schedule-limit": 0,
+        "region-schedule-limit": 2_048,
+        "replica-schedule-limit": 64,
+        "merge-schedule-limit": 16,
+        "hot-region-schedule-limit": 4,
+        "max-merge-region-keys": 50_000,
+        "max-snapshot-count": 3,
+        "max-pending-peer-count": 2_147_483_647,
+        "low-space-ratio": 0.875,
+        "enable-location-replacement": "false",
+    });
+    for (name, value) in schedule.as_object().unwrap() {
+        assert_eq!(post("config", json!({ name: value })).await, 200, "{name}");
+    }
+    let raised = json!({ "set": { "leader-schedule-limit": 32.0 } });
+    assert_eq!(post("config/replication-mode", raised).await, 200);
+    schedule["leader-schedule-limit"] = json!(32);
+    // The whole configuration comes back, with one of the two names of a setting edited.
+    let mut edited = first.json("/pd/api/v1/config").await;
+    edited["schedule"]["max-merge-region-size"] = json!(50);
+    assert_eq!(post("config", edited).await, 200);
+    schedule["merge-below-mib"] = json!(50);
+    let [leaders, hot] =
+        ["leader", "hot-region"].map(|of| format!("scheduler-config/balance-{of}-scheduler"));
+    let of_hot =
+        json!({ "src-tolerance-ratio": 1.1, "dst-tolerance-ratio": 1.05, "min-hot-key-rate": 10 });
+    assert_eq!(post(&format!("{leaders}/config"), json!({ "batch": 3 })).await, 200);
+    assert_eq!(post(&format!("{hot}/config"), of_hot.clone()).await, 200);
+    assert_eq!(post("store/1/weight", json!({ "leader": 0, "region": 0 })).await, 200);
+    for (path, sent) in [
+        ("config", json!({ "max-snapshot-count": 9, "low-space-ratio": 1.5 })),
+        ("config", json!({ "leader-schedule-limit": -1 })),
+        ("config", json!({ "leader-schedule-limit": 1.5 })),
+        ("config", json!({ "low-space-ratio": 0.5, "low-space-permille": 600 })),
+        ("config?ttlSecond=60", json!({ "max-snapshot-count": "many" })),
+        (&format!("{leaders}/config"), json!({ "batch": 0 })),
+        (&format!("{hot}/config"), json!({ "min-hot-key-rate": 7, "odd": 1 })),
+    ] {
+        assert_eq!(post(path, sent.clone()).await, 400, "{sent}");
+    }
+    assert_eq!(post("config?ttlSecond=60", json!({ "max-snapshot-count": 40 })).await, 200);
+
+    group.elect(2);
+    second.server.serving().await;
+    let weights = json!({ "leader_weight": 0.0, "region_weight": 0.0, "leader_score": 0.0 });
+    for (path, part, expected) in [
+        ("config", "/schedule", schedule.clone()),
+        ("config/schedule", "", schedule),
+        (&format!("{leaders}/list"), "", json!({ "batch": 3 })),
+        (&format!("{hot}/list"), "", of_hot),
+        ("store/1", "/status", weights),
+    ] {
+        let page = second.json(&format!("/pd/api/v1/{path}")).await;
+        for (name, value) in expected.as_object().unwrap() {
+            assert_eq!(&page.pointer(part).unwrap()[name], value, "{name} in {page}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_pruned_tombstone_is_in_no_list_and_still_cannot_come_back() {
+    let (group, clock, mut first, mut second) = pair().await;
+    assert_eq!(first.alloc(4).await, 4);
+    assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
+    assert_eq!(first.put_store(store_message(4)).await, None);
+    let done = (200, Value::Null);
+    assert_eq!(first.send("POST", "/pd/api/v1/config", json!({ "max-replicas": 1 })).await, done);
+    clock.advance_moment(10_000);
+    let _streams = report(&mut first, &region_message(2, &[(3, 1)], 1)).await;
+    assert_eq!(error_of(&first.region_of(b"a").await.header), None);
+    assert_eq!(first.send("DELETE", "/pd/api/v1/store/4?force=true", Value::Null).await, done);
+    let all = "/pd/api/v1/stores?state=0&state=1&state=2";
+    assert_eq!(first.json(all).await["count"], 2);
+    for _ in 0..2 {
+        let prune = "/pd/api/v1/stores/remove-tombstone";
+        assert_eq!(first.send("DELETE", prune, Value::Null).await, done);
+    }
+
+    group.elect(2);
+    second.server.serving().await;
+    assert_eq!(second.json(all).await["count"], 1);
+    assert_eq!(second.send("GET", "/pd/api/v1/store/4", Value::Null).await.0, 404);
+    let request = wire::StoreStatesRequest { header: second.header() };
+    assert_eq!(second.admin.store_states(request).await.unwrap().into_inner().stores.len(), 1);
+    let (kind, _) = second.put_store(store_message(4)).await.expect("it has left");
+    assert_eq!(kind, esker_rpc::proto::pdpb::ErrorType::StoreTombstone);
+}

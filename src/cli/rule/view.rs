@@ -154,6 +154,13 @@ impl RulesView {
         self.rules.iter().filter(|rule| !rule.missing.is_empty()).count()
     }
 
+    /// How many regions a check has found that cannot meet their rules. None count while a store is disconnected,
+    /// because it may be back soon.
+    pub fn stranded(&self) -> u64 {
+        let all_answer = self.checked.as_ref().is_some_and(|found| found.silent_stores.is_empty());
+        if all_answer { self.stranded_regions } else { 0 }
+    }
+
     /// Takes in what a check looks at beside the rules: the stores that are disconnected, and the regions that
     /// placement knows.
     pub fn check(&mut self, silent_stores: Vec<u64>, regions: &[Region], knows_all_regions: bool) {
@@ -417,6 +424,16 @@ mod tests {
         let lines: Vec<_> = told.lines().collect();
         assert!(lines[0].contains("a copy less: 1, such as region 1;"), "{told}");
         assert!(lines[1].starts_with("stores 4, 7 do not answer") && lines.len() == 2, "{told}");
+    }
+
+    #[test]
+    fn a_check_fails_for_stranded_regions_unless_a_disconnected_store_may_take_them() {
+        let mut view = RulesView { stranded_regions: 2, ..view() };
+        assert_eq!(view.stranded(), 0, "a list is no check");
+        view.check(vec![4], &[], true);
+        assert_eq!(view.stranded(), 0);
+        view.check(Vec::new(), &[], true);
+        assert_eq!(view.stranded(), 2);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use esker_model::{KeyRange, RegionReport, ReplicaKind};
 
+use super::target::Target;
 use super::{Replica, Replicas};
 use crate::map::StoreHealth;
 use crate::schedule::View;
@@ -22,7 +23,7 @@ pub enum Verdict {
     AsWanted,
     /// Placement changes it, now or in its turn.
     Changing,
-    /// It needs a new replica, and no store can take one.
+    /// It needs a new replica, or one on another store, and no store can take it.
     Stranded,
     /// One of its replicas does not answer, and is waited for before it is replaced.
     Silent,
@@ -63,6 +64,17 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
         return Verdict::Changing;
     }
     let all = || replicas.voters.iter().chain(&replicas.learners);
+    if let Some(target) = Target::of(&replicas) {
+        *searches += 1;
+        let is_catching_up = |one: &Replica| one.health.is_live() && !one.is_caught_up;
+        return if target.has_next_step() || all().any(is_catching_up) {
+            Verdict::Changing
+        } else if all().any(|replica| replica.health == StoreHealth::Silent) {
+            Verdict::Silent
+        } else {
+            Verdict::Stranded
+        };
+    }
     if let Some((kind, leaving)) = replicas.needed() {
         *searches += 1;
         let gone: Vec<_> = leaving.map(|replica| replica.peer.id).into_iter().collect();
@@ -85,6 +97,7 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
     };
     match has_too_many || replicas.lying_badly().into_iter().any(could_lie_better) {
         true => Verdict::Changing,
+        false if replicas.has_misfit() => Verdict::Stranded,
         false => Verdict::AsWanted,
     }
 }

@@ -20,7 +20,7 @@ pub enum Activity {
     Removed,
 }
 
-fn activity(lead: &Lead, scheduler: Scheduler) -> Activity {
+pub(super) fn activity(lead: &Lead, scheduler: Scheduler) -> Activity {
     let now = lead.clock.awake();
     let cluster = lead.cluster.read();
     let tuning = &cluster.config.tuning;

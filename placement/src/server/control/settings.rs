@@ -1,11 +1,11 @@
 //! Placement's settings under the names that users of `pd-ctl` know, beside their own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
 use super::super::{Refusal, rules, scheduling};
-use super::scheduler::hold_back;
+use super::scheduler::{Activity, activity, hold_back};
 use super::{accepted, unsupported};
 use crate::cluster::Decision;
 use crate::gc::life_time;
@@ -13,19 +13,53 @@ use crate::lead::Lead;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
 
-/// Settings that tools know by another name, with those that are a duration there.
-const OTHER_NAMES: [(&str, &str); 3] = [
-    ("max-merge-region-size", "merge-below-mib"),
-    ("split-merge-interval", "merge-rest-ms"),
-    ("max-store-down-time", "store-down-after-ms"),
+/// How tools write the value of a setting.
+#[derive(Clone, Copy)]
+enum Form {
+    Number,
+    Duration,
+    /// The setting is `ratio * scale - offset`.
+    Ratio {
+        scale: f64,
+        offset: f64,
+    },
+}
+
+/// A ratio above 1, for a setting that has the excess in hundredths.
+const TOLERANCE: Form = Form::Ratio { scale: 100.0, offset: 100.0 };
+
+/// Settings that tools know by another name: that name, their own, and the form.
+const OTHER_NAMES: [(&str, &str, Form); 4] = [
+    ("max-merge-region-size", "merge-below-mib", Form::Number),
+    ("split-merge-interval", "merge-rest-ms", Form::Duration),
+    ("max-store-down-time", "store-down-after-ms", Form::Duration),
+    ("low-space-ratio", "low-space-permille", Form::Ratio { scale: 1_000.0, offset: 0.0 }),
 ];
+/// The same for those that tools set of single schedulers.
+const OF_SCHEDULERS: [(Scheduler, &str, &str, Form); 7] = [
+    (Scheduler::BalanceLeader, "batch", "balance-leader-batch", Form::Number),
+    (Scheduler::EvictLeader, "batch", "evict-leader-batch", Form::Number),
+    (Scheduler::BalanceHotRegion, "min-hot-byte-rate", "min-hot-byte-rate", Form::Number),
+    (Scheduler::BalanceHotRegion, "min-hot-key-rate", "min-hot-key-rate", Form::Number),
+    (Scheduler::BalanceHotRegion, "min-hot-query-rate", "min-hot-query-rate", Form::Number),
+    (Scheduler::BalanceHotRegion, "src-tolerance-ratio", "hot-tolerance-percent", TOLERANCE),
+    (Scheduler::BalanceHotRegion, "dst-tolerance-ratio", "hot-target-tolerance-percent", TOLERANCE),
+];
+/// Settings of tools that have one value here: the name, the value, and what to do instead of changing it.
+const FIXED: [(&str, &str, &str); 5] = [
+    ("enable-placement-rules", "true", "remove the rules instead"),
+    ("strictly-match-label", "false", "give a rule constraints instead"),
+    ("leader-schedule-policy", "count", "give stores leader weights instead"),
+    ("replication-mode", "majority", "spread the replicas by a rule instead"),
+    ("dashboard-address", "none", "use `/metrics` instead"),
+];
+/// Whether the scheduler `place` runs.
+const LOCATION_REPLACEMENT: &str = "enable-location-replacement";
 /// The end of a setting's name that is a duration.
 const MILLIS: &str = "-ms";
 /// What says where stores are. The rule `default` has it.
 const LOCATION_LABELS: &str = "location-labels";
 const ISOLATION: &str = "isolation-level";
-/// Whether rules for replicas hold. They always do.
-const RULES: &str = "enable-placement-rules";
 /// What backup tools set to zero for as long as they work, and the schedulers that do nothing then.
 const PAUSES: [(&str, Scheduler); 7] = [
     ("merge-schedule-limit", Scheduler::Merge),
@@ -34,10 +68,11 @@ const PAUSES: [(&str, Scheduler); 7] = [
     ("leader-schedule-limit", Scheduler::BalanceLeader),
     ("region-schedule-limit", Scheduler::BalanceRegion),
     ("hot-region-schedule-limit", Scheduler::BalanceHotRegion),
-    ("enable-location-replacement", Scheduler::Place),
+    (LOCATION_REPLACEMENT, Scheduler::Place),
 ];
-/// What they raise for the same time. Placement's limits are in bytes a second, and need no change.
-const RAISED: [&str; 2] = ["max-snapshot-count", "max-pending-peer-count"];
+/// What else they change for the same time.
+const OVERRIDDEN: [&str; 3] =
+    ["replica-schedule-limit", "max-snapshot-count", "max-pending-peer-count"];
 
 /// A duration as tools of the placement driver write it.
 fn duration(millis: u64) -> String {
@@ -71,15 +106,94 @@ fn millis(text: &str) -> Option<u64> {
     (number.is_empty() && !text.is_empty()).then_some(all)
 }
 
+impl Form {
+    fn show(self, value: u64) -> Value {
+        match self {
+            Self::Number => value.into(),
+            Self::Duration => duration(value).into(),
+            Self::Ratio { scale, offset } => ((value as f64 + offset) / scale).into(),
+        }
+    }
+}
+
+/// A new value of one of placement's own settings.
+struct Change {
+    setting: &'static Setting,
+    /// As `esker config set` takes it.
+    typed: String,
+    /// `None` takes the setting back.
+    value: Option<u64>,
+    /// Whether the value is the one that is shown now, in the form in which it was sent.
+    is_as_shown: bool,
+}
+
+impl Change {
+    /// Reads what a tool has sent as `name`, for the setting `own`.
+    fn read(lead: &Lead, name: &str, own: &str, form: Form, sent: &Value) -> Result<Self, Refusal> {
+        let setting = Setting::named(own).map_err(|why| Refusal::invalid(why.to_string()))?;
+        let typed = text(sent);
+        let typed = match form {
+            Form::Ratio { scale, offset } if typed != "default" => {
+                let (low, high) = (*setting.range.start(), *setting.range.end());
+                let scaled = typed.parse::<f64>().map(|ratio| (ratio * scale - offset).round());
+                let scaled = scaled.ok().filter(|value| (low as f64..=high as f64).contains(value));
+                let (low, high) = (form.show(low), form.show(high));
+                let why = || Refusal::invalid(format!("`{name}` is a number from {low} to {high}"));
+                (scaled.ok_or_else(why)? as u64).to_string()
+            }
+            _ => {
+                let in_millis = millis(&typed).filter(|_| own.ends_with(MILLIS));
+                in_millis.map_or(typed, |millis| millis.to_string())
+            }
+        };
+        let value = setting.parse(&typed).map_err(|why| Refusal::invalid(why.to_string()))?;
+        let is_as_shown = text(&form.show(value_of(lead, own))) == text(sent);
+        Ok(Self { setting, typed, value, is_as_shown })
+    }
+
+    /// The same for a setting of the cluster, by either of its names.
+    fn named(lead: &Lead, name: &str, sent: &Value) -> Result<Self, Refusal> {
+        match OTHER_NAMES.iter().find(|(other, ..)| *other == name) {
+            Some((_, own, form)) => Self::read(lead, name, own, *form, sent),
+            None => Self::read(lead, name, name, Form::Number, sent),
+        }
+    }
+}
+
+fn value_of(lead: &Lead, name: &str) -> u64 {
+    let settings = lead.cluster.read().settings();
+    settings.iter().find(|known| known.setting.name == name).map_or(0, |known| known.value)
+}
+
+/// One decision for each setting. A configuration that was fetched and edited has some settings under two names, and
+/// the one that was edited counts.
+fn decisions(mut changes: Vec<Change>) -> Result<Vec<Decision>, Refusal> {
+    changes.sort_by_key(|change| change.is_as_shown);
+    let mut values = BTreeMap::new();
+    for Change { setting, typed, value, is_as_shown } in changes {
+        if values.entry(setting.name).or_insert((value, typed)).0 != value && !is_as_shown {
+            let name = setting.name;
+            return Err(Refusal::invalid(format!("`{name}` is given two values, under two names")));
+        }
+    }
+    let values = values.into_iter();
+    Ok(values.map(|(name, (_, value))| Decision::Set { name: name.to_owned(), value }).collect())
+}
+
+async fn decide_all(lead: &Lead, decisions: Vec<Decision>) -> Result<(), Refusal> {
+    for decision in decisions {
+        accepted(scheduling::decide(lead, &decision).await?)?;
+    }
+    Ok(())
+}
+
 /// The settings of the schedulers.
 pub fn schedule_settings(lead: &Lead) -> Value {
     let mut all = Map::new();
     for known in lead.cluster.read().settings() {
         let (name, value) = (known.setting.name, known.value);
-        if let Some((other, _)) = OTHER_NAMES.iter().find(|(_, own)| *own == name) {
-            let is_duration = name.ends_with(MILLIS);
-            let shown = if is_duration { duration(value).into() } else { value.into() };
-            all.insert((*other).to_owned(), shown);
+        if let Some((other, _, form)) = OTHER_NAMES.iter().find(|(_, own, _)| *own == name) {
+            all.insert((*other).to_owned(), form.show(value));
         }
         if name == life_time::NAME {
             all.insert(name.to_owned(), life_time::text(value).into());
@@ -87,7 +201,36 @@ pub fn schedule_settings(lead: &Lead) -> Value {
             all.insert(name.to_owned(), value.into());
         }
     }
+    let replaces = activity(lead, Scheduler::Place) != Activity::Removed;
+    all.insert(LOCATION_REPLACEMENT.to_owned(), replaces.to_string().into());
+    all.insert("leader-schedule-policy".to_owned(), "count".into());
     Value::Object(all)
+}
+
+/// The settings that tools know of one scheduler.
+pub fn scheduler_settings(lead: &Lead, scheduler: Scheduler) -> Map<String, Value> {
+    let known = OF_SCHEDULERS.iter().filter(|(of, ..)| *of == scheduler);
+    known.map(|(_, name, own, form)| ((*name).to_owned(), form.show(value_of(lead, own)))).collect()
+}
+
+/// Changes such settings: all that are named, or none.
+pub async fn change_scheduler_settings(
+    lead: &Lead,
+    scheduler: Scheduler,
+    sent: &Map<String, Value>,
+) -> Result<(), Refusal> {
+    let known = || OF_SCHEDULERS.iter().filter(|(of, ..)| *of == scheduler);
+    let mut changes = Vec::new();
+    for (name, value) in sent {
+        let Some((_, _, own, form)) = known().find(|(_, known, ..)| known == name) else {
+            let names: Vec<_> = known().map(|(_, name, ..)| *name).collect();
+            let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+            let why = format!("{scheduler} has no setting `{name}`; it has: {names}");
+            return Err(Refusal::invalid(why));
+        };
+        changes.push(Change::read(lead, name, own, *form, value)?);
+    }
+    decide_all(lead, decisions(changes)?).await
 }
 
 /// How data is replicated.
@@ -107,18 +250,42 @@ fn short(name: &str) -> &str {
     name.rsplit('.').next().unwrap_or_default()
 }
 
+/// A value as a user would type it. Tools send every number as a float, so `4.0` is `4`.
 fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Number(number) if number.is_f64() => number.as_f64().unwrap_or(f64::NAN).to_string(),
+        other => other.to_string(),
+    }
+}
+
+/// The settings that a body names. They may be nested in their groups, as the whole configuration is shown.
+fn flattened(sent: &Map<String, Value>) -> Vec<(&str, &Value)> {
+    let mut all = Vec::new();
+    for (name, value) in sent {
+        match value {
+            Value::Object(group) => all.extend(group.iter().map(|(name, of)| (short(name), of))),
+            _ => all.push((short(name), value)),
+        }
+    }
+    all
 }
 
 /// Changes settings for good: all that are named, or none.
-pub async fn change_settings(lead: &Lead, changes: &Map<String, Value>) -> Result<(), Refusal> {
-    if changes.is_empty() {
+pub async fn change_settings(lead: &Lead, sent: &Map<String, Value>) -> Result<(), Refusal> {
+    let sent = flattened(sent);
+    if sent.is_empty() {
         return Err(Refusal::invalid("no setting is named"));
     }
-    let (mut labels, mut isolation, mut decisions) = (None, None, Vec::new());
-    for (name, value) in changes {
-        match short(name) {
+    let (mut labels, mut isolation, mut changes, mut switch) = (None, None, Vec::new(), None);
+    for (name, value) in sent {
+        if let Some((_, only, instead)) = FIXED.iter().find(|(fixed, ..)| *fixed == name) {
+            if text(value) != *only {
+                return Err(unsupported(&format!("`{name}` is always {only}: {instead}")));
+            }
+            continue;
+        }
+        match name {
             LOCATION_LABELS => {
                 let typed = value.as_str().ok_or_else(|| {
                     Refusal::invalid(format!("`{name}` is a text with commas, such as `zone,host`"))
@@ -127,57 +294,58 @@ pub async fn change_settings(lead: &Lead, changes: &Map<String, Value>) -> Resul
                 // Without any label, no place is told from another.
                 labels = Some(typed.filter(|label| !label.is_empty()).collect());
             }
-            RULES if text(value) == "true" => {}
-            RULES => {
-                return Err(unsupported("rules for replicas always hold: remove them instead"));
-            }
             ISOLATION => isolation = Some(text(value)),
-            other => {
-                let own = OTHER_NAMES.iter().find(|(known, _)| *known == other);
-                let own = own.map_or(other, |(_, own)| *own);
-                let typed = text(value);
-                let in_millis = millis(&typed).filter(|_| own.ends_with(MILLIS));
-                let value = in_millis.map_or(typed, |millis| millis.to_string());
-                // Nothing is changed before all are known to make sense.
-                Setting::named(own)
-                    .and_then(|setting| setting.parse(&value))
-                    .map_err(|refused| Refusal::invalid(refused.to_string()))?;
-                decisions.push(Decision::Set { name: own.to_owned(), value });
+            LOCATION_REPLACEMENT => {
+                let why = |_| Refusal::invalid(format!("`{name}` is true or false"));
+                let is_wanted: bool = text(value).parse().map_err(why)?;
+                let name = Scheduler::Place.name().to_owned();
+                switch = match (is_wanted, activity(lead, Scheduler::Place)) {
+                    (true, Activity::Removed) => Some(Decision::Resume { name }),
+                    (true, _) => None,
+                    (false, _) => Some(Decision::Pause { name, for_ms: None }),
+                };
             }
+            _ => changes.push(Change::named(lead, name, value)?),
         }
     }
+    // Nothing is changed before all are known to make sense.
+    let mut decisions = decisions(changes)?;
+    decisions.extend(switch);
     if labels.is_some() || isolation.is_some() {
         accepted(rules::set_places(lead, labels, isolation).await?)?;
     }
-    for decision in decisions {
-        accepted(scheduling::decide(lead, &decision).await?)?;
-    }
-    Ok(())
+    decide_all(lead, decisions).await
 }
 
-/// Changes settings for so many seconds, as backup tools do: the schedulers that they switch off are held back for
-/// so long. With zero they go on.
+/// Changes settings for so many seconds, as backup tools do. The schedulers that they switch off are held back for
+/// so long, and other values override those that are set. With zero seconds, both end.
 pub async fn change_settings_for(
     lead: &Lead,
-    changes: &Map<String, Value>,
+    sent: &Map<String, Value>,
     seconds: u64,
 ) -> Result<(), Refusal> {
-    let mut meant = BTreeSet::new();
-    for (name, value) in changes {
-        let name = short(name);
-        let is_off = seconds == 0 || ["0", "false"].contains(&text(value).as_str());
-        match PAUSES.iter().find(|(known, _)| *known == name) {
-            Some((_, scheduler)) if is_off => drop(meant.insert(*scheduler)),
-            Some(_) => {}
-            None if RAISED.contains(&name) => {}
-            None => {
-                return Err(unsupported(&format!(
-                    "`{name}` cannot be changed for a while: change it, and change it back"
-                )));
-            }
+    let (mut held_back, mut overrides) = (BTreeSet::new(), Vec::new());
+    for (name, value) in flattened(sent) {
+        let scheduler = PAUSES.iter().find(|(known, _)| *known == name).map(|(_, of)| *of);
+        if scheduler.is_none() && !OVERRIDDEN.contains(&name) {
+            return Err(unsupported(&format!(
+                "`{name}` cannot be changed for a while: change it, and change it back"
+            )));
         }
+        let is_off = ["0", "false"].contains(&text(value).as_str());
+        held_back.extend(scheduler.filter(|_| is_off || seconds == 0));
+        if name == LOCATION_REPLACEMENT {
+            continue;
+        }
+        // A pause takes the place of an override, and leaves eviction running.
+        let ends = seconds == 0 || is_off && scheduler.is_some();
+        let change = Change::named(lead, name, &if ends { 0.into() } else { value.clone() })?;
+        let for_ms = if ends || change.value.is_none() { 0 } else { seconds * 1_000 };
+        let (name, value) = (change.setting.name.to_owned(), change.value.unwrap_or(0));
+        overrides.push(Decision::Override { name, value, for_ms });
     }
-    hold_back(lead, meant, seconds).await
+    decide_all(lead, overrides).await?;
+    hold_back(lead, held_back, seconds).await
 }
 
 #[cfg(test)]

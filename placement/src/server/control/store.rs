@@ -7,7 +7,7 @@ use esker_rpc::proto::{esker as wire, metapb};
 use serde_json::{Value, json};
 
 use super::super::{Refusal, leaving, scheduling, stores};
-use super::{accepted, unchanged, unsupported};
+use super::{accepted, unchanged};
 use crate::cluster::{Decision, StoreChange};
 use crate::lead::Lead;
 use crate::map::Label;
@@ -19,7 +19,7 @@ const HUNDREDTHS: f64 = 100.0;
 const MINUTE_S: f64 = 60.0;
 
 fn is_known(lead: &Lead, id: StoreId) -> Result<(), Refusal> {
-    match lead.cluster.read().stores.get(id) {
+    match lead.cluster.read().stores.get(id).filter(|store| !store.settings.is_pruned) {
         Some(_) => Ok(()),
         None => Err(stores::unknown_store(id)),
     }
@@ -86,7 +86,9 @@ pub async fn label_store(
 /// Sets how much a store gets beside others: of the leaders, and of the data.
 pub async fn weigh_store(lead: &Lead, id: StoreId, leaders: f64, data: f64) -> Result<(), Refusal> {
     // What is out of range is refused with the range.
-    let [leaders, data] = [leaders, data].map(|weight| (weight * HUNDREDTHS).round() as u32);
+    let hundredths =
+        |weight: f64| ((weight * HUNDREDTHS).round() as u32).max((weight > 0.0).into());
+    let [leaders, data] = [leaders, data].map(hundredths);
     let (leader_weight, data_weight) = (Some(leaders), Some(data));
     change_store(lead, id, StoreChange { leader_weight, data_weight, ..Default::default() }).await
 }
@@ -162,18 +164,13 @@ pub fn store_limits(lead: &Lead) -> Value {
     let cluster = lead.cluster.read();
     let region = cluster.config.region_max as f64;
     let per_minute = |bytes: u64| (bytes as f64 * MINUTE_S / region).round();
-    let stores = cluster.stores.iter().map(|store| store.descriptor.id);
+    let stores = cluster.stores.listed().map(|store| store.descriptor.id);
     let limits = stores.map(|store| {
         let limits = cluster.operators.limits.of(store);
         let (to, from) = (per_minute(limits.bytes_in), per_minute(limits.bytes_out));
         (store.to_string(), json!({ "add-peer": to, "remove-peer": from }))
     });
     Value::Object(limits.collect())
-}
-
-/// Forgets the stores that have left for good.
-pub fn forget_stores() -> Result<(), Refusal> {
-    Err(unsupported("stores that have left stay known, so that none of them comes back"))
 }
 
 #[cfg(test)]

@@ -168,6 +168,7 @@ pub fn settings(message: wire::StoreSettings) -> StoreSettings {
     StoreSettings {
         labels: message.labels.into_iter().map(label).collect(),
         successor: Some(StoreId(message.successor_store_id)).filter(|store| *store != StoreId(0)),
+        is_pruned: message.is_pruned,
     }
 }
 
@@ -175,6 +176,7 @@ pub fn settings_message(settings: &StoreSettings) -> wire::StoreSettings {
     wire::StoreSettings {
         labels: label_messages(&settings.labels),
         successor_store_id: settings.successor.map_or(0, |store| store.0),
+        is_pruned: settings.is_pruned,
     }
 }
 
@@ -228,7 +230,11 @@ mod tests {
 
         for set in [
             StoreSettings::default(),
-            StoreSettings { labels: labels("a=b,c="), successor: Some(StoreId(4)) },
+            StoreSettings {
+                labels: labels("a=b,c="),
+                successor: Some(StoreId(4)),
+                is_pruned: true,
+            },
         ] {
             assert_eq!(settings(settings_message(&set)), set);
         }

@@ -22,7 +22,8 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/config", get(all).post(change))
         .route("/pd/api/v1/config/schedule", get(schedule).post(change))
         .route("/pd/api/v1/config/replicate", get(replicate).post(change))
-        .route("/pd/api/v1/config/pd-server", get(none))
+        .route("/pd/api/v1/config/pd-server", get(server))
+        .route("/pd/api/v1/config/replication-mode", get(mode).post(change_mode))
         .route("/pd/api/v1/config/cluster-version", get(version))
         .route("/pd/api/v1/config/region-label/rules", get(region_labels))
 }
@@ -55,13 +56,17 @@ async fn all(Extension(lead): Led) -> Json<Value> {
     Json(json!({
         "schedule": control::schedule_settings(&lead),
         "replication": control::replication_settings(&lead),
-        "pd-server": {},
+        "pd-server": server().await.0,
+        "replication-mode": mode().await.0,
         "cluster-version": cluster_version(&lead),
     }))
 }
 
 /// Changes the settings that the body names: for good, or for as long as the request says.
-async fn change(Extension(lead): Led, query: Query, sent: Sent) -> Page {
+async fn change(Extension(lead): Led, query: Query, mut sent: Sent) -> Page {
+    // It comes back with a configuration that was fetched and edited.
+    let version = cluster_version(&lead);
+    sent.0.retain(|name, value| name != "cluster-version" || *value != version);
     match query.number("ttlSecond", 0..=MAX_CHANGED_S)? {
         Some(seconds) => control::change_settings_for(&lead, &sent.0, seconds).await?,
         None => control::change_settings(&lead, &sent.0).await?,
@@ -77,9 +82,20 @@ async fn replicate(Extension(lead): Led) -> Json<Value> {
     Json(control::replication_settings(&lead))
 }
 
-/// Nothing else can be set.
-async fn none() -> Json<Value> {
-    Json(json!({}))
+/// There is no dashboard, which `tiup` asks for.
+async fn server() -> Json<Value> {
+    Json(json!({ "dashboard-address": "none" }))
+}
+
+async fn mode() -> Json<Value> {
+    Json(json!({ "replication-mode": "majority" }))
+}
+
+/// During a rolling update, `tiup` sends schedule limits here, as `{"set": {NAME: VALUE}}`.
+async fn change_mode(Extension(lead): Led, sent: Sent) -> Page {
+    let changes = sent.0.get("set").and_then(Value::as_object).unwrap_or(&sent.0);
+    control::change_settings(&lead, changes).await?;
+    Ok(DONE)
 }
 
 async fn version(Extension(lead): Led) -> Json<Value> {

@@ -10,7 +10,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use esker_model::limits::MAX_ID;
-use esker_model::{KeyRange, RegionReport, ReplicaCounts, ReplicaKind, Role, StoreId};
+use esker_model::{KeyRange, RegionReport, ReplicaCounts, Role, StoreId};
 use serde_json::{Value, json};
 
 use super::super::Shared;
@@ -168,11 +168,9 @@ async fn holes(Extension(lead): Led) -> Json<Value> {
 /// Whether a region has all its replicas on stores that keep theirs.
 fn is_replicated(view: &View<'_>, report: &RegionReport) -> bool {
     let region = &report.region;
-    let counts: ReplicaCounts = region.peers.iter().map(ReplicaKind::from).collect();
-    let is_kept = |store| !view.health(store).must_be_left();
-    counts == view.config.wanted(&region.range)
+    crate::schedule::replicas::meets_rule(view, report)
         && !region.in_joint()
-        && region.peers.iter().all(|peer| report.is_caught_up(peer.id) && is_kept(peer.store))
+        && region.peers.iter().all(|peer| report.is_caught_up(peer.id))
 }
 
 /// Whether all regions of a range are replicated as they are to be. Its keys are in hexadecimal.

@@ -21,6 +21,7 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/version", get(version))
         .route("/pd/api/v1/status", get(version))
         .route("/pd/api/v1/ping", get(|| async {}))
+        .route("/pd/api/v2/ready", get(ready))
         .route("/pd/health", get(health))
         .route("/pd/ping", get(|| async {}))
 }
@@ -72,6 +73,11 @@ async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
         })
     });
     Json(healths.collect())
+}
+
+/// A rolling update goes on to the next member when this one knows a leader.
+async fn ready(state: State<Arc<Shared>>) -> Page {
+    leader(state).await.map(|_| DONE)
 }
 
 async fn version() -> Json<Value> {

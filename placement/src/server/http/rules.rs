@@ -111,6 +111,7 @@ fn is_usual<T: Default + PartialEq>(value: &T) -> bool {
 fn constraints_json(constraints: &[Constraint]) -> Option<Vec<ConstraintJson>> {
     let json = constraints.iter().map(|constraint| {
         let (op, values) = match &constraint.test {
+            _ if constraint.is_absent() => ("notExists", None),
             Test::In(values) => ("in", Some(values.clone())),
             Test::NotIn(values) => ("notIn", Some(values.clone())),
             Test::Exists => ("exists", None),
@@ -151,16 +152,22 @@ impl TryFrom<ConstraintJson> for Constraint {
 
     fn try_from(json: ConstraintJson) -> Result<Constraint, Problem> {
         let ConstraintJson { key, op, values } = json;
+        let mut values = values.unwrap_or_default();
         let test = match op.as_str() {
+            "notExists" => {
+                values = wire::LabelConstraint::from(&Constraint::absent(&key)).values;
+                wire::LabelTest::In
+            }
             "in" => wire::LabelTest::In,
             "notIn" => wire::LabelTest::NotIn,
             "exists" => wire::LabelTest::Exists,
             other => {
                 let why = format!("the label `{key}` cannot be tested by `{other}`");
-                return Err(Problem::invalid(format!("{why}, but by in, notIn and exists")));
+                return Err(Problem::invalid(format!(
+                    "{why}, but by in, notIn, exists and notExists"
+                )));
             }
         };
-        let values = values.unwrap_or_default();
         let message = wire::LabelConstraint { key, test: test.into(), values };
         Constraint::try_from(message).map_err(|wrong| Problem::invalid(wrong.to_string()))
     }
@@ -462,6 +469,7 @@ mod tests {
                 { "key": "engine", "op": "in", "values": ["tiflash"] },
                 { "key": "zone", "op": "notIn", "values": ["a", "b"] },
                 { "key": "disk", "op": "exists", "values": null },
+                { "key": "slow", "op": "notExists", "values": null },
             ],
             "location_labels": ["host"],
             "isolation_level": "zone",
@@ -485,11 +493,7 @@ mod tests {
             ("count", json!(0), "asks for no replica"),
             ("count", json!(-1), "invalid value"),
             ("start_key", json!("zz"), "is no key in hexadecimal"),
-            (
-                "label_constraints",
-                json!([{ "key": "a", "op": "notExists" }]),
-                "cannot be tested by",
-            ),
+            ("label_constraints", json!([{ "key": "a", "op": "like" }]), "cannot be tested by"),
             ("label_constraints", json!([{ "key": "", "op": "exists" }]), "no label"),
             ("id", json!(null), "invalid type"),
         ] {

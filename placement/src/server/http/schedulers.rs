@@ -22,14 +22,13 @@ use crate::schedule::registry::{SUFFIX, Scheduler};
 const MAX_PAUSE_S: u64 = 24 * 60 * 60;
 
 pub fn routes() -> Router<Arc<Shared>> {
-    let evicting = "/pd/api/v1/scheduler-config/evict-leader-scheduler";
     Router::new()
         .route("/pd/api/v1/schedulers", get(schedulers).post(add))
         .route("/pd/api/v1/schedulers/{name}", post(pause).delete(remove))
         .route("/pd/api/v1/scheduler-config", get(settings))
-        .route(&format!("{evicting}/list"), get(evicted))
-        .route(&format!("{evicting}/config"), post(evict))
-        .route(&format!("{evicting}/delete/{{id}}"), delete(allow))
+        .route("/pd/api/v1/scheduler-config/{name}/list", get(settings_of))
+        .route("/pd/api/v1/scheduler-config/{name}/config", post(configure))
+        .route("/pd/api/v1/scheduler-config/{name}/delete/{id}", delete(allow))
 }
 
 async fn schedulers(Extension(lead): Led, query: Query) -> Page {
@@ -73,32 +72,61 @@ async fn pause(Extension(lead): Led, InPath(name): InPath, sent: Sent) -> Page {
     Ok(DONE)
 }
 
-/// The stores that are to lead nothing, each with all keys. `None` if there are none.
-fn evictions(lead: &Lead) -> Option<Value> {
+/// The settings of one scheduler. Every scheduler works on all keys.
+fn shown(lead: &Lead, scheduler: Scheduler) -> Value {
+    let mut shown = Value::Object(control::scheduler_settings(lead, scheduler));
     let all_keys = json!([{ "start-key": "", "end-key": "" }]);
-    let stores = control::evicted(lead).into_iter();
-    let stores: BTreeMap<_, _> = stores.map(|store| (store.0, all_keys.clone())).collect();
-    (!stores.is_empty()).then(|| json!({ "store-id-ranges": stores }))
+    shown["name"] = format!("{scheduler}{SUFFIX}").into();
+    match scheduler {
+        Scheduler::BalanceLeader | Scheduler::BalanceRegion => shown["ranges"] = all_keys,
+        Scheduler::EvictLeader => {
+            let stores = control::evicted(lead).into_iter();
+            let stores: BTreeMap<_, _> = stores.map(|store| (store.0, &all_keys)).collect();
+            shown["store-id-ranges"] = json!(stores);
+        }
+        _ => {}
+    }
+    shown
 }
 
-/// The settings of single schedulers. What others have is in `config/schedule`.
+/// The schedulers that tools see.
+fn present(lead: &Lead) -> impl Iterator<Item = Scheduler> + use<> {
+    let all = control::schedulers(lead).into_iter();
+    all.filter(|(_, activity)| *activity != Activity::Removed).map(|(scheduler, _)| scheduler)
+}
+
+fn named(lead: &Lead, name: &str) -> Result<Scheduler, Problem> {
+    let found = present(lead).find(|known| Some(*known) == Scheduler::named(name));
+    found.ok_or_else(|| Problem::unknown(format!("scheduler not found: `{name}` does not run")))
+}
+
 async fn settings(Extension(lead): Led) -> Json<Value> {
-    let name = format!("{}{SUFFIX}", Scheduler::EvictLeader);
-    let evicting = evictions(&lead).map(|evictions| (name, evictions));
-    Json(Value::Object(evicting.into_iter().collect()))
+    let all = present(&lead).map(|known| (format!("{known}{SUFFIX}"), shown(&lead, known)));
+    Json(Value::Object(all.collect()))
 }
 
-async fn evicted(Extension(lead): Led) -> Page {
-    let evictions = evictions(&lead);
-    evictions.map(Json).ok_or_else(|| Problem::unknown("scheduler not found: all stores may lead"))
+async fn settings_of(Extension(lead): Led, InPath(name): InPath) -> Page {
+    Ok(Json(shown(&lead, named(&lead, &name)?)))
 }
 
-async fn evict(Extension(lead): Led, sent: Sent) -> Page {
-    control::lead_nothing(&lead, sent.store("store_id")?).await?;
+/// Changes settings of a scheduler, or adds a store to those whose leaders are evicted.
+async fn configure(Extension(lead): Led, InPath(name): InPath, mut sent: Sent) -> Page {
+    if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && sent.0.contains_key("store_id") {
+        control::lead_nothing(&lead, sent.store("store_id")?).await?;
+        return Ok(DONE);
+    }
+    let scheduler = named(&lead, &name)?;
+    // What was listed may come back with the change.
+    let listed = shown(&lead, scheduler);
+    sent.0.retain(|name, value| listed.get(name) != Some(&*value));
+    control::change_scheduler_settings(&lead, scheduler, &sent.0).await?;
     Ok(DONE)
 }
 
-async fn allow(Extension(lead): Led, id: InPath) -> Page {
-    control::lead_again(&lead, id.store()?).await?;
+async fn allow(Extension(lead): Led, InPath((name, id)): InPath<(String, String)>) -> Page {
+    if Scheduler::named(&name) != Some(Scheduler::EvictLeader) {
+        return Err(Problem::unknown(format!("scheduler not found: `{name}` has no stores")));
+    }
+    control::lead_again(&lead, InPath(id).store()?).await?;
     Ok(DONE)
 }

@@ -18,6 +18,8 @@ use crate::state::MemberInfo;
 
 const GIB: f64 = (1u64 << 30) as f64;
 pub const MIB: u64 = 1 << 20;
+/// What a weight of 0 counts as in a score, because JSON has no infinity.
+const MIN_SCORED_WEIGHT: f64 = 1e-6;
 const MILLIS: u64 = 1_000;
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -130,8 +132,9 @@ pub fn store_json(lead: &Lead, cluster: &Cluster, store: &Store) -> Value {
     let leaders = load.map_or(0, |load| load.leaders.len());
     let region_size = load.map_or(0, |load| load.size.div_ceil(MIB));
     let policy = cluster.config.tuning.store(descriptor.id);
-    // In hundredths. It is never zero.
+    // In hundredths.
     let weight = |weight: u32| f64::from(weight) / 100.0;
+    let score = |has: f64, hundredths: u32| has / weight(hundredths).max(MIN_SCORED_WEIGHT);
     let stats = &store.stats;
     let uptime_s = (store.last_heartbeat_ms / MILLIS).saturating_sub(u64::from(stats.start_time));
     json!({
@@ -156,11 +159,11 @@ pub fn store_json(lead: &Lead, cluster: &Cluster, store: &Store) -> Value {
             "used_size": gib(stats.used_size),
             "leader_count": leaders,
             "leader_weight": weight(policy.leader_weight),
-            "leader_score": leaders as f64 / weight(policy.leader_weight),
+            "leader_score": score(leaders as f64, policy.leader_weight),
             "leader_size": load.map_or(0, |load| load.led_size.div_ceil(MIB)),
             "region_count": load.map_or(0, |load| load.replicas.len()),
             "region_weight": weight(policy.data_weight),
-            "region_score": region_size as f64 / weight(policy.data_weight),
+            "region_score": score(region_size as f64, policy.data_weight),
             "region_size": region_size,
             "sending_snap_count": stats.sending_snapshots,
             "receiving_snap_count": stats.receiving_snapshots,

@@ -8,7 +8,7 @@ use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
 use super::super::control::{self, Copies};
-use super::super::{Shared, stores};
+use super::super::{Shared, leaving, stores};
 use super::input::{InPath, Query, Sent, SentJson};
 use super::problem::Problem;
 use super::shapes::{store_json, store_state};
@@ -25,7 +25,7 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/stores", get(all))
         .route("/pd/api/v1/stores/check", get(all))
         .route("/pd/api/v1/stores/limit", get(limits).post(limit_all))
-        .route("/pd/api/v1/stores/remove-tombstone", delete(forget))
+        .route("/pd/api/v1/stores/remove-tombstone", delete(prune))
         .route("/pd/api/v1/store/{id}", get(one).delete(remove))
         .route("/pd/api/v1/store/{id}/state", post(set_state))
         .route("/pd/api/v1/store/{id}/label", post(label).delete(unlabel))
@@ -38,7 +38,7 @@ pub fn routes() -> Router<Arc<Shared>> {
 /// The stores that a filter lets through. It gets the name of each store's state, too.
 fn listed(lead: &Lead, is_listed: impl Fn(&Store, &str) -> bool) -> Json<Value> {
     let cluster = lead.cluster.read();
-    let stores = cluster.stores.iter();
+    let stores = cluster.stores.listed();
     let stores: Vec<_> = stores
         .filter(|store| is_listed(store, store_state(lead, &cluster, store).1))
         .map(|store| store_json(lead, &cluster, store))
@@ -72,7 +72,8 @@ async fn all(Extension(lead): Led, query: Query) -> Page {
 async fn one(Extension(lead): Led, id: InPath) -> Page {
     let id = id.store()?;
     let cluster = lead.cluster.read();
-    let store = cluster.stores.get(id).ok_or_else(|| stores::unknown_store(id))?;
+    let store = cluster.stores.get(id).filter(|store| !store.settings.is_pruned);
+    let store = store.ok_or_else(|| stores::unknown_store(id))?;
     Ok(Json(store_json(&lead, &cluster, store)))
 }
 
@@ -148,11 +149,34 @@ async fn limit(Extension(lead): Led, id: InPath, sent: Sent) -> Page {
 }
 
 async fn limit_all(Extension(lead): Led, sent: Sent) -> Page {
-    if sent.0.contains_key("labels") {
-        let why = "stores are limited all together or one by one, and not by their labels";
-        return Err(Problem::unsupported(why));
+    let (copies, rate) = (copies(&sent)?, sent.real("rate")?);
+    let Some(labels) = sent.0.get("labels") else {
+        control::limit_stores(&lead, copies, rate).await?;
+        return Ok(DONE);
+    };
+    let labels = labels.as_object().filter(|labels| labels.values().all(Value::is_string));
+    let labels = labels.ok_or_else(|| Problem::invalid("`labels` has a text for each name"))?;
+    let is_meant = |store: &&Store| {
+        let has = |key: &String, value: &Value| {
+            store.labels.iter().any(|label| label.key == *key && *value == label.value)
+        };
+        store.descriptor.state != StoreState::Tombstone
+            && labels.iter().all(|(key, value)| has(key, value))
+    };
+    let meant: Vec<_> = lead
+        .cluster
+        .read()
+        .stores
+        .iter()
+        .filter(is_meant)
+        .map(|store| store.descriptor.id)
+        .collect();
+    if meant.is_empty() {
+        return Err(Problem::unknown("no store has these labels"));
     }
-    control::limit_stores(&lead, copies(&sent)?, sent.real("rate")?).await?;
+    for store in meant {
+        control::limit_store(&lead, store, copies, rate).await?;
+    }
     Ok(DONE)
 }
 
@@ -160,15 +184,15 @@ async fn limits(Extension(lead): Led) -> Json<Value> {
     Json(control::store_limits(&lead))
 }
 
-async fn forget() -> Page {
-    control::forget_stores()?;
+async fn prune(Extension(lead): Led) -> Page {
+    leaving::prune_tombstones(&lead).await?;
     Ok(DONE)
 }
 
 /// All labels that stores have.
 async fn labels(Extension(lead): Led) -> Json<Value> {
     let cluster = lead.cluster.read();
-    let labels = cluster.stores.iter().flat_map(|store| &store.labels);
+    let labels = cluster.stores.listed().flat_map(|store| &store.labels);
     let labels: BTreeSet<_> = labels.map(|label| (&label.key, &label.value)).collect();
     let labels = labels.into_iter();
     Json(labels.map(|(key, value)| json!({ "key": key, "value": value })).collect())
