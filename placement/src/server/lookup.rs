@@ -14,8 +14,11 @@ use tonic::Request;
 use super::PASSED_ON;
 use super::headers::RequestWithHeader;
 use crate::cluster::Cluster;
-use crate::map::Gap;
+use crate::lead::Lead;
+use crate::map::{Gap, Store, StoreState};
 
+/// What the stores of all releases without `storage::relay` report as their version.
+const LAST_VERSION_WITHOUT_RELAY: &str = "0.1.0";
 const JAVA_AGENT: &str = "grpc-java";
 /// The gRPC libraries of the published clients, each of which uses a connection for one kind of key.
 const SINGLE_KIND_AGENTS: [&str; 3] = ["grpc-go/", JAVA_AGENT, "tonic/"];
@@ -81,6 +84,18 @@ pub enum View {
 }
 
 impl View {
+    /// This view, if all stores can serve it. A store that does not relay would skip keys in a raw scan.
+    pub fn or_stored(self, lead: &Lead) -> View {
+        let is_old = |store: &Store| {
+            store.descriptor.version == LAST_VERSION_WITHOUT_RELAY
+                && store.descriptor.state != StoreState::Tombstone
+        };
+        if self == View::Stored || lead.cluster.read().stores.iter().any(is_old) {
+            return View::Stored;
+        }
+        self
+    }
+
     /// A region in this view; `None` if the view leaves it out.
     pub fn show(self, report: &Arc<RegionReport>) -> Option<Arc<RegionReport>> {
         let View::Rounded { marks_leader_only } = self else { return Some(Arc::clone(report)) };

@@ -85,7 +85,7 @@ pub async fn get_region(
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&lead)?;
     let key = request.region_key;
-    let view = client.view_of_key(&key);
+    let view = client.view_of_key(&key).or_stored(&lead);
     let report = look_until(&lead, PATIENCE, |cluster| view.show(cluster.region_of(&key)?))
         .await
         .ok_or_else(|| not_found(&format!("key {}", esker_rpc::display_key(&key))))?;
@@ -100,7 +100,7 @@ pub async fn get_prev_region(
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
     bootstrapped(&lead)?;
     let key = request.region_key;
-    let view = client.view_of_key(&key);
+    let view = client.view_of_key(&key).or_stored(&lead);
     let report =
         look_until(&lead, PATIENCE, |cluster| view.previous(cluster, &key)).await.ok_or_else(
             || not_found(&format!("the region before key {}", esker_rpc::display_key(&key))),
@@ -118,12 +118,11 @@ pub async fn get_region_by_id(
     bootstrapped(&lead)?;
     let id = RegionId(request.region_id);
     look_until(&lead, UNKNOWN_ID_PATIENCE, |cluster| cluster.region(id).cloned()).await;
+    let view = client.view_without_key().or_stored(&lead);
     let cluster = lead.cluster.read();
     match cluster.region(id) {
         // A client that decodes boundaries never learns the id of a region that its view leaves out.
-        Some(report) => {
-            Ok(found(client.view_without_key().show(report).as_ref().unwrap_or(report)))
-        }
+        Some(report) => Ok(found(view.show(report).as_ref().unwrap_or(report))),
         None if cluster.regions.covers_all_keys() => Ok(pdpb::GetRegionResponse::default()),
         None => Err(not_found(&format!("region {id}"))),
     }
@@ -172,7 +171,7 @@ pub async fn scan_regions(
         // An empty range holds no region. Clients do ask for one.
         return Ok(pdpb::ScanRegionsResponse::default());
     };
-    let view = client.view_of_scan(range.start());
+    let view = client.view_of_scan(range.start()).or_stored(&lead);
     let reports = scan(&lead, view, &[range], limit_of(request.limit)).await?;
     Ok(pdpb::ScanRegionsResponse {
         region_metas: reports.iter().map(|report| (&report.region).into()).collect(),
@@ -205,7 +204,8 @@ pub async fn batch_scan_regions(
         return Err(Refusal::invalid("the ranges overlap or are not in key order"));
     }
     let limit = limit_of(request.limit);
-    let view = client.view_of_scan(ranges.first().map_or(&[], |first| first.start()));
+    let view =
+        client.view_of_scan(ranges.first().map_or(&[], |first| first.start())).or_stored(&lead);
     let reports = scan(&lead, view, &ranges, limit).await?;
     if request.contain_all_key_range {
         let cluster = lead.cluster.read();
