@@ -31,6 +31,7 @@ const ROUNDS_PER_LIFE_TIME: u32 = 10;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause after a round, in times its duration, so that scanning many regions is not continuous.
 const PAUSE_FACTOR: u32 = 4;
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// The oldest snapshot of one client.
 #[derive(Clone, Copy, Debug)]
@@ -117,6 +118,11 @@ pub fn pause(life_time_ms: u64, took: Duration, is_urgent: bool) -> Duration {
     interval.clamp(TICK, MAX_INTERVAL).max((took * PAUSE_FACTOR).min(life_time))
 }
 
+/// The pause after so many rounds in a row have failed. Each begins again at the first region.
+pub fn retry_pause(failed: u32) -> Duration {
+    TICK.saturating_mul(2_u32.saturating_pow(failed.saturating_sub(1))).min(MAX_RETRY_PAUSE)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,6 +172,11 @@ mod tests {
         assert_eq!(automatic.oldest_hold(), Some(at(2)));
         automatic.hold(2, None);
         assert_eq!(automatic.oldest_hold(), None);
+    }
+
+    #[test]
+    fn rounds_that_keep_failing_back_off() {
+        assert_eq!([1, 2, 3, u32::MAX].map(|failed| retry_pause(failed).as_secs()), [1, 2, 4, 30]);
     }
 
     #[test]

@@ -149,7 +149,8 @@ async fn tick(lead: &Lead) -> Infallible {
 
 async fn work(shared: &Shared, lead: &Lead, resolver: &impl LockResolver) -> Infallible {
     let mut failures = Repeated::new();
-    // Of the last round, if it succeeded: when it ended, how long it took, and the request that it knew.
+    let mut failed_in_a_row = 0_u32;
+    // Of the last round: when it ended, how long it took, and the request that it knew.
     let mut last: Option<(Instant, Duration, u64)> = None;
     loop {
         let _ = timeout(TICK, lead.gc.requested.notified()).await;
@@ -161,15 +162,19 @@ async fn work(shared: &Shared, lead: &Lead, resolver: &impl LockResolver) -> Inf
             *lead.gc.obstacle.lock() = None;
             continue;
         }
-        if let Some((ended, took, known)) = last
-            && requested == known
-            && ended.elapsed() < gc::pause(life_time_ms(lead), took, requested > published)
-        {
-            continue;
+        if let Some((ended, took, known)) = last {
+            let pause = match failed_in_a_row {
+                0 => gc::pause(life_time_ms(lead), took, requested > published),
+                failed => gc::retry_pause(failed),
+            };
+            if requested == known && ended.elapsed() < pause {
+                continue;
+            }
         }
         let began = Instant::now();
         let outcome = round(shared, lead, resolver, Timestamp(target)).await;
-        last = outcome.is_ok().then(|| (Instant::now(), began.elapsed(), requested));
+        last = Some((Instant::now(), began.elapsed(), requested));
+        failed_in_a_row = if outcome.is_ok() { 0 } else { failed_in_a_row.saturating_add(1) };
         *lead.gc.obstacle.lock() = match outcome {
             Ok(live) => live.map(|start| format!("a lock of the live transaction {}", start.0)),
             Err(error) => {
