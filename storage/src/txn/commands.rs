@@ -15,7 +15,9 @@ pub mod rollback;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use esker_model::Timestamp;
+use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::RequestError;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_rpc::proto::kvrpcpb::LockInfo;
@@ -23,14 +25,38 @@ use tokio::time::timeout;
 
 use super::key::Key;
 use super::reader::Reader;
-use super::record::Lock;
-use super::scheduler::{Needs, Work};
+use super::record::{Lock, MAX_SHORT_VALUE_BYTES};
+use super::scheduler::{FEW_KEYS, Needs, Work};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// Keys that one command commits or rolls back. With the longest keys and the longest short values they fit
-/// into an entry. So no transaction that could be prewritten is too large to be ended.
-const KEYS_PER_PART: usize = 200;
+/// Locks that a request for a whole region finds and ends in one step.
+const LOCKS_PER_STEP: usize = 200;
+
+/// Divides keys into parts whose commit or rollback fits into one log entry, whatever their locks hold. So no
+/// transaction that could be prewritten is too large to be ended.
+fn parts(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
+    /// What a mutation takes besides its key and a short value: its framing, a timestamp, a record's header.
+    const MUTATION_BYTES: usize = 64;
+    /// A rollback removes a lock, a long value and an older rollback, and writes a record.
+    const MUTATIONS_PER_KEY: usize = 4;
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fits = |key: &&Key| {
+            bytes +=
+                MUTATIONS_PER_KEY * (key.stored.len() + MUTATION_BYTES) + MAX_SHORT_VALUE_BYTES;
+            bytes <= MAX_COMMAND_BYTES
+        };
+        let part = keys.split_off(..keys.iter().take_while(fits).count())?;
+        (!part.is_empty()).then_some(part)
+    })
+}
+
+/// Moves the primary to the front of sorted keys, so that no other key is touched if it refuses. Returns whether it
+/// is among them.
+fn move_to_front(keys: &mut [Key], primary: &Bytes) -> bool {
+    keys.binary_search_by(|key| key.plain.cmp(primary)).map(|at| keys.swap(0, at)).is_ok()
+}
 
 /// What is done to each key of a request that can be carried out in parts.
 trait Settle: Fn(&mut Work<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static {}
@@ -48,62 +74,50 @@ impl Storage {
         }
     }
 
-    /// Ends a transaction on these keys, which are in order. Of more than one command takes, the primary is in
-    /// the first part: if it refuses, no other key has been touched.
-    async fn settle_txn(
+    /// The primary key that a transaction's prewritten locks on these keys name; `None` if it has none here.
+    async fn primary_of(
         &self,
         target: Target,
         start_ts: Timestamp,
-        mut keys: Vec<Key>,
-        settle: impl Fn(&mut Work<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static,
-    ) -> Result<(), StorageError> {
-        if keys.len() > KEYS_PER_PART {
-            let view = self.view(target).await?;
-            let primary_first = move || {
-                keys.iter().try_for_each(|key| key.check_in(view.descriptor()))?;
-                let own = |key| Reader(view.uncounted()).own_lock(key, start_ts).transpose();
+        keys: &[Key],
+    ) -> Result<Option<Bytes>, StorageError> {
+        let (view, keys) = (self.view(target).await?, keys.to_vec());
+        let is_short = keys.len() <= FEW_KEYS;
+        let find = move || {
+            keys.iter().try_for_each(|key| key.check_in(view.descriptor()))?;
+            for key in &keys {
                 // A pessimistic lock that is left over may name a primary that was given up.
-                let prewritten = keys
-                    .iter()
-                    .filter_map(own)
-                    .find(|lock| !lock.as_ref().is_ok_and(Lock::is_pessimistic));
-                if let Some(lock) = prewritten.transpose()?
-                    && let Ok(at) = keys.binary_search_by(|key| key.plain.cmp(&lock.primary))
-                {
-                    keys.swap(0, at);
+                let lock = Reader(view.uncounted()).own_lock(key, start_ts)?;
+                if let Some(lock) = lock.filter(|lock| !lock.is_pessimistic()) {
+                    return Ok(Some(lock.primary));
                 }
-                Ok(keys)
-            };
-            keys = Box::pin(self.read_long(target.region, primary_first)).await?;
-        }
-        self.settle(target, &keys, &Arc::new(settle)).await
+            }
+            Ok(None)
+        };
+        if is_short { find() } else { Box::pin(self.read_long(target.region, find)).await }
     }
 
     /// Carries out `settle` for each key, in as many commands as it takes.
+    ///
+    /// A region error may come after some parts were applied. The client repeats the request, which is harmless.
+    /// The one part that decides a commit is the caller's to report: see `commit`.
     async fn settle(
         &self,
         target: Target,
         keys: &[Key],
         settle: &Arc<impl Settle>,
     ) -> Result<(), StorageError> {
-        for (before, part) in keys.chunks(KEYS_PER_PART).enumerate() {
+        for part in parts(keys) {
             let settle = settle.clone();
             let settled = self.execute(target, part, Needs::default(), move |mut work| {
                 work.keys.iter().try_for_each(|key| settle(&mut work, key))
             });
-            match settled.await {
-                // Any other region error would promise that nothing has happened.
-                Err(StorageError::Region(_)) if before > 0 => {
-                    return Err(RequestError::Undetermined(target.region).into());
-                }
-                settled => settled?,
-            }
+            settled.await?;
         }
         Ok(())
     }
 
-    /// The same for all keys of the region whose locks are `wanted`. A region error may come after a part: such
-    /// a request decides nothing, so its client loses nothing by not knowing that.
+    /// The same for all keys of the region whose locks are `wanted`.
     async fn settle_region(
         &self,
         target: Target,
@@ -112,13 +126,13 @@ impl Storage {
     ) -> Result<(), StorageError> {
         let (settle, mut rest) = (Arc::new(settle), Some(esker_model::KeyRange::all()));
         while let Some(range) = rest.take() {
-            let (locks, _) = self.locks(target, range, KEYS_PER_PART, wanted.clone(), None).await?;
+            let (locks, _) =
+                self.locks(target, range, LOCKS_PER_STEP, wanted.clone(), None).await?;
             let keys: Vec<Key> = locks.into_iter().map(|(key, _)| key).collect();
             self.settle(target, &keys, &settle).await?;
-            let last = keys.last().filter(|_| keys.len() == KEYS_PER_PART);
-            rest = last.map(|last| {
-                esker_model::KeyRange::from(bytes::Bytes::from(last.at(Timestamp::ZERO)))
-            });
+            let last = keys.last().filter(|_| keys.len() == LOCKS_PER_STEP);
+            rest =
+                last.map(|last| esker_model::KeyRange::from(Bytes::from(last.at(Timestamp::ZERO))));
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ const COMMAND_BYTES: usize = 4 << 10;
 const LEAST_KEY_BYTES: usize = 256;
 
 /// A command with more keys decides on a thread that may be blocked.
-const FEW_KEYS: usize = 64;
+pub(super) const FEW_KEYS: usize = 64;
 
 /// How often a command whose write is not answered looks whether this store still leads.
 const LOOK_AFTER: Duration = Duration::from_millis(250);

@@ -74,7 +74,8 @@ fn locks_are_resolved_by_key_by_transaction_or_by_list_in_one_region() {
 
 #[test]
 fn thousands_of_keys_are_committed_rolled_back_resolved_and_released() {
-    const KEYS: usize = 3_000;
+    // More than one log entry is sure to hold.
+    const KEYS: usize = 4_000;
     let (c, s) = Stores::one();
     let names: Vec<String> = (0..KEYS).map(|number| format!("k{number:04}")).collect();
     let all: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -121,4 +122,32 @@ fn what_could_be_prewritten_is_not_too_large_to_be_rolled_back() {
     s.ok(t.prewrite(&all.iter().map(|key| put(key, &long("1"))).collect::<Vec<_>>()));
     s.ok(t.rollback(&all));
     assert_eq!((c.stored(1, Cf::Lock).len(), c.stored(1, Cf::Write).len()), (0, all.len()));
+}
+
+#[test]
+fn a_commit_succeeds_once_its_primary_is_committed_although_the_region_splits() {
+    // What client-go sends at once is one entry. The second needs several.
+    for (count, is_one_entry) in [(2_048, true), (8_000, false)] {
+        let (c, s) = Stores::three();
+        let names: Vec<String> = (0..count).map(|number| format!("k{number:07}")).collect();
+        let all: Vec<&str> = names.iter().map(String::as_str).collect();
+        let t = c.begin(all[count - 1]);
+        s.ok(t.prewrite(&all.iter().map(|key| put(key, "1")).collect::<Vec<_>>()));
+        let commit_ts = c.ts();
+        c.world.hold(1);
+        let commit = s.propose(t.commit(&all, commit_ts));
+        let split =
+            s.propose(SplitRegionRequest { split_keys: keys(&["z"]), ..Default::default() });
+        c.world.heal();
+        split.ok();
+        commit.ok();
+        let left = c.at("k");
+        assert_eq!(left.ok(t.status(c.ts())).commit_version, commit_ts);
+        assert_eq!(left.locks().is_empty(), is_one_entry);
+        left.ok(t.resolve(commit_ts));
+        assert_eq!(
+            left.ok(scan(commit_ts)).pairs.iter().filter(|pair| pair.value == "1").count(),
+            count
+        );
+    }
 }

@@ -7,11 +7,17 @@
 //! | this transaction's pessimistic lock | success | the lock goes, without a version (tikv#14557) |
 //! | this transaction's commit | success | none |
 //! | its rollback, or nothing of it | `txn_lock_not_found` | none |
+//!
+//! Keys that do not fit into one log entry are committed in parts, the primary first. The request succeeds once the
+//! primary is committed.
+
+use std::sync::Arc;
 
 use esker_model::{RegionId, Timestamp};
 use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::*;
 
+use super::{move_to_front, parts};
 use crate::txn::key::Key;
 use crate::txn::key_error::{abort, aborted};
 use crate::txn::reader::Outcome;
@@ -25,12 +31,24 @@ pub(crate) async fn commit(
     let target = storage.target(request.context.as_ref())?;
     let start_ts = Timestamp(request.start_version);
     let commit_ts = checked(storage, target.region, start_ts, request.commit_version).await?;
-    let keys = Key::sorted(&target, &request.keys)?;
-    storage
-        .settle_txn(target, start_ts, keys, move |work, key| {
-            commit_key(work, key, start_ts, commit_ts)
-        })
-        .await?;
+    let mut keys = Key::sorted(&target, &request.keys)?;
+    let commit =
+        Arc::new(move |work: &mut Work<'_>, key: &Key| commit_key(work, key, start_ts, commit_ts));
+    let first_part = |keys: &[Key]| parts(keys).next().map_or(0, <[Key]>::len);
+    let mut has_primary = false;
+    if first_part(&keys) < keys.len()
+        && let Some(primary) = Box::pin(storage.primary_of(target, start_ts, &keys)).await?
+    {
+        has_primary = move_to_front(&mut keys, &primary);
+    }
+    let (first, rest) = keys.split_at(first_part(&keys));
+    storage.settle(target, first, &commit).await?;
+    let finished = storage.settle(target, rest, &commit).await;
+    // With its primary the transaction is committed, and an error would tell its client otherwise. Whoever meets
+    // a lock that is left commits it.
+    if !has_primary {
+        finished?;
+    }
     Ok(CommitResponse { commit_version: commit_ts.0, ..Default::default() })
 }
 

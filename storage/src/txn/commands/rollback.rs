@@ -8,10 +8,13 @@
 //! | this transaction's lock | success | a rollback takes its place, and its value goes |
 //! | nothing of it | success | a rollback, by which a late prewrite fails |
 
+use std::sync::Arc;
+
 use esker_model::Timestamp;
 use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::*;
 
+use super::move_to_front;
 use crate::txn::key::Key;
 use crate::txn::key_error::{aborted, locked};
 use crate::txn::reader::Outcome;
@@ -24,10 +27,12 @@ pub(crate) async fn batch_rollback(
 ) -> Result<BatchRollbackResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let start_ts = storage.checked(target.region, request.start_version).await?;
-    let keys = Key::sorted(&target, &request.keys)?;
-    storage
-        .settle_txn(target, start_ts, keys, move |work, key| must_roll_back(work, key, start_ts))
-        .await?;
+    let mut keys = Key::sorted(&target, &request.keys)?;
+    if let Some(primary) = storage.primary_of(target, start_ts, &keys).await? {
+        move_to_front(&mut keys, &primary);
+    }
+    let roll_back = move |work: &mut Work<'_>, key: &Key| must_roll_back(work, key, start_ts);
+    storage.settle(target, &keys, &Arc::new(roll_back)).await?;
     Ok(BatchRollbackResponse::default())
 }
 
