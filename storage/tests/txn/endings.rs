@@ -151,3 +151,11 @@ fn a_commit_succeeds_once_its_primary_is_committed_although_the_region_splits() 
         );
     }
 }
+
+#[test]
+fn a_request_to_resolve_no_transaction_succeeds_and_changes_nothing() {
+    let (c, s) = Stores::one();
+    s.ok(c.begin("k").prewrite(&[put("k", "1")]));
+    s.idle(ResolveLockRequest::default());
+    assert_eq!(s.locked(), "k");
+}

@@ -11,9 +11,7 @@ fn a_region_answers_for_its_own_keys_alone() {
     c.commit(&[put("a", "1"), put("m", "1"), put("z", "1")]);
     let (left, right) = c.split("m");
     let (t, now) = (c.pessimistic("a"), c.ts());
-    for reverse in [false, true] {
-        assert_eq!(shown(&left.ok(ScanRequest { reverse, ..scan(now) }).pairs), "a=1");
-    }
+    assert_eq!(shown(&left.ok(scan(now)).pairs), "a=1");
     assert_eq!(shown(&right.ok(ScanRequest { reverse: true, ..scan(now) }).pairs), "z=1 m=1");
     let errors = [
         left.refuses(get("m", now)),

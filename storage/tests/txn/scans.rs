@@ -43,3 +43,16 @@ fn a_scan_that_passes_many_versions_or_locks_leaves_its_callers_thread_and_misse
         }
     }
 }
+
+#[test]
+fn a_reverse_scan_that_begins_above_its_region_is_refused() {
+    let (c, _) = Stores::one();
+    c.commit(&[put("a", "1"), put("z", "1")]);
+    let (left, right) = c.split("m");
+    let below = |upper| ScanRequest { start_key: bytes(upper), reverse: true, ..scan(c.ts()) };
+    for upper in ["", "m\0", "zz"] {
+        left.aborts(below(upper), "upper bound");
+    }
+    assert_eq!(shown(&left.ok(below("m")).pairs), "a=1");
+    assert_eq!(shown(&right.ok(below("")).pairs), "z=1");
+}

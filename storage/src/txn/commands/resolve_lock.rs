@@ -5,6 +5,7 @@
 //! | `keys` | these keys of one transaction |
 //! | `txn_infos` | all locks of these transactions in the region |
 //! | neither | all locks of one transaction in the region |
+//! | no transaction at all | nothing: client-go's `GC` sends it where all old locks were pessimistic |
 //!
 //! A lock is committed or rolled back as by those requests. One that is gone is no error. A pessimistic lock
 //! of a transaction that is committed goes without a version.
@@ -31,8 +32,13 @@ pub(crate) async fn resolve_lock(
 ) -> Result<ResolveLockResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let mut told = request.txn_infos;
-    if told.is_empty() || request.start_version != 0 {
+    let names_one = request.start_version != 0
+        || told.is_empty() && (request.commit_version != 0 || !request.keys.is_empty());
+    if names_one {
         told.push(TxnInfo { txn: request.start_version, status: request.commit_version });
+    }
+    if told.is_empty() {
+        return storage.view(target).await.map(|_| ResolveLockResponse::default());
     }
     let mut outcomes = Outcomes::new();
     for TxnInfo { txn, status } in told {

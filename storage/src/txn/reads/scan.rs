@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::{KeyRange, Timestamp, memcomparable};
+use esker_model::limits::KEYS_TOP;
+use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Manner, RegionIter, RegionSnapshot};
 use esker_rpc::proto::kvrpcpb::{KvPair, ScanRequest, ScanResponse};
@@ -31,6 +32,8 @@ const STEPS_BEFORE_SEEK: usize = 8;
 const MAX_STRETCH: usize = 1 << 10;
 
 struct Shape {
+    /// What was asked for; `None` for a range without keys.
+    range: Option<KeyRange>,
     reading: Reading,
     limit: usize,
     key_only: bool,
@@ -59,6 +62,9 @@ impl Read for Scan {
     type Answer = Vec<KvPair>;
 
     fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Vec<KvPair>>, StorageError> {
+        if let Some(range) = self.shape.range.as_ref().filter(|_| self.shape.is_reverse) {
+            check_reverse_start(range, self.view.descriptor())?;
+        }
         while self.found.len() < self.shape.limit
             && let Some(range) = self.rest.take()
         {
@@ -83,6 +89,22 @@ impl Read for Scan {
         }
         Ok(Some(std::mem::take(&mut self.found)))
     }
+}
+
+/// Checks that a reverse scan does not begin above the region. Its client would take this region's keys for the
+/// highest of the range. client-go's `IterReverse` asks the first region when it has no upper bound.
+fn check_reverse_start(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
+    let Some(end) = region.range.end().filter(|end| end[..] < KEYS_TOP[..]) else { return Ok(()) };
+    // A client cannot name a boundary that is no key, and sends the next key above it.
+    let is_above = |upper: &Bytes| upper > end && memcomparable::decode(end).is_some();
+    if range.end().is_none_or(is_above) {
+        return Err(StorageError::Refused(format!(
+            "a reverse scan must begin in the region that holds its upper bound, and region {} \
+             ends below that: give the scan an upper bound",
+            region.id
+        )));
+    }
+    Ok(())
 }
 
 /// The part of a range that is read when a key is done, and the rest.
@@ -256,7 +278,7 @@ impl Scan {
             Manner::Briefly => view.iter_briefly(Cf::Lock, start, end),
             Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
         };
-        let Shape { reading, key_only, is_reverse, limit, step } = &*self.shape;
+        let Shape { reading, key_only, is_reverse, limit, step, .. } = &*self.shape;
         if *is_reverse {
             locks.seek_to_last()
         } else {
@@ -338,6 +360,7 @@ pub(crate) async fn scan(
     let asked = (request.context.as_ref(), request.version, false);
     let reading = storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await?;
     let shape = Arc::new(Shape {
+        range: range.clone(),
         reading,
         limit: request.limit as usize,
         key_only: request.key_only,
