@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
+use esker_model::limits::MAX_KEY_BYTES;
 use esker_mutants::broken;
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
@@ -34,6 +35,9 @@ use crate::kv::RegionRequest;
 
 /// Transactions that one call asks about at the same time.
 const MAX_CONCURRENT_CHECKS: usize = 16;
+
+/// Locks that are followed from one alleged primary to the next.
+const MAX_PRIMARY_HOPS: u32 = 8;
 
 /// The waits for a lock of a transaction that is alive. Most are gone after one write.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
@@ -177,13 +181,25 @@ impl TxnClient {
             verify_is_primary: true,
             ..Default::default()
         };
+        let mut hops = 0;
         loop {
-            let status = self.kv.ask(&lock.primary_lock, request.clone()).await?;
+            let status = self.kv.ask(&request.primary_key, request.clone()).await?;
             let action = status.action();
             match status.error {
                 Some(error) if error.txn_not_found.is_some() => return Ok(Fate::Alive),
                 Some(error) if error.primary_mismatch.is_some() && is_pessimistic(lock) => {
                     return Ok(Fate::Unlocked);
+                }
+                // Its client has named several primaries. The last one decides, or any one of a cycle.
+                Some(ref error)
+                    if let Some(mismatch) = &error.primary_mismatch
+                        && let Some(next) = &mismatch.lock_info
+                        && request.verify_is_primary =>
+                {
+                    hops += 1;
+                    request.primary_key = next.primary_lock.clone();
+                    request.verify_is_primary = hops < MAX_PRIMARY_HOPS;
+                    continue;
                 }
                 Some(error) => {
                     return Err(failure(CheckTxnStatusRequest::CALL, &lock.primary_lock, *error));
@@ -219,8 +235,14 @@ impl TxnClient {
         let start_version = primary.lock_version;
         let check = |keys| CheckSecondaryLocksRequest { keys, start_version, context: None };
         let (mut committed, mut least) = (None, primary.min_commit_ts);
-        let (mut is_whole, mut is_async) = (true, true);
-        for (keys, answer) in self.for_keys(primary.secondaries.clone(), check).await? {
+        // Stores once took lists with keys that no transaction can lock.
+        let mut keys = primary.secondaries;
+        keys.sort_unstable();
+        keys.dedup();
+        let listed = keys.len();
+        keys.retain(|key| (1..=MAX_KEY_BYTES).contains(&key.len()));
+        let (mut is_whole, mut is_async) = (keys.len() == listed, true);
+        for (keys, answer) in self.for_keys(keys.clone(), check).await? {
             if let Some(error) = answer.error {
                 return Err(failure(CheckSecondaryLocksRequest::CALL, &keys[0], *error));
             }
@@ -237,7 +259,6 @@ impl TxnClient {
             None if !is_async => return Ok(None),
             None => Timestamp(least),
         };
-        let mut keys = primary.secondaries;
         keys.push(primary.key);
         self.end_locks(Timestamp(start_version), commit, keys).await?;
         Ok(Some(if commit == Timestamp::ZERO { Fate::RolledBack } else { Fate::Committed(commit) }))

@@ -33,18 +33,30 @@ impl Key {
     /// # Errors
     /// When it is empty, too long, or a raw key.
     pub fn new(target: &Target, plain: &Bytes) -> Result<Key, StorageError> {
+        Key::check(target, plain)?;
+        Ok(Key { plain: Bytes::copy_from_slice(plain), stored: memcomparable::encode(plain) })
+    }
+
+    /// Checks that a transaction can lock this key. Fails as [`new`](Self::new) does.
+    pub fn check(target: &Target, plain: &Bytes) -> Result<(), StorageError> {
         apart::check_transactional_space(target.layout, plain)?;
-        let stored = KeyLayout::Memcomparable.stored(plain)?;
-        Ok(Key { plain: Bytes::copy_from_slice(plain), stored })
+        Ok(KeyLayout::Plain.stored(plain).map(drop)?)
+    }
+
+    /// The keys of a request that releases locks, in order and each once. It leaves out those that cannot be
+    /// locked: their transaction has failed for them, and its other locks must still go.
+    pub fn lockable(target: &Target, plain: &[Bytes]) -> Vec<Key> {
+        let mut keys: Vec<Key> =
+            plain.iter().filter_map(|key| Key::new(target, key).ok()).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys
     }
 
     /// The keys of a request, in order and each once.
     pub fn sorted(target: &Target, plain: &[Bytes]) -> Result<Vec<Key>, StorageError> {
-        let keys = plain.iter().map(|key| Key::new(target, key));
-        let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
-        keys.sort_unstable();
-        keys.dedup();
-        Ok(keys)
+        plain.iter().try_for_each(|key| Key::check(target, key))?;
+        Ok(Key::lockable(target, plain))
     }
 
     /// The key that is stored so, without a timestamp.

@@ -181,3 +181,39 @@ fn a_wait_of_a_year_ends_after_a_second() {
     s.ok(holder.unlock(&["k"]));
     holds_nothing(&c, &s);
 }
+
+#[test]
+fn a_transaction_with_a_key_that_cannot_be_locked_leaves_no_lock() {
+    let (c, s) = Stores::one();
+    let too_long = "x".repeat(MAX_KEY_BYTES + 1);
+    for (bad, words) in [(&too_long[..], "longer than"), ("", "empty")] {
+        let t = c.begin("k");
+        s.aborts(t.prewrite_async(&[put("k", "1")], &["l", bad]), words);
+        s.aborts(t.with_primary(bad).prewrite(&[put("k", "1")]), words);
+        s.aborts(c.pessimistic(bad).lock(&["k"]), words);
+        s.aborts(c.pessimistic("k").lock(&["k", bad]), words);
+
+        // Other requests of the transaction have taken locks, and its client releases all keys at once.
+        s.ok(t.prewrite_async(&[put("l", "1"), put("m", "1")], &[]));
+        assert_eq!(s.idle(t.secondaries(&["l", "l"])).locks.len(), 2);
+        assert_eq!(s.idle(t.secondaries(&["l", bad])), CheckSecondaryLocksResponse::default());
+        s.idle(ResolveLockRequest { keys: keys(&[bad]), ..t.resolve(0) });
+        s.ok(ResolveLockRequest { keys: keys(&["m", bad]), ..t.resolve(0) });
+        s.ok(t.rollback(&["k", "l", bad]));
+        let t = c.pessimistic("k");
+        s.ok(t.lock(&["k"]));
+        s.ok(t.unlock(&["k", bad]));
+    }
+    holds_nothing(&c, &s);
+}
+
+#[test]
+fn a_lock_is_resolved_although_its_primary_was_committed_too_early() {
+    let (c, s) = Stores::one();
+    let (t, early, least) = (c.begin("p"), c.ts(), c.ts());
+    s.ok(t.prewrite(&[put("p", "1")]));
+    s.ok(PrewriteRequest { min_commit_ts: least, ..t.prewrite(&[put("s", "1")]) });
+    s.ok(t.commit(&["p"], early));
+    s.ok(t.resolve(early));
+    assert_eq!((s.locked(), s.records("s")), (String::new(), vec![(Op::Put, least)]));
+}

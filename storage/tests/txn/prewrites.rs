@@ -301,3 +301,34 @@ fn a_leader_commits_in_the_last_second_that_timestamps_have() {
     }
     assert_eq!(s.value("a", c.ts()), "2");
 }
+
+#[test]
+fn a_checked_key_is_locked_where_the_commit_depends_on_it_and_nowhere_else() {
+    let (c, s) = Stores::one();
+    let check = |key| op(Op::CheckNotExists, key);
+    let locked_by = |t: &Txn, request: PrewriteRequest| {
+        s.ok(request);
+        let locked = s.locked();
+        s.ok(t.resolve(0));
+        locked
+    };
+    let t = c.begin("a");
+    assert_eq!(locked_by(&t, t.prewrite_async(&[put("a", "1"), check("b")], &["b"])), "a b");
+    let t = c.begin("a");
+    assert_eq!(locked_by(&t, t.prewrite(&[check("a")])), "a");
+    // `tikv-client` repeats a request without its list of secondaries.
+    let t = c.begin("a");
+    let repeated = PrewriteRequest { txn_size: MAX, ..t.prewrite_async(&[check("b")], &[]) };
+    assert_eq!(locked_by(&t, repeated), "b");
+
+    // client-go commits no checked key, also where it repeats a request or writes nothing.
+    let of_go = |t: &Txn, mutations: &[Mutation]| PrewriteRequest {
+        min_commit_ts: t.start + 1,
+        txn_size: MAX,
+        ..t.prewrite_async(mutations, &[])
+    };
+    let t = c.begin("a");
+    assert_eq!(locked_by(&t, of_go(&t, &[put("a", "1"), check("b")])), "a");
+    let t = c.begin("a");
+    assert_eq!(locked_by(&t, of_go(&t, &[check("a"), check("b")])), "");
+}

@@ -5,6 +5,7 @@
 //! | all a prewritten lock of the transaction | these locks | none |
 //! | one its commit | that timestamp | none |
 //! | one its pessimistic lock, its rollback, or nothing of it | no locks, and no timestamp | a protected rollback on that key, so that the answer stays true |
+//! | one that no transaction can lock, such as a key that is too long | no locks, and no timestamp | none |
 
 use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::{CheckSecondaryLocksRequest, CheckSecondaryLocksResponse};
@@ -21,7 +22,11 @@ pub(crate) async fn check_secondary_locks(
     let target = storage.target(request.context.as_ref())?;
     let start_ts = storage.checked(target.region, request.start_version).await?;
     storage.txn().memory.raise(start_ts);
-    let keys = Key::sorted(&target, &request.keys)?;
+    // A key that is listed twice stays so, because clients compare the numbers of keys and locks.
+    let mut keys: Vec<Key> =
+        request.keys.iter().filter_map(|key| Key::new(&target, key).ok()).collect();
+    keys.sort_unstable();
+    let are_lockable = keys.len() == request.keys.len();
     let checked = storage.execute(target, keys, Needs::default(), move |mut work| {
         let mut locks = Vec::new();
         for key in work.keys {
@@ -35,6 +40,9 @@ pub(crate) async fn check_secondary_locks(
                     return Ok(CheckSecondaryLocksResponse { commit_ts, ..Default::default() });
                 }
             }
+        }
+        if !are_lockable {
+            locks.clear();
         }
         Ok(CheckSecondaryLocksResponse { locks, ..Default::default() })
     });

@@ -36,7 +36,7 @@ pub(crate) async fn pessimistic_rollback(
     if request.keys.is_empty() {
         storage.settle_region(target, is_released, release).await?;
     } else {
-        storage.settle(target, &Key::sorted(&target, &request.keys)?, &Arc::new(release)).await?;
+        storage.settle(target, &Key::lockable(&target, &request.keys), &Arc::new(release)).await?;
     }
     Ok(PessimisticRollbackResponse::default())
 }

@@ -11,8 +11,12 @@
 //! | a value, and is to have none | `already_exist` | the same | the same |
 //! | this transaction's commit | success with its timestamp, and nothing is written | the same | the same |
 //!
+//! `CheckNotExists` leaves no lock, unless the commit depends on one there: see [`Prewrite::locks_checked_key`].
+//!
 //! With `use_async_commit` the locks get a `min_commit_ts` above every read so far. With `try_one_pc` the keys
 //! are committed at that timestamp at once. Where it is above `max_commit_ts`, they get ordinary locks.
+
+use std::collections::HashSet;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
@@ -140,6 +144,9 @@ impl Prewrite {
         if request.try_one_pc && sorted.binary_search(&&primary).is_err() {
             return Err(refused("its primary is not among its keys"));
         }
+        // Whoever resolves the primary's lock must be able to ask for each of these.
+        request.secondaries.iter().try_for_each(|key| Key::check(target, key))?;
+        let locks_checked_key = Prewrite::locks_checked_key(&request);
         let check = |at: usize| {
             let action = request
                 .pessimistic_actions
@@ -156,6 +163,11 @@ impl Prewrite {
         let changes = request.mutations.into_iter().enumerate();
         let changes = changes.map(|(at, mutation)| Change::of(mutation, check(at)));
         let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+        for (key, change) in keys.iter().zip(&mut changes) {
+            if change.kind.is_none() && locks_checked_key(&key.plain) {
+                change.kind = Some(LockKind::Lock);
+            }
+        }
         for constraint in request.for_update_ts_constraints {
             let change = changes.get_mut(constraint.index as usize);
             let change =
@@ -184,6 +196,28 @@ impl Prewrite {
             assertions,
         };
         Ok((keys, prewrite))
+    }
+
+    /// Returns which keys of a request get a lock although they are only checked.
+    ///
+    /// A transaction whose primary or listed secondary has no lock is rolled back, also after it was acknowledged.
+    /// `tikv-client` and its forks treat checked keys like all others (client-rust#315). client-go neither lists nor
+    /// commits them, so a lock there would stay until it expires.
+    fn locks_checked_key(request: &PrewriteRequest) -> impl Fn(&Bytes) -> bool + use<> {
+        let is_check = |mutation: &Mutation| mutation.op == i32::from(Op::CheckNotExists);
+        // client-go always sets it, and `tikv-client` never does.
+        let has_min_commit_ts = request.min_commit_ts != 0;
+        // `tikv-client` drops the list when it repeats a request without the primary after a region error.
+        let locks_all = !has_min_commit_ts && request.txn_size == u64::MAX;
+        let mut needed = HashSet::new();
+        if request.mutations.iter().any(is_check) {
+            needed.extend(request.secondaries.iter().cloned());
+            // client-go has a checked primary only in a transaction that writes nothing.
+            if !(has_min_commit_ts && needed.is_empty() && request.mutations.iter().all(is_check)) {
+                needed.insert(request.primary_lock.clone());
+            }
+        }
+        move |key| locks_all || needed.contains(key)
     }
 
     fn decide(self, work: Work<'_>) -> Result<PrewriteResponse, StorageError> {

@@ -57,7 +57,7 @@ pub(crate) async fn resolve_lock(
             .settle_region(target, move |lock: &Lock| known.contains_key(&lock.start_ts), settle)
             .await?;
     } else {
-        storage.settle(target, &Key::sorted(&target, &request.keys)?, &Arc::new(settle)).await?;
+        storage.settle(target, &Key::lockable(&target, &request.keys), &Arc::new(settle)).await?;
     }
     Ok(ResolveLockResponse::default())
 }
@@ -65,6 +65,10 @@ pub(crate) async fn resolve_lock(
 fn resolve(work: &mut Work<'_>, key: &Key, outcomes: &Outcomes) -> Result<(), StorageError> {
     let Some(lock) = work.reader.lock(key)? else { return Ok(()) };
     match outcomes.get(&lock.start_ts) {
+        // The primary was committed below what this lock allows. To refuse would keep the lock for ever.
+        Some(Some(commit_ts)) if lock.primary != key.plain => {
+            commit_key(work, key, lock.start_ts, lock.min_commit_ts.max(*commit_ts))
+        }
         Some(Some(commit_ts)) => commit_key(work, key, lock.start_ts, *commit_ts),
         Some(None) if lock.is_pessimistic() => roll_back(work, key, lock.start_ts, false).map(drop),
         Some(None) => must_roll_back(work, key, lock.start_ts),

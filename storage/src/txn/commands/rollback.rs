@@ -27,7 +27,7 @@ pub(crate) async fn batch_rollback(
 ) -> Result<BatchRollbackResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let start_ts = storage.checked(target.region, request.start_version).await?;
-    let mut keys = Key::sorted(&target, &request.keys)?;
+    let mut keys = Key::lockable(&target, &request.keys);
     if let Some(primary) = storage.primary_of(target, start_ts, &keys).await? {
         move_to_front(&mut keys, &primary);
     }
