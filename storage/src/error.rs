@@ -3,6 +3,19 @@
 //! Every failure is a [`StorageError`], and becomes an answer in one place. A failure that concerns
 //! the region becomes a region error, which clients act on. A fault of the request itself becomes a
 //! message for the user.
+//!
+//! An error goes where every client looks for one:
+//!
+//! | response | who ignores its `error` | so a failure is |
+//! |---|---|---|
+//! | `KvCheckSecondaryLocks` | client-go, which takes the empty rest for "rolled back" | a final region error |
+//! | `RawChecksum` | client-go, which takes it for an empty region | a final region error |
+//! | `KvScan`, `KvBatchGet` | `tikv-client` and client-java | also in a pair |
+//! | raw scans and `RawBatchGet` | it has none, and clients take a pair with an error for data | a status |
+//! | `KVPessimisticRollback`, `KvResolveLock` | client-go, where it cleans up in the background | in `error`: the locks stay, and nothing is concluded |
+//!
+//! A store that cannot read its data never says so in a key error. Clients take one for the verdict on a
+//! transaction, although an earlier attempt of the request may have committed it.
 
 use esker_engine::EngineError;
 use esker_model::RegionId;
@@ -92,6 +105,8 @@ enum Refusal {
     Key(Box<KeyError>),
     /// For the user: in the response if it has a place for a text, otherwise a status.
     Said(Status),
+    /// For the user: the store cannot read its data. This says nothing about a transaction.
+    Fault(Status),
     /// For the user, always a status, because the client must not interpret a response.
     Status(Status),
 }
@@ -119,8 +134,8 @@ impl Refusal {
                 let (store, region) = (storage.shared.store.store_id(), RegionId(0));
                 Refusal::Region(Box::new(RequestError::Stopped { store, region }.to_proto()))
             }
-            StorageError::Engine(error) => Refusal::Said(Status::data_loss(error.to_string())),
-            StorageError::Damaged(what) => Refusal::Said(Status::data_loss(what)),
+            StorageError::Engine(error) => Refusal::Fault(Status::data_loss(error.to_string())),
+            StorageError::Damaged(what) => Refusal::Fault(Status::data_loss(what)),
         }
     }
 }
@@ -136,6 +151,14 @@ pub(crate) trait Refusable: Default {
     /// keys have a place for an error in each pair, but published clients take that error for data.
     fn set_text(&mut self, said: Status) -> Result<(), Status> {
         Err(said)
+    }
+
+    /// Puts a failure of the store into the response.
+    ///
+    /// # Errors
+    /// As above.
+    fn set_fault(&mut self, fault: Status) -> Result<(), Status> {
+        self.set_text(fault)
     }
 
     /// Puts the error of a transaction into the response, or else its text.
@@ -160,6 +183,11 @@ macro_rules! refusable {
 
             fn set_text(&mut self, said: Status) -> Result<(), Status> {
                 self.set_key_error(Box::new(abort(said.message().to_owned())))
+            }
+
+            fn set_fault(&mut self, fault: Status) -> Result<(), Status> {
+                self.set_region_error(final_region_error(&fault));
+                Ok(())
             }
 
             fn set_key_error(&mut self, error: Box<KeyError>) -> Result<(), Status> {
@@ -196,7 +224,6 @@ refusable! {
         RawDeleteRangeResponse,
         RawGetKeyTtlResponse,
         RawCasResponse,
-        RawChecksumResponse,
         DeleteRangeResponse,
         UnsafeDestroyRangeResponse,
         MvccGetByKeyResponse,
@@ -222,13 +249,45 @@ refusable! {
         GcResponse => |response, error| response.error = Some(error),
         CheckTxnStatusResponse => |response, error| response.error = Some(error),
         TxnHeartBeatResponse => |response, error| response.error = Some(error),
-        CheckSecondaryLocksResponse => |response, error| response.error = Some(error),
         PrewriteResponse => |response, error| response.errors.push(*error),
         PessimisticLockResponse => |response, error| response.errors.push(*error),
         PessimisticRollbackResponse => |response, error| response.errors.push(*error),
         // Some clients look at the pairs alone, and would take none for an empty range (tikv#9069).
         BatchGetResponse => |response, error| (response.pairs, response.error) = both(error),
         ScanResponse => |response, error| (response.pairs, response.error) = both(error),
+    }
+}
+
+impl Refusable for CheckSecondaryLocksResponse {
+    fn set_region_error(&mut self, error: errorpb::Error) {
+        self.region_error = Some(error.into());
+    }
+
+    fn set_text(&mut self, said: Status) -> Result<(), Status> {
+        self.set_region_error(final_region_error(&said));
+        Ok(())
+    }
+}
+
+impl Refusable for RawChecksumResponse {
+    fn set_region_error(&mut self, error: errorpb::Error) {
+        self.region_error = Some(error.into());
+    }
+
+    fn set_text(&mut self, said: Status) -> Result<(), Status> {
+        self.set_region_error(final_region_error(&said));
+        self.error = said.message().to_owned();
+        Ok(())
+    }
+}
+
+/// A region error that clients show to their callers and do not repeat. `RaftEntryTooLarge` is the only kind that
+/// all of them treat so.
+fn final_region_error(said: &Status) -> errorpb::Error {
+    errorpb::Error {
+        message: said.message().to_owned(),
+        raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
+        ..Default::default()
     }
 }
 
@@ -252,6 +311,7 @@ pub(crate) fn told<R: Refusable>(
         Refusal::Region(error) => response.set_region_error(*error),
         Refusal::Key(error) => response.set_key_error(error)?,
         Refusal::Said(status) => response.set_text(status)?,
+        Refusal::Fault(status) => response.set_fault(status)?,
         Refusal::Status(status) => return Err(status),
     }
     Ok(response)
@@ -279,7 +339,7 @@ impl Storage {
         match Refusal::of(self, error) {
             Refusal::Region(error) => *error,
             Refusal::Key(error) => errorpb::Error { message: error.abort, ..Default::default() },
-            Refusal::Said(status) | Refusal::Status(status) => {
+            Refusal::Said(status) | Refusal::Fault(status) | Refusal::Status(status) => {
                 errorpb::Error { message: status.message().to_owned(), ..Default::default() }
             }
         }

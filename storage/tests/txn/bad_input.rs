@@ -92,7 +92,7 @@ fn timestamps_of_zero_and_of_the_future_are_refused() {
         s.aborts(t.rollback(&["k"]), words);
         s.aborts(t.cleanup("k", 0), words);
         s.aborts(t.status(c.ts()), words);
-        s.aborts(t.secondaries(&["k"]), words);
+        assert!(s.refuses(t.secondaries(&["k"])).message.contains(words));
         s.aborts(ResolveLockRequest { keys: keys(&["k"]), ..t.resolve(0) }, words);
         s.fails(t.commit(&["k"], c.ts()), "abort");
         s.fails(t.beat(TTL), "txn_not_found");

@@ -229,14 +229,20 @@ impl Stores {
     /// Writes the lock of a key again after `end` has removed it. No request brings that about.
     pub fn with_lock_back<T>(&self, key: &str, end: impl FnOnce() -> T) -> T {
         let (leader, key) = (self.at(key), memcomparable::encode(key.as_bytes()));
-        let storage = self.storage(leader.store);
-        let store = storage.store();
-        let lock = store.engine().snapshot().get_with(Cf::Lock, &key, Bytes::copy_from_slice);
+        let view = self.storage(leader.store).store().engine().snapshot();
+        let lock = view.get_with(Cf::Lock, &key, Bytes::copy_from_slice);
         let (value, ended) = (lock.unwrap().expect("it is locked"), end());
-        let back = esker_raftstore::Mutation::Put { cf: Cf::Lock, key, value };
-        let context = RequestContext { epoch: leader.region.epoch, ..RequestContext::default() };
-        self.run(async { store.write(leader.region.id, context, vec![back]).await }).unwrap();
+        self.plant(&leader, Cf::Lock, key, value);
         ended
+    }
+
+    /// Stores a record as it is.
+    pub fn plant(&self, leader: &At, cf: Cf, key: Bytes, value: Bytes) {
+        let (storage, put) =
+            (self.storage(leader.store), esker_raftstore::Mutation::Put { cf, key, value });
+        let context = RequestContext { epoch: leader.region.epoch, ..RequestContext::default() };
+        self.run(async { storage.store().write(leader.region.id, context, vec![put]).await })
+            .unwrap();
     }
 
     fn replica(&self, store: u64, key: &str) -> Option<At> {

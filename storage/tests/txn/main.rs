@@ -7,6 +7,7 @@ mod bad_input;
 mod bugs;
 mod collection;
 mod endings;
+mod faults;
 mod harness;
 mod kills;
 mod locking;

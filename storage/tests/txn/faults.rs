@@ -1,0 +1,43 @@
+//! A store that cannot read its data says so where every client looks.
+
+use esker_model::memcomparable;
+use esker_rpc::service::{Caller, Procedure, StoreService};
+
+use crate::harness::*;
+
+#[test]
+fn an_unreadable_lock_is_a_final_region_error_and_no_verdict_on_its_transaction() {
+    let (c, s) = Stores::one();
+    let t = c.begin("k");
+    c.plant(&s, Cf::Lock, memcomparable::encode(b"k"), bytes("no lock"));
+    let errors = [
+        s.refuses(t.secondaries(&["k"])),
+        s.refuses(t.status(c.ts())),
+        s.refuses(t.one_phase(&[put("k", "1")])),
+        s.refuses(t.commit(&["k"], c.ts())),
+        s.refuses(t.rollback(&["k"])),
+        s.refuses(t.at(t.start).unlock(&["k"])),
+        s.refuses(t.resolve(0)),
+        s.refuses(get("k", c.ts())),
+        s.refuses(scan(c.ts())),
+    ];
+    for error in errors {
+        assert!(error.message.contains("malformed"), "{error:?}");
+        assert!(error.raft_entry_too_large.is_some(), "{error:?}");
+    }
+}
+
+#[test]
+fn a_checksum_over_an_unreadable_value_is_a_final_region_error() {
+    let (c, s) = Stores::one();
+    c.plant(&s, Cf::Default, bytes("k"), Bytes::from_static(b"\x7fno value"));
+    let request = RawChecksumRequest {
+        context: Some(s.context.clone()),
+        ranges: vec![KeyRange::default()],
+        ..Default::default()
+    };
+    let answered = c.run(async { c.storage(1).handle(request.into(), Caller::default()).await });
+    let response = RawChecksumRequest::response(answered.unwrap().reply).unwrap();
+    let error = response.region_error.expect("client-go reads nothing else");
+    assert!(error.raft_entry_too_large.is_some() && error.message == response.error, "{error:?}");
+}
