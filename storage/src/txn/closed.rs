@@ -13,16 +13,15 @@
 
 mod announced;
 mod heard;
+mod safe_ts;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_engine::Cf;
 use esker_model::{KeyRange, LogIndex, PeerId, RegionId, StoreId, Timestamp};
 use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
-use esker_raftstore::state::bounds;
 use esker_raftstore::{LeaderWatch, ReadDelegate, RequestError};
 use esker_rpc::proto::kvrpcpb::*;
 use futures_util::future::join_all;
@@ -31,9 +30,8 @@ use tokio::time::{sleep, timeout};
 
 use self::announced::Announced;
 use self::heard::Heard;
-use super::key;
+pub(crate) use self::safe_ts::store_safe_ts;
 use super::memory::Span;
-use super::record::Lock;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
@@ -52,6 +50,7 @@ pub(super) struct Closed {
     announced: Mutex<Announced>,
     /// By the store that closed it, which may be this one.
     heard: RwLock<HashMap<StoreId, Heard>>,
+    safe_ts: safe_ts::Cache,
 }
 
 impl Closed {
@@ -186,50 +185,4 @@ pub(crate) async fn closed_timestamps(
         .announced
         .lock()
         .since(Timestamp(request.known_ts), StoreId(request.store_id)))
-}
-
-/// `GetStoreSafeTS`: a timestamp at which all replicas here of a range can be read, without meeting a lock. It is 0
-/// where there is none.
-pub(crate) async fn store_safe_ts(
-    storage: &Storage,
-    request: StoreSafeTsRequest,
-) -> Result<StoreSafeTsResponse, StorageError> {
-    storage.txn().set_used();
-    let asked = request.key_range.unwrap_or_default();
-    let Some(range) = key::range(&asked.start_key, &asked.end_key) else {
-        return Ok(Default::default());
-    };
-    let here = storage.clone();
-    let least = move || {
-        let (store, mut replicas) = (here.store(), Vec::new());
-        store.delegates().for_each(|replica| {
-            let region = replica.descriptor();
-            if region.is_initialized()
-                && region.range.overlaps(&range)
-                && !region.has_witness_on(store.store_id())
-            {
-                replicas.push(replica.clone());
-            }
-        });
-        let mut least = replicas
-            .iter()
-            .map(|replica| here.txn().closed.of(replica).0)
-            .min()
-            .unwrap_or_default();
-        let (start, end) = bounds(&range);
-        let mut locks = store.engine().snapshot().iter(Cf::Lock, start, end);
-        locks.seek_to_first();
-        while least != Timestamp::ZERO && locks.valid()? {
-            let lock = Lock::decode(locks.key(), locks.value())?;
-            if lock.changes_data() {
-                least = least.min(lock.start_ts.previous());
-            }
-            locks.next();
-        }
-        Ok(least.0)
-    };
-    Ok(StoreSafeTsResponse {
-        safe_ts: storage.survey(RegionId(0), least).await?,
-        region_error: None,
-    })
 }

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use esker_rpc::service::{Caller, Procedure, StoreService};
+use futures_util::FutureExt;
+
 use crate::harness::*;
 
 /// The timestamp up to which the replica says that it is ready, when it is not for this one.
@@ -179,4 +182,33 @@ fn the_safe_timestamp_of_a_store_is_the_least_of_a_range_and_below_its_locks() {
     c.close(&[2, 3]);
     assert!((first..second).contains(&safe_ts("c", "")) && safe_ts("m", "") > second);
     assert_eq!(safe_ts("", ""), t.start - 1);
+}
+
+#[test]
+fn the_safe_timestamp_of_a_store_with_many_locks_or_tombstones_comes_at_once_and_advances() {
+    for are_committed in [false, true] {
+        let (c, s) = Stores::one();
+        let names: Vec<String> = (0..5_000).map(|number| format!("k{number:04}")).collect();
+        let t = c.begin(&names[0]);
+        s.ok(t.prewrite(&names.iter().map(|key| put(key, "")).collect::<Vec<_>>()));
+        if are_committed {
+            s.ok(t.resolve(c.ts()));
+        }
+        c.close(&[1]);
+        let first = s.safe_ts();
+        assert_eq!(first == t.start - 1, !are_committed);
+
+        // A survey would take another thread.
+        let at_once = c.run(async {
+            let request = StoreSafeTsRequest::default().into();
+            c.storage(1).handle(request, Caller::default()).now_or_never()
+        });
+        let response = StoreSafeTsRequest::response(at_once.expect("no survey").unwrap().reply);
+        assert_eq!(response.unwrap().safe_ts, first);
+
+        s.ok(t.resolve(0));
+        let now = c.ts();
+        c.close(&[1]);
+        c.until("it advances", || s.safe_ts() > now);
+    }
 }

@@ -1,0 +1,135 @@
+//! `GetStoreSafeTS`: a timestamp at which all replicas here of a range can be read, without meeting a lock. It is 0
+//! where there is none.
+//!
+//! Every Go client polls every store for it, so a request does bounded work. Where the exact value would take more,
+//! the response is that of the last survey of the whole store. An older or lower safe timestamp is still safe.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_engine::{Cf, EngineError};
+use esker_model::{KeyRange, RegionId, Timestamp};
+use esker_raftstore::state::bounds;
+use esker_rpc::proto::kvrpcpb::{StoreSafeTsRequest, StoreSafeTsResponse};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::ROUND;
+use crate::txn::key;
+use crate::txn::record::Lock;
+use crate::{Storage, StorageError};
+
+/// The replicas, and the locks, that a request looks at by itself.
+const MAX_INLINE_ITEMS: usize = 256;
+
+/// A request waits for a new survey if the last one is older: nobody has polled for a while.
+const MAX_SURVEY_AGE: Duration = Duration::from_secs(10);
+
+/// The last survey of the whole store.
+#[derive(Default)]
+pub(super) struct Cache {
+    last: Mutex<Option<(Timestamp, Instant)>>,
+    /// Held during a survey.
+    surveying: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Cache {
+    fn younger_than(&self, age: Duration) -> Option<Timestamp> {
+        self.last.lock().filter(|(_, at)| at.elapsed() < age).map(|(ts, _)| ts)
+    }
+}
+
+pub(crate) async fn store_safe_ts(
+    storage: &Storage,
+    request: StoreSafeTsRequest,
+) -> Result<StoreSafeTsResponse, StorageError> {
+    storage.txn().set_used();
+    let asked = request.key_range.unwrap_or_default();
+    let Some(range) = key::range(&asked.start_key, &asked.end_key) else {
+        return Ok(Default::default());
+    };
+    let safe_ts = match storage.safe_ts(&range, Some(MAX_INLINE_ITEMS)) {
+        Ok(Some(exact)) => exact,
+        Ok(None) | Err(StorageError::Engine(EngineError::TooManyDeleted)) => {
+            storage.surveyed_safe_ts().await?
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(StoreSafeTsResponse { safe_ts: safe_ts.0, region_error: None })
+}
+
+impl Storage {
+    /// The safe timestamp of a range; `None` if there are more replicas or locks than `limit`. With a limit it also
+    /// fails rather than pass many deleted locks.
+    fn safe_ts(
+        &self,
+        range: &KeyRange,
+        limit: Option<usize>,
+    ) -> Result<Option<Timestamp>, StorageError> {
+        let (store, mut replicas) = (self.store(), Vec::new());
+        let is_over_limit = |count: usize| limit.is_some_and(|limit| count > limit);
+        if is_over_limit(store.delegates().count()) {
+            return Ok(None);
+        }
+        store.delegates().for_each(|replica| {
+            let region = replica.descriptor();
+            if region.is_initialized()
+                && region.range.overlaps(range)
+                && !region.has_witness_on(store.store_id())
+            {
+                replicas.push(replica.clone());
+            }
+        });
+        let closed = replicas.iter().map(|replica| self.txn().closed.of(replica).0);
+        let (mut least, mut count) = (closed.min().unwrap_or_default(), 0);
+        let ((start, end), view) = (bounds(range), store.engine().snapshot());
+        let mut locks = match limit {
+            Some(_) => view.iter_briefly(Cf::Lock, start, end),
+            None => view.iter(Cf::Lock, start, end),
+        };
+        locks.seek_to_first();
+        while least != Timestamp::ZERO && locks.valid()? {
+            count += 1;
+            if is_over_limit(count) {
+                return Ok(None);
+            }
+            let lock = Lock::decode(locks.key(), locks.value())?;
+            if lock.changes_data() {
+                least = least.min(lock.start_ts.previous());
+            }
+            locks.next();
+        }
+        Ok(Some(least))
+    }
+
+    /// The result of a recent survey. The next one begins in the background, at most once in a round.
+    async fn surveyed_safe_ts(&self) -> Result<Timestamp, StorageError> {
+        let cache = &self.txn().closed.safe_ts;
+        let Some(recent) = cache.younger_than(MAX_SURVEY_AGE) else {
+            let _surveying = cache.surveying.lock().await;
+            return match cache.younger_than(MAX_SURVEY_AGE) {
+                Some(recent) => Ok(recent),
+                None => self.survey_safe_ts().await,
+            };
+        };
+        if cache.younger_than(ROUND).is_none()
+            && let Ok(surveying) = cache.surveying.clone().try_lock_owned()
+        {
+            let storage = self.clone();
+            tokio::spawn(async move {
+                // If it keeps failing, a request runs the survey itself and reports the error.
+                let _ = storage.survey_safe_ts().await;
+                drop(surveying);
+            });
+        }
+        Ok(recent)
+    }
+
+    async fn survey_safe_ts(&self) -> Result<Timestamp, StorageError> {
+        let storage = self.clone();
+        let survey = move || storage.safe_ts(&KeyRange::all(), None);
+        let safe_ts = self.survey(RegionId(0), survey).await?.unwrap_or_default();
+        *self.txn().closed.safe_ts.last.lock() = Some((safe_ts, Instant::now()));
+        Ok(safe_ts)
+    }
+}
