@@ -122,3 +122,27 @@ fn a_deadlock_that_nobody_can_see_ends_with_its_waits() {
         waiting.fails("locked");
     }
 }
+
+#[test]
+fn a_read_for_update_of_tikv_client_keeps_its_place_when_the_holder_commits() {
+    let (c, s) = Stores::one();
+    let (s, (waiters, mut holder)) = (s.of_version_0_4(), contenders(&c));
+    let read = |t: &Txn| PessimisticLockRequest { return_values: true, ..t.wait_for("k") };
+    let (first, mut last_commit) = (holder.clone(), 0);
+    let queue = waiters.each_ref().map(|t| (t, s.queue(read(t))));
+    for (number, (t, request)) in queue.into_iter().enumerate() {
+        let commit = s.ok(holder.one_phase(&[put("k", &number.to_string())])).one_pc_commit_ts;
+        assert!(commit > last_commit);
+        assert_eq!(request.ok().values, [number.to_string()]);
+        (holder, last_commit) = (t.clone(), commit);
+    }
+    // The timestamp that the client knows releases the lock.
+    s.ok(holder.unlock(&["k"]));
+    assert_eq!(s.locked(), "");
+
+    // A lock without a read may protect a value from the snapshot. And a late copy gets no lock.
+    s.fails(holder.lock(&["k"]), "conflict");
+    s.aborts(read(&first), "has ended");
+    c.world.pass_ms(TTL + 1);
+    s.fails(read(&holder), "conflict");
+}

@@ -13,6 +13,10 @@
 //! | no value, with `lock_only_if_exists` | success without a lock |
 //!
 //! The rollbacks of others are no conflict. So a request that waited for a transaction which failed gets the lock.
+//!
+//! A waiter whose holder commits has a `conflict`. Its client should ask again with a later `for_update_ts`, and
+//! then keeps its place. `tikv-client` fails the transaction instead, whose next run is the youngest in the queue, so
+//! one client could keep the key to itself. For its `get_for_update` the store takes the later timestamp.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +26,8 @@ use esker_model::Timestamp;
 use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::{Claim, MAX_ANSWER_BYTES, Room, SMALL_VALUE_BYTES};
-use esker_rpc::service::Caller;
+use esker_rpc::room::{Claim, ConnectionRoom, MAX_ANSWER_BYTES, Room, SMALL_VALUE_BYTES};
+use esker_rpc::service::{Caller, ScanHabit};
 use tokio::time::Instant;
 
 use crate::target::Target;
@@ -40,8 +44,14 @@ use crate::{Storage, StorageError};
 /// holder is alive, and asks again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
+#[derive(Clone)]
 struct Locking {
     lock: Lock,
+    /// The keys are checked and read as of this: `for_update_ts`, or a later timestamp that the store has taken. The
+    /// lock keeps the client's, by which it is released.
+    read_ts: Timestamp,
+    /// Whether the store takes a later timestamp after a conflict.
+    retries_conflicts: bool,
     /// For each key.
     must_be_new: Vec<bool>,
     returns_values: bool,
@@ -61,7 +71,7 @@ struct Got {
 /// What came of one attempt.
 enum Attempt {
     Locked(Vec<Got>, Room),
-    Waits(Claim),
+    Waits,
 }
 
 pub(crate) async fn pessimistic_lock(
@@ -72,7 +82,7 @@ pub(crate) async fn pessimistic_lock(
     let target = storage.target(request.context.as_ref())?;
     storage.checked(target.region, request.start_version).await?;
     storage.checked(target.region, request.for_update_ts.max(request.min_commit_ts)).await?;
-    let (keys, locking) = Locking::of(&target, &request)?;
+    let (keys, locking) = Locking::of(&target, &request, &caller)?;
     let (locking, is_first) = (Arc::new(locking), request.is_first_lock);
     let patience = match u64::try_from(request.wait_timeout) {
         Ok(0) => MAX_WAIT,
@@ -85,8 +95,16 @@ pub(crate) async fn pessimistic_lock(
         is_first,
         storage.store().clock().wall_ms(),
     );
-    let claim = storage.claim(caller.connection);
-    match lock_or_wait(storage, target, keys.into(), &locking, (waiter, patience), claim).await {
+    match lock_or_wait(
+        storage,
+        target,
+        keys.into(),
+        &locking,
+        (waiter, patience),
+        caller.connection,
+    )
+    .await
+    {
         Ok((got, room)) => Ok((locking.response(got), room)),
         // Clients in this mode expect a result for their key.
         Err(StorageError::Key(error)) if locking.forces => {
@@ -107,7 +125,7 @@ async fn lock_or_wait(
     keys: Arc<[Key]>,
     locking: &Arc<Locking>,
     (waiter, patience): (Arc<Waiter>, Duration),
-    mut claim: Claim,
+    connection: Option<Arc<ConnectionRoom>>,
 ) -> Result<(Vec<Got>, Room), StorageError> {
     let until = Instant::now() + patience;
     let bytes = keys.len() * locking.lock.primary.len();
@@ -120,14 +138,28 @@ async fn lock_or_wait(
         });
         !is_here || storage.store().is_stopped()
     };
+    let mut locking = locking.clone();
     loop {
-        let (locking, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
+        let (asked, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
+        let claim = storage.claim(connection.clone());
         let attempt = storage.execute(target, keys.clone(), needs, move |work| {
-            locking.decide(work, queued.as_deref(), claim)
+            asked.decide(work, queued.as_deref(), claim)
         });
-        match attempt.await? {
-            Attempt::Locked(got, room) => return Ok((got, room)),
-            Attempt::Waits(unused) => claim = unused,
+        match attempt.await {
+            Ok(Attempt::Locked(got, room)) => return Ok((got, room)),
+            Ok(Attempt::Waits) => {}
+            Err(StorageError::Key(error))
+                if error.conflict.is_some() && locking.retries_conflicts =>
+            {
+                // After an earlier lock could expire, this may be a late copy of the request that took it.
+                let now = storage.fresh_timestamp(target.region).await.ok();
+                let is_on_time = |now: &Timestamp| !locking.lock.has_expired(*now);
+                let Some(read_ts) = now.filter(is_on_time) else { return Err((*error).into()) };
+                let retries_conflicts = Instant::now() < until;
+                locking = Arc::new(Locking { read_ts, retries_conflicts, ..(*locking).clone() });
+                continue;
+            }
+            Err(error) => return Err(error),
         }
         if let Woken::Deadlock(deadlock) = waiter.wait(until, has_moved).await {
             return Err(KeyError { deadlock: Some(*deadlock), ..KeyError::default() }.into());
@@ -139,6 +171,7 @@ impl Locking {
     fn of(
         target: &Target,
         request: &PessimisticLockRequest,
+        caller: &Caller,
     ) -> Result<(Vec<Key>, Locking), StorageError> {
         let forces = request.wake_up_mode() == PessimisticLockWakeUpMode::WakeUpModeForceLock;
         let is_other = |mutation: &Mutation| mutation.op != i32::from(Op::PessimisticLock);
@@ -173,6 +206,9 @@ impl Locking {
                     request.lock_ttl,
                 )
             },
+            read_ts: Timestamp(request.for_update_ts),
+            // Its caller gets the newest value, so no update is lost.
+            retries_conflicts: caller.scans != ScanHabit::Walks && request.return_values && !forces,
             must_be_new: request
                 .mutations
                 .iter()
@@ -204,7 +240,7 @@ impl Locking {
                 Some(lock) if lock.start_ts != start_ts => {
                     return match waiter.is_some_and(|waiter| waiter.join(key, Some(lock.start_ts)))
                     {
-                        true => Ok(Attempt::Waits(claim)),
+                        true => Ok(Attempt::Waits),
                         false => Err(locked(&key.plain, &lock).into()),
                     };
                 }
@@ -215,7 +251,7 @@ impl Locking {
                     waiter.is_behind_others(key) && waiter.join(key, None)
                 }) =>
                 {
-                    return Ok(Attempt::Waits(claim));
+                    return Ok(Attempt::Waits);
                 }
                 lock => own.push(lock),
             }
@@ -252,12 +288,15 @@ impl Locking {
         if own.is_none() && work.reader.is_rolled_back(key, start_ts)? {
             return Err(aborted(start_ts, key, "is rolled back").into());
         }
+        if self.read_ts > for_update_ts && work.reader.outcome(key, start_ts)? != Outcome::Open {
+            return Err(aborted(start_ts, key, "has ended").into());
+        }
         apart::check_not_raw(work.reader, key, work.now_s)?;
         let mut versions = work.reader.versions(key, Timestamp::MAX);
         // Also under its own lock: the statement would go on with a stale value (tikv#10570).
         let newer = versions
             .next_commit()?
-            .filter(|commit| commit.ts > for_update_ts && !broken!(LockSeesConflict));
+            .filter(|commit| commit.ts > self.read_ts && !broken!(LockSeesConflict));
         let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
         let reads = self.returns_values || self.tells_existence || must_be_new || newer.is_some();
         let put = if reads { versions.next_put()? } else { None };
@@ -274,7 +313,7 @@ impl Locking {
             }
         }
         if reads {
-            work.shared.memory.raise(for_update_ts);
+            work.shared.memory.raise(self.read_ts);
         }
         if let Some(put) = put {
             if must_be_new {
