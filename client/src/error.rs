@@ -146,7 +146,7 @@ pub enum ClientError {
     },
 
     /// A store refuses the request, and would refuse it again: for an empty key, a key of more than
-    /// 8 KiB, or an answer of more than 48 MiB.
+    /// 8 KiB, or an answer that exceeds the store's memory quota for answers.
     #[error("store {store} refused {call} of key {key} in region {region}: {message}")]
     Refused {
         /// The operation, such as `put`.

@@ -8,7 +8,7 @@
 //! | an answer of up to | takes room that | of which a connection may have |
 //! |---|---|---|
 //! | [`SHORT_ANSWER_BYTES`] | is for such answers alone: a quarter of all | as much as one such answer |
-//! | [`MAX_ANSWER_BYTES`] | all others share, and short ones that find none of theirs | [`CONNECTION_SHARE_BYTES`] |
+//! | the other three quarters | all others share, and short ones that find none of theirs | [`CONNECTION_SHARE_BYTES`], or one larger answer |
 //!
 //! So whoever uses up the room for large answers costs other connections no short scan. Answers that
 //! have no more than one small value take no room: [`SMALL_VALUE_BYTES`].
@@ -24,9 +24,14 @@ use esker_mutants::broken;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// The most that keys and values of one answer take in memory: the limit of a message, less room
-/// for everything around them.
-pub const MAX_ANSWER_BYTES: usize = 48 << 20;
+/// The largest answer, whatever the memory quota. Clients decode no message of 2 GiB.
+pub const MAX_ANSWER_BYTES: usize = 1 << 30;
+
+/// The largest message that a client must decode: such an answer, and what is sent with it.
+pub const MAX_RESPONSE_BYTES: usize = MAX_ANSWER_BYTES + (64 << 20);
+
+/// The most that an answer takes ahead of its need.
+const MAX_RESERVED_BYTES: usize = 48 << 20;
 
 /// A single value up to this size takes no room. The buffers of its call take as much in any case,
 /// and the number of calls is bounded.
@@ -35,19 +40,17 @@ pub const SMALL_VALUE_BYTES: usize = 8 << 10;
 /// More than a hundred pairs of a kilobyte take.
 pub const SHORT_ANSWER_BYTES: usize = 256 << 10;
 
-/// How much of the room for large answers one connection may have.
+/// How much of the room for large answers one connection may have. A larger answer takes the whole share.
 pub const CONNECTION_SHARE_BYTES: usize = 64 << 20;
 
 /// A store's room for all answers, unless an operator sets another.
 pub const DEFAULT_ANSWER_BYTES: usize = 256 << 20;
 
-/// The least that a store may have: then it has room for one answer of the largest size.
-pub const LEAST_ANSWER_BYTES: usize = MAX_ANSWER_BYTES / 3 * 4;
+/// The least that a store may have: then it has room for an answer of 48 MiB.
+pub const LEAST_ANSWER_BYTES: usize = 64 << 20;
 
 /// Requests that wait for room at the same time. A further one is refused at once.
 pub const MAX_WAITING_ANSWERS: usize = 1 << 10;
-
-const _: () = assert!(MAX_ANSWER_BYTES <= CONNECTION_SHARE_BYTES);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -79,6 +82,8 @@ impl Free {
 #[derive(Debug)]
 pub struct AnswerRoom {
     free: Free,
+    /// The size of the largest answer.
+    max_bytes: usize,
     waiting: Semaphore,
     /// How long a request waits in all.
     patience: Duration,
@@ -103,6 +108,7 @@ impl AnswerRoom {
         let short = bytes / 4;
         Arc::new(AnswerRoom {
             free: Free::new(short, bytes - short),
+            max_bytes: (bytes - short).min(MAX_ANSWER_BYTES),
             waiting: Semaphore::new(MAX_WAITING_ANSWERS),
             patience,
         })
@@ -121,7 +127,7 @@ impl Default for ConnectionRoom {
     }
 }
 
-/// What one answer takes. Both parts have as many bytes.
+/// What one answer takes. Both parts have as many bytes, up to the share of a connection.
 #[derive(Debug)]
 struct Taken {
     kind: Kind,
@@ -130,11 +136,13 @@ struct Taken {
 }
 
 impl Taken {
-    /// Takes so many bytes if there are.
-    fn now(kind: Kind, connection: &Free, store: &Free, bytes: usize) -> Option<Taken> {
-        let bytes = u32::try_from(bytes).ok()?;
-        let take = |free: &Free| Arc::clone(free.of(kind)).try_acquire_many_owned(bytes).ok();
-        Some(Taken { kind, of_connection: take(connection)?, of_store: take(store)? })
+    /// Takes what an answer that `has` so many bytes lacks of `bytes`, if there is so much.
+    fn now(kind: Kind, connection: &Free, store: &Free, has: usize, bytes: usize) -> Option<Taken> {
+        let take = |free: &Free, bytes: usize| {
+            Arc::clone(free.of(kind)).try_acquire_many_owned(bytes.try_into().ok()?).ok()
+        };
+        let of_connection = take(connection, share_of(bytes) - share_of(has))?;
+        Some(Taken { kind, of_connection, of_store: take(store, bytes - has)? })
     }
 
     /// Takes so many bytes when there are.
@@ -144,8 +152,8 @@ impl Taken {
         store: &AnswerRoom,
         bytes: usize,
     ) -> Option<Taken> {
-        let bytes = u32::try_from(bytes).ok()?;
-        let of_connection = Arc::clone(connection.of(kind)).acquire_many_owned(bytes).await.ok()?;
+        let (share, bytes) = (u32::try_from(share_of(bytes)).ok()?, u32::try_from(bytes).ok()?);
+        let of_connection = Arc::clone(connection.of(kind)).acquire_many_owned(share).await.ok()?;
         // Who waits for answers of its own connection takes no place from others.
         let _place = store.waiting.try_acquire().ok()?;
         let of_store = Arc::clone(store.free.of(kind)).acquire_many_owned(bytes).await.ok()?;
@@ -163,9 +171,15 @@ impl Taken {
 
     /// Gives back what is more than so many bytes.
     fn shrink(&mut self, bytes: usize) {
-        let surplus = self.bytes().saturating_sub(bytes);
-        drop((self.of_connection.split(surplus), self.of_store.split(surplus)));
+        for part in [&mut self.of_connection, &mut self.of_store] {
+            drop(part.split(part.num_permits().saturating_sub(bytes)));
+        }
     }
+}
+
+/// What an answer of so many bytes takes of its connection's share.
+fn share_of(bytes: usize) -> usize {
+    bytes.min(CONNECTION_SHARE_BYTES)
 }
 
 /// The room of an answer that is being made.
@@ -179,6 +193,11 @@ pub struct Claim {
 }
 
 impl Claim {
+    /// The size of the largest answer that this store can hold.
+    pub fn max_bytes(&self) -> usize {
+        self.store.max_bytes
+    }
+
     /// Whether there is room for an answer of so many bytes. Takes what is missing. To be asked
     /// before the answer becomes so large.
     #[must_use]
@@ -188,13 +207,13 @@ impl Claim {
             return true;
         }
         // If there is enough, twice what is needed now: so an answer grows in few steps.
-        let ahead = 2 * bytes;
+        let ahead = bytes + bytes.min(MAX_RESERVED_BYTES);
         let is_short = bytes <= SHORT_ANSWER_BYTES
             && self.taken.as_ref().is_none_or(|taken| taken.kind == Kind::Short);
         is_short
             && (self.take(Kind::Short, ahead.min(SHORT_ANSWER_BYTES))
                 || self.take(Kind::Short, bytes))
-            || self.take(Kind::Large, ahead.min(MAX_ANSWER_BYTES))
+            || self.take(Kind::Large, ahead.min(self.max_bytes()).max(bytes))
             || self.take(Kind::Large, bytes)
     }
 
@@ -202,8 +221,8 @@ impl Claim {
     fn take(&mut self, kind: Kind, bytes: usize) -> bool {
         let Some(connection) = &self.connection else { return true };
         let present = self.taken.as_mut().filter(|taken| taken.kind == kind);
-        let missing = bytes - present.as_ref().map_or(0, |taken| taken.bytes());
-        let Some(more) = Taken::now(kind, &connection.0, &self.store.free, missing) else {
+        let has = present.as_ref().map_or(0, |taken| taken.bytes());
+        let Some(more) = Taken::now(kind, &connection.0, &self.store.free, has, bytes) else {
             return false;
         };
         match present {
@@ -229,7 +248,8 @@ impl Claim {
         let Some(connection) = &self.connection else { return Ok(()) };
         let store = &*self.store;
         let until = *self.waits_until.get_or_insert_with(|| Instant::now() + store.patience);
-        let bytes = wanted.clamp(SHORT_ANSWER_BYTES, MAX_ANSWER_BYTES);
+        let most = MAX_RESERVED_BYTES.max(2 * reached).min(store.max_bytes);
+        let bytes = wanted.clamp(SHORT_ANSWER_BYTES, most);
         let large = Taken::soon(Kind::Large, &connection.0, store, bytes);
         let taken = async {
             if reached > SHORT_ANSWER_BYTES {
@@ -292,6 +312,9 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(1);
 
+    /// The largest answer of a store with the least room.
+    const LARGE: usize = LEAST_ANSWER_BYTES / 4 * 3;
+
     fn connection() -> Option<Arc<ConnectionRoom>> {
         Some(Arc::default())
     }
@@ -320,7 +343,7 @@ mod tests {
         assert!(other.reach(100 << 10), "it is short");
         assert!(!other.reach(SHORT_ANSWER_BYTES + 1));
         drop(unread);
-        assert!(other.reach(MAX_ANSWER_BYTES));
+        assert!(other.reach(LARGE));
         drop(other);
         assert_eq!(free(&store), DEFAULT_ANSWER_BYTES, "all was given back");
     }
@@ -334,10 +357,22 @@ mod tests {
     }
 
     #[test]
+    fn an_answer_above_the_share_of_its_connection_is_the_only_large_one_there() {
+        let (store, one) = (AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE), connection());
+        let mut claim = store.claim(one.clone());
+        assert_eq!(claim.max_bytes(), DEFAULT_ANSWER_BYTES / 4 * 3);
+        assert!(claim.reach(2 * CONNECTION_SHARE_BYTES) && !claim.reach(claim.max_bytes() + 1));
+        let _unread = claim.keep(2 * CONNECTION_SHARE_BYTES);
+        assert!(store.claim(one.clone()).reach(SHORT_ANSWER_BYTES));
+        assert!(!store.claim(one).reach(SHORT_ANSWER_BYTES + 1));
+        assert!(store.claim(connection()).reach(CONNECTION_SHARE_BYTES));
+    }
+
+    #[test]
     fn a_finished_answer_keeps_its_size_and_no_more() {
         let store = AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE);
         let connection = connection();
-        for bytes in [1, SHORT_ANSWER_BYTES, 5 << 20, MAX_ANSWER_BYTES] {
+        for bytes in [1, SHORT_ANSWER_BYTES, 5 << 20, LARGE, 4 * LARGE] {
             let mut claim = store.claim(connection.clone());
             for so_far in (0..=bytes).step_by(1 << 10).chain([bytes]) {
                 assert!(claim.reach(so_far));
@@ -354,19 +389,14 @@ mod tests {
     async fn who_waits_holds_nothing_and_is_refused_in_time() {
         let store = AnswerRoom::new(LEAST_ANSWER_BYTES, PATIENCE);
         let (mut one, mut other) = (store.claim(connection()), store.claim(connection()));
-        assert!(one.reach(MAX_ANSWER_BYTES / 2) && !other.reach(MAX_ANSWER_BYTES));
+        assert!(one.reach(LARGE / 2) && !other.reach(LARGE));
         let began = Instant::now();
-        assert_eq!(other.wait_for(MAX_ANSWER_BYTES, MAX_ANSWER_BYTES).await, Err(NoRoom));
+        assert_eq!(other.wait_for(LARGE, LARGE).await, Err(NoRoom));
         assert_eq!(began.elapsed(), PATIENCE);
-        assert_eq!(
-            other.wait_for(MAX_ANSWER_BYTES, MAX_ANSWER_BYTES).await,
-            Err(NoRoom),
-            "no second patience"
-        );
+        assert_eq!(other.wait_for(LARGE, LARGE).await, Err(NoRoom), "no second patience");
         assert_eq!(began.elapsed(), PATIENCE);
         let mut next = store.claim(connection());
-        let (waited, ()) =
-            tokio::join!(next.wait_for(MAX_ANSWER_BYTES, MAX_ANSWER_BYTES), async { drop(one) });
+        let (waited, ()) = tokio::join!(next.wait_for(LARGE, LARGE), async { drop(one) });
         assert_eq!(waited, Ok(()));
     }
 }

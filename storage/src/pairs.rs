@@ -2,7 +2,6 @@
 
 use bytes::{Bytes, BytesMut};
 use esker_rpc::proto::kvrpcpb::{KeyError, KvPair};
-use esker_rpc::room::MAX_ANSWER_BYTES;
 use prost::Message;
 
 use crate::StorageError;
@@ -11,13 +10,14 @@ use crate::reads::Turn;
 /// The first block has this size, and each further one twice that of the one before.
 const FIRST_BLOCK_BYTES: usize = 4 << 10;
 
-/// The block after one of this size is large enough for all that may follow.
+/// All blocks after one of this size are large.
 const LAST_DOUBLED_BYTES: usize = 1 << 20;
+const LARGE_BLOCK_BYTES: usize = 48 << 20;
 
 /// Pairs whose keys and values lie together in a few blocks of memory.
 ///
 /// An allocation for each key and value would cost more time than to read the pair. The memory of
-/// many small allocations would also stay with the process when they are free again. The last block
+/// many small allocations would also stay with the process when they are free again. A large block
 /// is so large that every allocator gets it from the system and gives it back. Of such a block, only
 /// what is written takes memory.
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ impl Pairs {
         if self.block.capacity() < bytes.len() {
             self.block_bytes = match self.block_bytes {
                 0 => FIRST_BLOCK_BYTES,
-                LAST_DOUBLED_BYTES.. => MAX_ANSWER_BYTES,
+                LAST_DOUBLED_BYTES.. => LARGE_BLOCK_BYTES,
                 present => 2 * present,
             };
             self.block = BytesMut::with_capacity(self.block_bytes.max(bytes.len()));

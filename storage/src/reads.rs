@@ -23,9 +23,7 @@ use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::{Manner, RegionSnapshot, RequestError};
 use esker_rpc::proto::kvrpcpb::KvPair;
-use esker_rpc::room::{
-    AnswerRoom, Claim, ConnectionRoom, DEFAULT_ANSWER_BYTES, MAX_ANSWER_BYTES, Room,
-};
+use esker_rpc::room::{AnswerRoom, Claim, ConnectionRoom, DEFAULT_ANSWER_BYTES, Room};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
@@ -72,7 +70,7 @@ const LOOK_AFTER_BYTES: usize = 64 << 10;
 pub struct ReadLimits {
     /// Threads for reads that take long. As many again are for those that have just come there.
     pub threads: usize,
-    /// Bytes of answers that clients have not taken.
+    /// Bytes of answers that clients have not taken. One answer may have three quarters of them.
     pub answer_bytes: usize,
 }
 
@@ -207,19 +205,27 @@ impl Turn {
     /// When the answer would be too large, or there is no room for it now.
     pub fn add_pair(&mut self, key: usize, value: usize) -> Result<(), StorageError> {
         self.answer += size_of::<KvPair>() + key + value;
-        if self.answer > MAX_ANSWER_BYTES {
-            // Refused as a whole. A client would take fewer pairs than it asked for to mean that
-            // there are no more.
-            return Err(StorageError::Refused(format!(
-                "the answer is larger than {} MiB; ask for fewer keys at once",
-                MAX_ANSWER_BYTES >> 20
-            )));
-        }
+        check_answer_size(&self.claim, self.answer)?;
         match self.claim.reach(self.answer) {
             true => Ok(()),
             false => Err(StorageError::NoRoom),
         }
     }
+}
+
+/// Checks that the store's memory quota can hold an answer of so many bytes at all.
+///
+/// A larger one is refused as a whole. A client would take fewer pairs than it asked for to mean that there are
+/// no more.
+pub(crate) fn check_answer_size(claim: &Claim, bytes: usize) -> Result<(), StorageError> {
+    if bytes <= claim.max_bytes() {
+        return Ok(());
+    }
+    Err(StorageError::Refused(format!(
+        "the answer is larger than {} MiB; ask for fewer keys at once, or raise the store's \
+         unread-answers-mib",
+        claim.max_bytes() >> 20
+    )))
 }
 
 /// What comes of a turn: the answer, or nothing yet.

@@ -163,7 +163,10 @@ async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_
 async fn an_answer_that_is_too_large_is_an_error_and_not_a_pair() {
     let _alone = alone().await;
     const VALUE: usize = 5 << 20;
-    let (cluster, operator) = start(1).await;
+    let config = esker::NodeConfig { unread_answers_mib: Some(64), ..Default::default() };
+    let options = esker::ClusterOptions { stores: 1, config, ..Default::default() };
+    let cluster = Cluster::start(options).await.expect("the cluster starts");
+    let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
     let config = Config::default().with_grpc_max_decoding_message_size(256 << 20);
     let endpoints = vec![cluster.placement_address().to_owned()];
     let client = RawClient::new_with_config(endpoints, config).await.expect("it connects");
@@ -185,6 +188,27 @@ async fn an_answer_that_is_too_large_is_an_error_and_not_a_pair() {
     let error = operator.kv().scan("large/", "large0", 100).await.expect_err("it is refused");
     let line = error.to_string();
     assert!(line.contains("48 MiB") && line.contains("scan") && !line.contains('\n'), "{line}");
+    cluster.stop().await;
+}
+
+/// JuiceFS lists its blocks so: with their values, and with a limit that no region reaches.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_returns_all_large_values_of_a_region_that_the_memory_quota_holds() {
+    let _alone = alone().await;
+    const BLOCK: usize = 4 << 20;
+    const BLOCKS: usize = 20;
+    let (cluster, operator) = start(1).await;
+    for number in 0..BLOCKS {
+        operator.kv().put(format!("block/{number:02}"), vec![b'v'; BLOCK]).await.expect("a put");
+    }
+    let config = Config::default().with_grpc_max_decoding_message_size(256 << 20);
+    let endpoints = vec![cluster.placement_address().to_owned()];
+    let client = RawClient::new_with_config(endpoints, config).await.expect("it connects");
+    let alone = soon(client.scan("block/".to_owned().."block0".to_owned(), 10_000)).await;
+    let sizes: Vec<_> = alone.expect("a scan").iter().map(|pair| pair.value().len()).collect();
+    assert_eq!(sizes, [BLOCK; BLOCKS]);
+    let batched = operator.kv().scan("block/", "", 10_000).await.expect("a scan");
+    assert_eq!(batched.iter().map(|(_, value)| value.len()).collect::<Vec<_>>(), sizes);
     cluster.stop().await;
 }
 

@@ -143,7 +143,7 @@ impl TxnClient {
         &self,
         walk: &mut Walk,
         up_to: Timestamp,
-        limit: u32,
+        mut limit: u32,
     ) -> Result<Option<Vec<LockInfo>>, ClientError> {
         let mut patience = Patience::new(self.kv.deadline);
         loop {
@@ -159,6 +159,10 @@ impl TxnClient {
                 match &error.locked {
                     // It is being written, and will be listed in a moment.
                     Some(lock) => patience.pause(lock).await?,
+                    // The lock of an async commit lists all its keys, and may take megabytes.
+                    None if limit > 1 && error.abort.contains("ask for fewer keys") => {
+                        limit = limit.div_ceil(8);
+                    }
                     None => return Err(failure(ScanLockRequest::CALL, &walk.cursor, *error)),
                 }
                 continue;

@@ -17,6 +17,7 @@ use esker_raftstore::{
 };
 use esker_rpc::proto::kvrpcpb::{Context, RawScanRequest, RawScanResponse};
 use esker_rpc::proto::metapb;
+use esker_rpc::room::LEAST_ANSWER_BYTES;
 use esker_rpc::service::{Answered, Caller, Reply, StoreService as _};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -112,7 +113,7 @@ impl Led {
             clock: Arc::new(SystemClock::new()),
         });
         let running = opened.expect("the store opens").start().expect("threads");
-        let limits = ReadLimits { answer_bytes: MAX_ANSWER_BYTES, ..ReadLimits::default() };
+        let limits = ReadLimits { answer_bytes: LEAST_ANSWER_BYTES, ..ReadLimits::default() };
         let storage = Storage::new(running.handle().clone(), 1, Arc::new(Nowhere), limits);
         let led = Led { running, storage };
         // The first request waits until the region has a leader.

@@ -26,10 +26,11 @@ use esker_model::Timestamp;
 use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::{Claim, ConnectionRoom, MAX_ANSWER_BYTES, Room, SMALL_VALUE_BYTES};
+use esker_rpc::room::{Claim, ConnectionRoom, Room, SMALL_VALUE_BYTES};
 use esker_rpc::service::{Caller, ScanHabit};
 use tokio::time::Instant;
 
+use crate::reads::check_answer_size;
 use crate::target::Target;
 use crate::txn::apart;
 use crate::txn::key::Key;
@@ -260,12 +261,7 @@ impl Locking {
         for ((key, own), must_be_new) in work.keys.iter().zip(own).zip(&self.must_be_new) {
             let got = self.lock_key(&mut work, key, own, *must_be_new)?;
             bytes += got.value.as_ref().map_or(0, Bytes::len);
-            if bytes > MAX_ANSWER_BYTES {
-                return Err(abort(
-                    "the values are too large for one answer: lock fewer keys at once".into(),
-                )
-                .into());
-            }
+            check_answer_size(&claim, bytes)?;
             if bytes > SMALL_VALUE_BYTES && !claim.reach(bytes) {
                 return Err(StorageError::NoRoom);
             }
