@@ -128,13 +128,14 @@ pub enum ClientError {
     /// A write may have happened, in part or as a whole, or may happen yet. To be expected when a
     /// store dies, or stops answering, while it has the request.
     ///
-    /// A read of the key does not settle it, because the write may come after the read. What
-    /// settles it is a write that is right in either case, or a compare-and-swap between values
-    /// that are written only once:
+    /// A read of the key does not settle it, because the write may come after the read.
+    /// [`TxnClient::resolve_outcome`](crate::TxnClient::resolve_outcome) settles the commit of a
+    /// transaction. What settles a raw write is a write that is right in either case, or a
+    /// compare-and-swap between values that are written only once:
     /// [`KvClient::compare_and_swap`](crate::KvClient::compare_and_swap) has an example.
     #[error(
-        "{call} of key {key} may or may not have happened ({reason}): read the key before \
-         trying again"
+        "{call} of key {key} may or may not have happened ({reason}): it can still happen after \
+         a read, so repeat it only if it is safe to apply twice"
     )]
     OutcomeUnknown {
         /// The operation, such as `put`.

@@ -2,7 +2,7 @@
 
 use esker_client::{KvClient, PlacementClient, TxnClient};
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
-use esker_rpc::proto::kvrpcpb::LockInfo;
+use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::service::{Reply, Request};
 use esker_storage::cluster::{Asked, Cluster};
@@ -39,8 +39,15 @@ impl Cluster for ClusterLink {
         })
     }
 
-    fn timestamp(&self) -> Asked<'_, Timestamp> {
-        asked(self.0.placement().tso(1))
+    fn timestamps(&self, count: u32) -> Asked<'_, Timestamp> {
+        asked(self.0.placement().tso(count))
+    }
+
+    fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> Asked<'_, CheckTxnStatusResponse> {
+        asked(async { TxnClient::new(self.0.clone()).check_txn_status(request).await })
     }
 
     fn safe_point(&self) -> Asked<'_, Timestamp> {

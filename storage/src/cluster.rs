@@ -1,7 +1,7 @@
 //! What a store needs of the rest of its cluster to answer requests.
 
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
-use esker_rpc::proto::kvrpcpb::LockInfo;
+use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::BoxFuture;
 
@@ -18,7 +18,16 @@ pub trait Cluster: Send + Sync + 'static {
     fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)>;
 
     /// A timestamp after all that were handed out before this call.
-    fn timestamp(&self) -> Asked<'_, Timestamp>;
+    fn timestamp(&self) -> Asked<'_, Timestamp> {
+        self.timestamps(1)
+    }
+
+    /// The last of `count` consecutive such timestamps.
+    fn timestamps(&self, count: u32) -> Asked<'_, Timestamp>;
+
+    /// Sends a status check to the leader of its primary key, as a client would.
+    fn check_txn_status(&self, request: CheckTxnStatusRequest)
+    -> Asked<'_, CheckTxnStatusResponse>;
 
     /// The safe point of garbage collection, no older than it was at this call.
     fn safe_point(&self) -> Asked<'_, Timestamp>;

@@ -13,7 +13,8 @@
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
 //! | `memory` | the largest timestamp that was read, and locks that are not applied yet |
-//! | `oracle` | what is known of placement's time and of its safe point |
+//! | `clock` | what is known of placement's time, and the commit wait |
+//! | `oracle` | what is known of other stores' reads and of the safe point |
 //! | `waits`, `deadlock` | requests that wait for a lock, and cycles among them |
 //! | `closed` | up to which timestamp a replica can be read without its leader |
 //! | `gc` | the removal of versions that nobody can read |
@@ -22,6 +23,7 @@
 
 pub(crate) mod apart;
 mod changes;
+mod clock;
 pub(crate) mod closed;
 pub(crate) mod commands;
 pub(crate) mod deadlock;
@@ -52,6 +54,7 @@ use crate::Storage;
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     memory: Arc<memory::MemoryLocks>,
+    clock: clock::PlacementClock,
     oracle: oracle::Oracle,
     written: recent::Written,
     waits: Arc<waits::Waits>,

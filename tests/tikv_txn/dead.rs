@@ -1,10 +1,14 @@
 //! Locks that a client left when it died. Whoever comes later finds all of its writes or none.
 
+use std::future::poll_fn;
+use std::task::Poll;
+
 use tikv_client::transaction::ResolveLocksOptions;
 use tikv_client::{Backoff, Error, RetryOptions, Timestamp, TimestampExt, TransactionClient};
 
 use crate::{
     Layout, Mode, NO_LIMIT, Setting, key, keys, locks, now, pairs, read, refusal, snapshot,
+    until_unlocked,
 };
 
 /// A client writes `dead` under these keys, of which the first is the primary, and dies as soon as
@@ -28,10 +32,14 @@ async fn commit_and_die(
         }
         txn.commit().await.map(|at| at.expect("something was written")).map_err(Box::new)
     };
-    // The client leaves the rest of a commit to a task, which this runtime never gets to.
+    die_after(life).await.map_err(|error| *error)
+}
+
+/// The client leaves the rest of a commit to a task, which this runtime never gets to.
+async fn die_after<T: Send + 'static>(life: impl Future<Output = T> + Send + 'static) -> T {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
     let died = tokio::task::spawn_blocking(move || runtime().expect("a runtime").block_on(life));
-    died.await.expect("the client lives until its commit returns").map_err(|error| *error)
+    died.await.expect("the client lives until its commit returns")
 }
 
 async fn locked(client: &TransactionClient) -> Vec<Vec<u8>> {
@@ -75,6 +83,94 @@ async fn a_reader_finishes_or_undoes_the_commit_of_a_dead_client() {
         assert_eq!(locks(&client).await, []);
     };
     tokio::join!(story(Layout::Plain), story(Layout::Keyspace));
+    setting.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_is_inserted_and_deleted_costs_its_transaction_nothing() {
+    let setting = Setting::start(100, 10).await;
+    for layout in Layout::ALL {
+        let client = setting.client(layout).await;
+        // The first key is the primary. Key 1 or 11 is only checked, alone or beside others in its region.
+        let orders = [&[0, 1][..], &[0, 11], &[1, 2, 20], &[11, 2, 20], &[1]];
+        for (mode, numbers) in Mode::all().flat_map(|mode| orders.map(|order| (mode, order))) {
+            let (placement, case) =
+                (setting.cluster.placement_address().to_owned(), format!("{mode:?} {numbers:?}"));
+            let (is_checked, value) = (|number: &usize| number % 10 == 1, case.clone());
+            let life = async move {
+                let mut txn = mode.begin(&layout.client(&placement).await).await;
+                for number in numbers {
+                    if is_checked(number) {
+                        txn.insert(key(*number), "gone").await.expect("an insert");
+                        txn.delete(key(*number)).await.expect("a delete");
+                    } else {
+                        txn.put(key(*number), value.clone()).await.expect("a put");
+                    }
+                }
+                txn.commit().await.expect(&value);
+            };
+            die_after(life).await;
+            clean_up(&client).await;
+            let wanted = numbers.iter().map(|number| if is_checked(number) { "-" } else { &case });
+            assert_eq!(read(&client, numbers).await, wanted.collect::<Vec<_>>());
+        }
+    }
+    setting.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_with_a_key_that_is_too_long_leaves_no_lock() {
+    let setting = Setting::start(100, 10).await;
+    let client = setting.client(Layout::Plain).await;
+    for mode in [Mode::OPTIMISTIC, Mode::ASYNC] {
+        let mut txn = mode.begin(&client).await;
+        txn.put(key(0), "new").await.expect("a put");
+        txn.put([key(50), vec![b'x'; 9_000]].concat(), "new").await.expect("a put");
+        assert!(refusal(txn.commit().await).abort.contains("longer than"));
+        assert_eq!(locks(&client).await, []);
+        txn.rollback().await.expect("a rollback");
+    }
+    setting.stop().await;
+}
+
+/// The caller gives up on its commit at ever later moments, and calls `rollback`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_after_a_commit_with_an_unknown_outcome_tears_nothing() {
+    let setting = Setting::start(100, 10).await;
+    let client = setting.client(Layout::Plain).await;
+    let numbers = [0, 10, 20];
+    for mode in [Mode::OPTIMISTIC, Mode::ASYNC] {
+        for wakeups in 1.. {
+            mode.write(&client, &numbers, "old").await;
+            until_unlocked(&client).await;
+            let mut txn = mode.begin(&client).await;
+            for number in numbers {
+                txn.put(key(number), "new").await.expect("a put");
+            }
+            let (mut commit, mut left) = (Box::pin(txn.commit()), wakeups);
+            let ended = poll_fn(|context| {
+                if left == 0 {
+                    return Poll::Ready(None);
+                }
+                left -= 1;
+                commit.as_mut().poll(context).map(Some)
+            });
+            if let Some(ended) = ended.await {
+                ended.expect("a commit");
+                break;
+            }
+            drop(commit);
+            let value = match txn.rollback().await {
+                Ok(()) => "old",
+                refused => {
+                    assert!(refusal(refused).abort.contains("is committed"));
+                    "new"
+                }
+            };
+            assert_eq!(read(&client, &numbers).await, [value; 3], "{mode:?} after {wakeups}");
+        }
+        until_unlocked(&client).await;
+    }
     setting.stop().await;
 }
 

@@ -183,6 +183,77 @@ async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unknown_outcome_is_settled_for_good_by_any_key_of_its_transaction() -> Outcome {
+    let world = World::start().await;
+    let kinds = [("one phase", "Prewrite"), ("async", "Prewrite"), ("two phases", "Commit")];
+    let cases = kinds
+        .into_iter()
+        .flat_map(|kind| [Fate::AnswerIsLost, Fate::IsLost].map(|fate| (kind, fate)));
+    let cases = cases.flat_map(|case| [(case, 0), (case, 1)]);
+    let cases = cases.enumerate().map(async |(number, (((kind, name), fate), asked))| {
+        let case = format!("case {number}");
+        let keys = match kind {
+            "one phase" => [1, 2, 3].map(|key| format!("m/{case}/{key}").into()),
+            _ => spread(&case),
+        };
+        world.write(&keys, "old").await;
+        let lost = keys[2].clone();
+        let (client, tap) = world.tapped(SHORT, move |request| {
+            let is_lost = request.name() == name && (name == "Commit" || writes(request, &lost));
+            if is_lost { fate } else { Fate::Arrives }
+        });
+        // The locks do not expire, so nothing but the call can decide.
+        let options = TxnOptions { lock_ttl: PATIENCE, ..options(kind == "async", true, false) };
+        let mut txn = client.begin(options).await.expect(&case);
+        for key in &keys {
+            txn.put(key.clone(), "new").await.expect(&case);
+        }
+        let (start, ended) = (txn.start_ts(), txn.commit().await);
+        assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{case}: {ended:?}");
+        let settled = world.client.resolve_outcome(start, keys[asked].clone()).await.expect(&case);
+        assert_eq!(settled.is_some(), fate == Fate::AnswerIsLost, "{case}");
+
+        let late = tap.seen.borrow().held.clone();
+        for (store, request) in late {
+            world.deliver(store, request).await;
+        }
+        let value = if settled.is_some() { "new" } else { "old" };
+        assert_eq!(world.read(&keys).await, vec![some(value); 3], "{case}");
+        for key in keys {
+            assert_eq!(world.client.resolve_outcome(start, key).await.expect(&case), settled);
+        }
+        start
+    });
+    let starts = join_all(cases).await;
+    world.client.gc(world.client.timestamp().await?).await?;
+    let forgotten = world.client.resolve_outcome(starts[2], "m/case 2/1").await;
+    assert!(matches!(forgotten, Err(ClientError::OutcomeUnknown { .. })), "{forgotten:?}");
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_that_name_each_other_as_primary_are_resolved() -> Outcome {
+    let world = World::start().await;
+    let keys = spread("k");
+    let (client, _) = world.tapped(SHORT, |request| {
+        if let Request::Prewrite(prewrite) = request {
+            let keys = spread("k");
+            let at = keys.iter().position(|key| *key == prewrite.mutations[0].key).expect("a key");
+            prewrite.primary_lock = keys[(at + 1) % 3].clone();
+        }
+        if request.name() == "Commit" { Fate::IsLost } else { Fate::Arrives }
+    });
+    let ended = begin(&client, options(false, false, false), &keys).await.expect("no panic");
+    assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{ended:?}");
+    world.client.resolve_locks(world.client.timestamp().await?).await?;
+    assert_eq!(world.client.locks("", "", 10).await?, []);
+    assert_eq!(world.read(&keys).await, [None, None, None]);
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_commit_in_one_phase_that_a_split_cuts_apart_happens_once() -> Outcome {
     let world = World::start().await;
     for (number, (is_async, fate)) in [

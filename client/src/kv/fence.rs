@@ -203,7 +203,7 @@ mod tests {
         assert_eq!(
             fence.conclude("put", b"a", deadline()).to_string(),
             "put of key a may or may not have happened (gave up after 300ms: region 1: it has no \
-             leader): read the key before trying again"
+             leader): it can still happen after a read, so repeat it only if it is safe to apply twice"
         );
     }
 }

@@ -333,9 +333,9 @@ impl<'a> Commit<'a> {
                 others.filter(|key| *key != primary && route.contains(&memcomparable::encode(key)));
             [primary].into_iter().chain(near.take(MAX_KEYS_WITH_PRIMARY)).cloned().collect()
         };
-        let mut least = progress.commit;
         loop {
-            let commit = self.client.timestamp().await?.max(least);
+            // Never what a reader has pushed the lock to: that may be ahead of placement.
+            let commit = self.client.timestamp().await?.max(progress.commit);
             let request = |route: &Route| CommitRequest {
                 keys: keys_in(route),
                 commit_role: CommitRole::Primary.into(),
@@ -360,8 +360,7 @@ impl<'a> Commit<'a> {
                         error
                     }
                     // A reader has moved the commit behind its read. That stops lost attempts, too.
-                    Some(ref error) if let Some(expired) = &error.commit_ts_expired => {
-                        least = Timestamp(expired.min_commit_ts);
+                    Some(ref error) if error.commit_ts_expired.is_some() => {
                         if started.elapsed() < kv.deadline {
                             continue;
                         }

@@ -22,8 +22,8 @@ use esker_mutants::broken;
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{
-    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, LockInfo, Op,
-    PessimisticRollbackRequest, ResolveLockRequest,
+    Action, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo,
+    Op, PessimisticRollbackRequest, ResolveLockRequest,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -114,6 +114,75 @@ impl TxnClient {
     #[doc(hidden)]
     pub async fn evict(&self, lock: LockInfo) -> Result<(), ClientError> {
         self.resolve(vec![lock], Purpose::Evict).await.map(drop)
+    }
+
+    /// Sends a status check to its primary key. Stores call this before they roll back a secondary.
+    #[doc(hidden)]
+    pub async fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> Result<CheckTxnStatusResponse, ClientError> {
+        self.kv.ask(&request.primary_key.clone(), request).await
+    }
+
+    /// Settles a commit that ended with [`ClientError::OutcomeUnknown`], or whose future was
+    /// dropped. Returns the timestamp at which the transaction committed, or `None` if it has not
+    /// and never will. A transaction that is still undecided is decided by this call.
+    ///
+    /// `key` must be one that the transaction wrote, and any of them will do. For another key the
+    /// result says nothing. Any client may make this call, any number of times.
+    ///
+    /// ```no_run
+    /// # use esker_client::{ClientError, TxnClient};
+    /// # async fn example(client: TxnClient) -> Result<(), ClientError> {
+    /// let mut txn = client.begin_optimistic().await?;
+    /// txn.put("order/7", "paid").await?;
+    /// let start_ts = txn.start_ts();
+    /// let committed_at = match txn.commit().await {
+    ///     Err(ClientError::OutcomeUnknown { .. }) => {
+    ///         client.resolve_outcome(start_ts, "order/7").await?
+    ///     }
+    ///     ended => Some(ended?),
+    /// };
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// After any error the outcome is still unknown, and the call may be repeated. It is
+    /// [`ClientError::OutcomeUnknown`] for good if garbage collection has passed the transaction's
+    /// start and no commit is left on the key.
+    pub async fn resolve_outcome(
+        &self,
+        start_ts: Timestamp,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<Timestamp>, ClientError> {
+        let (call, key) = (CheckSecondaryLocksRequest::CALL, key.into());
+        // Every kind of commit needs this key's prewrite. If that has not come, the check bars it.
+        let keys = vec![key.clone()];
+        let check = CheckSecondaryLocksRequest { keys, start_version: start_ts.0, context: None };
+        let found = self.kv.ask(&key, check).await?;
+        if let Some(error) = found.error {
+            return Err(failure(call, &key, *error));
+        }
+        if found.commit_ts != 0 {
+            return Ok(Some(Timestamp(found.commit_ts)));
+        }
+        let unknown = |reason: &str| ClientError::OutcomeUnknown {
+            call: "commit",
+            key: display_key(&key),
+            reason: reason.to_owned(),
+        };
+        match self.resolve(found.locks, Purpose::Evict).await?.pop().map(|met| met.fate) {
+            Some(Fate::Committed(commit)) => Ok(Some(commit)),
+            Some(Fate::Alive | Fate::Later) => {
+                Err(unknown("a store has not ended the transaction"))
+            }
+            _ if self.kv.placement().gc_state().await?.gc_safe_point > start_ts.0 => {
+                Err(unknown("garbage collection may have removed its records"))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Finds out what has become of the transactions of these locks, and finishes those that are

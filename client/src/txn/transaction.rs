@@ -192,7 +192,8 @@ impl Transaction {
     ///
     /// # Errors
     /// [`ClientError::OutcomeUnknown`] if the transaction may have committed, or may commit yet.
-    /// The same holds if this future is dropped. After any other error it has not, and never will.
+    /// The same holds if this future is dropped. [`TxnClient::resolve_outcome`](super::TxnClient::resolve_outcome)
+    /// settles that. After any other error it has not committed, and never will.
     /// [`ClientError::is_retryable`] says whether it is worth running again.
     pub async fn commit(mut self) -> Result<Timestamp, ClientError> {
         let start = self.start_ts();

@@ -15,7 +15,9 @@ use esker_raftstore::{
     Envelope, Mutation, Outbox, Parts, RegionSnapshotSource, RequestContext, RunningStore, Store,
     StoreConfig,
 };
-use esker_rpc::proto::kvrpcpb::{Context, RawScanRequest, RawScanResponse};
+use esker_rpc::proto::kvrpcpb::{
+    CheckTxnStatusRequest, CheckTxnStatusResponse, Context, RawScanRequest, RawScanResponse,
+};
 use esker_rpc::proto::metapb;
 use esker_rpc::room::LEAST_ANSWER_BYTES;
 use esker_rpc::service::{Answered, Caller, Reply, StoreService as _};
@@ -59,7 +61,11 @@ impl Cluster for Nowhere {
         nobody()
     }
 
-    fn timestamp(&self) -> Asked<'_, esker_model::Timestamp> {
+    fn timestamps(&self, _: u32) -> Asked<'_, esker_model::Timestamp> {
+        nobody()
+    }
+
+    fn check_txn_status(&self, _: CheckTxnStatusRequest) -> Asked<'_, CheckTxnStatusResponse> {
         nobody()
     }
 

@@ -6,12 +6,17 @@ use esker_model::Timestamp;
 use esker_mutants::broken;
 use esker_raftstore::Mutation;
 
+use super::Transactions;
 use super::key::Key;
 use super::memory::Published;
-use super::reader::Reader;
+use super::reader::{Reader, Version};
 use super::recent::Recent;
 use super::record::{Lock, LockKind, Write, WriteKind};
 use crate::StorageError;
+
+/// Rollbacks in a row that are collapsed. Then one stays, so that a seek never passes more tombstones before it finds
+/// a record that says where to go on.
+const MAX_COLLAPSED_ROLLBACKS: u8 = 8;
 
 /// The changes of one command. The view on which it decides does not show them, so it decides once for
 /// each key.
@@ -73,7 +78,7 @@ impl Changes {
     /// the caller concludes from this key that the whole transaction has failed.
     pub fn roll_back(
         &mut self,
-        reader: Reader<'_>,
+        (reader, shared): (Reader<'_>, &Transactions),
         key: &Key,
         lock: &Lock,
         decides: bool,
@@ -84,54 +89,66 @@ impl Changes {
         }
         // These locks decide whether their transaction commits, so none may come back (tikv#5575).
         let is_primary = lock.primary == key.plain && !broken!(PrimaryRollbackIsProtected);
-        self.note_rollback(reader, key, lock.start_ts, decides || is_primary || lock.is_async)
+        self.note_rollback(
+            (reader, shared),
+            key,
+            lock.start_ts,
+            decides || is_primary || lock.is_async,
+        )
     }
 
     /// Leaves a record by which late requests of the transaction fail.
     pub fn note_rollback(
         &mut self,
-        reader: Reader<'_>,
+        (reader, shared): (Reader<'_>, &Transactions),
         key: &Key,
         start_ts: Timestamp,
         is_protected: bool,
     ) -> Result<(), StorageError> {
-        let kind = WriteKind::Rollback { is_protected };
-        let rollback = Write { kind, start_ts, has_overlapped_rollback: false };
         match reader.write_at(key, start_ts)? {
-            Some((found, _)) if found.is_rollback() || broken!(RollbackKeepsCommit) => {
-                if is_protected && found.kind != kind {
-                    self.put_write(key, start_ts, rollback, None);
+            Some((mut found, _)) if found.is_rollback() => {
+                if let WriteKind::Rollback { is_protected: stays, .. } = &mut found.kind
+                    && is_protected
+                    && !std::mem::replace(stays, true)
+                {
+                    self.put_write(key, start_ts, found, None);
                 }
             }
             Some((commit, _)) if commit.has_overlapped_rollback => {}
             // Collection takes the key's latch, too, so this brings back nothing that it has removed.
-            Some((commit, value)) => {
+            Some((commit, value)) if !broken!(RollbackKeepsCommit) => {
                 let both = Write { has_overlapped_rollback: true, ..commit };
                 self.put_write(key, start_ts, both, value.as_deref());
             }
-            None => {
+            _ => {
+                let mut older = reader.versions(key, start_ts);
+                let collapsed = self.collapse(key, older.here()?);
+                let mut last_commit = None;
+                if seal_below(reader, shared, key, start_ts)? {
+                    last_commit =
+                        Some(older.next_commit()?.map_or(Timestamp::ZERO, |last| last.ts));
+                }
+                let kind = WriteKind::Rollback { is_protected, collapsed, last_commit };
+                let rollback = Write { kind, start_ts, has_overlapped_rollback: false };
                 self.put_write(key, start_ts, rollback, None);
-                self.collapse(reader, key, start_ts)?;
             }
         }
         Ok(())
     }
 
     /// Removes the rollback before a new one, so that a contended key does not gather them (tikv#3290). A
-    /// protected one stays: a late pessimistic request passes the rollbacks of others (tikv#7364).
-    fn collapse(
-        &mut self,
-        reader: Reader<'_>,
-        key: &Key,
-        below: Timestamp,
-    ) -> Result<(), StorageError> {
-        if let Some(older) = reader.versions(key, below).here()?
-            && let WriteKind::Rollback { is_protected } = older.write.kind
+    /// protected one stays: a late pessimistic request passes the rollbacks of others (tikv#7364). Returns how many
+    /// rollbacks the new one replaces.
+    fn collapse(&mut self, key: &Key, older: Option<Version>) -> u8 {
+        if let Some(older) = older
+            && let WriteKind::Rollback { is_protected, collapsed, .. } = older.write.kind
             && (!is_protected || broken!(ProtectedRollbackStays))
+            && collapsed < MAX_COLLAPSED_ROLLBACKS
         {
             self.remove(Cf::Write, key, older.ts);
+            return collapsed + 1;
         }
-        Ok(())
+        0
     }
 
     fn put_write(&mut self, key: &Key, ts: Timestamp, write: Write, value: Option<&[u8]>) {
@@ -141,4 +158,22 @@ impl Changes {
     fn put(&mut self, cf: Cf, key: Bytes, value: Bytes) {
         self.mutations.push(Mutation::Put { cf, key, value });
     }
+}
+
+/// Returns whether the key can never get another version at `ts` or below, and makes sure of that where it can.
+///
+/// A lock of an older transaction may still commit there. A later lock cannot, if placement has issued `ts`: its
+/// commit timestamp is a fresh one, or is above `max_ts`. The next leader raises its own to a fresh timestamp.
+fn seal_below(
+    reader: Reader<'_>,
+    shared: &Transactions,
+    key: &Key,
+    ts: Timestamp,
+) -> Result<bool, StorageError> {
+    let is_sealed =
+        ts <= shared.clock.issued() && reader.lock(key)?.is_none_or(|lock| lock.start_ts >= ts);
+    if is_sealed {
+        shared.memory.raise(ts);
+    }
+    Ok(is_sealed)
 }

@@ -144,7 +144,13 @@ impl Versions<'_> {
     pub fn next_commit(&mut self) -> Result<Option<Version>, StorageError> {
         loop {
             match self.here()? {
-                Some(found) if found.write.is_rollback() => self.advance(),
+                Some(Version {
+                    ts,
+                    write: Write { kind: WriteKind::Rollback { last_commit, .. }, .. },
+                }) => match last_commit {
+                    Some(last) => self.records.seek(&self.key.at(last.min(ts.previous()))),
+                    None => self.advance(),
+                },
                 found => return Ok(found),
             }
         }

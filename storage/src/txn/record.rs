@@ -198,6 +198,11 @@ pub(super) enum WriteKind {
     Rollback {
         /// It stays until it is below the safe point.
         is_protected: bool,
+        /// The older rollbacks that it has replaced. Each has left a tombstone, which readers must pass.
+        collapsed: u8,
+        /// The newest version before it, or zero, if none can ever come in between. So a reader jumps over the
+        /// rollbacks of a contended key (tikv#7989).
+        last_commit: Option<Timestamp>,
     },
 }
 
@@ -205,7 +210,10 @@ pub(super) enum WriteKind {
 ///
 /// ```text
 /// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | last_change: u64, of a lock | the short value
+/// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | collapsed: u8 | last_commit: u64, if known
 /// ```
+///
+/// The second form is a rollback. Its last two fields are optional, and a reader may ignore them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Write {
     pub kind: WriteKind,
@@ -246,18 +254,25 @@ impl Write {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(short_value.is_some(), HAS_SHORT_VALUE)
             | flag(self.has_overlapped_rollback, HAS_OVERLAPPED_ROLLBACK)
-            | flag(self.kind == WriteKind::Rollback { is_protected: true }, IS_PROTECTED);
-        let (kind, last_change) = match self.kind {
-            WriteKind::Put => (b'P', None),
-            WriteKind::Delete => (b'D', None),
-            WriteKind::Lock { last_change } => (b'L', Some(last_change)),
-            WriteKind::Rollback { .. } => (b'R', None),
+            | flag(
+                matches!(self.kind, WriteKind::Rollback { is_protected: true, .. }),
+                IS_PROTECTED,
+            );
+        let (kind, collapsed, skips_to) = match self.kind {
+            WriteKind::Put => (b'P', None, None),
+            WriteKind::Delete => (b'D', None, None),
+            WriteKind::Lock { last_change } => (b'L', None, Some(last_change)),
+            WriteKind::Rollback { collapsed, last_commit, .. } => {
+                (b'R', Some(collapsed), last_commit)
+            }
         };
         let value = short_value.unwrap_or_default();
-        let mut out = Vec::with_capacity(11 + last_change.map_or(0, |_| 8) + value.len());
+        let optional = collapsed.map_or(0, |_| 1) + skips_to.map_or(0, |_| 8);
+        let mut out = Vec::with_capacity(11 + optional + value.len());
         out.put_slice(&[FORMAT, kind, flags]);
         out.put_u64(self.start_ts.0);
-        last_change.into_iter().for_each(|ts| out.put_u64(ts.0));
+        out.extend(collapsed);
+        skips_to.into_iter().for_each(|ts| out.put_u64(ts.0));
         out.put_slice(value);
         out.into()
     }
@@ -279,7 +294,14 @@ impl Write {
             b'L' => {
                 WriteKind::Lock { last_change: Timestamp(u64::from_be_bytes(*rest.first_chunk()?)) }
             }
-            b'R' => WriteKind::Rollback { is_protected: flags & IS_PROTECTED != 0 },
+            b'R' => {
+                let (collapsed, rest) = rest.split_first().unwrap_or((&0, &[]));
+                WriteKind::Rollback {
+                    is_protected: flags & IS_PROTECTED != 0,
+                    collapsed: *collapsed,
+                    last_commit: rest.first_chunk().map(|ts| Timestamp(u64::from_be_bytes(*ts))),
+                }
+            }
             _ => return None,
         };
         let write = Write {
@@ -322,7 +344,8 @@ mod tests {
                 (WriteKind::Put, value.as_deref()),
                 (WriteKind::Delete, None),
                 (WriteKind::Lock { last_change: other }, None),
-                (WriteKind::Rollback { is_protected: flags[0] }, None),
+                (WriteKind::Rollback { is_protected: flags[0], collapsed: 0, last_commit: None }, None),
+                (WriteKind::Rollback { is_protected: flags[0], collapsed: 7, last_commit: Some(other) }, None),
             ] {
                 let write = Write { kind, start_ts, has_overlapped_rollback: flags[1] };
                 let stored = write.encode(value);

@@ -159,3 +159,43 @@ fn a_request_to_resolve_no_transaction_succeeds_and_changes_nothing() {
     s.idle(ResolveLockRequest::default());
     assert_eq!(s.locked(), "k");
 }
+
+#[test]
+fn a_rollback_of_secondaries_follows_the_primary_or_ends_it_first() {
+    let (c, _) = Stores::one();
+    let (left, right) = c.split("m");
+    for use_async_commit in [false, true] {
+        let prewritten = |value: &str| {
+            let t = c.begin("a");
+            for (at, key) in [(&left, "a"), (&right, "z")] {
+                at.ok(PrewriteRequest {
+                    use_async_commit,
+                    ..t.prewrite_async(&[put(key, value)], &["z"])
+                });
+            }
+            t
+        };
+        let (t, commit_ts) = (prewritten("kept"), c.ts());
+        left.ok(t.commit(&["a"], commit_ts));
+        right.aborts(t.rollback(&["z"]), "is committed");
+        right.ok(t.resolve(commit_ts));
+
+        // The commit of the primary is still in flight.
+        let t = prewritten("undone");
+        right.ok(t.rollback(&["z"]));
+        left.fails(t.commit(&["a"], c.ts()), "txn_lock_not_found");
+        assert_eq!([left.value("a", c.ts()), right.value("z", c.ts())], ["kept"; 2]);
+    }
+}
+
+#[test]
+fn a_secondary_keeps_its_lock_while_its_primary_cannot_be_asked() {
+    let (c, _) = Stores::three();
+    c.split("m");
+    let (left, right, t) = (c.transfer("a", 1), c.transfer("z", 2), c.begin("a"));
+    left.ok(t.prewrite(&[put("a", "1")]));
+    right.ok(t.prewrite(&[put("z", "1")]));
+    c.world.cut(1);
+    right.refuses(t.rollback(&["z"]));
+    assert_eq!(right.locked(), "z");
+}

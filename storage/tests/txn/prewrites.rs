@@ -257,6 +257,7 @@ fn a_new_leader_finds_the_records_of_the_one_before() {
     let loser = c.begin("a");
     c.put("a", "1");
     // A store takes a timestamp that its clock says has come, although placement's has stood still.
+    c.world.pass_ms(1);
     c.close(&[2]);
     c.world.clock.skip(std::time::Duration::from_secs(2));
     let ahead = Txn { start: c.ts() + (2_000 << 18), ..c.begin("b") };

@@ -20,7 +20,7 @@ pub(crate) async fn check_secondary_locks(
     request: CheckSecondaryLocksRequest,
 ) -> Result<CheckSecondaryLocksResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let start_ts = storage.checked(target.region, request.start_version).await?;
+    let start_ts = storage.checked_for_rollback(target.region, request.start_version).await?;
     storage.txn().memory.raise(start_ts);
     // A key that is listed twice stays so, because clients compare the numbers of keys and locks.
     let mut keys: Vec<Key> =

@@ -48,8 +48,13 @@ pub(crate) async fn check_txn_status(
     caller: Caller,
 ) -> Result<CheckTxnStatusResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
+    let start_ts = if request.rollback_if_not_exist {
+        storage.checked_for_rollback(target.region, request.lock_ts).await?
+    } else {
+        storage.checked(target.region, request.lock_ts).await?
+    };
     let check = Check {
-        start_ts: storage.checked(target.region, request.lock_ts).await?,
+        start_ts,
         caller: storage.checked_bound(target.region, request.caller_start_ts).await?,
         now: storage.checked_bound(target.region, request.current_ts).await?,
         rolls_back_missing: request.rollback_if_not_exist,
@@ -175,7 +180,7 @@ impl Check {
             Outcome::Open => Action::LockNotExistRollback,
         };
         // The caller rolls the other keys back, so the primary must never be locked again (tikv#7364).
-        work.changes.note_rollback(work.reader, key, self.start_ts, true)?;
+        work.changes.note_rollback((work.reader, work.shared), key, self.start_ts, true)?;
         Ok(ended(action))
     }
 }

@@ -14,7 +14,8 @@
 //! `CheckNotExists` leaves no lock, unless the commit depends on one there: see [`Prewrite::locks_checked_key`].
 //!
 //! With `use_async_commit` the locks get a `min_commit_ts` above every read so far. With `try_one_pc` the keys
-//! are committed at that timestamp at once. Where it is above `max_commit_ts`, they get ordinary locks.
+//! are committed at that timestamp at once. Where it is above `max_commit_ts`, they get ordinary locks. A
+//! response with such a timestamp waits until placement has reached it: see `clock`.
 
 use std::collections::HashSet;
 
@@ -24,6 +25,7 @@ use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
+use tokio::sync::oneshot;
 
 use crate::target::Target;
 use crate::txn::apart;
@@ -102,7 +104,20 @@ pub(crate) async fn prewrite(
         space: prewrite.changes.iter().any(|change| change.kind == Some(LockKind::Put)),
         time: false,
     };
-    storage.execute(target, keys, needs, move |work| prewrite.decide(work)).await
+    // The commit wait overlaps with the write, and holds no latch.
+    let (computed, commit_ts) = oneshot::channel();
+    let write = storage.execute(target, keys, needs, move |work| {
+        let response = prewrite.decide(work)?;
+        let _ = computed.send(Timestamp(response.min_commit_ts.max(response.one_pc_commit_ts)));
+        Ok(response)
+    });
+    let wait = async {
+        match commit_ts.await {
+            Ok(Timestamp::ZERO) | Err(_) => Ok(()),
+            Ok(commit_ts) => Box::pin(storage.commit_wait(target.region, commit_ts)).await,
+        }
+    };
+    tokio::try_join!(biased; write, wait).map(|(response, ())| response)
 }
 
 fn refused(why: &str) -> StorageError {

@@ -42,7 +42,11 @@ pub(crate) async fn resolve_lock(
     }
     let mut outcomes = Outcomes::new();
     for TxnInfo { txn, status } in told {
-        let start_ts = storage.checked(target.region, txn).await?;
+        let start_ts = if status == 0 {
+            storage.checked_for_rollback(target.region, txn).await?
+        } else {
+            storage.checked(target.region, txn).await?
+        };
         let commit_ts = match status {
             0 => None,
             _ => Some(commit::checked(storage, target.region, start_ts, status).await?),

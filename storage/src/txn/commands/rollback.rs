@@ -5,16 +5,22 @@
 //! | this transaction's commit | `abort`; cleanup: its timestamp | none |
 //! | this transaction's lock, which is alive at cleanup's `current_ts` | `locked` | none |
 //! | its lock of an async commit, at a cleanup | as after that commit was ended | the store ends it on all keys: it may have been acknowledged |
+//! | its prewritten lock, and the request lacks the primary | `abort` if that is committed | the primary is rolled back first |
 //! | this transaction's lock | success | a rollback takes its place, and its value goes |
 //! | nothing of it | success | a rollback, by which a late prewrite fails |
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_mutants::broken;
+use esker_raftstore::RequestError;
+use esker_raftstore::config::HOLD_PATIENCE;
 use esker_rpc::proto::kvrpcpb::*;
+use tokio::time::timeout;
 
 use super::move_to_front;
+use crate::target::Target;
 use crate::txn::key::Key;
 use crate::txn::key_error::{aborted, locked};
 use crate::txn::reader::Outcome;
@@ -26,14 +32,50 @@ pub(crate) async fn batch_rollback(
     request: BatchRollbackRequest,
 ) -> Result<BatchRollbackResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let start_ts = storage.checked(target.region, request.start_version).await?;
+    let start_ts = storage.checked_for_rollback(target.region, request.start_version).await?;
     let mut keys = Key::lockable(&target, &request.keys);
-    if let Some(primary) = storage.primary_of(target, start_ts, &keys).await? {
-        move_to_front(&mut keys, &primary);
+    if let Some(primary) = storage.primary_of(target, start_ts, &keys).await?
+        && !move_to_front(&mut keys, &primary)
+        && let Some(commit_ts) = roll_back_primary(storage, target, start_ts, primary).await?
+    {
+        return Err(is_committed(start_ts, &keys[0], commit_ts));
     }
     let roll_back = move |work: &mut Work<'_>, key: &Key| must_roll_back(work, key, start_ts);
     storage.settle(target, &keys, &Arc::new(roll_back)).await?;
     Ok(BatchRollbackResponse::default())
+}
+
+/// Makes sure that a transaction cannot commit its primary any more, unless it has: then this returns when.
+///
+/// A client that rolls back after a commit with an unknown outcome sends its requests to all regions at once. It
+/// would otherwise undo the secondaries of a transaction whose primary is committed, or is about to be.
+async fn roll_back_primary(
+    storage: &Storage,
+    target: Target,
+    start_ts: Timestamp,
+    primary_key: Bytes,
+) -> Result<Option<Timestamp>, StorageError> {
+    let request = CheckTxnStatusRequest {
+        primary_key,
+        lock_ts: start_ts.0,
+        current_ts: Timestamp::MAX.0,
+        force_sync_commit: true,
+        ..Default::default()
+    };
+    let status = timeout(HOLD_PATIENCE, storage.shared.cluster.check_txn_status(request)).await;
+    match status {
+        // A primary that was never locked gets no commit in two phases. An async commit fails by the rollback here.
+        Ok(Ok(status))
+            if status.error.as_ref().is_none_or(|error| error.txn_not_found.is_some()) =>
+        {
+            Ok((status.commit_version != 0).then_some(Timestamp(status.commit_version)))
+        }
+        _ => Err(RequestError::Undetermined(target.region).into()),
+    }
+}
+
+fn is_committed(start_ts: Timestamp, key: &Key, commit_ts: Timestamp) -> StorageError {
+    aborted(start_ts, key, &format!("is committed at {}", commit_ts.0)).into()
 }
 
 pub(crate) async fn cleanup(
@@ -41,7 +83,7 @@ pub(crate) async fn cleanup(
     request: CleanupRequest,
 ) -> Result<CleanupResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let start_ts = storage.checked(target.region, request.start_version).await?;
+    let start_ts = storage.checked_for_rollback(target.region, request.start_version).await?;
     let now = storage.checked_bound(target.region, request.current_ts).await?;
     let key = Key::new(&target, &request.key)?;
     let clean = || {
@@ -76,9 +118,7 @@ pub(super) fn must_roll_back(
     start_ts: Timestamp,
 ) -> Result<(), StorageError> {
     match roll_back(work, key, start_ts, false)? {
-        Some(commit_ts) => {
-            Err(aborted(start_ts, key, &format!("is committed at {}", commit_ts.0)).into())
-        }
+        Some(commit_ts) => Err(is_committed(start_ts, key, commit_ts)),
         None => Ok(()),
     }
 }
@@ -100,9 +140,9 @@ pub(super) fn roll_back(
         return Ok(Some(commit_ts));
     }
     match lock {
-        Some(lock) => work.changes.roll_back(work.reader, key, &lock, decides)?,
+        Some(lock) => work.changes.roll_back((work.reader, work.shared), key, &lock, decides)?,
         None if broken!(MissingLockLeavesRollback) => {}
-        None => work.changes.note_rollback(work.reader, key, start_ts, decides)?,
+        None => work.changes.note_rollback((work.reader, work.shared), key, start_ts, decides)?,
     }
     Ok(None)
 }

@@ -182,6 +182,11 @@ impl Scan {
                 }
                 from = match write.kind {
                     WriteKind::Lock { last_change } => last_change.min(ts.previous()),
+                    WriteKind::Rollback { last_commit: Some(last), .. } => {
+                        // The next step might pass the tombstones of collapsed rollbacks.
+                        steps = STEPS_BEFORE_SEEK;
+                        last.min(ts.previous())
+                    }
                     _ => ts.previous(),
                 };
             }

@@ -81,3 +81,69 @@ fn b5_gc_fence_a_rollback_at_a_collected_commit_revives_no_value() {
     }
     assert_eq!(s.records("k"), [(Op::Rollback, failed.start)]);
 }
+
+#[test]
+fn tikv_7989_a_read_jumps_over_the_rollbacks_of_a_contended_key() {
+    for are_protected in [false, true] {
+        let (c, s) = Stores::one();
+        c.put("k", "1");
+        let starts: Vec<u64> = (0..200)
+            .map(|_| {
+                let t = c.begin("k");
+                if are_protected {
+                    s.ok(t.status(c.ts()));
+                } else {
+                    s.ok(t.rollback(&["k"]));
+                }
+                t.start
+            })
+            .collect();
+        // A reader that went through the records would fail at this one.
+        let (_, oldest) = *s.records("k").iter().rev().nth(1).unwrap();
+        let record =
+            [&esker_model::memcomparable::encode(b"k")[..], &(!(oldest + 1)).to_be_bytes()];
+        c.plant(&s, Cf::Write, record.concat().into(), bytes("unreadable"));
+        for ts in [starts[100], c.ts()] {
+            let (values, deleted) =
+                esker_engine::counting_deleted(|| (s.value("k", ts), shown(&s.ok(scan(ts)).pairs)));
+            assert_eq!(values, ("1".into(), "k=1".into()));
+            assert!(deleted < 100, "{deleted} tombstones");
+        }
+    }
+}
+
+#[test]
+fn no_rollback_hides_a_version_that_is_committed_later() {
+    let (c, s) = Stores::one();
+    let all_read = |value: &str| {
+        assert_eq!(s.value("k", c.ts()), value);
+        for reverse in [false, true] {
+            let pairs = s.ok(ScanRequest { reverse, ..scan(c.ts()) }).pairs;
+            assert_eq!(shown(&pairs), format!("k={value}"));
+        }
+    };
+    s.ok(c.begin("k").one_phase(&[put("k", "old")]));
+    // The lock is older than the rollback, and so is its commit timestamp.
+    let (t, commit_ts) = (c.begin("k"), c.ts());
+    s.ok(t.prewrite(&[put("k", "locked before")]));
+    s.ok(c.begin("k").rollback(&["k"]));
+    s.ok(t.commit(&["k"], commit_ts));
+    s.ok(c.begin("k").rollback(&["k"]));
+    all_read("locked before");
+
+    // A pessimistic transaction passes the rollback, and the store computes its timestamp.
+    let t = c.pessimistic("k");
+    s.ok(c.begin("k").rollback(&["k"]));
+    s.ok(t.lock(&["k"]));
+    s.ok(t.one_phase(&[put("k", "locked after")]));
+    all_read("locked after");
+
+    // The rollback is ahead of placement.
+    let t = c.pessimistic("k");
+    s.ok(Txn { start: c.ts() + 1_000, ..c.begin("k") }.rollback(&["k"]));
+    s.ok(t.lock(&["k"]));
+    s.ok(t.prewrite(&[put("k", "below")]));
+    s.ok(t.commit(&["k"], c.ts()));
+    c.world.pass_ms(1);
+    all_read("below");
+}

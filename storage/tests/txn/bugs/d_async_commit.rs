@@ -190,3 +190,32 @@ fn d8_a_secondary_that_was_never_written_cannot_be_once_it_was_missed() {
     }
     assert_eq!(s.locked(), "p");
 }
+
+#[test]
+fn a_commit_is_acknowledged_only_when_new_transactions_see_it() {
+    let (c, s) = Stores::one();
+    // Placement's time stands still, as it does after a restart. The store's clock goes on.
+    s.value("k", c.ts());
+    c.world.clock.skip(std::time::Duration::from_secs(2));
+    s.aborts(get("other", c.ts() + Timestamp::new(1_500, 0).0), "ahead of placement's clock");
+
+    // A read that is ahead within the millisecond.
+    s.value("other", c.ts() + 1_000);
+    s.ok(c.begin("k").one_phase(&[put("k", "1")]));
+    assert_eq!(s.value("k", c.ts()), "1");
+
+    // The store has seen the time advance, and admits a read by an estimate that is wrong.
+    c.world.pass_ms(1);
+    s.value("k", c.ts());
+    c.world.clock.skip(std::time::Duration::from_secs(1));
+    s.value("other", c.ts() + Timestamp::new(70, 0).0);
+    let t = c.begin("k");
+    let first = s.propose(t.one_phase(&[put("k", "2")]));
+    c.until("it is applied", || s.records("k").len() == 2);
+    let again = s.start(t.one_phase(&[put("k", "2")]));
+    assert_eq!(s.value("k", c.ts()), "1");
+    assert!(!first.is_over() && !again.is_over());
+    c.world.pass_ms(70);
+    assert_eq!(first.ok(), again.ok());
+    assert_eq!(s.value("k", c.ts()), "2");
+}

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use esker_model::{
     Clock, NewRegion, Peer, PeerId, Region, RegionId, RegionReport, StoreId, SystemClock, Term,
-    Time, Timestamp,
+    Time, Timestamp, memcomparable,
 };
 use esker_raftstore::{Envelope, Outbox, RegionSnapshotSource, SnapshotReceiver};
-use esker_rpc::proto::kvrpcpb::LockInfo;
-use esker_rpc::service::{Caller, Reply, Request, StoreService};
+use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, Context, LockInfo};
+use esker_rpc::service::{Caller, Procedure, Reply, Request, StoreService};
 use esker_storage::Storage;
 use esker_storage::cluster::{Asked, Cluster};
 use parking_lot::{Mutex, RwLock};
@@ -234,7 +234,32 @@ impl Cluster for Link {
         Box::pin(ready(Err("this placement keeps no map of the regions".into())))
     }
 
-    fn timestamp(&self) -> Asked<'_, Timestamp> {
+    fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> Asked<'_, CheckTxnStatusResponse> {
+        let key = memcomparable::encode(&request.primary_key);
+        let leader = self.world.reachable().into_iter().find_map(|store| {
+            let storage = self.world.storage(store)?;
+            let regions = storage.store().delegates().descriptors();
+            let region = regions.into_iter().find(|region| region.contains(&key))?;
+            storage.store().holds_lease(region.id).then_some((StoreId(store), region))
+        });
+        Box::pin(async move {
+            let (store, region) = leader.ok_or("the primary has no leader")?;
+            let (region_id, region_epoch) = (region.id.0, Some(region.epoch.into()));
+            let context = Some(Context { region_id, region_epoch, ..Context::default() });
+            let reply =
+                self.ask(store, CheckTxnStatusRequest { context, ..request }.into()).await?;
+            let response = CheckTxnStatusRequest::response(reply);
+            Ok(response
+                .filter(|response| response.region_error.is_none())
+                .ok_or("it is refused")?)
+        })
+    }
+
+    fn timestamps(&self, count: u32) -> Asked<'_, Timestamp> {
+        self.world.passed.fetch_add(u64::from(count - 1), SeqCst);
         let ts = self.world.placement().map(|()| Timestamp(self.world.timestamp()));
         let delay = self.world.delay.lock().take();
         Box::pin(async move {

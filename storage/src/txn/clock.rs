@@ -1,0 +1,216 @@
+//! What a store knows of placement's time: which timestamps were issued for certain, and an estimate of the present.
+//!
+//! Requests are admitted by the estimate, so that a read needs no call to placement. No guarantee rests on it. A
+//! commit at a timestamp that the store has computed is acknowledged only when placement has issued the timestamp
+//! before it (*commit wait*). So every transaction that begins afterwards sees the commit.
+
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
+use std::time::Duration;
+
+use esker_model::{RegionId, Timestamp};
+use esker_mutants::broken;
+use esker_raftstore::RequestError;
+use esker_raftstore::config::HOLD_PATIENCE;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::key_error::abort;
+use super::oracle::in_time;
+use crate::{Storage, StorageError};
+
+/// For so many milliseconds after its last timestamp, a store believes that placement's time goes on as its
+/// own does.
+const ESTIMATE_MS: u64 = 3_000;
+
+/// Both clocks are rounded to milliseconds.
+const ROUNDING_MS: u64 = 2;
+
+/// No timestamp that a store has taken or computed was further ahead of placement's. A computed one is a few
+/// steps above one that was taken, which may be in the next millisecond.
+pub(super) const MAX_AHEAD_MS: u64 = ESTIMATE_MS + ROUNDING_MS + 100;
+
+/// A timestamp so many steps above an issued one is admitted also without an estimate.
+const MAX_LOGICAL_LEAD: u64 = 1 << 12;
+
+/// How long a commit waits for placement. It outlasts an election there.
+const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a rollback waits to learn that its timestamp was issued. It can do without.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The unit of placement's time.
+const TICK: Duration = Duration::from_millis(1);
+
+/// An offset by which the estimate admits nothing.
+const NO_OFFSET_MS: i64 = i64::MIN / 2;
+
+pub(super) struct PlacementClock {
+    /// The largest timestamp that placement has returned to this store.
+    issued: AtomicU64,
+    /// How far placement's time is taken to be ahead of the store's monotonic clock.
+    offset_ms: AtomicI64,
+    /// The same by the last timestamp that had a new millisecond.
+    last_offset_ms: Mutex<i64>,
+}
+
+impl Default for PlacementClock {
+    fn default() -> Self {
+        PlacementClock {
+            issued: AtomicU64::new(0),
+            offset_ms: AtomicI64::new(NO_OFFSET_MS),
+            last_offset_ms: Mutex::new(NO_OFFSET_MS),
+        }
+    }
+}
+
+impl PlacementClock {
+    /// Every timestamp that placement issues from now on is above this one.
+    pub fn issued(&self) -> Timestamp {
+        Timestamp(self.issued.load(SeqCst))
+    }
+
+    /// A new leader of placement jumps ahead, and then stands still until its clock has caught up. So the estimate
+    /// goes by the lower offset of the last two timestamps with different milliseconds.
+    fn observe(&self, ts: Timestamp, asked_at_ms: i64) {
+        let mut last = self.last_offset_ms.lock();
+        if Timestamp(self.issued.fetch_max(ts.0, SeqCst)).physical() < ts.physical() {
+            let offset = ts.physical().cast_signed() - asked_at_ms;
+            self.offset_ms.store(offset.min(std::mem::replace(&mut last, offset)), SeqCst);
+        }
+    }
+
+    fn is_near_issued(&self, ts: Timestamp) -> bool {
+        ts.0 <= self.issued().0.saturating_add(MAX_LOGICAL_LEAD)
+    }
+
+    fn estimate_ms(&self, now_ms: i64) -> u64 {
+        let now = u64::try_from(now_ms + self.offset_ms.load(SeqCst)).unwrap_or(0);
+        now.min(self.issued().physical() + ESTIMATE_MS) + ROUNDING_MS
+    }
+
+    /// The time until placement gets to `ts`, by its last timestamp.
+    fn time_until(&self, ts: Timestamp) -> Duration {
+        Duration::from_millis(ts.physical().saturating_sub(self.issued().physical())).max(TICK)
+    }
+}
+
+impl Storage {
+    fn monotonic_ms(&self) -> i64 {
+        (self.store().clock().now().0 / 1_000_000).cast_signed()
+    }
+
+    /// A timestamp after all that were handed out before this call.
+    pub(super) async fn fresh_timestamp(
+        &self,
+        region: RegionId,
+    ) -> Result<Timestamp, StorageError> {
+        self.fresh_timestamps(region, 1).await
+    }
+
+    async fn fresh_timestamps(
+        &self,
+        region: RegionId,
+        count: u32,
+    ) -> Result<Timestamp, StorageError> {
+        let asked_at = self.monotonic_ms();
+        let ts = in_time(region, self.shared.cluster.timestamps(count)).await?;
+        self.txn().clock.observe(ts, asked_at);
+        Ok(ts)
+    }
+
+    /// A timestamp of a request, which placement may have handed out. One from the future would take all
+    /// computed commits along, and they would wait for it (tidb#25680).
+    pub(super) async fn checked(
+        &self,
+        region: RegionId,
+        ts: u64,
+    ) -> Result<Timestamp, StorageError> {
+        self.txn().set_used();
+        let (clock, ts) = (&self.txn().clock, Timestamp(ts));
+        if ts == Timestamp::ZERO {
+            return Err(abort("a timestamp is 0: get one from placement".into()).into());
+        }
+        if !clock.is_near_issued(ts)
+            && ts.physical() > clock.estimate_ms(self.monotonic_ms())
+            && !broken!(FutureIsRefused)
+        {
+            Box::pin(self.await_time(region, ts)).await?;
+        }
+        Ok(ts)
+    }
+
+    /// The same for a timestamp that is only raised to, where 0 and [`Timestamp::MAX`] have a meaning.
+    pub(super) async fn checked_bound(
+        &self,
+        region: RegionId,
+        ts: u64,
+    ) -> Result<Timestamp, StorageError> {
+        match Timestamp(ts) {
+            ts @ (Timestamp::ZERO | Timestamp::MAX) => Ok(ts),
+            _ => self.checked(region, ts).await,
+        }
+    }
+
+    /// The same for the start of a transaction that may be rolled back. Readers can skip its rollback only if the
+    /// store knows that the timestamp was issued: see `Changes::note_rollback`.
+    pub(super) async fn checked_for_rollback(
+        &self,
+        region: RegionId,
+        ts: u64,
+    ) -> Result<Timestamp, StorageError> {
+        let ts = self.checked(region, ts).await?;
+        if ts > self.txn().clock.issued() {
+            let _ = Box::pin(timeout(CONFIRM_TIMEOUT, self.fresh_timestamp(region))).await;
+        }
+        Ok(ts)
+    }
+
+    /// Returns when placement's time is at `ts`, if that is soon.
+    async fn await_time(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
+        let (clock, until) = (&self.txn().clock, Instant::now() + HOLD_PATIENCE);
+        loop {
+            self.fresh_timestamp(region).await?;
+            if clock.is_near_issued(ts) {
+                return Ok(());
+            }
+            let ahead = clock.time_until(ts);
+            if ahead > until.saturating_duration_since(Instant::now()) {
+                return Err(abort(format!(
+                    "timestamp {} is {ahead:?} ahead of placement's clock: get one from placement",
+                    ts.0
+                ))
+                .into());
+            }
+            sleep(ahead).await;
+        }
+    }
+
+    /// Returns when placement issues no more timestamps below `commit_ts`.
+    ///
+    /// # Errors
+    /// `Undetermined` if that takes too long. The commit stands, and a repeated request finds it.
+    pub(super) async fn commit_wait(
+        &self,
+        region: RegionId,
+        commit_ts: Timestamp,
+    ) -> Result<(), StorageError> {
+        let clock = &self.txn().clock;
+        let lead = || commit_ts.previous().0.saturating_sub(clock.issued().0);
+        let wait = async {
+            let mut count = 1;
+            while lead() > 0 && !self.store().is_stopped() {
+                let is_answered = self.fresh_timestamps(region, count).await.is_ok();
+                count = 1;
+                match lead() {
+                    0 => {}
+                    // Placement's time may stand still, so the timestamps in between are used up.
+                    lead if is_answered && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
+                    _ if is_answered => sleep(clock.time_until(commit_ts)).await,
+                    _ => sleep(CONFIRM_TIMEOUT).await,
+                }
+            }
+        };
+        let _ = timeout(COMMIT_WAIT_TIMEOUT, wait).await;
+        if lead() == 0 { Ok(()) } else { Err(RequestError::Undetermined(region).into()) }
+    }
+}
