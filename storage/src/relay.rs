@@ -21,6 +21,7 @@ use tonic::Status;
 
 use crate::error::{Refusable, for_habit, told};
 use crate::keys::KeyLayout;
+use crate::reads::check_answer_size;
 use crate::target::context_of;
 use crate::{Storage, StorageError};
 
@@ -61,6 +62,7 @@ struct Gathered {
 impl Gathered {
     fn add(&mut self, pairs: Vec<KvPair>) -> Result<(), StorageError> {
         self.bytes += pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
+        check_answer_size(&self.claim, self.bytes)?;
         if !self.claim.reach(self.bytes) {
             return Err(StorageError::NoRoom);
         }

@@ -96,7 +96,7 @@ impl Read for Scan {
 fn check_reverse_start(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
     let Some(end) = region.range.end().filter(|end| end[..] < KEYS_TOP[..]) else { return Ok(()) };
     // A client cannot name a boundary that is no key, and sends the next key above it.
-    let is_above = |upper: &Bytes| upper > end && memcomparable::decode(end).is_some();
+    let is_above = |upper: &Bytes| upper > end && *upper > memcomparable::ceiling(end);
     if range.end().is_none_or(is_above) {
         return Err(StorageError::Refused(format!(
             "a reverse scan must begin in the region that holds its upper bound, and region {} \
