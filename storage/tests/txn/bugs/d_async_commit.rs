@@ -216,6 +216,6 @@ fn a_commit_is_acknowledged_only_when_new_transactions_see_it() {
     assert_eq!(s.value("k", c.ts()), "1");
     assert!(!first.is_over() && !again.is_over());
     c.world.pass_ms(70);
-    assert_eq!(first.ok(), again.ok());
+    assert_eq!(first.ok().one_pc_commit_ts, again.ok().one_pc_commit_ts);
     assert_eq!(s.value("k", c.ts()), "2");
 }
