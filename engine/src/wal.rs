@@ -59,9 +59,9 @@ pub(crate) struct Scan {
 pub(crate) enum Tail {
     /// Nothing, or a batch that is cut short or ends in zeros.
     Torn,
-    /// A torn write, or a corrupt last one: the bytes do not say which.
+    /// Writes that a power loss tore, or corrupt last ones: the bytes do not say which.
     Ambiguous(Position),
-    /// A flaw or a gap with later writes behind it. No interrupted write leaves that.
+    /// A flaw or a gap with a completed sync behind it. No power loss leaves that.
     Corrupt(Position),
 }
 
@@ -90,7 +90,9 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
     let has_files = !files.is_empty();
     let mut scan =
         Scan { end: flushed, mark: None, tail: Tail::Torn, has_files, excess: Vec::new() };
-    // Set behind a gap between two files: whether the last batch there was certainly synced.
+    // Set behind a flaw or a gap: whether the last batch there was certainly synced. A power loss may
+    // take some unsynced writes and leave later ones. But a sync covers all earlier writes, and ends
+    // before the next one begins. So a batch behind a synced one proves that the gap was synced.
     let mut orphan_was_synced: Option<bool> = None;
     for file in files {
         let data = fs::read(&file)?;
@@ -100,10 +102,12 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
             let batch = match Batch::read(&data, at) {
                 Ok(batch) => batch,
                 Err(_) if orphan_was_synced.is_some() => break,
-                Err(_) if has_later_batch(&data, at, scan.end) => {
-                    return Ok(Scan { tail: Tail::Corrupt(position(at)), ..scan });
-                }
                 Err(flaw) => {
+                    if let Some(later) = find_later_batch(&data, at, scan.end) {
+                        scan.tail = Tail::Ambiguous(position(at));
+                        (at, orphan_was_synced) = (later, Some(false));
+                        continue;
+                    }
                     let mut last_bytes = data[at..].iter().rev().take(MIN_UNWRITTEN_BYTES);
                     if flaw == Flaw::Invalid && last_bytes.any(|byte| *byte != 0) {
                         scan.tail = Tail::Ambiguous(position(at));
@@ -120,8 +124,6 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
                     }
                     intact = batch.end;
                 }
-                // A power loss may take the unsynced end of one file and leave the beginning of the
-                // next. But a sync covers all earlier files, and ends before the next write begins.
                 None if at == 0 => {
                     scan.tail = Tail::Ambiguous(position(at));
                     orphan_was_synced = Some(batch.is_synced());
@@ -151,10 +153,10 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(numbered.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Whether an intact batch that comes after sequence number `end` begins behind the flaw at `flaw`.
+/// The offset of the first intact batch behind the flaw at `flaw` that comes after sequence number `end`.
 /// The flaw may be in a length, so every offset is tried.
-fn has_later_batch(data: &[u8], flaw: usize, end: u64) -> bool {
-    (flaw + 1..data.len()).any(|at| {
+fn find_later_batch(data: &[u8], flaw: usize, end: u64) -> Option<usize> {
+    (flaw + 1..data.len()).find(|&at| {
         // Each change takes more than a byte. The bound keeps out a WAL that a user stored as a value.
         let possible = end + 1..=end + (at - flaw) as u64;
         let Ok(Fragment { kind: FULL | FIRST, payload, .. }) = Fragment::locate(data, at) else {

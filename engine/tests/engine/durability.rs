@@ -164,6 +164,39 @@ fn a_torn_unacknowledged_write_is_dropped() {
 }
 
 #[test]
+fn a_page_of_unsynced_deletions_may_be_lost_before_later_ones() {
+    let mut store = Stopped::new();
+    store.run(&[10]);
+    let (directory, engines) = start(store.folder.path()).expect("a start");
+    for note in 0..500 {
+        engines.log.forget_notes(note, note + 1).expect("a write");
+    }
+    drop((engines, directory));
+    let mut data = store.read_wal();
+    data[4_096..8_192].fill(0);
+    store.write_wal(&data);
+    store.assert_starts_whole();
+}
+
+#[test]
+fn corruption_before_a_completed_sync_is_detected_with_a_stale_watermark() {
+    let store = Stopped::new();
+    let (directory, engines) = start(store.folder.path()).expect("a start");
+    let (stale, first) = (fs::read(store.watermark()).expect("a file"), store.read_wal().len());
+    for index in 1..=3 {
+        let mut batch = LogBatch::new();
+        batch.append(GROUP, index, b"entry");
+        engines.log.write(&batch).expect("a write");
+    }
+    drop((engines, directory));
+    fs::write(store.watermark(), stale).expect("a file");
+    let mut data = store.read_wal();
+    data[first + 20] ^= 1;
+    store.write_wal(&data);
+    store.assert_refused();
+}
+
+#[test]
 fn a_gap_between_two_wal_files_is_detected() {
     let mut store = Stopped::new();
     store.run(&[10]);
