@@ -148,6 +148,11 @@ async fn try_remove(
             return Err(Obstacle::Final(Refusal::OnlyStore));
         }
         Some(StoreState::Up) => {}
+        // The refusal advises emptying the directory, which must not hold a last copy then.
+        Some(StoreState::Offline) => {
+            confirm_redundancy(admin, store).await?;
+            return Err(Obstacle::Final(Refusal::NotInService));
+        }
         _ => return Err(Obstacle::Final(Refusal::NotInService)),
     }
     confirm_redundancy(admin, store).await?;
