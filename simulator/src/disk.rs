@@ -5,7 +5,8 @@
 //! functions and notes how long each file was when it was last synced. A loss of power then leaves
 //! of each file what was synced, and sometimes a part of what was not. That also makes a sync cost
 //! nothing. The power can also go at one of the next syncs: that one, and everything after it, is
-//! lost.
+//! lost. A write to a WAL that is in flight then may be torn. The log's watermark is overwritten in
+//! place, so its synced content is noted, and a loss of power takes it back to that.
 //!
 //! Not simulated: a directory whose entries were not synced, and bytes that were written behind
 //! others that were not.
@@ -18,10 +19,12 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd as _, BorrowedFd, RawFd};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use esker_engine::WATERMARK;
 use parking_lot::{Mutex, RwLock};
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
@@ -50,6 +53,8 @@ type FileId = (u64, i64, u32);
 struct Inner {
     /// How much of each file is on the disk.
     synced: Mutex<HashMap<FileId, u64>>,
+    /// The content of the watermark's file when it was last synced.
+    watermark: Mutex<Option<(FileId, Vec<u8>)>>,
     /// Whether the disk fails to sync the log.
     fails: AtomicBool,
     /// The power goes at the sync after so many others, if it is not negative.
@@ -90,6 +95,7 @@ impl Inner {
             let size = file.metadata()?.len();
             let synced = self.synced.lock().get(&file_id(&file)?).copied();
             let certain = synced.unwrap_or(0).min(size);
+            let is_wal = name.ends_with(".log");
             let left = match (crash, rng.as_deref_mut()) {
                 (Crash::Process, _) => size,
                 // Some of the rest may have been written by itself.
@@ -97,6 +103,8 @@ impl Inner {
                     true => rng.random_range(certain..=size),
                     false => certain,
                 },
+                // Half of the write in flight, two times in three.
+                (Crash::Power, None) if is_wal && size % 3 != 0 => certain.midpoint(size),
                 (Crash::Power, None) => certain,
             };
             if crash == Crash::Power && left == 0 && synced.is_none() {
@@ -108,7 +116,19 @@ impl Inner {
                 continue;
             }
             let mut copy = File::create(&to)?;
-            io::copy(&mut file.take(left), &mut copy)?;
+            io::copy(&mut (&file).take(left), &mut copy)?;
+            // The file's length has reached the disk, and not all of its data.
+            let is_padded = crash == Crash::Power && is_wal && size % 3 == 1;
+            let left = if is_padded { size } else { left };
+            copy.set_len(left)?;
+            if let Some((id, content)) = &mut *self.watermark.lock()
+                && *id == file_id(&file)?
+            {
+                *id = file_id(&copy)?;
+                if crash == Crash::Power {
+                    copy.write_all_at(content, 0)?;
+                }
+            }
             // What was not synced is no more certain because a process died. What is there when
             // the power comes back is what there is.
             match crash {
@@ -194,6 +214,16 @@ impl Disk {
         }
     }
 
+    /// The system writes back the log's WAL and watermark by itself, as they are now.
+    pub fn write_back(&self) -> io::Result<()> {
+        *self.inner.watermark.lock() = None;
+        for entry in fs::read_dir(self.path().join("log"))? {
+            let file = File::open(entry?.path())?;
+            self.inner.synced.lock().insert(file_id(&file)?, file.metadata()?.len());
+        }
+        Ok(())
+    }
+
     /// The disk is exchanged for an empty one.
     pub fn lose(&mut self) -> io::Result<()> {
         // Behind what may have been copied already.
@@ -271,6 +301,9 @@ fn sync(descriptor: RawFd) -> Sync {
         (Ok(metadata), Ok(id)) => {
             if metadata.is_file() {
                 disk.synced.lock().insert(id, metadata.len());
+            }
+            if path.file_stem().is_some_and(|stem| stem == WATERMARK) {
+                *disk.watermark.lock() = fs::read(&path).ok().map(|content| (id, content));
             }
             Sync::Done
         }

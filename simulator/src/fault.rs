@@ -5,6 +5,7 @@ use std::fmt;
 use crate::disk::Crash;
 use crate::network::{Host, Quality};
 use crate::office::Ordeal;
+use crate::wal_fault::WalFault;
 
 /// One thing that happens to the cluster, or that an operator does to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +71,13 @@ pub enum Fault {
     },
     LoseDisk {
         host: Host,
+        down_ms: u64,
+    },
+    /// The process dies, and the synced tail of its log's WAL is damaged while it is down. It
+    /// waits until the other stores have a quorum in every region.
+    DamageWal {
+        host: Host,
+        fault: WalFault,
         down_ms: u64,
     },
     StepClock {
@@ -159,6 +167,9 @@ impl fmt::Display for Fault {
             Fault::FailDisk { host } => write!(f, "the disk of {host} fails"),
             Fault::LoseDisk { host, down_ms } => {
                 write!(f, "{host} loses its disk, and is down for {down_ms} ms")
+            }
+            Fault::DamageWal { host, fault, down_ms } => {
+                write!(f, "{host} is down for {down_ms} ms, and its WAL is {fault:?}")
             }
             Fault::StepClock { host, ahead_ms } => {
                 write!(f, "the wall clock of {host} is {ahead_ms} ms ahead")

@@ -18,6 +18,7 @@
 //! - transactions have snapshot isolation, and leave no lock that cannot be resolved ([`transactions`]);
 //! - no safe point is in the future, or passes an unresolved lock ([`safe_points`]);
 //! - what a message between stores promises is in its sender's log ([`wire`]);
+//! - no store or member runs with less of its log than it had synced ([`wal_fault`]);
 //! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that does not
 //!   divide is left alone ([`actors::crowd`]);
 //! - what must come of one thing that happens in peace ([`trial`]): one store under force moves no leaders
@@ -52,5 +53,6 @@ pub mod shrink;
 pub mod strain;
 pub mod transactions;
 pub mod trial;
+pub mod wal_fault;
 pub mod wire;
 pub mod world;

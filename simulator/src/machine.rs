@@ -33,6 +33,7 @@ use crate::disk::{Crash, Disk};
 use crate::full_disk::Space;
 use crate::network::Host;
 use crate::plan::Limits;
+use crate::wal_fault::{LogAudit, WalFault};
 use crate::wire::{Parcel, ParcelContent, SimulatedOutbox};
 use crate::world::Surroundings;
 
@@ -71,6 +72,7 @@ pub struct Machine {
     tasks: JoinSet<()>,
     pub door: Arc<LateStore>,
     limits: Limits,
+    audit: LogAudit,
 }
 
 enum Node {
@@ -142,6 +144,7 @@ impl Machine {
             tasks: JoinSet::new(),
             door: Arc::default(),
             limits,
+            audit: LogAudit::default(),
         }
     }
 
@@ -190,6 +193,49 @@ impl Machine {
     pub fn lose_disk(&mut self, around: &Surroundings, down: Duration) {
         around.journal.count("disks lost");
         around.journal.note(self.host, "loses its disk");
+        self.empty(around, down);
+    }
+
+    /// Whether its disk was emptied, and nothing has taken the place of what ran here yet.
+    pub fn is_emptied(&self) -> bool {
+        self.replaces
+    }
+
+    /// Ends the process, and damages the tail of its log's WAL.
+    pub fn damage_wal(
+        &mut self,
+        around: &Surroundings,
+        rng: &mut ChaCha8Rng,
+        fault: WalFault,
+        down: Duration,
+    ) {
+        // After a power loss the watermark is stale, and the newest writes could be lost unnoticed.
+        if self.disk.is_dark() {
+            return;
+        }
+        self.crash(around, rng, Crash::Process, down);
+        around.journal.count(fault.name());
+        self.audit.is_damaged = true;
+        let inflicted = fault.inflict(&self.disk.path().join("log"));
+        // For the same reason: the power may go before the next start.
+        if let Err(error) = inflicted.and_then(|()| self.disk.write_back()) {
+            around.journal.violated("the simulation works", format!("a damaged WAL: {error}"));
+        }
+    }
+
+    /// What an operator does when a node with a damaged WAL refuses to start. Returns whether that is
+    /// the case.
+    fn replace_if_damaged(&mut self, around: &Surroundings) -> bool {
+        let is_damaged = self.audit.is_damaged;
+        if is_damaged {
+            around.journal.count("damaged WALs refused");
+            self.empty(around, START_AGAIN);
+        }
+        is_damaged
+    }
+
+    fn empty(&mut self, around: &Surroundings, down: Duration) {
+        self.audit = LogAudit::default();
         around.network.fall_silent(self.host);
         self.end(around, down);
         self.space.make_room();
@@ -240,7 +286,7 @@ impl Machine {
                 Ok(Err(Refusal { reason, may_pass })) => {
                     let said = reason.replace(&*around.root.to_string_lossy(), "");
                     around.journal.note(self.host, format_args!("does not start: {said}"));
-                    if !may_pass && !self.disk.is_dark() {
+                    if !may_pass && !self.disk.is_dark() && !self.replace_if_damaged(around) {
                         let what = format!("{}: {said}", self.host);
                         around.journal.violated("a store starts again", what);
                     }
@@ -269,6 +315,9 @@ impl Machine {
             self.crash(around, rng, Crash::Power, Duration::from_secs(2));
         }
         self.heed_power(around, rng);
+        if let Node::On(on) = &self.node {
+            self.audit.record(on.id, on.log.sequence());
+        }
     }
 
     /// Crashes if the power has gone since the last look.
@@ -285,7 +334,9 @@ impl Machine {
         match self.role {
             Role::Store => self.start_store(around),
             Role::Member(number) => {
-                if let Err(error) = self.start_member(around, number) {
+                if let Err(error) = self.start_member(around, number)
+                    && !self.replace_if_damaged(around)
+                {
                     around.journal.violated("a member starts again", error);
                 }
             }
@@ -318,9 +369,10 @@ impl Machine {
                 let found = PlacementClient::connect_as_of(dialer, endpoints, cluster, patience);
                 let placement = found.await.map_err(|error| Refusal::of(&error.into()))?;
                 let newcomer = Newcomer { address: &address, labels: &[], replace };
-                let introduced = parts::introduce(&mut data, &placement, &options(), newcomer)
-                    .await
-                    .map_err(|error| Refusal::of(&error))?;
+                let introduced =
+                    parts::introduce_or_rejoin(&mut data, &placement, &options(), newcomer)
+                        .await
+                        .map_err(|error| Refusal::of(&error))?;
                 Ok(Box::new(Started { data, introduced, placement }))
             };
             let _ = tell.send(starting.await);
@@ -380,7 +432,7 @@ impl Machine {
     }
 
     fn open_parts(
-        &self,
+        &mut self,
         around: &Surroundings,
         id: StoreId,
         data: DataDir,
@@ -388,6 +440,16 @@ impl Machine {
         audience: Audience,
         config: StoreConfig,
     ) -> Result<Box<On>, StoreError> {
+        // What happens after the power has gone has not happened.
+        if !self.disk.is_dark() {
+            match self.audit.admit(id, data.mark().map_or(0, |mark| mark.log_sequence)) {
+                Ok(true) => around.journal.count("stores rejoined"),
+                Ok(false) => {}
+                Err(what) => {
+                    around.journal.violated("a replica runs if and only if its log is whole", what)
+                }
+            }
+        }
         around.hosts.lock().insert(id, self.host);
         let outbox = SimulatedOutbox {
             host: self.host,

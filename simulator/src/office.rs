@@ -9,12 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_client::{AdminClient, ClientError, PlacementClient};
 use esker_model::{Clock as _, RegionId, Timestamp};
+use rand::SeedableRng as _;
+use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::disk::Crash;
 use crate::fault::Fault;
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
+use crate::wal_fault::WalFault;
 use crate::world::{World, member_address};
 
 /// Who was connected before, and who comes afterwards.
@@ -48,6 +51,8 @@ pub enum Ordeal {
     },
     /// An operator has it replaced.
     DiskLost,
+    /// It refuses to start, and an operator empties its directory and has it replaced.
+    WalDamaged(WalFault),
     /// A new member comes, it leaves, and the new one leads.
     Succeeded,
 }
@@ -61,6 +66,7 @@ impl fmt::Display for Ordeal {
             Ordeal::Deserted => f.write_str("hands over to one that stands still"),
             Ordeal::WrongClock { ahead_ms } => write!(f, "has a clock that is {ahead_ms} ms ahead"),
             Ordeal::DiskLost => f.write_str("loses its disk, and is replaced"),
+            Ordeal::WalDamaged(fault) => write!(f, "has a WAL that is {fault:?}"),
             Ordeal::Succeeded => f.write_str("leaves, and a new one takes its place"),
         }
     }
@@ -155,6 +161,24 @@ async fn befall(
             }
             goes_on(world, client).await?;
             insist(world, async || admin.replace_member(&name).await.map(drop)).await?;
+        }
+        Ordeal::WalDamaged(fault) => {
+            let around = world.around.clone();
+            let rng = &mut ChaCha8Rng::seed_from_u64(0);
+            if let Some(machine) = world.machines.get_mut(&leader) {
+                machine.damage_wal(&around, rng, fault, Duration::from_millis(AWAY_MS));
+            }
+            goes_on(world, client).await?;
+            // It starts after all where the fault hit nothing but unsynced deletions.
+            let machine = |world: &World| {
+                world.machines.get(&leader).map(|it| (it.on().is_some(), it.is_emptied()))
+            };
+            while machine(world) == Some((false, false)) && around.journal.violation().is_none() {
+                world.drive(sleep(AGAIN)).await;
+            }
+            if machine(world) == Some((false, true)) {
+                insist(world, async || admin.replace_member(&name).await.map(drop)).await?;
+            }
         }
         Ordeal::Succeeded => {
             let new = world.add_member(None).map_err(|error| error.to_string())?;

@@ -17,6 +17,7 @@ use crate::disk::Crash;
 use crate::fault::Fault;
 use crate::network::{Host, Quality};
 use crate::office::Ordeal;
+use crate::wal_fault::WalFault;
 
 /// One client, which does one thing over and over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -274,6 +275,8 @@ impl Plan {
         ];
         ordeals.shuffle(rng);
         ordeals.truncate(ORDEALS);
+        let damaged = Ordeal::WalDamaged(wal_fault(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x3a1)));
+        ordeals.push(damaged);
         let mut plan = Plan::at_peace(seed, rng, stores, places, Crowd::Spread);
         plan.members = if rng.random_bool(0.5) { 3 } else { 5 };
         let actors = [Actor::Put, Actor::Get, Actor::Oracle, Actor::Oracle, Actor::Oracle];
@@ -281,7 +284,7 @@ impl Plan {
         plan.limits.load = LoadLimits::default();
         plan.transact_at_peace(seed);
         plan.faults.extend((BEGIN_MS..).zip(ordeals.into_iter().map(Fault::Office)));
-        plan.length_ms = BEGIN_MS + ORDEALS as u64;
+        plan.length_ms = BEGIN_MS + ORDEALS as u64 + 1;
         plan
     }
 
@@ -345,6 +348,7 @@ impl Plan {
         plan.check(seed);
         plan.gather(seed);
         plan.transact(seed);
+        plan.damage_wals(seed);
         plan.faults.sort_by_key(|(at, _)| *at);
         plan
     }
@@ -413,6 +417,28 @@ impl Plan {
             let (at, ms) = (rng.random_range(PEACE_MS..LENGTH_MS), rng.random_range(1_500..8_000));
             let host = self.store(rng);
             self.faults.push((at, Fault::FillDisk { host, ms }));
+        }
+    }
+
+    /// The same for damaged WALs, in most of the plans in which no region comes down to two voters. A
+    /// store is then as good as lost, and the cluster tolerates one such at a time.
+    fn damage_wals(&mut self, seed: u64) {
+        /// Where disks are lost too, the damage comes in so many last milliseconds.
+        const LATE_MS: u64 = 3_000;
+        let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x3a1);
+        let removes = |(_, fault): &(u64, Fault)| matches!(fault, Fault::RemoveReplica { .. });
+        let from_ms = match (self.loses_disks(), self.faults.iter().any(removes)) {
+            (true, _) => LENGTH_MS - LATE_MS,
+            (false, true) => return,
+            (false, false) => PEACE_MS,
+        };
+        if rng.random_bool(0.25) {
+            return;
+        }
+        for _ in 0..rng.random_range(1..4) {
+            let (at, down_ms) = (rng.random_range(from_ms..LENGTH_MS), rng.random_range(50..4_000));
+            let (host, fault) = (self.store(rng), wal_fault(rng));
+            self.faults.push((at, Fault::DamageWal { host, fault, down_ms }));
         }
     }
 
@@ -539,6 +565,16 @@ impl Plan {
                 _ => Fault::SwapReplicas { place, choice },
             }),
         }
+    }
+}
+
+/// As often within the last record or two as farther from the end.
+fn wal_fault(rng: &mut ChaCha8Rng) -> WalFault {
+    let reach = if rng.random_bool(0.5) { 200 } else { 50_000 };
+    match rng.random_range(0..3) {
+        0 => WalFault::Shortened { bytes: rng.random_range(1..reach) },
+        1 => WalFault::Missing,
+        _ => WalFault::BitFlipped { bits_from_end: rng.random_range(0..8 * reach) },
     }
 }
 

@@ -25,6 +25,7 @@ use crate::journal::Journal;
 use crate::machine::{Machine, Role, Stalls};
 use crate::network::{Host, Network};
 use crate::plan::{Limits, MAX_STORES, Plan};
+use crate::wal_fault::WalFault;
 use crate::wire::{Leaders, ParcelContent, Wire};
 
 /// How often the parts of the stores get a turn.
@@ -66,6 +67,8 @@ pub struct World {
     least_voters: usize,
     /// What is done to the cluster from outside.
     operator: crate::operator::Operator,
+    /// It happens as soon as the cluster can lose that store, which is then down for so long.
+    pending_wal_fault: Option<(Host, WalFault, Duration)>,
 }
 
 impl World {
@@ -100,6 +103,7 @@ impl World {
             further_places: crate::transactions::places(&plan.workloads),
             least_voters,
             operator,
+            pending_wal_fault: None,
         };
         for number in 1..=u64::from(plan.members) {
             world.add_member(Some(number))?;
@@ -147,6 +151,13 @@ impl World {
 
     fn tick(&mut self) {
         self.deliver();
+        if let Some((host, fault, down)) = self.pending_wal_fault
+            && self.can_lose(host)
+            && let Some(machine) = self.machines.get_mut(&host)
+        {
+            self.pending_wal_fault = None;
+            machine.damage_wal(&self.around, &mut self.rng, fault, down);
+        }
         let mut hosts: Vec<Host> = self.machines.keys().copied().collect();
         hosts.shuffle(&mut self.rng);
         for host in hosts {
@@ -331,6 +342,9 @@ impl World {
                     machine.lose_disk(&around, Duration::from_millis(down_ms));
                 }
             }
+            Fault::DamageWal { host, fault, down_ms } => {
+                self.pending_wal_fault = Some((host, fault, Duration::from_millis(down_ms)));
+            }
             Fault::StepClock { host, ahead_ms } => {
                 if let Some(machine) = self.machines.get_mut(&host) {
                     machine.clock.set_ahead_ms(ahead_ms);
@@ -474,6 +488,7 @@ impl World {
     /// The faults are over.
     pub fn calm(&mut self, plan: &Plan) {
         self.around.journal.note("fault", "no more");
+        self.pending_wal_fault = None;
         self.around.network.heal();
         self.around.network.set_quality(crate::network::Quality {
             delay_ms: plan.quality.delay_ms,

@@ -1,0 +1,88 @@
+//! A disk that loses or corrupts the synced tail of a log's WAL, and what must come of it.
+//!
+//! [`LogAudit`] follows each machine's log in every run, whatever the faults. A store or a member
+//! never runs with less than it had synced, and none is taken for damaged whose WAL was left alone.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use esker_model::StoreId;
+
+/// What happens to the newest WAL file while its machine is down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WalFault {
+    /// So many bytes are cut off its end.
+    Shortened {
+        bytes: usize,
+    },
+    Missing,
+    /// One bit flips, so many bits before its end.
+    BitFlipped {
+        bits_from_end: usize,
+    },
+}
+
+impl WalFault {
+    /// Does it to the log in `folder`. Positions before the file's beginning wrap around.
+    pub fn inflict(self, folder: &Path) -> io::Result<()> {
+        let files = fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
+        let mut files = files.collect::<io::Result<Vec<_>>>()?;
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
+        let Some(file) = files.into_iter().max() else { return Ok(()) };
+        let mut data = fs::read(&file)?;
+        let length = data.len();
+        match self {
+            WalFault::Missing => return fs::remove_file(file),
+            _ if length == 0 => {}
+            WalFault::Shortened { bytes } => data.truncate(length - bytes % length),
+            WalFault::BitFlipped { bits_from_end } => {
+                data[length - 1 - bits_from_end / 8 % length] ^= 1 << (bits_from_end % 8);
+            }
+        }
+        fs::write(file, data)
+    }
+
+    /// The name under which it is counted.
+    pub fn name(self) -> &'static str {
+        match self {
+            WalFault::Shortened { .. } => "WALs shortened",
+            WalFault::Missing => "WALs missing",
+            WalFault::BitFlipped { .. } => "WALs with a flipped bit",
+        }
+    }
+}
+
+/// What the simulation knows of one machine's log, apart from what is on its disk.
+#[derive(Default)]
+pub struct LogAudit {
+    /// The store or member that ran last, and how far it had synced its log.
+    synced: Option<(StoreId, u64)>,
+    /// Whether a [`WalFault`] came since then.
+    pub is_damaged: bool,
+}
+
+impl LogAudit {
+    /// The store runs, and may have sent promises for all up to `sequence`.
+    pub fn record(&mut self, store: StoreId, sequence: u64) {
+        self.synced = Some((store, sequence));
+    }
+
+    /// A store is about to speak, with a log that was recovered up to `sequence`. Returns whether it
+    /// takes the place of one with a damaged WAL.
+    ///
+    /// # Errors
+    /// When it has lost synced writes, or replaces a store whose log was intact.
+    pub fn admit(&mut self, store: StoreId, sequence: u64) -> Result<bool, String> {
+        let is_damaged = std::mem::take(&mut self.is_damaged);
+        match self.synced.replace((store, sequence)) {
+            Some((last, synced)) if last == store && sequence < synced => {
+                Err(format!("store {store} starts at change {sequence}, and had synced {synced}"))
+            }
+            Some((last, _)) if last != store && !is_damaged => {
+                Err(format!("store {last} was given up, although its log was intact"))
+            }
+            last => Ok(last.is_some_and(|(last, _)| last != store)),
+        }
+    }
+}
