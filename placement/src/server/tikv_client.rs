@@ -18,7 +18,7 @@ use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{ErrorType, GetRegionResponse, TsoRequest, TsoResponse};
 use esker_rpc::server::is_tikv_client;
 use futures_util::stream;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
@@ -30,6 +30,9 @@ use crate::state::MemberInfo;
 /// How long after it disconnected a store is not named as a leader. Elections take less, and the client
 /// retries for longer. A store that still leads after this time has only lost its way to placement.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
+
+/// How often an idle stream that is relayed checks whether it still has to be.
+const RELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a call with these headers comes from `tikv-client`.
 pub(super) fn is_sender(headers: &HeaderMap) -> bool {
@@ -68,6 +71,14 @@ where
 pub(super) async fn relay_target(shared: &Shared) -> Option<MemberInfo> {
     let roll = shared.roll().await;
     roll.leader.clone().filter(|_| roll.present.len() < roll.members.len())
+}
+
+/// Completes when there is no [`relay_target`]. A timestamp stream must end then: the client would wait on
+/// it without a timeout if this member froze.
+pub(super) async fn relay_ends(shared: &Shared) {
+    while relay_target(shared).await.is_some() {
+        sleep(RELAY_CHECK_INTERVAL).await;
+    }
 }
 
 /// Has the leader respond to a request on a timestamp stream that has outlived this member's term.

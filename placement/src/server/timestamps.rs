@@ -20,7 +20,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 
 use super::streams::{next, reply};
-use super::tikv_client::relay_timestamps;
+use super::tikv_client::{relay_ends, relay_timestamps};
 use super::{MIN_STREAM_LIFE, Refusal, Shared};
 use crate::lead::{Lead, LeadError};
 use crate::timestamp::TimestampError;
@@ -62,7 +62,7 @@ enum Phase {
 }
 
 /// Answers requests only as fast as the client reads. The stream ends with the term of office. With
-/// `outlives_term`, an idle one stays open until [`relay_timestamps`] refuses a request.
+/// `outlives_term`, an idle one stays open for as long as its requests are to be relayed.
 pub fn answer(
     shared: Arc<Shared>,
     lead: Arc<Lead>,
@@ -94,7 +94,10 @@ pub fn answer(
                 }
                 Phase::Relaying(mut relay) => {
                     let (shared, requests) = &mut *relay;
-                    let request = requests.message().await.ok()??;
+                    let request = tokio::select! {
+                        request = requests.message() => request.ok()??,
+                        () = relay_ends(shared) => break shared.not_leader(),
+                    };
                     match relay_timestamps(shared, request).await {
                         Ok(answer) => return Some((Ok(answer), Phase::Relaying(relay))),
                         Err(status) => break status,

@@ -6,7 +6,10 @@ use esker_rpc::proto::pdpb::AllocIdRequest;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use tikv_client::TimestampExt;
 use tikv_client::{Config, TransactionClient};
-use tonic::transport::Endpoint;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+use tonic::transport::Channel;
 
 use super::group::{Group, TestClock};
 use super::server::{Served, listeners};
@@ -46,11 +49,11 @@ async fn a_former_leader_relays_for_the_tikv_client_while_a_member_is_frozen() {
     let mut last = client.current_timestamp().await.unwrap().version();
 
     // After a refusal the client would ask the second member first.
+    second.freeze();
     group.elect(3);
     third.server.serving().await;
     let request = AllocIdRequest { header: third.header(), count: 1 };
     first.client.clone().alloc_id(request.clone()).await.expect_err("its term has ended");
-    second.freeze();
     let go_on = async {
         for _ in 0..3 {
             let next = client.current_timestamp().await.unwrap().version();
@@ -61,7 +64,23 @@ async fn a_former_leader_relays_for_the_tikv_client_while_a_member_is_frozen() {
     tokio::time::timeout(Duration::from_secs(30), go_on).await.expect("the client hangs");
 
     // Its unary calls are relayed as well.
-    let endpoint = Endpoint::from_shared(format!("http://{}", first.address)).unwrap();
-    let channel = endpoint.user_agent("tonic/0.10.2").unwrap().connect().await.unwrap();
-    assert_ne!(PdClient::new(channel).alloc_id(request).await.unwrap().into_inner().id, 0);
+    assert_ne!(as_tikv_client(&first).await.alloc_id(request).await.unwrap().into_inner().id, 0);
+}
+
+#[tokio::test]
+async fn an_idle_timestamp_stream_of_the_tikv_client_ends_with_the_term_while_all_members_respond()
+{
+    let (group, _, first, _second) = pair().await;
+    let (_requests, idle) = mpsc::channel(1);
+    let opened = as_tikv_client(&first).await.tso(ReceiverStream::new(idle)).await;
+    let mut responses = opened.unwrap().into_inner();
+    group.elect(2);
+    let end = tokio::time::timeout(Duration::from_secs(30), responses.message()).await;
+    assert_eq!(end.expect("it stays open").unwrap_err().code(), Code::Unavailable);
+}
+
+/// A connection with the `user-agent` of the tikv-client.
+async fn as_tikv_client(member: &Served) -> PdClient<Channel> {
+    let endpoint = Channel::from_shared(format!("http://{}", member.address)).unwrap();
+    PdClient::new(endpoint.user_agent("tonic/0.10.2").unwrap().connect().await.unwrap())
 }
