@@ -19,6 +19,9 @@ final class TxnWorkload extends Workload {
 
   private final KVClient client;
 
+  /** With API v2 the client leaves the keyspace's prefix on scanned keys, and so loses them. */
+  private final boolean canScan;
+
   /** A timestamp of the past, and the model as it was then. */
   private long earlier;
 
@@ -27,6 +30,7 @@ final class TxnWorkload extends Workload {
   TxnWorkload(Cluster cluster, ApiVersion api, Random random) {
     super(cluster, false, api, random);
     client = session.createKVClient();
+    canScan = api.isV1();
     earlier = now();
   }
 
@@ -132,7 +136,7 @@ final class TxnWorkload extends Workload {
     List<String> keys = keys();
     String from = keys.get(0);
     String to = keys.get(keys.size() - 1) + "0";
-    switch (random.nextInt(3)) {
+    switch (random.nextInt(canScan ? 3 : 2)) {
       case 0 -> expect("get " + from, expected.getOrDefault(from, ""), get(from, version));
       case 1 ->
           expectUnordered(
@@ -147,7 +151,10 @@ final class TxnWorkload extends Workload {
 
   @Override
   void compareAll() {
-    expectPairs("scan of all keys", model, client.scan(bytes(first), bytes(end), now()));
+    expectUnordered("all keys", model, client.batchGet(backOffer(), bytes(allKeys()), now()));
+    if (canScan) {
+      expectPairs("scan of all keys", model, client.scan(bytes(first), bytes(end), now()));
+    }
   }
 
   @Override

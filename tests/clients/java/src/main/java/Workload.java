@@ -8,6 +8,7 @@ import java.util.Set;
 import java.util.SortedMap;
 import java.util.TreeMap;
 import java.util.TreeSet;
+import java.util.stream.IntStream;
 import org.tikv.common.TiConfiguration.ApiVersion;
 import org.tikv.common.TiSession;
 import org.tikv.kvproto.Kvrpcpb.KvPair;
@@ -62,7 +63,15 @@ abstract class Workload {
   }
 
   String key() {
-    return String.format("%s%03d", first, random.nextInt(KEYS));
+    return key(random.nextInt(KEYS));
+  }
+
+  private String key(int number) {
+    return String.format("%s%03d", first, number);
+  }
+
+  List<String> allKeys() {
+    return IntStream.range(0, KEYS).mapToObj(this::key).toList();
   }
 
   /** Between one and twenty distinct keys, in order. */
