@@ -29,6 +29,7 @@ pub struct Client {
     is_own: bool,
     is_java: bool,
     has_single_kind: bool,
+    is_forwarded: bool,
     history: Arc<LookupHistory>,
 }
 
@@ -37,12 +38,13 @@ impl Client {
         let (header, metadata) = (request.get_ref().header(), request.metadata());
         let agent = metadata.get("user-agent").and_then(|agent| agent.to_str().ok()).unwrap_or("");
         // Another member forwards the lookups of many clients on one connection.
-        let history =
-            lookup_history(request.extensions()).filter(|_| !metadata.contains_key(PASSED_ON));
+        let is_forwarded = metadata.contains_key(PASSED_ON);
+        let history = lookup_history(request.extensions()).filter(|_| !is_forwarded);
         Client {
             is_own: header.is_some_and(|header| header.caller_component == OWN_CLIENT),
             is_java: agent.contains(JAVA_AGENT),
             has_single_kind: SINGLE_KIND_AGENTS.iter().any(|name| agent.contains(name)),
+            is_forwarded,
             history: history.unwrap_or_default(),
         }
     }
@@ -60,9 +62,9 @@ impl Client {
         if start.is_empty() { self.view_without_key() } else { self.view_of_key(start) }
     }
 
-    /// The view for a lookup that names no key.
+    /// The view for a lookup that names no key. A forwarded one has no history, so its client may decode.
     pub fn view_without_key(&self) -> View {
-        self.view(self.history.is_all_encoded())
+        self.view(self.is_forwarded || self.history.is_all_encoded())
     }
 
     fn view(&self, may_decode: bool) -> View {

@@ -1,5 +1,6 @@
 //! What TiKV's Go and Java clients rely on in PD's responses, and forwarding for them.
 
+use esker_model::memcomparable::is_encoded;
 use esker_rpc::proto::etcdserverpb::RangeRequest;
 use esker_rpc::proto::meta_storagepb::meta_storage_client::MetaStorageClient;
 use esker_rpc::proto::meta_storagepb::{GetRequest, PutRequest, RequestHeader};
@@ -8,7 +9,7 @@ use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Code, Request};
 
 use crate::server::{error_of, region_message, store_message};
-use crate::{bootstrapped, pair, report};
+use crate::{bootstrapped, cut, pair, report};
 
 #[tokio::test]
 async fn clients_are_told_the_protocol_level_of_a_store_and_operators_its_release() {
@@ -102,4 +103,18 @@ async fn a_follower_forwards_calls_and_streams_on_request_and_only_once() {
     group.elect_silently(2);
     let deposed = client.alloc_id(forwarded(alloc)).await.unwrap_err();
     assert_eq!(deposed.code(), Code::Unavailable);
+}
+
+#[tokio::test]
+async fn a_forwarded_lookup_without_a_key_gets_boundaries_that_decode() {
+    let (_, _, mut leader, mut follower) = pair().await;
+    leader.alloc(100).await;
+    assert_eq!(error_of(&leader.bootstrap(1, 2, 3).await.header), None);
+    let parts = cut(&region_message(2, &[(3, 1)], 1), &["eu/".into()], 10);
+    let _streams = report(&mut leader, &parts[0]).await;
+    assert_eq!(leader.region_of(b"a").await.region.unwrap().end_key, "eu/");
+    let header = leader.header();
+    let by_id = pdpb::GetRegionByIdRequest { header, region_id: 10, ..Default::default() };
+    let found = follower.client.get_region_by_id(forwarded(by_id)).await.unwrap().into_inner();
+    assert!(is_encoded(&found.region.unwrap().end_key));
 }
