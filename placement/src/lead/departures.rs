@@ -27,7 +27,7 @@ pub async fn let_go(lead: &Lead) -> Result<(), LeadError> {
     let mut facts = Vec::new();
     for store in &gone {
         facts.push(Fact::Store(Box::new(convert::descriptor_message(store))));
-        let nothing = convert::rules::settings_message(&StoreSettings::default());
+        let nothing = convert::rules::stored_settings(&StoreSettings::default());
         facts.push(Fact::StoreSettings(store.id.0, nothing));
     }
     turn.commit(facts, move |lead, _| {

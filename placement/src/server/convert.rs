@@ -237,7 +237,7 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
 
 /// What persons have decided, as it is stored. The time of this process means nothing to the next, so the ends
 /// of pauses are stored by the wall clock.
-pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning {
+pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::StoredTuning {
     let settings = tuning.set.iter();
     let settings =
         settings.map(|(name, value)| wire::SettingValue { name: name.clone(), value: *value });
@@ -251,7 +251,7 @@ pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning 
         value: *value,
         until_ms: wall_ms.saturating_add(until.millis_since(now)),
     });
-    wire::Tuning {
+    wire::StoredTuning {
         overrides: overrides.collect(),
         settings: settings.collect(),
         paused: paused.collect(),
@@ -260,7 +260,7 @@ pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::Tuning 
 }
 
 /// What was stored of that. Schedulers that this release does not know are not paused.
-pub fn tuning(message: wire::Tuning, now: Time, wall_ms: u64) -> Tuning {
+pub fn tuning(message: wire::StoredTuning, now: Time, wall_ms: u64) -> Tuning {
     let mut tuning = Tuning::default();
     for wire::SettingValue { name, value } in message.settings {
         tuning.set.insert(name, value);
