@@ -11,6 +11,7 @@ use super::connections::Connection;
 use super::dispatch::Dispatch;
 use super::intake::{ANSWER_PATIENCE, Admitted, Bounded, Intake, NO_ROOM, RequestRoom};
 use super::pieces::{Message, Piecewise, respond};
+use crate::boundaries;
 use crate::procedures::{final_error, with_procedures};
 use crate::proto::tikvpb::tikv_server::Tikv;
 use crate::proto::{errorpb, kvrpcpb};
@@ -46,6 +47,8 @@ impl<S: StoreService> TikvService<S> {
         let is_java = header(request.metadata(), "user-agent").contains("grpc-java");
         let request: service::Request = request.into_inner().into();
         let (name, region_error) = (request.name(), request.region_error());
+        let has_keyspace = boundaries::context(&request)
+            .is_some_and(|context| context.api_version() == kvrpcpb::ApiVersion::V2);
         // Some clients take a region error for no data.
         let takes_errors = caller.scans != ScanHabit::IgnoresRegionErrors;
         let mut answered = match admitted {
@@ -70,6 +73,15 @@ impl<S: StoreService> TikvService<S> {
             answered = Ok(region_error(error).into());
         }
         let Answered { mut reply, room } = answered?;
+        // The Java client throws when it is told of a region outside its keyspace. Without any regions it
+        // asks placement.
+        if is_java
+            && has_keyspace
+            && let Some(error) = boundaries::region_error(&mut reply)
+            && let Some(mismatch) = &mut error.epoch_not_match
+        {
+            mismatch.current_regions.clear();
+        }
         let pairs = if room.is_none() { Vec::new() } else { reply.take_pairs() };
         let response = P::response(reply).ok_or_else(|| {
             Status::internal(format!("the store answered {name} with another reply"))

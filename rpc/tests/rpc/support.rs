@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_model::StoreId;
+use esker_rpc::proto::errorpb::{self, EpochNotMatch};
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
 use esker_rpc::server::{ConnectionLimits, ServeError, TikvService, serve};
 use esker_rpc::service::{Answer, Caller, Reply, Request, StoreService, unimplemented};
@@ -75,7 +76,7 @@ impl Server {
     }
 }
 
-/// A store that answers a get with its own key, at once, and refuses the key `refused`.
+/// A store that answers a get with its own key, at once. The keys `refused` and `moved` get errors.
 struct Echo;
 
 impl StoreService for Echo {
@@ -86,7 +87,12 @@ impl StoreService for Echo {
     fn handle(&self, request: Request, _: Caller) -> Answer {
         let Request::RawGet(request) = request else { return unimplemented(request.name()) };
         let error = if request.key == "refused" { "a bad key" } else { "" }.to_owned();
-        let reply = RawGetResponse { value: request.key, error, ..Default::default() };
+        let region_error = (request.key == "moved").then(|| {
+            let mismatch = EpochNotMatch { current_regions: vec![Default::default()] };
+            Box::new(errorpb::Error { epoch_not_match: Some(mismatch), ..Default::default() })
+        });
+        let reply =
+            RawGetResponse { value: request.key, error, region_error, ..Default::default() };
         Box::pin(std::future::ready(Ok(Reply::RawGet(reply).into())))
     }
 }

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 
 use esker_rpc::proto::errorpb;
-use esker_rpc::proto::kvrpcpb::{KeyError, RawGetRequest, RawGetResponse, RawScanRequest};
+use esker_rpc::proto::kvrpcpb::{
+    ApiVersion, Context, KeyError, RawGetRequest, RawGetResponse, RawScanRequest,
+};
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use prost::Message;
 use tonic::client::Grpc;
@@ -74,6 +76,12 @@ async fn connect(server: &Server) -> Grpc<Channel> {
     let mut client = Grpc::new(channel.expect("it listens"));
     client.ready().await.expect("it is connected");
     client
+}
+
+async fn as_java(server: &Server) -> TikvClient<Channel> {
+    let endpoint = Channel::from_shared(server.url()).expect("an address");
+    let endpoint = endpoint.user_agent("grpc-java-netty/1.48.0").expect("a name");
+    TikvClient::new(endpoint.connect().await.expect("it listens"))
 }
 
 fn assert_aborts(response: &FlushResponse) {
@@ -147,9 +155,7 @@ async fn a_refused_raw_request_of_the_java_client_gets_the_one_error_that_it_doe
     let mut other = TikvClient::connect(server.url()).await.expect("it listens");
     assert_eq!(other.raw_get(get("refused")).await.unwrap().into_inner().error, "a bad key");
 
-    let endpoint = Channel::from_shared(server.url()).expect("an address");
-    let endpoint = endpoint.user_agent("grpc-java-netty/1.48.0").expect("a name");
-    let mut java = TikvClient::new(endpoint.connect().await.expect("it listens"));
+    let mut java = as_java(&server).await;
     assert_eq!(java.raw_get(get("good")).await.unwrap().into_inner().value, "good");
     let by_text = java.raw_get(get("refused")).await.unwrap().into_inner().region_error;
     let by_status =
@@ -157,6 +163,19 @@ async fn a_refused_raw_request_of_the_java_client_gets_the_one_error_that_it_doe
     for (error, why) in [(by_text, "a bad key"), (by_status, "RawScan is not served")] {
         let error = error.expect(why);
         assert!(error.raft_entry_too_large.is_some() && error.message.contains(why), "{error:?}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn the_java_client_is_told_of_no_regions_that_may_lie_outside_its_keyspace() {
+    let server = Server::start(echo()).await;
+    let mut java = as_java(&server).await;
+    for (api, regions) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {
+        let context = Some(Context { api_version: api.into(), ..Default::default() });
+        let get = RawGetRequest { context, key: "moved".into(), ..Default::default() };
+        let error = java.raw_get(get).await.unwrap().into_inner().region_error.expect("an error");
+        assert_eq!(error.epoch_not_match.expect("a mismatch").current_regions.len(), regions);
     }
     server.stop().await;
 }
