@@ -35,12 +35,14 @@ type feature struct {
 // TestFeatures runs in order on one cluster, which ends up with raw and transactional keys.
 func TestFeatures(t *testing.T) {
 	for _, f := range slices.Concat([]feature{
-		{"an unbounded reverse scan returns all keys or an error", unboundedReverseScan},
+		{"an unbounded reverse scan returns all keys or an error", func(t *testing.T) { unboundedReverseScan(t, txnV1) }},
 		{"a new raw client scans all regions", unboundedRawScan},
 		{"gzip is served", gzipIsServed},
 		{"a split does not leave a commit undetermined", splitDuringCommit},
 		{"fair locking locks past a newer commit", fairLocking},
 		{"a deadlock is reported", deadlock},
+		{"an insert fails if the key exists", inserts},
+		{"transactional ranges are deleted and destroyed", rangeDeletion},
 		{"a reader finishes an abandoned async commit", abandonedAsyncCommit},
 		{"the safe timestamp passes a commit", safeTimestampAdvances},
 		{"an unserved command fails at once with a reason", unservedCommand},
@@ -86,8 +88,8 @@ func failsAtOnce(t *testing.T, client txnClient, command string, call func() err
 	return err
 }
 
-func unboundedReverseScan(t *testing.T) {
-	client := newTxnClient(t, txnV1)
+func unboundedReverseScan(t *testing.T, s space) {
+	client := newTxnClient(t, s)
 	check(t, client.begin(t, "v", "a", "b", "y", "z").Commit(ctx))
 	expected := []pair{{"z", "v"}, {"y", "v"}, {"b", "v"}, {"a", "v"}}
 	scan := func(upper string) ([]pair, error) {
@@ -97,7 +99,7 @@ func unboundedReverseScan(t *testing.T) {
 	check(t, err)
 	check(t, compare("in one region", found, expected))
 
-	control(t, txnV1.splitRoute("m"))
+	control(t, s.splitRoute("m"))
 	if found, err = scan(""); err != nil {
 		t.Logf("over two regions: %v", err)
 	} else {
@@ -203,6 +205,48 @@ func deadlock(t *testing.T) {
 	if err := errors.Join(<-results, <-results); !errors.As(err, &deadlock) {
 		t.Fatalf("no deadlock was reported: %v", err)
 	}
+}
+
+func inserts(t *testing.T) {
+	client := newTxnClient(t, txnV1)
+	insert := func(txn *txnkv.KVTxn, key string) {
+		check(t, txn.GetMemBuffer().SetWithFlags([]byte(key), []byte("v"), kv.SetPresumeKeyNotExists))
+	}
+	for _, protocol := range protocols {
+		prefix := "insert/" + protocol
+		begin := func() *txnkv.KVTxn {
+			txn := client.begin(t, "")
+			useProtocol(txn, protocol)
+			return txn
+		}
+		// A key that is inserted and then deleted is only checked.
+		txn := begin()
+		insert(txn, prefix+"/1")
+		insert(txn, prefix+"/2")
+		check(t, txn.Delete([]byte(prefix+"/1")))
+		check(t, txn.Commit(ctx))
+
+		txn = begin()
+		insert(txn, prefix+"/2")
+		insert(txn, prefix+"/3")
+		if err := txn.Commit(ctx); !tikverr.IsErrKeyExist(err) {
+			t.Errorf("%s: a second insert returned %v", protocol, err)
+		}
+		client.expect(t, "", prefix+"/1")
+		client.expect(t, "v", prefix+"/2")
+		client.expect(t, "", prefix+"/3")
+	}
+}
+
+func rangeDeletion(t *testing.T) {
+	client, keys := newTxnClient(t, txnV1), numberedKeys("range/", 7)
+	check(t, client.begin(t, "v", keys...).Commit(ctx))
+	control(t, txnV1.splitRoute(keys[2]))
+	client.expect(t, "v", keys...)
+	_, err := client.DeleteRange(ctx, []byte(keys[1]), []byte(keys[3]), 2)
+	check(t, err)
+	check(t, client.UnsafeDestroyRange(ctx, []byte(keys[4]), []byte(keys[6])))
+	client.expect(t, "v", keys[0], keys[3], keys[6])
 }
 
 func isCommit(request *tikvrpc.Request) bool { return request.Type == tikvrpc.CmdCommit }

@@ -5,8 +5,10 @@ package clients
 import (
 	"strings"
 	"testing"
+	"time"
 
 	tikverr "github.com/tikv/client-go/v2/error"
+	"github.com/tikv/client-go/v2/kv"
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/tikv"
 	"github.com/tikv/client-go/v2/txnkv"
@@ -16,6 +18,9 @@ const hasReverseLowerBound = true
 
 var versionFeatures = []feature{
 	{"a pipelined transaction fails at once with a reason", pipelinedTransactionsAreRefused},
+	{"a shared lock fails at once", sharedLocksAreRefused},
+	{"a read returns the commit timestamp", commitTimestamps},
+	{"an unbounded reverse scan of a keyspace", func(t *testing.T) { unboundedReverseScan(t, newKeyspace(t, "reverse", 'x')) }},
 	{"meta storage responds", metaStorageResponds},
 	{"GC in a keyspace spares the transactions of others", keyspaceGCSparesOthers},
 }
@@ -77,6 +82,30 @@ func pipelinedTransactionsAreRefused(t *testing.T) {
 		t.Errorf("the transactions left %v", info)
 	}
 	client.expect(t, "", key)
+}
+
+func sharedLocksAreRefused(t *testing.T) {
+	client := newTxnClient(t, txnV1)
+	txn := beginPessimistic(t, client)
+	_, err := client.lock(txn, "shared/primary", kv.LockAlwaysWait)
+	check(t, err)
+	lock := kv.NewLockCtx(client.now(t), kv.LockAlwaysWait, time.Now())
+	lock.InShareMode = true
+	failsAtOnce(t, client, "PessimisticLock", func() error { return txn.LockKeys(ctx, lock, []byte("shared/key")) })
+	check(t, txn.Rollback())
+}
+
+func commitTimestamps(t *testing.T) {
+	client, key := newTxnClient(t, txnV1), "commit timestamp"
+	info, err := commit(client.begin(t, "v", key))
+	check(t, err)
+	entry, err := client.GetSnapshot(client.now(t)).Get(ctx, []byte(key), kv.WithReturnCommitTS())
+	check(t, err)
+	entries, err := client.GetSnapshot(client.now(t)).BatchGet(ctx, [][]byte{[]byte(key)}, kv.WithReturnCommitTS())
+	check(t, err)
+	if entry.CommitTS != info.CommitTS || entries[key].CommitTS != info.CommitTS {
+		t.Errorf("found %v and %v after a commit at %d", entry, entries, info.CommitTS)
+	}
 }
 
 func metaStorageResponds(t *testing.T) {

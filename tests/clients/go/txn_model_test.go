@@ -38,6 +38,12 @@ var (
 	protocols = []string{"2pc", "async_commit", "1pc"}
 )
 
+// useProtocol allows a commit protocol. The client falls back to a slower one where it must.
+func useProtocol(txn *txnkv.KVTxn, protocol string) {
+	txn.SetEnableAsyncCommit(protocol != "2pc")
+	txn.SetEnable1PC(protocol == "1pc")
+}
+
 func TestTransactionsUnderFaults(t *testing.T) {
 	var histories []*txnHistory
 	var workloads []workload
@@ -107,10 +113,8 @@ func (h *txnHistory) write(chance *rand.Rand, mode locking) error {
 }
 
 func (h *txnHistory) run(txn *txnkv.KVTxn, chance *rand.Rand, mode locking) error {
-	protocol := protocols[chance.Intn(len(protocols))]
 	txn.SetPessimistic(mode != optimistic)
-	txn.SetEnableAsyncCommit(protocol != "2pc")
-	txn.SetEnable1PC(protocol == "1pc")
+	useProtocol(txn, protocols[chance.Intn(len(protocols))])
 	record := txnRecord{mode, txn.StartTS(), 0, randomKeys(chance, txnPrefix, 1+chance.Intn(4)), model{}, model{}}
 	for _, key := range record.keys {
 		value, err := h.client.readForUpdate(txn, mode, key)
