@@ -12,7 +12,6 @@ import (
 
 	"github.com/anishathalye/porcupine"
 	"github.com/pingcap/kvproto/pkg/errorpb"
-	"github.com/pingcap/kvproto/pkg/kvrpcpb"
 	"github.com/pingcap/kvproto/pkg/tikvpb"
 	"github.com/tikv/client-go/v2/rawkv"
 	"google.golang.org/grpc"
@@ -75,7 +74,7 @@ var registers = porcupine.NondeterministicModel{
 // A registerHistory records concurrent gets, puts and swaps, to be checked for linearizability.
 //
 // The client resends a write whose response was lost, so one call may write twice. The history
-// therefore watches the client's streams, and has a write in doubt for each such attempt.
+// therefore watches the client's requests, and has a write in doubt for each such attempt.
 type registerHistory struct {
 	clients []*rawkv.Client
 	began   time.Time
@@ -158,7 +157,7 @@ func (h *registerHistory) verify(t *testing.T) {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
 	if len(h.attempts) == 0 {
-		t.Fatal("no write was seen in the client's streams")
+		t.Fatal("no write was seen among the client's requests")
 	}
 	if result := porcupine.CheckOperationsTimeout(registers.ToModel(), h.operations, waitTimeout); result != porcupine.Ok {
 		for _, entry := range h.operations {
@@ -236,14 +235,15 @@ func (s *watchedStream) RecvMsg(message any) error {
 	return err
 }
 
-// watchCall counts the attempts of swaps, which the client does not send in a stream.
+// watchCall counts the attempts that are single calls: all swaps, and puts if batching is off.
 func (h *registerHistory) watchCall(ctx context.Context, method string, request, response any,
 	connection *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
 	err := invoke(ctx, method, request, response, connection, options...)
-	if swap, ok := request.(*kvrpcpb.RawCASRequest); ok && !isRefusal(response.(*kvrpcpb.RawCASResponse).RegionError) {
+	write, isWrite := request.(interface{ GetValue() []byte })
+	if isWrite && !isRefusal(response.(interface{ GetRegionError() *errorpb.Error }).GetRegionError()) {
 		h.mutex.Lock()
 		defer h.mutex.Unlock()
-		h.attempts[string(swap.Value)]++
+		h.attempts[string(write.GetValue())]++
 	}
 	return err
 }

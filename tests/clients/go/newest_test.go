@@ -14,7 +14,10 @@ import (
 	"github.com/tikv/client-go/v2/txnkv"
 )
 
-const hasReverseLowerBound = true
+const (
+	hasReverseLowerBound = true
+	redialsBatchStreams  = true
+)
 
 var versionFeatures = []feature{
 	{"a pipelined transaction fails at once with a reason", pipelinedTransactionsAreRefused},

@@ -12,7 +12,12 @@ import (
 	"github.com/tikv/client-go/v2/txnkv"
 )
 
-const hasReverseLowerBound = false
+const (
+	hasReverseLowerBound = false
+	// After a store has restarted, only a single call makes v2.0.4 dial it again. A transactional
+	// client polls each store with such calls; a raw client that batches does not.
+	redialsBatchStreams = false
+)
 
 // v2.0.4 has no pipelined transactions, no named keyspaces and no meta storage.
 var versionFeatures []feature

@@ -13,6 +13,9 @@ import (
 const ttlSeconds = 100_000
 
 func TestRawKeysUnderFaults(t *testing.T) {
+	if !redialsBatchStreams {
+		configure(t, func(c *config.TiKVClient) { c.MaxBatchSize = 0 })
+	}
 	models := []*rawModel{newRawModel(t, rawV1), newRawModel(t, rawV2(t))}
 	history := newRegisterHistory(t)
 	runUnderFaults(t, models[0].workload(), models[1].workload(), history.workload())
