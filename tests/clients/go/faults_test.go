@@ -89,8 +89,8 @@ func runUnderFaults(t *testing.T, workloads ...workload) {
 	}
 
 	for _, route := range faults(chance, workloads) {
-		began := time.Now()
 		control(t, route)
+		began := time.Now()
 		for _, steps := range progress {
 			steps.Store(0)
 		}
@@ -106,7 +106,7 @@ func runUnderFaults(t *testing.T, workloads ...workload) {
 			t.Fatalf("stopped after %s", route)
 		}
 		if took := time.Since(began); took > 5*time.Second {
-			t.Logf("%s and the steps after it took %.0f s", route, took.Seconds())
+			t.Logf("the steps after %s took %.0f s", route, took.Seconds())
 		}
 	}
 }

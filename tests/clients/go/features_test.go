@@ -79,8 +79,9 @@ func failsAtOnce(t *testing.T, client txnClient, command string, call func() err
 	client.seen.before.Store(&count)
 	defer client.seen.before.Store(nil)
 	redirectsBefore := client.seen.redirects.Load()
+	began := time.Now()
 	err := call()
-	t.Logf("%s: %.300v", command, fmt.Sprint(err))
+	t.Logf("%s, after %d ms: %.300v", command, time.Since(began).Milliseconds(), fmt.Sprint(err))
 	redirects := client.seen.redirects.Load() - redirectsBefore
 	if err == nil || sent.Load() == 0 || sent.Load() > 1+redirects {
 		t.Fatalf("%s was sent %d times, with %d redirects", command, sent.Load(), redirects)
@@ -367,7 +368,11 @@ func TestLongSafeTimestampCost(t *testing.T) {
 func unservedCommand(t *testing.T) {
 	client := newTxnClient(t, txnV1)
 	err := failsAtOnce(t, client, "Cop", func() error {
-		_, err := client.send("a", tikvrpc.NewRequest(tikvrpc.CmdCop, &coprocessor.Request{}))
+		response, err := client.send("a", tikvrpc.NewRequest(tikvrpc.CmdCop, &coprocessor.Request{}))
+		// The client has no coprocessor API: its caller reads the response.
+		if err == nil && response.Resp.(*coprocessor.Response).OtherError != "" {
+			return errors.New(response.Resp.(*coprocessor.Response).OtherError)
+		}
 		return err
 	})
 	if !strings.Contains(strings.ToLower(err.Error()), "coprocessor") {
