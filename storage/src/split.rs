@@ -5,6 +5,7 @@
 //! lock and versions. It is allowed only among raw keys, and only while the encoded key has no record.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvSnapshot};
@@ -12,14 +13,21 @@ use esker_model::limits::{MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
 use esker_model::{Epoch, KeyRange, NewRegion, Region, RegionId, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
+use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::Asked;
 use crate::keys::KeyLayout;
 use crate::target::{check_key, context_of};
 use crate::txn::holds_records;
 use crate::{Storage, StorageError};
+
+/// How long a request with many keys tries each further split, and the pauses between its attempts.
+const NEXT_SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
+const NEXT_SPLIT_PAUSES: (Duration, Duration) =
+    (Duration::from_millis(1), Duration::from_millis(200));
 
 /// The encoded key that a stored key extends, as the key of a version does.
 fn extended_key(key: &Bytes) -> Option<Bytes> {
@@ -108,7 +116,7 @@ impl Storage {
     pub async fn split_with<'a>(
         &self,
         region: RegionId,
-        mut epoch: Epoch,
+        epoch: Epoch,
         mut keys: Vec<Bytes>,
         ids: impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync,
     ) -> Result<Vec<Region>, StorageError> {
@@ -127,20 +135,42 @@ impl Storage {
             check_cuts(self.store(), &keys)
                 .map_err(|reason| RequestError::Split { region, reason })?;
         }
-        let mut regions = Vec::new();
-        loop {
-            let rest = keys.split_off(keys.len().min(MAX_SPLIT_KEYS));
-            match self.split_once(region, epoch, keys, &ids).await {
-                Ok(parts) => regions.extend(parts),
-                Err(error) if regions.is_empty() => return Err(error),
-                Err(_) => return Err(RequestError::Undetermined(region).into()),
-            }
+        let later = keys.split_off(keys.len().min(MAX_SPLIT_KEYS));
+        let mut regions = self.split_once(region, epoch, keys, &ids).await?;
+        for keys in later.chunks(MAX_SPLIT_KEYS) {
             // The last part keeps the region's id and its leader, and has the rest of the keys.
-            match regions.pop_if(|_| !rest.is_empty()) {
-                Some(last) => (epoch, keys) = (last.epoch, rest),
-                None => return Ok(regions),
-            }
+            let last = regions.pop().expect("a split has parts");
+            let parts = self.split_again(&last, keys, &ids).await;
+            regions.extend(parts.ok_or(RequestError::Undetermined(region))?);
         }
+        Ok(regions)
+    }
+
+    /// Splits a region that has just been split. Its leader hears of that a moment after the caller, and
+    /// placement may be changing its members by then.
+    async fn split_again<'a>(
+        &self,
+        region: &Region,
+        keys: &[Bytes],
+        ids: &(impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync),
+    ) -> Option<Vec<Region>> {
+        let deadline = Instant::now() + NEXT_SPLIT_TIMEOUT;
+        let mut pauses = Backoff::new(NEXT_SPLIT_PAUSES.0, NEXT_SPLIT_PAUSES.1);
+        while Instant::now() < deadline {
+            let epoch = self.store().status(region.id).await.ok()?.region.epoch;
+            if epoch.version > region.epoch.version {
+                return None;
+            }
+            if epoch.is_same_range(region.epoch) {
+                match self.split_once(region.id, epoch, keys.to_vec(), ids).await {
+                    Ok(parts) => return Some(parts),
+                    Err(StorageError::Region(RequestError::NotLeader { .. })) => return None,
+                    Err(_) => {}
+                }
+            }
+            sleep(pauses.step()).await;
+        }
+        None
     }
 
     async fn split_once<'a>(

@@ -298,3 +298,21 @@ async fn every_lookup_by_encoded_keys_shows_boundaries_that_decode_and_leave_no_
     }
     small.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_store_and_placement_split_at_more_keys_than_one_command_takes() {
+    const KEYS: usize = 300;
+    let small = Small::start().await;
+    let keys = |prefix| (0..KEYS).map(move |number| Bytes::from(format!("{prefix}{number:04}")));
+    let parts = small.operator.kv().split_region(keys("a").collect()).await.expect("a split");
+    assert_eq!(parts.len(), KEYS + 1);
+    let (header, split_keys) = (small.header(), keys("b").collect());
+    let request = pdpb::SplitRegionsRequest { header, split_keys, ..Default::default() };
+    let mut pd = PdClient::new(small.connect().await);
+    eventually("placement has split at every key", PATIENCE, async || {
+        let response = pd.split_regions(request.clone()).await.unwrap().into_inner();
+        (response.regions_id.len() == KEYS).then_some(()).ok_or_else(|| format!("{response:?}"))
+    })
+    .await;
+    small.cluster.stop().await;
+}
