@@ -17,6 +17,7 @@ use esker_model::{KeyRange, Peer, Region, Role, StoreId};
 use crate::procedures::{Reply, Request, with_procedures};
 use crate::proto::kvrpcpb::Context;
 use crate::proto::{errorpb, metapb};
+use crate::service::ScanHabit;
 
 /// The `caller_component` of Esker's own client, which handles stored boundaries and always gets them.
 pub const OWN_CLIENT: &str = "esker";
@@ -54,11 +55,6 @@ fn marked(peer: Peer) -> Peer {
         role => role,
     };
     Peer { role, ..peer }
-}
-
-/// Whether a region that a store has sent may be a rounded one.
-pub fn may_be_rounded(region: &Region) -> bool {
-    region.peers.iter().any(|peer| peer.role.is_joint()) && is_decodable(&region.range)
 }
 
 /// Which boundaries the sender of a request knows for its region.
@@ -110,24 +106,30 @@ impl Route {
     }
 }
 
-/// Rounds the regions of a response, and leaves out those that can hold no encoded key.
-fn round_all(regions: &mut Vec<metapb::Region>, store: StoreId) {
-    let stored = std::mem::take(regions).into_iter().filter_map(|one| Region::try_from(one).ok());
-    regions.extend(
-        stored.filter_map(|region| Some(metapb::Region::from(&*rounded(&region, Some(store))?))),
-    );
-}
-
-/// Rounds every boundary in a store's reply to a client that decodes boundaries.
-pub fn round_reply(reply: &mut Reply, store: StoreId) {
+/// Leaves only boundaries that decode in a store's reply to a client that decodes them.
+pub fn round_reply(reply: &mut Reply, habit: ScanHabit) {
     if let Reply::SplitRegion(response) = reply {
-        round_all(&mut response.regions, store);
+        let stored = std::mem::take(&mut response.regions);
+        for region in stored.into_iter().filter_map(|one| Region::try_from(one).ok()) {
+            response.regions.extend(rounded(&region, None).as_deref().map(metapb::Region::from));
+        }
         response.left = response.regions.first().cloned().map(Box::new);
         response.right = response.regions.last().cloned().map(Box::new);
     }
     let Some(error) = region_error(reply) else { return };
     if let Some(mismatch) = &mut error.epoch_not_match {
-        round_all(&mut mismatch.current_regions, store);
+        // Clients cache these regions, and some route raw keys by the same cache. They get rounded regions from
+        // placement alone, which knows the client and so which peers to mark.
+        let had_regions = !mismatch.current_regions.is_empty();
+        mismatch.current_regions.retain(|region| {
+            let stored = Region::try_from(region.clone());
+            stored.is_ok_and(|stored| matches!(rounded(&stored, None), Some(Cow::Borrowed(_))))
+        });
+        // After a mismatch without regions, `tikv-client` uses up its retries without a pause.
+        if had_regions && mismatch.current_regions.is_empty() && habit != ScanHabit::Walks {
+            error.epoch_not_match = None;
+            error.region_not_found = Some(errorpb::RegionNotFound::default());
+        }
     }
     if let Some(outside) = &mut error.key_not_in_region {
         for bound in [&mut outside.start_key, &mut outside.end_key] {

@@ -48,15 +48,15 @@ impl Storage {
                 }
             }
         }
+        let habit = caller.scans;
         let answer = self.clone().answer(request, caller).unwrap_or_else(|| unimplemented(name));
         if route == Route::Stored && !decodes {
             return answer;
         }
-        let store = self.store().store_id();
         Box::pin(async move {
             let mut answered = answer.await?;
             if decodes {
-                boundaries::round_reply(&mut answered.reply, store);
+                boundaries::round_reply(&mut answered.reply, habit);
             }
             if let Some(error) = boundaries::region_error(&mut answered.reply) {
                 route.keep_in(error, !decodes);

@@ -291,6 +291,17 @@ async fn every_lookup_by_encoded_keys_shows_boundaries_that_decode_and_leave_no_
         pdpb::GetRegionByIdRequest { header: small.header(), region_id, ..Default::default() };
     assert_eq!(bounds(pd.get_region_by_id(by_id).await.unwrap().into_inner().region), all[1]);
 
+    let query = pdpb::QueryRegionRequest {
+        header: small.header(),
+        keys: vec![encode(b"n")],
+        prev_keys: vec![encode(b"z")],
+        ..Default::default()
+    };
+    let responses = pd.query_region(futures_util::stream::iter([query])).await.unwrap();
+    let found = responses.into_inner().message().await.unwrap().expect("a response");
+    assert_eq!([found.key_id_map[0], found.prev_key_id_map[0]], [region_id; 2]);
+    assert_eq!(bounds(found.regions_by_id[&region_id].region.clone()), all[1]);
+
     // With its first raw key, a client shows that it decodes nothing.
     for key in [Bytes::from("n"), encode(b"n")] {
         let found = pd.get_region(small.lookup(key)).await.unwrap().into_inner();

@@ -359,10 +359,7 @@ impl KvClient {
             let mut newer = false;
             // An impossible region is no help, like a region that the store left out.
             let current = mismatch.current_regions.into_iter();
-            let current = current.filter_map(|current| Region::try_from(current).ok());
-            // The cache routes raw keys too, for which it needs the stored boundaries.
-            for current in current.filter(|current| !esker_rpc::boundaries::may_be_rounded(current))
-            {
+            for current in current.filter_map(|current| Region::try_from(current).ok()) {
                 // The store that answered most likely still leads the parts. If not, it answers so.
                 let leader = current.peer_on(route.leader.store).copied();
                 // A store that lags behind the cached view is no help. Placement is asked then.

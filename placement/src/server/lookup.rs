@@ -35,13 +35,20 @@ pub struct Client {
 
 impl Client {
     pub(super) fn of(request: &Request<impl RequestWithHeader>) -> Client {
-        let (header, metadata) = (request.get_ref().header(), request.metadata());
+        let header = request.get_ref().header();
+        let is_own = header.is_some_and(|header| header.caller_component == OWN_CLIENT);
+        Client { is_own, ..Client::of_stream(request) }
+    }
+
+    /// The client that opens a stream of lookups, which Esker's own does not.
+    pub(super) fn of_stream<T>(request: &Request<T>) -> Client {
+        let metadata = request.metadata();
         let agent = metadata.get("user-agent").and_then(|agent| agent.to_str().ok()).unwrap_or("");
         // Another member forwards the lookups of many clients on one connection.
         let is_forwarded = metadata.contains_key(PASSED_ON);
         let history = lookup_history(request.extensions()).filter(|_| !is_forwarded);
         Client {
-            is_own: header.is_some_and(|header| header.caller_component == OWN_CLIENT),
+            is_own: false,
             is_java: agent.contains(JAVA_AGENT),
             has_single_kind: SINGLE_KIND_AGENTS.iter().any(|name| agent.contains(name)),
             is_forwarded,

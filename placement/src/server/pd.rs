@@ -190,8 +190,9 @@ impl Pd for PdService {
         request: Request<Streaming<pdpb::QueryRegionRequest>>,
     ) -> Result<Response<BoxStream<pdpb::QueryRegionResponse>>, Status> {
         let lead = self.shared.lead().await?;
+        let client = Client::of_stream(&request);
         let requests = request.into_inner();
-        let answers = streams::region_queries(Arc::clone(&self.shared), lead, requests);
+        let answers = streams::region_queries(Arc::clone(&self.shared), lead, requests, client);
         Ok(Response::new(answers))
     }
 

@@ -4,7 +4,7 @@
 //! Each stream belongs to one term of office and ends with it, with an error that makes the client
 //! look up the leader again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use esker_model::{RegionId, RegionReport, StoreId};
@@ -21,6 +21,7 @@ use tracing::debug;
 
 use super::convert::Malformed;
 use super::headers::ResponseWithHeader;
+use super::lookup::{Client, View};
 use super::{Refusal, Shared, checks, convert};
 use crate::lead::{Facts, Lead, OrderStream};
 use crate::map::RefusedReport;
@@ -133,16 +134,20 @@ pub fn region_queries(
     shared: Arc<Shared>,
     lead: Arc<Lead>,
     requests: Streaming<pdpb::QueryRegionRequest>,
+    client: Client,
 ) -> BoxStream<pdpb::QueryRegionResponse> {
     answer_each(
         shared,
         lead,
         requests,
         Instant::now(),
-        |shared, lead, request: pdpb::QueryRegionRequest| async move {
-            shared.check_cluster(&lead, request.header.as_ref())?;
-            lead.current().await?;
-            query_regions(&lead, &request)
+        move |shared, lead, request: pdpb::QueryRegionRequest| {
+            let client = client.clone();
+            async move {
+                shared.check_cluster(&lead, request.header.as_ref())?;
+                lead.current().await?;
+                query_regions(&lead, &request, &client)
+            }
         },
     )
 }
@@ -151,6 +156,7 @@ pub fn region_queries(
 fn query_regions(
     lead: &Lead,
     request: &pdpb::QueryRegionRequest,
+    client: &Client,
 ) -> Result<pdpb::QueryRegionResponse, Refusal> {
     let count = request.keys.len() + request.prev_keys.len() + request.ids.len();
     if count > MAX_QUERIES {
@@ -158,9 +164,11 @@ fn query_regions(
             "{count} lookups in one message: at most {MAX_QUERIES} are answered"
         )));
     }
+    let may_round = View::Rounded { marks_leader_only: false }.or_stored(lead) != View::Stored;
+    let usable = |view: View| if may_round { view } else { View::Stored };
     let cluster = lead.cluster.read();
     let mut regions_by_id = HashMap::new();
-    let mut take = |report: Option<&Arc<RegionReport>>| {
+    let mut take = |report: Option<Arc<RegionReport>>| {
         let Some(report) = report else {
             return 0;
         };
@@ -176,12 +184,21 @@ fn query_regions(
         );
         id
     };
-    let key_id_map = request.keys.iter().map(|key| take(cluster.region_of(key)));
-    let key_id_map = key_id_map.collect();
-    let before = request.prev_keys.iter().map(|key| take(cluster.region_before(key)));
-    let prev_key_id_map = before.collect();
-    for id in &request.ids {
-        take(cluster.region(RegionId(*id)));
+    let (mut key_id_map, mut prev_key_id_map) = (Vec::new(), Vec::new());
+    for key in &request.keys {
+        let view = usable(client.view_of_key(key));
+        key_id_map.push(take(cluster.region_of(key).and_then(|report| view.show(report))));
+    }
+    for key in &request.prev_keys {
+        let view = usable(client.view_of_key(key));
+        prev_key_id_map.push(take(view.previous(&cluster, key).flatten()));
+    }
+    // The response has each region once, and a lookup by key knows better which view its client needs.
+    let by_key: HashSet<u64> = key_id_map.iter().chain(&prev_key_id_map).copied().collect();
+    for id in request.ids.iter().filter(|id| !by_key.contains(*id)) {
+        let view = usable(client.view_without_key());
+        let stored = cluster.region(RegionId(*id));
+        take(stored.map(|report| view.show(report).unwrap_or_else(|| Arc::clone(report))));
     }
     Ok(pdpb::QueryRegionResponse {
         key_id_map,

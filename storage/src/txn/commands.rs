@@ -27,7 +27,7 @@ use super::key::Key;
 use super::reader::Reader;
 use super::record::{Lock, MAX_SHORT_VALUE_BYTES};
 use super::scheduler::{FEW_KEYS, Needs, Work};
-use crate::target::Target;
+use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
 /// Locks that a request for a whole region finds and ends in one step.
@@ -84,7 +84,7 @@ impl Storage {
         let (view, keys) = (self.view(target).await?, keys.to_vec());
         let is_short = keys.len() <= FEW_KEYS;
         let find = move || {
-            keys.iter().try_for_each(|key| key.check_in(view.descriptor()))?;
+            keys.iter().try_for_each(|key| check_key(view.descriptor(), &key.stored))?;
             for key in &keys {
                 // A pessimistic lock that is left over may name a primary that was given up.
                 let lock = Reader(view.uncounted()).own_lock(key, start_ts)?;

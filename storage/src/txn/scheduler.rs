@@ -12,7 +12,7 @@ use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
-use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
+use esker_raftstore::{Mutation, ReadDelegate, RequestContext, RequestError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -22,7 +22,7 @@ use super::key::Key;
 use super::latches::{self, Latches};
 use super::reader::Reader;
 use super::recent::Recent;
-use crate::target::Target;
+use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
 /// Bytes of the commands that are under way, and what each counts for at least.
@@ -155,7 +155,16 @@ impl Storage {
         if target.context.term.is_some_and(|asked| asked != term) {
             return Err(RequestError::StaleCommand(region).into());
         }
-        keys.iter().try_for_each(|key| key.check_in(view.descriptor()))?;
+        // A divided key is never locked. Its transaction must still be able to end, or its other locks would stay.
+        let mut divided = None;
+        for key in keys.iter() {
+            check_key(view.descriptor(), &key.stored)?;
+            if needs.safe_point {
+                key.check_in(view.descriptor())?;
+            } else if key.is_divided_in(view.descriptor()) {
+                divided = Some(key.stored.clone());
+            }
+        }
         let inherited = self.inherited(view.descriptor(), term);
         if needs.max_ts && inherited.is_none() {
             Box::pin(self.sync_max_ts(view.descriptor(), term)).await?;
@@ -177,6 +186,14 @@ impl Storage {
                 safe_point,
                 now_s,
             })?;
+            if let Some(divided) = divided {
+                changes.mutations.retain(|mutation| match mutation {
+                    Mutation::Put { key, .. } | Mutation::Delete { key, .. } => {
+                        !key.starts_with(&divided)
+                    }
+                    _ => true,
+                });
+            }
             shared.written.note(&changes.mutations)?;
             Ok((answer, changes))
         };

@@ -63,17 +63,32 @@ fn raw_keys_that_extend_an_encoded_key_are_split_unless_that_key_has_records() {
 }
 
 #[test]
+fn a_transaction_ends_although_a_boundary_among_raw_keys_divides_its_primary() {
+    let (c, s) = Stores::one();
+    let (storage, encoded) = (c.storage(1), memcomparable::encode(b"orders"));
+    let key = Bytes::from([&encoded[..], b"2"].concat());
+    s.ok(RawPutRequest { key: key.clone(), ..raw_put("", 0) });
+    c.run(storage.split_at(s.region.id, s.region.epoch, vec![key])).unwrap();
+    let (left, t) = (c.at("orders"), c.begin("orders"));
+    left.aborts(t.prewrite(&[put("orders", "1")]), "in the middle of key");
+    assert_eq!(left.idle(t.status(c.ts())).action(), Action::LockNotExistRollback);
+    assert!(left.idle(t.secondaries(&["orders"])).locks.is_empty());
+    left.idle(t.rollback(&["orders"]));
+}
+
+#[test]
 fn errors_show_transactions_boundaries_that_decode_and_raw_clients_the_stored_ones() {
     let (c, whole) = Stores::one();
     let at = keys(&["projects/1", "projects/2"]);
     c.run(c.storage(1).split_at(whole.region.id, whole.region.epoch, at)).unwrap();
     let rounded = memcomparable::encode(b"projects");
-    let start = |error: Option<esker_rpc::proto::errorpb::EpochNotMatch>| {
-        let current = error.unwrap().current_regions;
-        current.into_iter().find(|region| region.id == whole.region.id.0).unwrap().start_key
+    let starts = |error: esker_rpc::proto::errorpb::Error| -> Vec<Bytes> {
+        let current = error.epoch_not_match.unwrap().current_regions;
+        current.into_iter().map(|region| region.start_key).collect()
     };
-    assert_eq!(start(whole.refuses(get("z", c.ts())).epoch_not_match), rounded);
-    assert_eq!(start(whole.refuses(raw_put("z", 0)).epoch_not_match), "projects/2");
+    assert!(starts(whole.refuses(get("z", c.ts()))).is_empty());
+    assert!(starts(whole.refuses(raw_put("z", 0))).contains(&bytes("projects/2")));
+    assert!(whole.of_version_0_4().refuses(get("z", c.ts())).region_not_found.is_some());
     assert_eq!(c.at("a").refuses(get("z", c.ts())).key_not_in_region.unwrap().end_key, rounded);
 }
 
