@@ -10,7 +10,7 @@ use esker_simulator::fleet::{Fleet, Job};
 const SEEDS: u64 = 100;
 /// How often something takes effect at least, in a hundred seeds. A simulation in which it does not
 /// happen would find nothing wrong with it.
-const IN_A_HUNDRED: [(&str, u64); 35] = [
+const IN_A_HUNDRED: [(&str, u64); 39] = [
     ("crashes", 200),
     ("power lost between two steps", 40),
     ("blackouts", 40),
@@ -46,6 +46,10 @@ const IN_A_HUNDRED: [(&str, u64); 35] = [
     ("safe points set", 50),
     ("reads failed: TxnRefused", 15),
     ("regions among transactions", 70),
+    ("stores rejoined", 8),
+    ("WALs shortened", 5),
+    ("abandoned secondaries checked", 5),
+    ("future safe points refused", 5),
 ];
 
 fn program() -> PathBuf {
