@@ -74,6 +74,7 @@ public final class Main {
   private void after(String name, Event event) throws Exception {
     event.happen();
     for (Workload workload : workloads) {
+      long began = System.currentTimeMillis();
       try {
         for (int step = 0; step < steps; step++) {
           workload.step();
@@ -82,7 +83,8 @@ public final class Main {
       } catch (Exception | AssertionError failure) {
         throw new AssertionError(workload + ", after " + name, failure);
       }
+      long took = System.currentTimeMillis() - began;
+      System.out.printf("ok: %s: %d steps after %s (%d ms)%n", workload, steps, name, took);
     }
-    System.out.printf("ok: %d steps of each client after %s%n", steps, name);
   }
 }
