@@ -25,6 +25,9 @@ use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES};
 use crate::proto::tikvpb::tikv_server::{SERVICE_NAME, TikvServer};
 use crate::service::StoreService;
 
+/// The header by which a client asks a store to be its proxy for another store.
+const FORWARDED_HOST: &str = "tikv-forwarded-host";
+
 /// The `Tikv` service of one store, as a service of HTTP/2.
 #[derive(Debug)]
 pub struct Dispatch<S> {
@@ -79,6 +82,11 @@ where
     }
 
     fn call(&mut self, call: http::Request<B>) -> Self::Future {
+        // The Java client keeps a store as its proxy after any response, even `StoreNotMatch`.
+        if call.headers().get(FORWARDED_HOST).is_some_and(|host| !host.is_empty()) {
+            let status = Status::unavailable("Esker's stores do not forward calls to other stores");
+            return Box::pin(ready(Ok(status.into_http())));
+        }
         if call.uri().path() == BATCH_COMMANDS_PATH {
             let store = Arc::clone(&self.store);
             let open = service_fn(move |request: Request<Streaming<Batch>>| {

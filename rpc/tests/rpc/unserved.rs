@@ -179,3 +179,13 @@ async fn the_java_client_is_told_of_no_regions_that_may_lie_outside_its_keyspace
     }
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_call_that_is_meant_for_another_store_gets_a_status_and_no_response() {
+    let server = Server::start(echo()).await;
+    let mut get = Request::new(RawGetRequest::default());
+    get.metadata_mut().insert("tikv-forwarded-host", "another-store".parse().expect("a name"));
+    let status = as_java(&server).await.raw_get(get).await.expect_err("it is not forwarded");
+    assert_eq!(status.code(), tonic::Code::Unavailable);
+    server.stop().await;
+}
