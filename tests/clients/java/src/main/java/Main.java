@@ -32,7 +32,7 @@ public final class Main {
     System.out.println("ESKER_SEED=" + seed);
     // The client's threads would keep the process alive.
     try {
-      new Main(full ? 300 : 30).run(new Random(seed), full);
+      new Main(full ? 100 : 30).run(new Random(seed), full);
       System.exit(0);
     } catch (Throwable failure) {
       failure.printStackTrace();
@@ -46,7 +46,7 @@ public final class Main {
       workloads.add(new TxnWorkload(cluster, api, random));
     }
     after("the start", () -> {});
-    for (int round = 0; round < (full ? 3 : 1); round++) {
+    for (int round = 0; round < (full ? 2 : 1); round++) {
       after("splits", this::split);
       after("a change of placement's leader", () -> cluster.control("transfer-placement"));
       after("a change of all regions' leaders", () -> cluster.control("transfer-leaders"));

@@ -7,8 +7,11 @@ import org.tikv.common.BytePairWrapper;
 import org.tikv.common.ByteWrapper;
 import org.tikv.common.TiConfiguration.ApiVersion;
 import org.tikv.common.exception.TiBatchWriteException;
+import org.tikv.common.exception.TiClientInternalException;
+import org.tikv.common.util.BackOffFunction.BackOffFuncType;
 import org.tikv.common.util.BackOffer;
 import org.tikv.common.util.ConcreteBackOffer;
+import org.tikv.kvproto.Kvrpcpb.KvPair;
 import org.tikv.txn.KVClient;
 import org.tikv.txn.TwoPhaseCommitter;
 
@@ -132,6 +135,21 @@ final class TxnWorkload extends Workload {
     return client.get(bytes(key), version).toStringUtf8();
   }
 
+  /** The client does not retry a scan whose store is dead and has no successor yet. */
+  private List<KvPair> scan(String from, String to, long version) {
+    BackOffer backOffer = backOffer();
+    while (true) {
+      try {
+        return client.scan(bytes(from), bytes(to), version);
+      } catch (TiClientInternalException failure) {
+        if (!String.valueOf(failure.getCause()).contains("failed without a cause")) {
+          throw failure;
+        }
+        backOffer.doBackOff(BackOffFuncType.BoRegionMiss, failure);
+      }
+    }
+  }
+
   private void read(long version, TreeMap<String, String> expected) {
     List<String> keys = keys();
     String from = keys.get(0);
@@ -145,7 +163,7 @@ final class TxnWorkload extends Workload {
           expectPairs(
               "scan from " + from + " to " + to,
               expected.subMap(from, to),
-              client.scan(bytes(from), bytes(to), version));
+              scan(from, to, version));
     }
   }
 
@@ -153,7 +171,7 @@ final class TxnWorkload extends Workload {
   void compareAll() {
     expectUnordered("all keys", model, client.batchGet(backOffer(), bytes(allKeys()), now()));
     if (canScan) {
-      expectPairs("scan of all keys", model, client.scan(bytes(first), bytes(end), now()));
+      expectPairs("scan of all keys", model, scan(first, end, now()));
     }
   }
 
