@@ -20,8 +20,6 @@ final class Cluster {
 
   private final String placement = variable("ESKER_PLACEMENT");
   private final String control = variable("ESKER_CONTROL");
-  private final HttpClient http =
-      HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
 
   private static String variable(String name) {
     return Objects.requireNonNull(System.getenv(name), name + " is not set; use make test-clients");
@@ -51,6 +49,8 @@ final class Cluster {
         HttpRequest.newBuilder(URI.create(control + "/" + change))
             .POST(HttpRequest.BodyPublishers.noBody())
             .build();
+    // A shared client would reuse connections that the runner closes.
+    HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
     HttpResponse<String> response = http.send(request, HttpResponse.BodyHandlers.ofString());
     if (response.statusCode() != 200) {
       throw new IOException(change + ": " + response.body());
