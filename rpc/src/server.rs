@@ -11,6 +11,7 @@ mod connections;
 mod dispatch;
 mod greeting;
 mod intake;
+mod java;
 mod pieces;
 mod socket;
 mod tikv;

@@ -10,13 +10,13 @@ use tonic::{Extensions, Request, Response, Status};
 use super::connections::Connection;
 use super::dispatch::Dispatch;
 use super::intake::{ANSWER_PATIENCE, Admitted, Bounded, Intake, NO_ROOM, RequestRoom};
+use super::java::JavaCall;
 use super::pieces::{Message, Piecewise, respond};
-use crate::boundaries;
-use crate::procedures::{final_error, with_procedures};
+use crate::procedures::with_procedures;
 use crate::proto::tikvpb::tikv_server::Tikv;
 use crate::proto::{errorpb, kvrpcpb};
 use crate::room::ConnectionRoom;
-use crate::service::{self, Answered, Caller, Procedure, ScanHabit, StoreService, is_refusal};
+use crate::service::{self, Answered, Caller, Procedure, ScanHabit, StoreService};
 
 /// Serves the calls of the `Tikv` service from a store.
 #[derive(Debug)]
@@ -44,14 +44,14 @@ impl<S: StoreService> TikvService<S> {
         let connection = room_of(request.extensions());
         let caller = Caller { scans: scan_habit(request.metadata()), connection };
         let admitted = admitted(request.extensions());
-        let is_java = header(request.metadata(), "user-agent").contains("grpc-java");
-        let request: service::Request = request.into_inner().into();
+        let (headers, _, request) = request.into_parts();
+        let request: service::Request = request.into();
+        let java = JavaCall::of(header(&headers, "user-agent"), &request);
+        drop(headers);
         let (name, region_error) = (request.name(), request.region_error());
-        let has_keyspace = boundaries::context(&request)
-            .is_some_and(|context| context.api_version() == kvrpcpb::ApiVersion::V2);
         // Some clients take a region error for no data.
         let takes_errors = caller.scans != ScanHabit::IgnoresRegionErrors;
-        let mut answered = match admitted {
+        let answered = match admitted {
             Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
             Admitted::Refused => Err(Status::unavailable(NO_ROOM)),
             Admitted::Small => self.service.handle(request, caller).await,
@@ -64,24 +64,10 @@ impl<S: StoreService> TikvService<S> {
                 }
             }
         };
-        // The Java client retries a raw request after an error text and after any status, until its
-        // timeout. It even starts with a get of the empty key.
-        if is_java
-            && name.starts_with("Raw")
-            && let Some(error) = refusal_text(&answered).map(final_error)
-        {
-            answered = Ok(region_error(error).into());
-        }
-        let Answered { mut reply, room } = answered?;
-        // The Java client throws when it is told of a region outside its keyspace. Without any regions it
-        // asks placement.
-        if is_java
-            && has_keyspace
-            && let Some(error) = boundaries::region_error(&mut reply)
-            && let Some(mismatch) = &mut error.epoch_not_match
-        {
-            mismatch.current_regions.clear();
-        }
+        let Answered { mut reply, room } = match java {
+            Some(java) => java.rewrite(answered)?,
+            None => answered?,
+        };
         let pairs = if room.is_none() { Vec::new() } else { reply.take_pairs() };
         let response = P::response(reply).ok_or_else(|| {
             Status::internal(format!("the store answered {name} with another reply"))
@@ -97,14 +83,6 @@ impl<S: StoreService> TikvService<S> {
     pub fn into_server(self) -> Bounded<Piecewise<Dispatch<S>>> {
         let (store, requests) = (Arc::clone(&self.service), self.requests.clone());
         Bounded::new(Piecewise(Dispatch::new(store, self)), requests)
-    }
-}
-
-/// Why a raw request was refused, if it was.
-fn refusal_text(answered: &Result<Answered, Status>) -> Option<&str> {
-    match answered {
-        Ok(answered) => answered.reply.raw_error(),
-        Err(status) => is_refusal(status).then(|| status.message()),
     }
 }
 

@@ -76,7 +76,8 @@ impl Server {
     }
 }
 
-/// A store that answers a get with its own key, at once. The keys `refused` and `moved` get errors.
+/// A store that answers a get with its own key, at once. The keys `refused` and `moved` get errors,
+/// and every scan of a transaction is for another store.
 struct Echo;
 
 impl StoreService for Echo {
@@ -85,6 +86,14 @@ impl StoreService for Echo {
     }
 
     fn handle(&self, request: Request, _: Caller) -> Answer {
+        if let Request::Scan(_) = request {
+            let error = errorpb::Error {
+                store_not_match: Some(errorpb::StoreNotMatch::default()),
+                ..Default::default()
+            };
+            let reply = esker_rpc::boundaries::refusal(&request, error);
+            return Box::pin(std::future::ready(Ok(reply.into())));
+        }
         let Request::RawGet(request) = request else { return unimplemented(request.name()) };
         let error = if request.key == "refused" { "a bad key" } else { "" }.to_owned();
         let region_error = (request.key == "moved").then(|| {

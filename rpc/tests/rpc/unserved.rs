@@ -4,8 +4,9 @@ use std::collections::HashMap;
 
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::{
-    ApiVersion, Context, KeyError, RawGetRequest, RawGetResponse, RawScanRequest,
+    ApiVersion, Context, KeyError, RawGetRequest, RawGetResponse, RawScanRequest, ScanRequest,
 };
+use esker_rpc::proto::metapb::Peer;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use prost::Message;
 use tonic::client::Grpc;
@@ -187,5 +188,18 @@ async fn a_call_that_is_meant_for_another_store_gets_a_status_and_no_response() 
     get.metadata_mut().insert("tikv-forwarded-host", "another-store".parse().expect("a name"));
     let status = as_java(&server).await.raw_get(get).await.expect_err("it is not forwarded");
     assert_eq!(status.code(), tonic::Code::Unavailable);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_scan_of_the_java_client_at_the_wrong_store_is_sent_on_to_the_right_one() {
+    let server = Server::start(echo()).await;
+    let peer = Some(Peer { id: 8, store_id: 2, ..Default::default() });
+    let context = Some(Context { region_id: 7, peer, ..Default::default() });
+    let scan = ScanRequest { context, ..Default::default() };
+    let response = as_java(&server).await.kv_scan(scan).await.unwrap().into_inner();
+    let error = response.region_error.expect("an error");
+    assert_eq!(error.store_not_match, None);
+    assert_eq!(error.not_leader, Some(errorpb::NotLeader { region_id: 7, leader: peer }));
     server.stop().await;
 }
