@@ -194,7 +194,7 @@ fn d8_a_secondary_that_was_never_written_cannot_be_once_it_was_missed() {
 #[test]
 fn a_commit_is_acknowledged_only_when_new_transactions_see_it() {
     let (c, s) = Stores::one();
-    // Placement's time stands still, as it does after a restart. The store's clock goes on.
+    // Placement's time falls behind the store's clock, as it does after a restart.
     s.value("k", c.ts());
     c.world.clock.skip(std::time::Duration::from_secs(2));
     s.aborts(get("other", c.ts() + Timestamp::new(1_500, 0).0), "ahead of placement's clock");
