@@ -32,8 +32,8 @@ pub(super) const MAX_AHEAD_MS: u64 = ESTIMATE_MS + ROUNDING_MS + 100;
 /// A timestamp so many steps above an issued one is admitted also without an estimate.
 const MAX_LOGICAL_LEAD: u64 = 1 << 12;
 
-/// How long a commit waits for placement. It outlasts an election there.
-const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause of a commit wait after placement has failed to respond.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a rollback waits to learn that its timestamp was issued. It can do without.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(50);
@@ -188,8 +188,11 @@ impl Storage {
 
     /// Returns when placement issues no more timestamps below `commit_ts`.
     ///
+    /// It waits for as long as its caller does, because the commit stands. client-go takes every region error for a
+    /// failure, but reports its own timeout as an unknown outcome.
+    ///
     /// # Errors
-    /// `Undetermined` if that takes too long. The commit stands, and a repeated request finds it.
+    /// `Undetermined` if the store stops. A repeated request finds the commit at the next leader.
     pub(super) async fn commit_wait(
         &self,
         region: RegionId,
@@ -197,21 +200,21 @@ impl Storage {
     ) -> Result<(), StorageError> {
         let clock = &self.txn().clock;
         let lead = || commit_ts.previous().0.saturating_sub(clock.issued().0);
-        let wait = async {
-            let mut count = 1;
-            while lead() > 0 && !self.store().is_stopped() {
-                let is_answered = self.fresh_timestamps(region, count).await.is_ok();
-                count = 1;
-                match lead() {
-                    0 => {}
-                    // Placement's time may stand still, so the timestamps in between are used up.
-                    lead if is_answered && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
-                    _ if is_answered => sleep(clock.time_until(commit_ts)).await,
-                    _ => sleep(CONFIRM_TIMEOUT).await,
-                }
+        let mut count = 1;
+        while lead() > 0 {
+            if self.store().is_stopped() {
+                return Err(RequestError::Undetermined(region).into());
             }
-        };
-        let _ = timeout(COMMIT_WAIT_TIMEOUT, wait).await;
-        if lead() == 0 { Ok(()) } else { Err(RequestError::Undetermined(region).into()) }
+            let is_answered = self.fresh_timestamps(region, count).await.is_ok();
+            count = 1;
+            match lead() {
+                0 => {}
+                // Placement's time may stand still, so the timestamps in between are used up.
+                lead if is_answered && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
+                _ if is_answered => sleep(clock.time_until(commit_ts)).await,
+                _ => sleep(RETRY_PAUSE).await,
+            }
+        }
+        Ok(())
     }
 }

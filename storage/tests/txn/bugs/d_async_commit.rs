@@ -219,3 +219,16 @@ fn a_commit_is_acknowledged_only_when_new_transactions_see_it() {
     assert_eq!(first.ok().one_pc_commit_ts, again.ok().one_pc_commit_ts);
     assert_eq!(s.value("k", c.ts()), "2");
 }
+
+#[test]
+fn a_commit_that_is_applied_while_placement_is_away_gets_no_error() {
+    let (c, s) = Stores::one();
+    s.ok(c.begin("k").one_phase(&[put("k", "1")]));
+    let t = c.begin("k");
+    c.world.placement_is_away.store(true, SeqCst);
+    let commit = s.start(t.one_phase(&[put("k", "2")]));
+    c.until("it is applied", || s.records("k").len() == 2);
+    assert!(!commit.is_over());
+    c.world.placement_is_away.store(false, SeqCst);
+    assert!(commit.ok().one_pc_commit_ts > t.start);
+}
