@@ -184,7 +184,7 @@ impl KvClient {
 
     /// The same client that asks for at most so many pairs at a time in a scan. The nearest of 1 to
     /// 1,024 is taken, and 1,024 is the default. Smaller pages suit large values, because an answer
-    /// must fit into the store's memory quota: 192 MiB by default.
+    /// must fit into the store's memory quota: 168 MiB by default.
     pub fn with_scan_page(mut self, pairs: u32) -> Self {
         self.scan_page = pairs.clamp(1, ops::MAX_SCAN_PAGE);
         self

@@ -8,7 +8,7 @@
 //! | an answer of up to | takes room that | of which a connection may have |
 //! |---|---|---|
 //! | [`SHORT_ANSWER_BYTES`] | is for such answers alone: a quarter of all | as much as one such answer |
-//! | the other three quarters | all others share, and short ones that find none of theirs | [`CONNECTION_SHARE_BYTES`], or one larger answer |
+//! | [`Claim::max_bytes`] | all others share, and short ones that find none of theirs | [`CONNECTION_SHARE_BYTES`], or one larger answer |
 //!
 //! So whoever uses up the room for large answers costs other connections no short scan. Answers that
 //! have no more than one small value take no room: [`SMALL_VALUE_BYTES`].
@@ -106,9 +106,13 @@ impl AnswerRoom {
     pub fn new(bytes: usize, patience: Duration) -> Arc<Self> {
         let bytes = bytes.clamp(LEAST_ANSWER_BYTES, Semaphore::MAX_PERMITS);
         let short = bytes / 4;
+        let large = bytes - short;
+        // An eighth is out of the reach of an answer that exceeds the share of its connection. So one client that
+        // does not read leaves room for the large values of others.
+        let max_bytes = (large - large / 8).max(share_of(large)).min(MAX_ANSWER_BYTES);
         Arc::new(AnswerRoom {
-            free: Free::new(short, bytes - short),
-            max_bytes: (bytes - short).min(MAX_ANSWER_BYTES),
+            free: Free::new(short, large),
+            max_bytes,
             waiting: Semaphore::new(MAX_WAITING_ANSWERS),
             patience,
         })
@@ -206,6 +210,9 @@ impl Claim {
         if bytes <= has || self.connection.is_none() || broken!(AnswerWaitsForRoom) {
             return true;
         }
+        if bytes > self.max_bytes() {
+            return false;
+        }
         // If there is enough, twice what is needed now: so an answer grows in few steps.
         let ahead = bytes + bytes.min(MAX_RESERVED_BYTES);
         let is_short = bytes <= SHORT_ANSWER_BYTES
@@ -213,7 +220,7 @@ impl Claim {
         is_short
             && (self.take(Kind::Short, ahead.min(SHORT_ANSWER_BYTES))
                 || self.take(Kind::Short, bytes))
-            || self.take(Kind::Large, ahead.min(self.max_bytes()).max(bytes))
+            || self.take(Kind::Large, ahead.min(self.max_bytes()))
             || self.take(Kind::Large, bytes)
     }
 
@@ -360,19 +367,20 @@ mod tests {
     fn an_answer_above_the_share_of_its_connection_is_the_only_large_one_there() {
         let (store, one) = (AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE), connection());
         let mut claim = store.claim(one.clone());
-        assert_eq!(claim.max_bytes(), DEFAULT_ANSWER_BYTES / 4 * 3);
-        assert!(claim.reach(2 * CONNECTION_SHARE_BYTES) && !claim.reach(claim.max_bytes() + 1));
-        let _unread = claim.keep(2 * CONNECTION_SHARE_BYTES);
+        let largest = claim.max_bytes();
+        assert_eq!(largest, 168 << 20);
+        assert!(claim.reach(largest) && !claim.reach(largest + 1));
+        let _unread = claim.keep(largest);
         assert!(store.claim(one.clone()).reach(SHORT_ANSWER_BYTES));
         assert!(!store.claim(one).reach(SHORT_ANSWER_BYTES + 1));
-        assert!(store.claim(connection()).reach(CONNECTION_SHARE_BYTES));
+        assert!(store.claim(connection()).reach(24 << 20), "others still read large values");
     }
 
     #[test]
     fn a_finished_answer_keeps_its_size_and_no_more() {
         let store = AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE);
         let connection = connection();
-        for bytes in [1, SHORT_ANSWER_BYTES, 5 << 20, LARGE, 4 * LARGE] {
+        for bytes in [1, SHORT_ANSWER_BYTES, 5 << 20, LARGE, 3 * LARGE] {
             let mut claim = store.claim(connection.clone());
             for so_far in (0..=bytes).step_by(1 << 10).chain([bytes]) {
                 assert!(claim.reach(so_far));

@@ -70,7 +70,7 @@ const LOOK_AFTER_BYTES: usize = 64 << 10;
 pub struct ReadLimits {
     /// Threads for reads that take long. As many again are for those that have just come there.
     pub threads: usize,
-    /// Bytes of answers that clients have not taken. One answer may have three quarters of them.
+    /// Bytes of answers that clients have not taken. One answer may have about two thirds of them.
     pub answer_bytes: usize,
 }
 
