@@ -26,6 +26,9 @@ const MAX_PASSED: usize = 1024;
 /// Automatic garbage collection does not pass a snapshot while it or a clone exists, so drop it when
 /// it is no longer needed. A safe point that is moved explicitly does pass it. Reads then fail with
 /// [`ClientError::TxnRefused`].
+///
+/// Placement learns of a snapshot up to 1.5 s after it is taken. One at a timestamp that is already
+/// about `gc-life-time` old can be passed in that time: set a barrier first.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) client: TxnClient,
