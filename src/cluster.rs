@@ -6,8 +6,10 @@ mod size;
 use std::path::{Path, PathBuf};
 
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
+use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
+use esker_rpc::proto::metapb::{Store, StoreState};
 use esker_rpc::proto::pdpb::ErrorType;
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
@@ -185,9 +187,10 @@ impl Cluster {
                 ),
                 false => builder.join(join).roles(Roles { placement: false, store: true }),
             };
+            let join = &addresses[..placements];
             async move {
                 match builder.start().await {
-                    Err(error) if number >= placements && is_removed_store(&error) => {
+                    Err(error) if number >= placements && is_removed_store(&error, join).await => {
                         tracing::info!("node {} stays out: {error}", number + 1);
                         Ok(None)
                     }
@@ -308,11 +311,23 @@ impl Cluster {
     }
 }
 
-fn is_removed_store(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Client(ClientError::PlacementRefused { kind: ErrorType::StoreTombstone, .. })
-    )
+/// Whether a store that did not start has left the cluster anyway. `join` lists placement's members.
+async fn is_removed_store(error: &Error, join: &[String]) -> bool {
+    match error {
+        Error::Client(ClientError::PlacementRefused { kind, .. }) => {
+            *kind == ErrorType::StoreTombstone
+        }
+        // A damaged store is refused before it has asked placement, and may have been given up.
+        Error::Directory(DirError::NotWhole { owner, .. }) => {
+            let stores =
+                async { PlacementClient::connect(join.to_vec()).await?.get_stores(false).await };
+            let is_removed = |store: &Store| {
+                store.id == owner.store_id && store.state() == StoreState::Tombstone
+            };
+            stores.await.is_ok_and(|stores| stores.iter().any(is_removed))
+        }
+        _ => false,
+    }
 }
 
 fn node_folder(directory: &Path, number: usize) -> PathBuf {

@@ -52,9 +52,15 @@ async fn missing(
     stores: &[StoreId],
     goal: Goal,
 ) -> Result<Option<String>, Error> {
+    // Until a region has reported, placement lists it as its last leader wrote it down.
+    let is_current = placement.map_faults().await?.holes.is_empty();
     let regions = AdminClient::new(placement.clone()).regions().await?;
     if regions.len() < FIRST_REGIONS {
         return Ok(Some(format!("{} of {FIRST_REGIONS} regions are there", regions.len())));
+    }
+    let is_awaited = |info: &&RegionInfo| goal == Goal::Replicated || has_quorum_on(info, stores);
+    if !is_current && regions.iter().all(|info| is_awaited(&info)) {
+        return Ok(Some("some regions have not reported yet".to_owned()));
     }
     let mut replicas = None;
     if goal == Goal::Replicated && is_default(&placement.rules(false).await?) {
@@ -63,7 +69,14 @@ async fn missing(
         let usable = members.iter().filter(|store| stores.contains(&StoreId(store.id))).count();
         replicas = Some(REPLICAS.min(usable));
     }
-    Ok(regions.iter().find_map(|info| missing_in(info, stores, goal, replicas)))
+    Ok(regions.iter().filter(is_awaited).find_map(|info| missing_in(info, stores, goal, replicas)))
+}
+
+/// Whether the region can elect a leader on these stores. Others joined from outside, and cannot come back
+/// before this cluster is up.
+fn has_quorum_on(info: &RegionInfo, stores: &[StoreId]) -> bool {
+    let voters = || info.region.peers.iter().filter(|peer| peer.role != Role::Learner);
+    voters().filter(|peer| stores.contains(&peer.store)).count() * 2 > voters().count()
 }
 
 fn missing_in(
@@ -73,12 +86,6 @@ fn missing_in(
     replicas: Option<usize>,
 ) -> Option<String> {
     let (id, peers) = (info.region.id, &info.region.peers);
-    let voters = || peers.iter().filter(|peer| peer.role != Role::Learner);
-    let runs = |peer: &&Peer| stores.contains(&peer.store);
-    if goal == Goal::Available && voters().filter(runs).count() * 2 <= voters().count() {
-        // Its other stores joined from outside, and cannot come back before this cluster is up.
-        return None;
-    }
     if let Some(replicas) = replicas {
         let voters = peers.iter().filter(|peer| peer.role == Role::Voter).count();
         if voters < replicas || voters != peers.len() {
@@ -88,7 +95,7 @@ fn missing_in(
     if info.leader.is_none() {
         return Some(format!("region {id} has no leader"));
     }
-    let is_awaited = |peer: &&Peer| goal == Goal::Replicated || runs(peer);
+    let is_awaited = |peer: &&Peer| goal == Goal::Replicated || stores.contains(&peer.store);
     let is_behind = peers.iter().filter(is_awaited).any(|peer| info.pending.contains(&peer.id));
     is_behind.then(|| format!("a replica of region {id} is catching up"))
 }

@@ -94,6 +94,22 @@ async fn a_cluster_starts_again_without_its_drained_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removed_store_that_is_damaged_keeps_no_cluster_from_starting() {
+    let _metrics = &*METRICS;
+    let _sockets = SOCKETS.read().await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let data_dir = Some(folder.path().to_owned());
+    let options = ClusterOptions { stores: 4, data_dir, ..ClusterOptions::default() };
+    let cluster = Cluster::start(options.clone()).await.expect("a new cluster");
+    drain(&cluster, &AdminClient::new(cluster.placement().clone()), 3).await;
+    cluster.stop().await;
+    std::fs::remove_dir_all(folder.path().join("node-4/store/log")).expect("it had a log");
+    let cluster = Cluster::start(options).await.expect("it starts again");
+    assert_eq!(cluster.nodes().len(), 3);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_placement_member_starts_again_without_its_drained_store() {
     assert_eq!(stores_after(1, async |cluster, admin| drain(cluster, admin, 0).await).await, 3);
 }
