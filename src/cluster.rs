@@ -9,7 +9,7 @@ use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
-use esker_rpc::proto::metapb::{Store, StoreState};
+use esker_rpc::proto::metapb::Store;
 use esker_rpc::proto::pdpb::ErrorType;
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
@@ -319,12 +319,10 @@ async fn is_removed_store(error: &Error, join: &[String]) -> bool {
         }
         // A damaged store is refused before it has asked placement, and may have been given up.
         Error::Directory(DirError::NotWhole { owner, .. }) => {
-            let stores =
-                async { PlacementClient::connect(join.to_vec()).await?.get_stores(false).await };
-            let is_removed = |store: &Store| {
-                store.id == owner.store_id && store.state() == StoreState::Tombstone
-            };
-            stores.await.is_ok_and(|stores| stores.iter().any(is_removed))
+            let Ok(placement) = PlacementClient::connect(join.to_vec()).await else { return false };
+            let is_left_out = |stores: Vec<Store>| stores.iter().all(|it| it.id != owner.store_id);
+            placement.cluster_id() == owner.cluster_id
+                && placement.get_stores(true).await.is_ok_and(is_left_out)
         }
         _ => false,
     }
