@@ -94,11 +94,13 @@ fn in_each_kind_of_rollback() {
     let (c, s) = Stores::three();
     let t = c.begin("p");
     s.ok(t.prewrite(&[put("p", "1"), put("q", "1")]));
-    s.ok(t.prewrite(&both()));
+    // Without its primary a rollback first asks that key, which a leader that is cut off cannot.
+    let whole = c.begin("a");
+    s.ok(whole.prewrite(&both()));
     let status = killed_twice(&c, &["p"], t.status(MAX));
     assert_eq!((status.lock_ttl, status.commit_version), (0, 0));
     killed_twice(&c, &["q"], t.cleanup("q", 0));
-    killed_twice(&c, BOTH, t.rollback(BOTH));
+    killed_twice(&c, BOTH, whole.rollback(BOTH));
     assert_eq!(killed_twice(&c, &["missing"], t.secondaries(&["missing"])), Default::default());
     assert_eq!(shown(&c.at("a").ok(scan(c.ts())).pairs), "");
 }

@@ -194,6 +194,7 @@ fn the_safe_timestamp_of_a_store_with_many_locks_or_tombstones_comes_at_once_and
         if are_committed {
             s.ok(t.resolve(c.ts()));
         }
+        c.await_followers(&s);
         c.close(&[1]);
         let first = s.safe_ts();
         assert_eq!(first == t.start - 1, !are_committed);
@@ -207,6 +208,7 @@ fn the_safe_timestamp_of_a_store_with_many_locks_or_tombstones_comes_at_once_and
         assert_eq!(response.unwrap().safe_ts, first);
 
         s.ok(t.resolve(0));
+        c.await_followers(&s);
         let now = c.ts();
         c.close(&[1]);
         c.until("it advances", || s.safe_ts() > now);
