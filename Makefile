@@ -1,103 +1,60 @@
-# Esker's commands. Each cargo command is for the whole workspace. Another set of
-# packages could resolve to other features and compile RocksDB, by far the longest part
-# of the build, once more. CONTRIBUTING.md explains this.
+# Esker's commands. `make help` lists them, and CONTRIBUTING.md says when to run which.
 
 CARGO ?= cargo
 export CARGO
 
-# Arguments of `esker playground`: make playground ARGS='--stores 5 --data-dir data'
+# Arguments of the program that a target runs: make playground ARGS='--stores 5 --data-dir data'
 ARGS ?=
 
-.DEFAULT_GOAL := help
-.PHONY: help prerequisites build install playground test test-clients test-apps clients neighbours simulate clusters placement mutants bench parts check fmt
+# Where `make install` puts the binary. Packagers set DESTDIR as well.
+PREFIX ?= /usr/local
+DESTDIR ?=
+
+TARGET_DIR = $(shell scripts/cargo-target-dir.sh)
 
 # Workspaces of their own: see their Cargo.toml.
 CONSENSUS_BENCH = --manifest-path benches/consensus/Cargo.toml
 SURREAL = --manifest-path tests/apps/surreal/Cargo.toml
 
+.DEFAULT_GOAL := help
+.PHONY: help prerequisites build build-release playground install package check fmt \
+    test test-long test-clients test-python test-apps test-connections test-mutants \
+    sim-raft sim-cluster sim-placement bench bench-micro \
+    clients neighbours simulate clusters placement mutants parts
+
 help: ## shows this list
-	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 20
+	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 24
 
 prerequisites:
 	@scripts/prerequisites.sh
 	@scripts/rocksdb.sh
 
-build: prerequisites ## builds everything
+playground: prerequisites ## builds the dev binary and starts a cluster on this machine; ARGS=--help
 	$(CARGO) build
+	@exec "$(TARGET_DIR)/debug/esker" playground $(ARGS)
 
-# Where `make install` puts the binary; packages set DESTDIR as well.
-PREFIX ?= /usr/local
-DESTDIR ?=
+build: prerequisites ## builds the dev binary and the simulators
+	$(CARGO) build --workspace
 
-# What is measured and installed: see optimised.toml. RocksDB is the one of `make build`.
-OPTIMISED = --config optimised.toml
+build-release: prerequisites ## builds the binary that is installed and measured
+	$(CARGO) build --release
 
-install: prerequisites ## builds an optimised `esker` and installs it; PREFIX=/usr/local
+install: ## builds the release binary and installs it; PREFIX=/usr/local
 	install -d "$(DESTDIR)$(PREFIX)/bin"
 	@test -w "$(DESTDIR)$(PREFIX)/bin" || { echo "$(DESTDIR)$(PREFIX)/bin cannot be written to: set PREFIX"; exit 1; }
-	$(CARGO) build $(OPTIMISED) --bin esker
-	install -s -m 755 "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
-	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/debug/esker" "$(DESTDIR)$(PREFIX)/bin/esker"
+	@$(MAKE) --no-print-directory build-release
+	install -s -m 755 "$(TARGET_DIR)/release/esker" "$(DESTDIR)$(PREFIX)/bin/esker"
 
-# Cargo is asked where the binary is, because CARGO_TARGET_DIR or a setting may move
-# it.
-playground: build ## builds, and starts a cluster on this machine; ARGS are its options
-	@exec "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
-	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/debug/esker" playground $(ARGS)
+package: build-release ## builds a tarball, a Debian package and a Python wheel in dist/
+	packaging/build.sh "$(TARGET_DIR)/release/esker" dist
 
-test: prerequisites ## builds everything and runs all tests
-	$(CARGO) test
-
-# This is not a part of the tests, which need no network.
-clients: build ## runs published Python clients, which it installs, against a cluster
-	@tests/clients/run "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
-	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')"
-
-test-clients: build ## runs the Go, Java and Python clients and go-ycsb, which it installs, on three processes; ARGS=--help
-	@tests/clients/suite "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
-	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/debug/esker" $(ARGS)
-
-# Nor is this. SurrealDB is some hundred packages, which take about ten minutes to compile, once.
-APPS ?= juicefs surreal
-test-apps: build ## runs JuiceFS and SurrealDB, which it installs, on a cluster; APPS=juicefs for one
-	@tests/apps/run "$$($(CARGO) metadata --no-deps --offline --format-version 1 \
-	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')" $(APPS)
-
-neighbours: prerequisites ## 20,000 idle connections on one node under load; NEIGHBOURS=5000 for fewer
-	ESKER_NEIGHBOURS=$${NEIGHBOURS:-20000} $(CARGO) test --test port thousands -- --nocapture
-
-simulate: ## runs simulated Raft groups under faults; ARGS='--seeds 50000' and more
-	$(CARGO) run --release -p esker-raft-simulator -- $(if $(ARGS),$(ARGS),--seeds 10000)
-
-clusters: prerequisites ## runs simulated clusters under faults; ARGS='--seeds 2000' and more
-	$(CARGO) build
-	"$$($(CARGO) metadata --no-deps --offline --format-version 1 \
-	    | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')/debug/esker-simulator" $(if $(ARGS),$(ARGS),--seeds 500)
-
-placement: ## simulates the placement driver of large clusters; ARGS='loss --stores 1000 --regions 1000000'
-	$(CARGO) run --release -p esker-placement-simulator -- $(ARGS)
-
-mutants: prerequisites ## plants every deliberate bug in turn, and demands that it is found
-	$(CARGO) test --features esker-simulator/mutants --test mutants -- --nocapture
-
-# Uses the profile of everything else: cargo's profile for benchmarks would compile
-# RocksDB again.
-bench: prerequisites ## measures whole clusters, beside the machine's limit and etcd; ARGS=--help
-	$(CARGO) bench --profile dev $(OPTIMISED) --bench cluster -- $(ARGS)
-
-parts: prerequisites ## measures one store on this disk, timestamps, transactions, and Raft beside other libraries
-	$(CARGO) bench --profile dev $(OPTIMISED) --bench store
-	$(CARGO) bench --profile dev $(OPTIMISED) --bench timestamps
-	$(CARGO) bench --profile dev $(OPTIMISED) --bench txn
-	$(CARGO) bench $(CONSENSUS_BENCH)
-
-check: prerequisites ## checks the formatting, clippy's warnings and those of the documentation
+check: prerequisites ## checks formatting, lints and the API documentation
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt $(CONSENSUS_BENCH) --check
 	$(CARGO) fmt $(SURREAL) --check
 	scripts/lint.sh
-	$(CARGO) clippy --all-targets --features tikv-target -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --features tikv-target -- -D warnings
 	$(CARGO) clippy --workspace --no-default-features -- -D warnings
 	$(CARGO) clippy $(CONSENSUS_BENCH) --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --quiet
@@ -107,3 +64,52 @@ fmt: ## formats the code
 	$(CARGO) fmt --all
 	$(CARGO) fmt $(CONSENSUS_BENCH)
 	$(CARGO) fmt $(SURREAL)
+
+test: prerequisites ## builds everything and runs the tests
+	scripts/test.sh
+
+test-long: prerequisites ## runs the long tests: upgrades, large data, 2,000 seeds, planted bugs
+	scripts/test.sh --long
+	@$(MAKE) --no-print-directory test-mutants
+
+test-clients: build ## runs the Go, Java and Python clients and go-ycsb on three processes; ARGS=--help
+	@tests/clients/suite "$(TARGET_DIR)/debug/esker" $(ARGS)
+
+test-python: build ## runs the published Python clients against a playground
+	@tests/clients/run "$(TARGET_DIR)"
+
+# SurrealDB is some hundred packages, which take about ten minutes to compile, once.
+APPS ?= juicefs surreal
+test-apps: build ## runs JuiceFS and SurrealDB on a cluster; APPS=juicefs for one
+	@tests/apps/run "$(TARGET_DIR)" $(APPS)
+
+test-connections: prerequisites ## holds 20,000 idle connections on one node under load
+	ESKER_NEIGHBOURS=$${NEIGHBOURS:-20000} $(CARGO) test --workspace --test port thousands -- --nocapture
+
+test-mutants: prerequisites ## plants each deliberate bug in turn, and demands that a seed finds it
+	$(CARGO) test --workspace --features esker-simulator/mutants --test mutants -- --nocapture
+
+sim-raft: ## simulates Raft groups under faults; ARGS='--seeds 50000'
+	$(CARGO) run --release -p esker-raft-simulator -- $(if $(ARGS),$(ARGS),--seeds 10000)
+
+sim-cluster: build ## simulates whole clusters under faults; ARGS='--seeds 2000'
+	"$(TARGET_DIR)/debug/esker-simulator" $(if $(ARGS),$(ARGS),--seeds 500)
+
+sim-placement: ## simulates placement of large clusters; ARGS='loss --stores 1000 --regions 1000000'
+	$(CARGO) run --release -p esker-placement-simulator -- $(ARGS)
+
+bench: prerequisites ## measures whole clusters, beside the machine's limit and etcd; ARGS=--help
+	$(CARGO) bench --bench cluster -- $(ARGS)
+
+bench-micro: prerequisites ## measures one store, timestamps, transactions, and Raft beside other libraries
+	$(CARGO) bench --bench store --bench timestamps --bench txn
+	$(CARGO) bench $(CONSENSUS_BENCH)
+
+# Earlier names.
+clients: test-python
+neighbours: test-connections
+mutants: test-mutants
+simulate: sim-raft
+clusters: sim-cluster
+placement: sim-placement
+parts: bench-micro
