@@ -1,0 +1,242 @@
+//! Transactions on three nodes that are killed, and whose clocks are set. What their clients saw is
+//! checked for snapshot isolation. The workloads and the checkers are in `histories/`.
+//!
+//! `ESKER_HISTORY_ROUNDS=30` goes through the faults so often.
+
+#![cfg(all(target_os = "linux", target_env = "gnu"))]
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::common::clock::{self, Clock};
+use crate::common::operator::Operator;
+use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::{alone, eventually};
+use esker_client::txn::TxnOptions;
+use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
+use esker_histories::check::{self, invariants};
+use esker_histories::history::Outcome;
+use esker_histories::{History, Session, Workload};
+use esker_model::memcomparable;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+const NODES: usize = 3;
+/// How often the faults come unless told otherwise.
+const ROUNDS: usize = 2;
+/// Clients of each workload.
+const SESSIONS: usize = 3;
+/// Between two transactions of a client. The nodes need a part of the machine.
+const PAUSE: Duration = Duration::from_millis(10);
+/// How far the safe point is behind.
+const COLLECTED_AFTER: Duration = Duration::from_millis(1_500);
+/// Shorter than an election. So a node's end leaves outcomes unknown.
+const DEADLINE: Duration = Duration::from_millis(900);
+/// What each workload commits between two faults.
+const COMMITS: usize = 6;
+/// Seconds by which clocks are set, in turn: more than a lock lives, and far more.
+const STEPS: [i64; 4] = [5, -3_600, 3_600, -5];
+
+struct Node {
+    address: String,
+    directory: PathBuf,
+    clock: Clock,
+    /// `None` while it is down.
+    process: Option<Process>,
+}
+
+/// Three nodes, each a store and a placement member.
+struct Cluster {
+    nodes: Vec<Node>,
+    addresses: Vec<String>,
+    library: PathBuf,
+    _root: tempfile::TempDir,
+}
+
+impl Cluster {
+    /// Starts the nodes, with a region for every two keys of these workloads.
+    async fn start(workloads: &[Workload]) -> (Cluster, Operator) {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let library = clock::library(root.path()).await;
+        let addresses: Vec<String> = (0..NODES).map(|_| free_address()).collect();
+        let node = |(number, address): (usize, &String)| Node {
+            address: address.clone(),
+            directory: root.path().join(format!("node-{number}")),
+            clock: Clock::new(root.path().join(format!("clock-{number}"))),
+            process: None,
+        };
+        let nodes = addresses.iter().enumerate().map(node).collect();
+        let mut cluster = Cluster { nodes, addresses, library, _root: root };
+        (0..NODES).for_each(|node| cluster.bring_up(node));
+        let operator = Operator::connect(&cluster.addresses).await;
+        operator.whole(NODES, PATIENCE).await;
+        let keys = workloads.iter().flat_map(|workload| workload.keys()).skip(1).step_by(2);
+        let mut bounds: Vec<_> = keys.map(|key| memcomparable::encode(key.as_bytes())).collect();
+        bounds.sort();
+        operator.split(bounds, NODES, PATIENCE).await;
+        (cluster, operator)
+    }
+
+    fn bring_up(&mut self, node: usize) {
+        let Node { address, directory, clock, process } = &mut self.nodes[node];
+        let variables = clock.environment(&self.library);
+        *process = Some(Process::node_in(directory, address, &self.addresses, &[], variables));
+    }
+
+    async fn kill(&mut self, node: usize) {
+        let mut process = self.nodes[node].process.take().expect("it was started");
+        assert!(process.is_running(), "a node has ended by itself: {}", process.log());
+        process.kill().await;
+    }
+
+    /// The node whose placement member leads.
+    async fn leader(&self, placement: &PlacementClient) -> usize {
+        placement.tso(1).await.expect("somebody leads");
+        let address = placement.leader_address();
+        self.nodes.iter().position(|node| address.ends_with(&node.address)).expect("it is a node")
+    }
+}
+
+/// Clients of all workloads, and one that collects garbage.
+struct Clients {
+    history: Arc<Mutex<History>>,
+    is_over: Arc<AtomicBool>,
+    sessions: JoinSet<()>,
+}
+
+impl Clients {
+    fn start(placement: &PlacementClient) -> Clients {
+        let (history, is_over) = (Arc::<Mutex<History>>::default(), Arc::<AtomicBool>::default());
+        let mut sessions = JoinSet::new();
+        let program = || KvClient::new(placement.clone(), []).with_deadline(DEADLINE);
+        let programs: [TxnClient; SESSIONS] = std::array::from_fn(|_| TxnClient::new(program()));
+        let tasks = Workload::ALL.into_iter().flat_map(|workload| [Some(workload); SESSIONS]);
+        for (workload, client) in tasks.chain([None]).zip(programs.iter().cycle()) {
+            let mut session = Session::new(client.clone(), history.clone(), rand::random());
+            let is_over = is_over.clone();
+            sessions.spawn(async move {
+                while !is_over.load(Ordering::SeqCst) {
+                    let (_line, pause) = match workload {
+                        Some(workload) => (session.act(workload).await, PAUSE),
+                        None => (session.collect().await, COLLECTED_AFTER),
+                    };
+                    sleep(pause).await;
+                }
+            });
+        }
+        Clients { history, is_over, sessions }
+    }
+
+    /// Waits until every workload has committed some more.
+    async fn get_on(&self, what: &str) {
+        let (since, began) = (self.history.lock().records.len(), Instant::now());
+        eventually(what, PATIENCE, async || {
+            let history = self.history.lock();
+            let commits = |workload: &Workload| {
+                let own = history.records[since..].iter().filter(|new| new.workload == *workload);
+                own.filter(|new| matches!(new.outcome, Outcome::Committed(_))).count()
+            };
+            match Workload::ALL.iter().find(|workload| commits(workload) < COMMITS) {
+                None => Ok(()),
+                Some(idle) => Err(format!("{idle:?} does not get on: {:#?}", history.counts)),
+            }
+        })
+        .await;
+        println!("{what}: all got on within {:?}", began.elapsed());
+    }
+
+    async fn stop(self) -> Arc<Mutex<History>> {
+        self.is_over.store(true, Ordering::SeqCst);
+        self.sessions.join_all().await;
+        self.history
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
+    let _alone = alone().await;
+    let asked = std::env::var("ESKER_HISTORY_ROUNDS").ok();
+    let rounds = asked.and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
+    let (mut cluster, operator) = Cluster::start(&Workload::ALL).await;
+    let placement = operator.placement();
+    let clients = Clients::start(placement);
+    clients.get_on("all are well").await;
+    for (round, step) in (0..rounds).zip(STEPS.into_iter().cycle()) {
+        let leader = cluster.leader(placement).await;
+        let other = (leader + 1 + round % 2) % NODES;
+        cluster.nodes[leader].clock.set_ahead(step).await;
+        cluster.nodes[other].clock.set_ahead(-step).await;
+        clients.get_on(&format!("two clocks are {step} s off")).await;
+        for (node, what) in [(other, "a store is killed"), (leader, "placement's leader is killed")]
+        {
+            let store = operator.store_at(&cluster.addresses[node]).await;
+            cluster.kill(node).await;
+            clients.get_on(what).await;
+            cluster.bring_up(node);
+            operator.opened(store, PATIENCE).await;
+            clients.get_on("it is back").await;
+        }
+        for node in &cluster.nodes {
+            node.clock.set_ahead(0).await;
+        }
+    }
+    let history = clients.stop().await;
+
+    // What was acknowledged is on the disks.
+    for node in 0..NODES {
+        cluster.kill(node).await;
+    }
+    (0..NODES).for_each(|node| cluster.bring_up(node));
+    let mut last = Session::new(TxnClient::new(operator.kv().clone()), history.clone(), 0);
+    last.conclude().await.expect("every lock can be resolved, and every key read");
+
+    let history = history.lock();
+    history.counts.iter().for_each(|(what, count)| println!("{count:>8} {what}"));
+    println!("{:>8} write skews seen", invariants::skews(&history, Workload::WriteSkew).count());
+    if let Err(violation) = check::all(&history) {
+        panic!("{violation}");
+    }
+    let needed = [
+        "snapshots read at followers",
+        "snapshots read stale",
+        "safe points set",
+        "transactions unknown: dropped",
+    ];
+    for what in needed {
+        assert!(history.counts.contains_key(what), "no {what}");
+    }
+}
+
+/// Two doctors look whether both are on call, and each goes off call. Returns what the second is told.
+async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), ClientError> {
+    let keys = workload.keys();
+    let mut doctors = Vec::new();
+    for (own, other) in [(&keys[0], &keys[1]), (&keys[1], &keys[0])] {
+        let mut txn = client.begin(TxnOptions { pessimistic: false, ..Default::default() }).await?;
+        assert_eq!(txn.batch_get(keys.clone()).await?, []);
+        txn.put(own.clone(), "off call").await?;
+        if workload == Workload::LockedSkew {
+            txn.lock([other.clone()]).await?;
+        }
+        doctors.push(txn);
+    }
+    doctors.remove(0).commit().await.expect("the first one meets nobody");
+    doctors.remove(0).commit().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_skew_is_allowed_and_a_lock_prevents_it() {
+    let _alone = alone().await;
+    let (_cluster, operator) = Cluster::start(&[Workload::WriteSkew, Workload::LockedSkew]).await;
+    let client = TxnClient::new(operator.kv().clone());
+    both_go_off_call(&client, Workload::WriteSkew).await.expect("they write different keys");
+    let refusal = both_go_off_call(&client, Workload::LockedSkew).await.expect_err("they meet");
+    assert!(matches!(refusal, ClientError::Conflict { .. }), "{refusal}");
+    let after = client.snapshot(client.timestamp().await.expect("a timestamp"));
+    for (workload, off_call) in [(Workload::WriteSkew, 2), (Workload::LockedSkew, 1)] {
+        assert_eq!(after.batch_get(workload.keys()).await.expect("a read").len(), off_call);
+    }
+}

@@ -1,0 +1,303 @@
+//! A large region that is written to at full speed. While a store is down, no log outgrows its room. And a
+//! store that is empty gets its replica although the writes go on.
+#![cfg(target_os = "linux")]
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::common::operator::Operator;
+use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::{alone, eventually, taken};
+use bytes::Bytes;
+use esker_client::{KvClient, RegionInfo};
+use esker_model::Role;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+const MIB: u64 = 1 << 20;
+const NODES: usize = 3;
+
+/// Set to a number of GB, the region gets so large, and the nodes have their usual settings. That takes
+/// five times as much of the disk under `TMPDIR`.
+const LARGE_VARIABLE: &str = "ESKER_LARGE_GB";
+
+/// Set to a number, the region's keys are written so often while the store is down, and not once.
+const PASSES_VARIABLE: &str = "ESKER_LARGE_PASSES";
+
+const WRITERS: u64 = 16;
+const VALUE_BYTES: usize = 128 << 10;
+
+/// The time between two looks at what the logs take, and between two requests to another region.
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+
+/// The longest that a request to another region may take.
+const SOON: Duration = Duration::from_secs(5);
+
+/// What a log may grow by until its store looks at it again.
+const BETWEEN_LOOKS: u64 = 64 * MIB;
+
+/// The region is never cut.
+const SETTINGS: &str = "region-mib = 1048576\nregion-max-mib = 1048576\n\
+                        hot-region-requests = 1000000000\nmerge-below-mib = 0\n";
+
+/// With these, a little is much.
+const SMALL: &str =
+    "memory-mib = 512\nlog-mib = 64\nlog-gc-interval-ms = 200\nsnapshot-rate-mib = 32\n";
+
+struct Scale {
+    region: u64,
+    settings: String,
+    /// What a node may take in memory, and its logs on the disk.
+    memory: u64,
+    log: u64,
+}
+
+impl Scale {
+    fn chosen() -> Scale {
+        match std::env::var(LARGE_VARIABLE) {
+            Ok(size) => Scale {
+                region: size.parse::<u64>().expect("a number") << 30,
+                settings: SETTINGS.to_owned(),
+                memory: 2_048 * MIB,
+                log: 2_048 * MIB,
+            },
+            Err(_) => Scale {
+                region: 128 * MIB,
+                settings: format!("{SETTINGS}{SMALL}"),
+                memory: 512 * MIB,
+                log: 64 * MIB,
+            },
+        }
+    }
+
+    /// How long a new replica may take.
+    fn patience(&self) -> Duration {
+        PATIENCE + Duration::from_secs(self.region / (20 * MIB))
+    }
+}
+
+struct Nodes {
+    addresses: Vec<String>,
+    config: PathBuf,
+    root: tempfile::TempDir,
+}
+
+impl Nodes {
+    fn new(settings: &str) -> Nodes {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let config = root.path().join("settings");
+        std::fs::write(&config, settings).expect("they are written");
+        Nodes { addresses: (0..NODES).map(|_| free_address()).collect(), config, root }
+    }
+
+    fn store(&self, node: usize) -> PathBuf {
+        self.root.path().join(node.to_string()).join("store")
+    }
+
+    /// The first node runs the placement driver.
+    fn start(&self, node: usize, more: &[&str]) -> Process {
+        let config = self.config.to_str().expect("a plain name");
+        let more = [&["--config", config][..], more].concat();
+        let folder = self.root.path().join(node.to_string());
+        Process::node_with(&folder, &self.addresses[node], &self.addresses[..1], &more)
+    }
+}
+
+/// Writes its own keys in their order, again and again.
+struct Writer {
+    kv: KvClient,
+    /// Values are parts of this, and do not get smaller when they are compressed.
+    noise: Bytes,
+    number: u64,
+    keys: u64,
+    writes: u64,
+}
+
+impl Writer {
+    fn all(kv: &KvClient, region: u64) -> Vec<Writer> {
+        let mut noise = vec![0_u8; 4 * VALUE_BYTES];
+        rand::fill(&mut noise[..]);
+        let noise = Bytes::from(noise);
+        let keys = region / VALUE_BYTES as u64 / WRITERS;
+        let writer =
+            |number| Writer { kv: kv.clone(), noise: noise.clone(), number, keys, writes: 0 };
+        (0..WRITERS).map(writer).collect()
+    }
+
+    /// The key and the value of one of its writes.
+    fn pair(&self, write: u64) -> (Bytes, Bytes) {
+        let key = format!("large/{:02}/{:08}", self.number, write % self.keys);
+        let begin = (write * 7_919 + self.number * 104_729) as usize % (3 * VALUE_BYTES);
+        (key.into(), self.noise.slice(begin..begin + VALUE_BYTES))
+    }
+
+    async fn write_while(mut self, goes_on: impl Fn(&Writer) -> bool) -> Writer {
+        while goes_on(&self) {
+            let (key, value) = self.pair(self.writes);
+            self.kv.put(key, value).await.expect("the region takes writes all the time");
+            self.writes += 1;
+        }
+        self
+    }
+
+    /// Every key has the value that was written last.
+    async fn finds_all(&self) {
+        for write in self.writes - self.keys..self.writes {
+            let (key, value) = self.pair(write);
+            let found = self.kv.get(key.clone()).await.expect("a read");
+            assert!(found == Some(value), "write {write} is lost: {key:?}");
+        }
+    }
+}
+
+/// Looks all the time at what the logs take, and how long the requests to another region take.
+#[derive(Default)]
+struct Watch {
+    log: AtomicU64,
+    longest: Mutex<Duration>,
+}
+
+impl Watch {
+    async fn logs(self: Arc<Self>, folders: Vec<PathBuf>) {
+        loop {
+            let most = folders.iter().map(|folder| taken(folder)).max();
+            self.log.fetch_max(most.unwrap_or_default(), Ordering::Relaxed);
+            sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    async fn small_requests(self: Arc<Self>, kv: KvClient) {
+        for number in 0_u64.. {
+            let began = Instant::now();
+            let value = Bytes::from(number.to_string());
+            kv.put("small", value.clone()).await.expect("a small write");
+            assert_eq!(kv.get("small").await.expect("a small read"), Some(value));
+            {
+                let mut longest = self.longest.lock();
+                *longest = longest.max(began.elapsed());
+            }
+            sleep(LOOK_AGAIN).await;
+        }
+    }
+
+    fn say(&self, what: &str, took: Duration, processes: &[Process]) {
+        let memory = processes.iter().map(|process| process.memory().1 / MIB);
+        println!(
+            "{what} took {took:.1?}. A log took {} MiB at most, a request to another region {:.1?}, and the \
+             nodes {:?} MiB of memory",
+            self.log.load(Ordering::Relaxed) / MIB,
+            *self.longest.lock(),
+            memory.collect::<Vec<_>>(),
+        );
+    }
+}
+
+async fn large_region(operator: &Operator) -> Result<RegionInfo, String> {
+    let found = operator.placement().region_by_key("large/".into()).await;
+    found.map_err(|error| error.to_string())?.ok_or_else(|| "no region".to_owned())
+}
+
+/// Waits until the store has a voter that has caught up, and the region no other replicas than it should.
+/// Returns about how many bytes the snapshot had of which its leader spoke.
+async fn filled(operator: &Operator, store: u64, within: Duration) -> u64 {
+    let mut total = 0;
+    eventually("the new store has its replica", within, async || {
+        let region = large_region(operator).await?;
+        let leader = region.leader.ok_or("no leader")?;
+        let detail = operator.replica(region.region.id.0, leader.store.0, false).await?;
+        let snapshots = detail.progress.iter().map(|peer| peer.snapshot_total);
+        total = snapshots.fold(total, u64::max);
+        let peers = &region.region.peers;
+        let is_there = peers.iter().any(|peer| peer.store.0 == store && peer.role == Role::Voter);
+        match is_there && peers.len() == NODES && region.pending.is_empty() {
+            true => Ok(()),
+            false => Err(format!("{region:?}, {:?}", detail.progress)),
+        }
+    })
+    .await;
+    total
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_its_room() {
+    let _alone = alone().await;
+    let scale = Scale::chosen();
+    let nodes = Nodes::new(&scale.settings);
+    let mut processes: Vec<Process> = (0..NODES).map(|node| nodes.start(node, &[])).collect();
+    let operator = Operator::connect(&nodes.addresses[..1]).await;
+    operator.whole(NODES, PATIENCE).await;
+    operator.split(vec!["small".into()], NODES, PATIENCE).await;
+    let kv = operator.kv().clone();
+    let lost = NODES - 1;
+    processes.remove(lost).kill().await;
+    for key in ["large/", "small"] {
+        kv.put(key, "value").await.expect("another store leads");
+    }
+    processes.iter().for_each(Process::forget_peak);
+    let watch = Arc::new(Watch::default());
+    let mut watching = JoinSet::new();
+    let logs = (0..NODES).map(|node| nodes.store(node).join("log")).collect();
+    watching.spawn(watch.clone().logs(logs));
+    watching.spawn(watch.clone().small_requests(kv.clone()));
+
+    let passes: u64 = std::env::var(PASSES_VARIABLE).map_or(1, |n| n.parse().expect("a number"));
+    let began = Instant::now();
+    let writers = Writer::all(&kv, scale.region).into_iter();
+    let writing =
+        writers.map(|writer| writer.write_while(|writer| writer.writes < passes * writer.keys));
+    let writers = join_all(writing).await;
+    let what = format!("writing {} MiB with a store down", passes * scale.region / MIB);
+    watch.say(&what, began.elapsed(), &processes);
+
+    std::fs::remove_dir_all(nodes.store(lost)).expect("a folder");
+    let mut newcomer = nodes.start(lost, &["--replace"]);
+    newcomer.line_after("ready: node at ").await;
+    processes.push(newcomer);
+    let store = operator.store_at(&nodes.addresses[lost]).await;
+    let began = Instant::now();
+    let is_over = AtomicBool::new(false);
+    let writers = writers.into_iter();
+    let writing = writers.map(|writer| writer.write_while(|_| !is_over.load(Ordering::Relaxed)));
+    let filling = async {
+        let total = filled(&operator, store, scale.patience()).await;
+        is_over.store(true, Ordering::Relaxed);
+        total
+    };
+    let (writers, total) = tokio::join!(join_all(writing), filling);
+    let written: u64 = writers.iter().map(|writer| writer.writes - passes * writer.keys).sum();
+    let mib = written * VALUE_BYTES as u64 / MIB;
+    watch.say(
+        &format!("a new replica, while {mib} MiB were written,"),
+        began.elapsed(),
+        &processes,
+    );
+    assert!(total > 0, "the leader did not say that it sends a snapshot");
+    assert!(written > 0, "nothing was written");
+
+    // The new replica has everything.
+    eventually("the new replica leads", PATIENCE, async || {
+        let region = large_region(&operator).await?;
+        if region.leader.is_some_and(|leader| leader.store.0 == store) {
+            return Ok(());
+        }
+        operator.transfer_leader(&region, store).await?;
+        Err(format!("{region:?}"))
+    })
+    .await;
+    join_all(writers.iter().map(Writer::finds_all)).await;
+
+    assert!(watching.try_join_next().is_none(), "a request to another region failed");
+    let (log, longest) = (watch.log.load(Ordering::Relaxed), *watch.longest.lock());
+    // When a log is rewritten, it is there twice for a moment.
+    assert!(log <= 2 * scale.log + BETWEEN_LOOKS, "a log took {} MiB", log / MIB);
+    assert!(longest <= SOON, "a request to another region took {longest:?}");
+    for process in &mut processes {
+        let (_, peak) = process.memory();
+        assert!(peak <= scale.memory / 4 * 5, "{} MiB of memory", peak / MIB);
+        assert!(process.is_running(), "{}", process.log());
+    }
+}

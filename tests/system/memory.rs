@@ -1,0 +1,450 @@
+//! Large requests, large answers and long reads: what they cost a node, and the other clients of that
+//! node.
+#![cfg(target_os = "linux")]
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::common::clock::{self, Clock};
+use crate::common::eventually;
+use crate::common::http::metric;
+use crate::common::operator::Operator;
+use crate::common::process::{PATIENCE, Process, free_address, run};
+use bytes::Bytes;
+use esker_client::RegionInfo;
+use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_rpc::proto::kvrpcpb::{
+    Context, KvPair, RawBatchPutRequest, RawPutRequest, RawScanRequest, RawScanResponse,
+};
+use esker_rpc::proto::tikvpb::batch_commands_request::Request;
+use esker_rpc::proto::tikvpb::batch_commands_request::request::Cmd;
+use esker_rpc::proto::tikvpb::batch_commands_response::response::Cmd as Reply;
+use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
+use esker_rpc::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
+use esker_rpc::server::MAX_MESSAGE_BYTES;
+use futures_util::future::join_all;
+use futures_util::stream;
+use tokio::time::{sleep, timeout};
+use tonic::Streaming;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::{Channel, Endpoint};
+use tonic_prost::ProstCodec;
+
+const MIB: u64 = 1 << 20;
+
+/// The longest that a client with a small request waits.
+const AT_ONCE: Duration = Duration::from_secs(1);
+
+/// How long a client waits after a refusal.
+const BACK_OFF: Duration = Duration::from_millis(100);
+
+/// How soon a node has its memory back when nobody wants its answers any more.
+const SOON: Duration = Duration::from_secs(5);
+
+/// Set to a number, there are so many scans that nobody reads, of 40 MiB each, and the node has its
+/// usual memory for answers.
+const UNREAD_VARIABLE: &str = "ESKER_UNREAD_SCANS";
+
+/// Set to a number, so many pairs have expired.
+const EXPIRED_VARIABLE: &str = "ESKER_EXPIRED_PAIRS";
+
+/// Set to a number of seconds, two thousand clients write values of a MiB for so long, and two hundred
+/// values of 8 MiB, to a node with the usual memory.
+const WRITING_VARIABLE: &str = "ESKER_WRITING_SECONDS";
+
+const VALUE_BYTES: usize = 128 << 10;
+
+/// What is asked for and not read.
+struct Scale {
+    scans: usize,
+    /// Of one answer, and of the node's memory for answers.
+    answer: u64,
+    memory: u64,
+}
+
+impl Scale {
+    fn chosen() -> Scale {
+        match std::env::var(UNREAD_VARIABLE) {
+            Ok(scans) => Scale {
+                scans: scans.parse().expect("a number"),
+                answer: 40 * MIB,
+                memory: 256 * MIB,
+            },
+            Err(_) => Scale { scans: 60, answer: 10 * MIB, memory: 64 * MIB },
+        }
+    }
+}
+
+/// A node as a process of its own.
+struct Alone {
+    process: Process,
+    address: String,
+    operator: Operator,
+    root: tempfile::TempDir,
+}
+
+impl Alone {
+    async fn start(settings: &str) -> Alone {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(root.path().join("settings"), settings).expect("written");
+        Alone::start_in(root, free_address(), Vec::new()).await
+    }
+
+    async fn start_in(
+        root: tempfile::TempDir,
+        address: String,
+        variables: Vec<(&'static str, PathBuf)>,
+    ) -> Alone {
+        let (data, config) = (root.path().join("data"), root.path().join("settings"));
+        let more = ["--config", config.to_str().expect("a plain name")];
+        let join = [address.clone()];
+        let mut process = Process::node_in(&data, &address, &join, &more, variables);
+        process.line_after("ready: node at ").await;
+        let operator = Operator::connect(&join).await;
+        operator.whole(1, PATIENCE).await;
+        Alone { process, address, operator, root }
+    }
+
+    /// Stops the node, and starts it with a clock that is so many seconds ahead.
+    async fn start_later(self, seconds: i64) -> Alone {
+        let Alone { process, address, root, .. } = self;
+        process.terminate().await;
+        let clock = Clock::new(root.path().join("clock"));
+        clock.set(seconds);
+        let variables = clock.environment(&clock::library(root.path()).await);
+        Alone::start_in(root, address, variables.into()).await
+    }
+
+    /// The context of a request to the node's only region.
+    async fn context(&self) -> Context {
+        let RegionInfo { region, leader, .. } = self.operator.regions().await.remove(0);
+        Context {
+            region_id: region.id.0,
+            region_epoch: Some(region.epoch.into()),
+            peer: leader.map(Into::into),
+            ..Context::default()
+        }
+    }
+
+    /// A connection that takes as little as HTTP/2 allows before its client reads.
+    async fn connect(&self) -> Channel {
+        const LEAST: u32 = 65_535;
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).expect("a URL");
+        let endpoint = endpoint.initial_stream_window_size(LEAST);
+        let endpoint = endpoint.initial_connection_window_size(LEAST);
+        endpoint.connect().await.expect("the node listens")
+    }
+
+    async fn metric(&self, name: &str) -> u64 {
+        metric(&self.address, name).await.unwrap_or_default() as u64
+    }
+
+    /// How long small requests of a new client take: a write, a read and a short scan.
+    async fn small_requests(&self) -> Duration {
+        let began = Instant::now();
+        let newcomer = Operator::connect(std::slice::from_ref(&self.address)).await;
+        let kv = newcomer.kv();
+        kv.put("small", "value").await.expect("a write");
+        assert_eq!(kv.get("small").await.expect("a read").as_deref(), Some(&b"value"[..]));
+        let pairs = kv.scan("small", "", 100).await.expect("a short scan");
+        assert_eq!(pairs.len(), 1);
+        began.elapsed()
+    }
+}
+
+/// An answer that has begun to come, and of which nobody has read anything.
+enum Unread {
+    Alone(Streaming<RawScanResponse>),
+    Batched(Streaming<BatchCommandsResponse>),
+}
+
+impl Unread {
+    async fn alone(channel: Channel, request: RawScanRequest) -> Unread {
+        let mut client = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        client.ready().await.expect("it is connected");
+        let path = PathAndQuery::from_static("/tikvpb.Tikv/RawScan");
+        // As if there could be several responses: each is read when it is asked for.
+        let call =
+            client.server_streaming(tonic::Request::new(request), path, ProstCodec::default());
+        Unread::Alone(call.await.expect("a response").into_inner())
+    }
+
+    async fn batched(channel: Channel, request: RawScanRequest) -> Unread {
+        let batch = BatchCommandsRequest {
+            requests: vec![Request { cmd: Some(Cmd::RawScan(request)) }],
+            request_ids: vec![1],
+            ..Default::default()
+        };
+        let mut client = TikvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let call = client.batch_commands(stream::iter([batch])).await;
+        Unread::Batched(call.expect("a stream").into_inner())
+    }
+
+    async fn read(self) -> RawScanResponse {
+        let response = async {
+            match self {
+                Unread::Alone(mut responses) => responses.message().await,
+                Unread::Batched(mut responses) => {
+                    let batch = responses.message().await.map(|batch| batch?.responses.pop()?.cmd);
+                    batch.map(|reply| match reply? {
+                        Reply::RawScan(response) => Some(response),
+                        other => panic!("{other:?}"),
+                    })
+                }
+            }
+        };
+        let response = timeout(PATIENCE, response).await.expect("it comes");
+        response.expect("no error").expect("one response")
+    }
+}
+
+async fn unread_answers(batched: bool) {
+    let _alone = crate::common::alone().await;
+    let Scale { scans, answer, memory } = Scale::chosen();
+    let node = Alone::start(&format!("unread-answers-mib = {}\n", memory / MIB)).await;
+    let values = answer as usize / VALUE_BYTES;
+    for number in 0..values {
+        let value = vec![b'v'; VALUE_BYTES];
+        node.operator.kv().put(format!("large/{number:04}"), value).await.expect("written");
+    }
+    let context = node.context().await;
+    let request = RawScanRequest {
+        context: Some(context),
+        start_key: "large/".into(),
+        end_key: "large0".into(),
+        limit: 10_000,
+        ..RawScanRequest::default()
+    };
+    node.small_requests().await;
+    node.process.forget_peak();
+    let (before, _) = node.process.memory();
+
+    let channels = join_all((0..scans).map(|_| node.connect())).await;
+    // Connections that stay when their answers are not wanted any more, and others that vanish.
+    let staying = if batched { Vec::new() } else { channels.clone() };
+    let asking = channels.into_iter().map(async |channel| match batched {
+        true => Unread::batched(channel, request.clone()).await,
+        false => Unread::alone(channel, request.clone()).await,
+    });
+    let mut unread = join_all(asking).await;
+    let (refused, taken) =
+        ("esker_reads_refused_total{reason=\"answers\"}", "esker_answers_unread_bytes");
+    eventually("every scan is answered", PATIENCE, async || {
+        let (refused, taken) = (node.metric(refused).await, node.metric(taken).await);
+        match refused + taken / answer == scans as u64 {
+            true => Ok(()),
+            false => Err(format!("{refused} of {scans} are refused, {taken} bytes are taken")),
+        }
+    })
+    .await;
+    let small = node.small_requests().await;
+    let (held, peak) = node.process.memory();
+
+    // Some turn out to be read, and are whole, or a refusal.
+    let (mut whole, mut busy) = (0, 0);
+    for answer in unread.drain(..scans / 2) {
+        let response = answer.read().await;
+        match response.region_error {
+            Some(error) => {
+                assert!(error.server_is_busy.is_some() && response.kvs.is_empty(), "{error:?}");
+                busy += 1;
+            }
+            None => {
+                assert_eq!(response.kvs.len(), values);
+                assert!(response.kvs.iter().all(|pair| pair.value.len() == VALUE_BYTES));
+                whole += 1;
+            }
+        }
+    }
+    drop(unread);
+    let left = eventually("the memory is free again", SOON, async || {
+        let ((now, _), taken) = (node.process.memory(), node.metric(taken).await);
+        match now <= before + memory / 4 && taken == 0 {
+            true => Ok(now),
+            false => Err(format!("{} MiB, {} before, {taken} taken", now / MIB, before / MIB)),
+        }
+    })
+    .await;
+    drop(staying);
+    println!(
+        "{scans} unread scans of {} MiB, batched: {batched}. Of {} read, {whole} were whole and {busy} \
+         refused. MiB of the node: {} before, {} held, {} at most, {} after. Small requests took {small:?}",
+        answer / MIB,
+        scans / 2,
+        before / MIB,
+        held / MIB,
+        peak / MIB,
+        left / MIB,
+    );
+    // An answer that was dropped because it found no room counts until the allocator gives its memory
+    // back, a second later.
+    assert!(peak <= before + memory * 2, "{} MiB more", (peak - before) / MIB);
+    assert!(small <= AT_ONCE, "small requests took {small:?}");
+    let pairs = node.operator.kv().scan("large/", "large0", 10_000).await.expect("there is room");
+    assert_eq!(pairs.len(), values);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_that_nobody_reads_take_no_more_memory_than_there_is_for_them() {
+    unread_answers(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nor_do_those_of_streams_that_nobody_reads() {
+    unread_answers(true).await;
+}
+
+/// What became of the writes of one client.
+#[derive(Default)]
+struct Written {
+    done: usize,
+    refused: usize,
+}
+
+/// Writes the same large value again and again, by a connection of its own.
+async fn write(node: &Alone, mut request: RawPutRequest, number: usize, until: Instant) -> Written {
+    let mut client = TikvClient::new(node.connect().await);
+    request.key = format!("large/{number}").into();
+    let mut written = Written::default();
+    while Instant::now() < until {
+        let answer = client.raw_put(request.clone()).await.expect("an answer").into_inner();
+        match answer.region_error {
+            None => written.done += 1,
+            Some(error) => {
+                assert!(error.server_is_busy.is_some(), "{error:?}");
+                written.refused += 1;
+                sleep(BACK_OFF).await;
+            }
+        }
+    }
+    written
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() {
+    let _alone = crate::common::alone().await;
+    let seconds = std::env::var(WRITING_VARIABLE).ok().map(|s| s.parse().expect("a number"));
+    // In MiB: a value, and the memory of the node.
+    let (rounds, memory) = match seconds {
+        Some(_) => ([(2_000, 1), (200, 8)], 2_048),
+        None => ([(400, 1), (100, 7)], 512),
+    };
+    // The writers know the region as it is now: it is not to be cut.
+    let settings = format!(
+        "memory-mib = {memory}\nregion-max-mib = 1048576\nhot-region-requests = 1000000000\n"
+    );
+    let node = Alone::start(&settings).await;
+    let context = Some(node.context().await);
+    node.small_requests().await;
+    let (before, _) = node.process.memory();
+    for (clients, value) in rounds {
+        node.process.forget_peak();
+        let value_bytes = (value * MIB as usize).min(MAX_COMMAND_BYTES - (4 << 10));
+        let value = Bytes::from(vec![b'v'; value_bytes]);
+        let request = RawPutRequest { context: context.clone(), value, ..Default::default() };
+        let until = Instant::now() + Duration::from_secs(seconds.unwrap_or(3));
+        let writing =
+            join_all((0..clients).map(|number| write(&node, request.clone(), number, until)));
+        // By a process of its own: this one is busy with its many clients.
+        let others = async {
+            let mut longest = Duration::ZERO;
+            while Instant::now() < until {
+                let began = Instant::now();
+                let get = ["kv", "get", "small", "--placement", &node.address];
+                let finished = run(&get).await;
+                assert_eq!(finished.output, "value\n", "{}", finished.errors);
+                longest = longest.max(began.elapsed());
+                sleep(BACK_OFF).await;
+            }
+            longest
+        };
+        let (written, small) = tokio::join!(writing, others);
+        let (_, peak) = node.process.memory();
+        let left = eventually("the memory is free again", SOON, async || {
+            let (now, _) = node.process.memory();
+            // Caches and memtables stay full.
+            match now <= before + memory * MIB * 5 / 8 {
+                true => Ok(now),
+                false => Err(format!("{} MiB, {} before", now / MIB, before / MIB)),
+            }
+        })
+        .await;
+        let done: usize = written.iter().map(|written| written.done).sum();
+        let refused: usize = written.iter().map(|written| written.refused).sum();
+        println!(
+            "{clients} clients with values of {} KiB: {done} written, {refused} refused. MiB of the node: \
+             {} before, {} at most, {} after. `esker kv get` took {small:?} at most",
+            value_bytes >> 10,
+            before / MIB,
+            peak / MIB,
+            left / MIB,
+        );
+        assert!(done > 0);
+        assert!(small <= AT_ONCE, "a read took {small:?}");
+        assert!(peak <= memory * MIB * 5 / 4, "{} MiB", peak / MIB);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
+    const AT_ONCE_WRITTEN: usize = 10_000;
+    const SCANS: usize = 8;
+    const TTL_S: u64 = 3_600;
+    let _alone = crate::common::alone().await;
+    let expired =
+        std::env::var(EXPIRED_VARIABLE).ok().map(|count| count.parse().expect("a number"));
+    let expired: usize = expired.unwrap_or(200_000);
+    let node = Alone::start("").await;
+    let context = Some(node.context().await);
+    let mut client = TikvClient::new(node.connect().await);
+    for first in (0..expired).step_by(AT_ONCE_WRITTEN) {
+        let key = |number| Bytes::from(format!("expired/{number:08}"));
+        let pair = |number| KvPair { key: key(number), value: "v".into(), ..KvPair::default() };
+        let pairs = (first..expired.min(first + AT_ONCE_WRITTEN)).map(pair).collect();
+        let request = RawBatchPutRequest {
+            context: context.clone(),
+            pairs,
+            ttl: TTL_S,
+            ..Default::default()
+        };
+        let written = client.raw_batch_put(request).await.expect("an answer").into_inner();
+        assert_eq!((written.region_error, written.error.as_str()), (None, ""));
+    }
+    // A node removes the pairs that it wrote as soon as they expire, and there would be none to pass over.
+    // After a start it searches for them only when it has led for ten minutes.
+    drop(client);
+    let node = node.start_later(2 * TTL_S as i64).await;
+    let (context, client) = (Some(node.context().await), TikvClient::new(node.connect().await));
+
+    let request = RawScanRequest {
+        context,
+        start_key: "expired/".into(),
+        end_key: "expired0".into(),
+        limit: 1,
+        ..RawScanRequest::default()
+    };
+    let scans = (0..SCANS).map(|_| {
+        let (mut client, request) = (client.clone(), request.clone());
+        tokio::spawn(async move { client.raw_scan(request).await.expect("an answer").into_inner() })
+    });
+    let began = Instant::now();
+    let scans = tokio::spawn(join_all(scans.collect::<Vec<_>>()));
+    let (mut small, mut longest) = (0, Duration::ZERO);
+    while !scans.is_finished() {
+        longest = longest.max(node.small_requests().await);
+        small += 1;
+    }
+    let took = began.elapsed();
+    for scan in scans.await.expect("no panic") {
+        let response = scan.expect("no panic");
+        assert_eq!((response.region_error, response.kvs), (None, Vec::new()));
+    }
+    let passed = node.metric("esker_reads_passed_pairs_total{reason=\"expired\"}").await;
+    println!(
+        "{SCANS} scans over {expired} expired pairs took {took:?}. Meanwhile {small} small requests \
+         took {longest:?} at most"
+    );
+    assert!(passed >= (SCANS * expired) as u64, "{passed} pairs were counted");
+    assert!(longest <= AT_ONCE, "a small request took {longest:?}");
+}

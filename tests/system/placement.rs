@@ -1,0 +1,501 @@
+//! Members of the placement driver as processes that are frozen (SIGSTOP), killed, replaced, added and
+//! removed. A frozen process still has its sockets, so no connection breaks, and nothing answers. Neither
+//! new clients nor those that are connected already may wait for it.
+//!
+//! `ESKER_PLACEMENT_KILLS=100` kills the leader so often in a row.
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod clocks;
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::common::load;
+use crate::common::operator::Operator;
+use crate::common::process::{self, PATIENCE, Process, free_address};
+use crate::common::{alone, eventually};
+use esker_client::{AdminClient, KvClient, PlacementClient};
+use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
+use esker_rpc::proto::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest, kv_client};
+use esker_rpc::proto::pdpb::GetMembersRequest;
+use esker_rpc::proto::pdpb::pd_client::PdClient;
+use futures_util::future::try_join_all;
+use serde_json::Value;
+use tikv_client::RawClient;
+use tokio::task::JoinHandle;
+
+const MEMBERS: usize = 3;
+const STORES: usize = 3;
+const REGIONS: u64 = 4;
+
+/// How long a client may wait for anything while one member is frozen or gone, an election
+/// included.
+const WITHIN: Duration = Duration::from_secs(3);
+
+/// How often the leader is killed in a row unless told otherwise, and which of these also lose their
+/// directories and are replaced: every tenth, from the second on.
+const KILLS: usize = 3;
+const REPLACED_OF: usize = 10;
+
+/// What a member's process has in its environment.
+type Variables = Vec<(&'static str, PathBuf)>;
+
+struct Member {
+    address: String,
+    directory: PathBuf,
+    variables: Variables,
+    /// `None` once it has been killed.
+    process: Option<Process>,
+}
+
+impl Member {
+    fn new(directory: PathBuf, address: &str, join: &[String], variables: Variables) -> Self {
+        let mut member =
+            Member { address: address.to_owned(), directory, variables, process: None };
+        member.start(join);
+        member
+    }
+
+    /// Starts it, or starts it again.
+    fn start(&mut self, join: &[String]) {
+        let roles = ["--roles", "placement"];
+        let variables = self.variables.clone();
+        self.process =
+            Some(Process::node_in(&self.directory, &self.address, join, &roles, variables));
+    }
+
+    async fn kill(&mut self) {
+        self.process.take().expect("it runs").kill().await;
+    }
+
+    async fn freeze(&self) {
+        self.process.as_ref().expect("it runs").freeze().await;
+    }
+
+    async fn thaw(&self) {
+        self.process.as_ref().expect("it runs").thaw().await;
+    }
+}
+
+/// Placement members and stores, each a process of its own.
+struct Placed {
+    members: Vec<Member>,
+    _stores: Vec<Process>,
+    operator: Operator,
+    _root: tempfile::TempDir,
+}
+
+impl Placed {
+    async fn start() -> Self {
+        Placed::start_with(vec![Variables::new(); MEMBERS]).await
+    }
+
+    /// Starts one member for each of these environments.
+    async fn start_with(environments: Vec<Variables>) -> Self {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let join: Vec<String> = environments.iter().map(|_| free_address()).collect();
+        let directory = |kind: &str, number: usize| root.path().join(format!("{kind}-{number}"));
+        let members = environments
+            .into_iter()
+            .enumerate()
+            .map(|(number, variables)| {
+                Member::new(directory("member", number), &join[number], &join, variables)
+            })
+            .collect();
+        let stores = (0..STORES)
+            .map(|number| {
+                let directory = directory("store", number);
+                Process::node_with(&directory, &free_address(), &join, &["--roles", "store"])
+            })
+            .collect();
+        let operator = Operator::connect(&join).await;
+        operator.whole(STORES, PATIENCE).await;
+        operator.split(load::split_keys(REGIONS), STORES, PATIENCE).await;
+        Placed { members, _stores: stores, operator, _root: root }
+    }
+
+    /// The member that leads, and one that follows.
+    fn leader(&self) -> (usize, usize) {
+        let address = self.operator.placement().leader_address();
+        let led = self.members.iter().position(|member| address.ends_with(&member.address));
+        let leader = led.expect("a member leads");
+        (leader, (leader + 1) % self.members.len())
+    }
+
+    fn another(&self, than: usize) -> String {
+        self.members[(than + 1) % self.members.len()].address.clone()
+    }
+
+    /// The leader's address, as one member reports it.
+    async fn leader_says(&self, member: usize) -> Result<String, String> {
+        let address = format!("http://{}", self.members[member].address);
+        let mut client = PdClient::connect(address).await.map_err(|error| error.to_string())?;
+        let answer = client
+            .get_members(GetMembersRequest::default())
+            .await
+            .map_err(|status| status.to_string())?
+            .into_inner();
+        let leader = answer.leader.ok_or("no leader")?;
+        Ok(leader.client_urls[0].trim_start_matches("http://").to_owned())
+    }
+
+    /// Lets clients of every kind work at the same time. Some know only a member that is well,
+    /// others also the victim. `what` is printed beside the figures.
+    async fn everybody_gets_on(&self, what: &str, victim: usize) {
+        let well = self.another(victim);
+        let endpoints = vec![self.members[victim].address.clone(), well.clone()];
+        let placement = self.operator.placement();
+        let keys = load::probe_keys(REGIONS);
+        let a_tikv_client = async {
+            let client = RawClient::new(vec![well.as_str()]).await.map_err(said)?;
+            client.put("tikv".to_owned(), what.to_owned()).await.map_err(said)?;
+            let value = client.get("tikv".to_owned()).await.map_err(said)?;
+            assert_eq!(value.as_deref(), Some(what.as_bytes()));
+            Ok(())
+        };
+        let a_command = async {
+            let arguments = ["kv", "put", "command", "value", "--placement", well.as_str()];
+            let finished = process::run(&arguments).await;
+            if finished.status.success() { Ok(()) } else { Err(finished.errors) }
+        };
+        let a_new_client = async {
+            let placement = PlacementClient::connect(endpoints).await.map_err(said)?;
+            KvClient::new(placement, []).put("new", what.to_owned()).await.map_err(said)
+        };
+        let cached = async {
+            let writes =
+                keys.iter().map(|key| self.operator.kv().put(key.clone(), what.to_owned()));
+            try_join_all(writes).await.map(|_| ()).map_err(said)
+        };
+        let uncached = async {
+            let client = KvClient::new(placement.clone(), []);
+            let writes = keys.iter().map(|key| client.put(key.clone(), what.to_owned()));
+            try_join_all(writes).await.map(|_| ()).map_err(said)
+        };
+        let timestamps = async { placement.tso(1).await.map(|_| ()).map_err(said) };
+        let took = tokio::join!(
+            timed(a_tikv_client),
+            timed(a_command),
+            timed(a_new_client),
+            timed(cached),
+            timed(uncached),
+            timed(timestamps),
+        );
+        let took = [
+            ("a new tikv-client", took.0),
+            ("esker kv put", took.1),
+            ("a new client", took.2),
+            ("cached regions", took.3),
+            ("uncached regions", took.4),
+            ("a timestamp", took.5),
+        ];
+        for (who, (took, outcome)) in &took {
+            println!("{what}: {who}: {took:?}");
+            assert_eq!(outcome, &Ok(()), "{what}: {who}");
+        }
+        for (who, (took, _)) in &took {
+            assert!(*took < WITHIN, "{what}: {who} took {took:?}");
+        }
+    }
+
+    /// A member that was killed comes back: with its directory, or replaced.
+    async fn bring_back(&mut self, member: usize, is_replaced: bool) {
+        let join: Vec<String> = self.members.iter().map(|member| member.address.clone()).collect();
+        let back = &mut self.members[member];
+        if is_replaced {
+            std::fs::remove_dir_all(&back.directory).expect("a directory");
+        }
+        back.start(&join);
+        let address = back.address.clone();
+        if is_replaced {
+            let placement = join.join(",");
+            let known = command("members", &placement).await.expect("placement answers");
+            let name = name_of(&known, &address);
+            eventually("the member is replaced", PATIENCE, async || {
+                command(&format!("replace {name}"), &placement).await
+            })
+            .await;
+        }
+        self.follows(member).await;
+    }
+
+    /// Waits until a member that was away follows the others' leader.
+    async fn follows(&self, member: usize) {
+        let (leader, _) = self.leader();
+        eventually("the member is back", PATIENCE, async || {
+            let says = self.leader_says(member).await?;
+            if says == self.members[leader].address { Ok(()) } else { Err(says) }
+        })
+        .await;
+    }
+}
+
+/// Clients that draw timestamps all the time. None may come twice, or be smaller than one that anybody had
+/// before it was asked for.
+struct Draws {
+    is_over: Arc<AtomicBool>,
+    drawing: Vec<JoinHandle<Drawn>>,
+}
+
+#[derive(Default)]
+struct Drawn {
+    given: Vec<Range<u64>>,
+    /// The longest that one of them took.
+    longest: Duration,
+}
+
+impl Draws {
+    fn start(placement: &PlacementClient) -> Self {
+        let (is_over, highest) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let drawing = [1, 7, 500].map(|count| {
+            tokio::spawn(draw(placement.clone(), count, is_over.clone(), highest.clone()))
+        });
+        Draws { is_over, drawing: drawing.into() }
+    }
+
+    /// Ends them, and returns the longest that anybody waited.
+    async fn stop(self) -> Duration {
+        self.is_over.store(true, Ordering::SeqCst);
+        let mut all = Drawn::default();
+        for drawing in self.drawing {
+            let drawn = drawing.await.expect("timestamps go on, and forward");
+            all.longest = all.longest.max(drawn.longest);
+            all.given.extend(drawn.given);
+        }
+        all.given.sort_by_key(|given| given.start);
+        let twice = all.given.windows(2).find(|pair| pair[1].start < pair[0].end);
+        assert!(twice.is_none(), "given twice: {twice:?}");
+        println!("{} times timestamps, the slowest in {:?}", all.given.len(), all.longest);
+        all.longest
+    }
+}
+
+async fn draw(
+    placement: PlacementClient,
+    count: u32,
+    is_over: Arc<AtomicBool>,
+    highest: Arc<AtomicU64>,
+) -> Drawn {
+    const PAUSE: Duration = Duration::from_millis(2);
+    let mut drawn = Drawn::default();
+    while !is_over.load(Ordering::SeqCst) {
+        let (before, asked) = (highest.load(Ordering::SeqCst), Instant::now());
+        let last = placement.tso(count).await.expect("a timestamp").0;
+        drawn.longest = drawn.longest.max(asked.elapsed());
+        let given = last + 1 - u64::from(count)..last + 1;
+        assert!(given.start > before, "{given:?} after {before}");
+        highest.fetch_max(last, Ordering::SeqCst);
+        drawn.given.push(given);
+        tokio::time::sleep(PAUSE).await;
+    }
+    drawn
+}
+
+/// Runs `esker placement` with these words, and returns what it prints, or its refusal.
+async fn command(words: &str, placement: &str) -> Result<Value, String> {
+    let mut arguments = vec!["placement"];
+    arguments.extend(words.split(' '));
+    arguments.extend(["--json", "--placement", placement]);
+    let finished = process::run(&arguments).await;
+    match finished.status.success() {
+        true => serde_json::from_str(&finished.output).map_err(said),
+        false => Err(finished.errors),
+    }
+}
+
+/// The name of the member at an address, as `esker placement members` lists it.
+fn name_of(members: &Value, address: &str) -> String {
+    let mut members = members.as_array().expect("a list").iter();
+    let found = members.find(|member| member["addresses"][0] == address);
+    found.expect("it is a member")["name"].as_str().expect("a name").to_owned()
+}
+
+fn said(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+async fn timed(event: impl Future<Output = Result<(), String>>) -> (Duration, Result<(), String>) {
+    let started = Instant::now();
+    // A hang is distinguished from slowness, and both fail the test.
+    let outcome = tokio::time::timeout(PATIENCE, event).await;
+    (started.elapsed(), outcome.unwrap_or_else(|_| Err("it hangs".to_owned())))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
+    let _alone = alone().await;
+    let mut placed = Placed::start().await;
+    let placement = placed.operator.placement().clone();
+    placed.everybody_gets_on("all are well", 0).await;
+
+    let (_, follower) = placed.leader();
+    placed.members[follower].freeze().await;
+    placed.everybody_gets_on("a follower is frozen", follower).await;
+    placed.members[follower].thaw().await;
+    placed.follows(follower).await;
+
+    // A member that stands still is told to lead. The leader has given up its lease for that.
+    let (_, heir) = placed.leader();
+    let address = placed.members[heir].address.clone();
+    let name = name_of(&command("members", &address).await.expect("it answers"), &address);
+    placed.members[heir].freeze().await;
+    let _ = AdminClient::new(placement.clone()).transfer_placement_leader(&name).await;
+    placement.tso(1).await.expect("somebody leads, and under a lease");
+    placed.members[heir].thaw().await;
+    placed.follows(heir).await;
+
+    let (frozen, _) = placed.leader();
+    let before = placement.tso(1).await.expect("a timestamp");
+    placed.members[frozen].freeze().await;
+    placed.everybody_gets_on("the leader is frozen", frozen).await;
+    let (leader, _) = placed.leader();
+    assert_ne!(leader, frozen, "somebody else leads");
+    let after = placement.tso(1).await.expect("a timestamp");
+    placed.members[frozen].thaw().await;
+    // When it wakes, it believes that it leads. It must not answer so, and no client may return to
+    // it.
+    let says = placed.leader_says(frozen).await.expect("it answers");
+    assert_eq!(says, placed.members[leader].address);
+    placed.everybody_gets_on("the old leader is back", frozen).await;
+    assert_eq!(placed.leader().0, leader, "the clients stay where they are");
+    let last = placement.tso(1).await.expect("a timestamp");
+    let order = [before, after, last];
+    assert!(order.is_sorted(), "{order:?}");
+    placed.follows(frozen).await;
+
+    let (killed, _) = placed.leader();
+    placed.members[killed].kill().await;
+    placed.everybody_gets_on("the leader is killed", killed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_killed_or_replaced() {
+    let _alone = alone().await;
+    let asked = std::env::var("ESKER_PLACEMENT_KILLS").ok();
+    let kills = asked.and_then(|kills| kills.parse().ok()).unwrap_or(KILLS);
+    let mut placed = Placed::start().await;
+    let draws = Draws::start(placed.operator.placement());
+    for kill in 0..kills {
+        let (leader, _) = placed.leader();
+        placed.members[leader].kill().await;
+        placed.everybody_gets_on(&format!("kill {}", kill + 1), leader).await;
+        placed.bring_back(leader, kill % REPLACED_OF == 1).await;
+    }
+    let longest = draws.stop().await;
+    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn five_members_go_on_without_their_leader_and_another_one() {
+    const FIVE: usize = 5;
+    let _alone = alone().await;
+    let mut placed = Placed::start_with(vec![Variables::new(); FIVE]).await;
+    for member in 0..FIVE {
+        placed.follows(member).await;
+    }
+    let draws = Draws::start(placed.operator.placement());
+    placed.everybody_gets_on("all five are well", 0).await;
+    let (leader, _) = placed.leader();
+    // New clients ask the member after the leader. So the one before it goes.
+    let other = (leader + FIVE - 1) % FIVE;
+    placed.members[other].kill().await;
+    placed.members[leader].kill().await;
+    placed.everybody_gets_on("two of five are killed", leader).await;
+    let longest = draws.stop().await;
+    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() {
+    let _alone = alone().await;
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let addresses: Vec<String> = (0..3).map(|_| free_address()).collect();
+    let directory = |number: usize| root.path().join(format!("node-{number}"));
+    let join = &addresses[..1];
+    let _first = Process::node(&directory(0), &addresses[0], join);
+    let operator = Operator::connect(join).await;
+    operator.whole(1, PATIENCE).await;
+    let draws = Draws::start(operator.placement());
+    let mut members: Vec<Member> = (1..3)
+        .map(|number| Member::new(directory(number), &addresses[number], join, Variables::new()))
+        .collect();
+
+    let refusal =
+        command("remove placement-1", &addresses[0]).await.expect_err("it is the only one");
+    assert!(refusal.contains("it is the only member"), "{refusal}");
+    for (name, address, stands_by, voters) in
+        [("second", &addresses[1], true, 1), ("third", &addresses[2], false, 3)]
+    {
+        let added = eventually("the member is added", PATIENCE, async || {
+            command(&format!("add {name} {address}"), &addresses[0]).await
+        })
+        .await;
+        let is_it = added["name"] == name && added["address"] == address.as_str();
+        assert!(is_it && added["stands_by"] == stands_by && added["voters"] == voters, "{added}");
+    }
+    let led = command("transfer-leader third", &addresses[1]).await.expect("it has a vote");
+    assert_eq!(led["leader"], "third");
+    // Clients that know any one of them find the leader.
+    for address in &addresses {
+        let client = PlacementClient::connect(vec![address.clone()]).await.expect("it answers");
+        client.tso(1).await.expect("a timestamp");
+        assert_eq!(client.leader_address(), addresses[2]);
+    }
+
+    // Two of three would be left, of which one does not answer.
+    members[0].kill().await;
+    let refusal = command("remove placement-1", &addresses[2]).await.expect_err("it is needed");
+    assert!(refusal.contains("no majority") && refusal.trim().lines().count() == 1, "{refusal}");
+    // The one that does not answer may go, and then the one that leads.
+    for (name, voters) in [("second", 2), ("third", 1)] {
+        let removed = command(&format!("remove {name}"), &addresses[0]).await;
+        let removed = removed.expect("the others can decide");
+        assert!(removed["name"] == name && removed["voters"] == voters, "{removed}");
+    }
+    let left = command("members", &addresses[0]).await.expect("placement answers");
+    assert_eq!(left.as_array().map(Vec::len), Some(1), "{left}");
+    assert_eq!(name_of(&left, &addresses[0]), "placement-1");
+    operator.kv().put("one", "again").await.expect("a write");
+    let longest = draws.stop().await;
+    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before_the_leader_died() {
+    const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
+    let _alone = alone().await;
+    let mut placed = Placed::start().await;
+    let (leader, follower) = placed.leader();
+    let urls: Vec<_> =
+        placed.members.iter().map(|member| format!("http://{}", member.address)).collect();
+    let mut members = ClusterClient::connect(urls[follower].clone()).await.expect("it listens");
+    let listed = members.member_list(MemberListRequest::default()).await.expect("the members");
+    let listed = listed.into_inner().members;
+    let is_listed = |url: &String| {
+        listed.iter().any(|member| !member.name.is_empty() && member.client_ur_ls == [url.as_str()])
+    };
+    assert!(listed.len() == MEMBERS && urls.iter().all(is_listed), "{listed:?}");
+    let connect = async |member: usize| {
+        kv_client::KvClient::connect(urls[member].clone()).await.expect("it listens")
+    };
+    let put = PutRequest { key: KEY.into(), value: "42".into(), lease: 0 };
+    connect(follower).await.put(put).await.expect("it is passed on");
+
+    placed.members[leader].kill().await;
+    for member in (0..MEMBERS).filter(|member| *member != leader) {
+        let mut client = connect(member).await;
+        let found = eventually("another member leads", PATIENCE, async || {
+            let answer = client.range(RangeRequest { key: KEY.into(), ..Default::default() }).await;
+            answer.map_err(|status| {
+                assert_eq!(status.code(), tonic::Code::Unavailable, "it is not repeated: {status}");
+                said(status)
+            })
+        })
+        .await;
+        let values: Vec<_> = found.into_inner().kvs.into_iter().map(|pair| pair.value).collect();
+        assert_eq!(values, ["42"]);
+    }
+}
