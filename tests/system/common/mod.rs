@@ -5,6 +5,7 @@
 #![allow(dead_code)]
 
 pub mod clock;
+pub mod cluster;
 pub mod http;
 pub mod load;
 pub mod moves;

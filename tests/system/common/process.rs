@@ -1,5 +1,6 @@
 //! `esker` as a process of its own: killed when the test ends, however it ends.
 
+use std::ffi::OsStr;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -11,6 +12,9 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+
+/// The binary of this build.
+pub const ESKER: &str = env!("CARGO_BIN_EXE_esker");
 
 /// How long a command, or the start of a server, may take on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -26,10 +30,10 @@ pub fn free_address() -> String {
 }
 
 fn command(arguments: &[&str]) -> Command {
-    program_with(env!("CARGO_BIN_EXE_esker"), arguments)
+    program_with(ESKER, arguments)
 }
 
-fn program_with(program: &str, arguments: &[&str]) -> Command {
+fn program_with(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.env_remove("ESKER_PLACEMENT").kill_on_drop(true);
@@ -67,14 +71,22 @@ impl Process {
         arguments: &[&str],
         variables: impl IntoIterator<Item = (&'static str, PathBuf)>,
     ) -> Self {
-        Process::started(command(arguments).envs(variables))
+        Process::spawn_binary(Path::new(ESKER), arguments, variables)
+    }
+
+    /// Like `spawn_with`, for another binary, such as that of an earlier release.
+    pub fn spawn_binary(
+        binary: &Path,
+        arguments: &[&str],
+        variables: impl IntoIterator<Item = (&'static str, PathBuf)>,
+    ) -> Self {
+        Process::started(program_with(binary, arguments).envs(variables))
     }
 
     /// Like `spawn`, with limits of open files, as `ulimit` takes them.
     pub fn spawn_limited(ulimit: &str, arguments: &[&str]) -> Self {
         let script = format!("ulimit {ulimit} && exec \"$0\" \"$@\"");
-        let program = env!("CARGO_BIN_EXE_esker");
-        let arguments = [&["-c", &script, program], arguments].concat();
+        let arguments = [&["-c", &script, ESKER], arguments].concat();
         Process::started(&mut program_with("sh", &arguments))
     }
 
@@ -252,7 +264,12 @@ pub async fn run(arguments: &[&str]) -> Finished {
 
 /// Like `run`, with environment variables.
 pub async fn run_with(arguments: &[&str], variables: &[(&str, &str)]) -> Finished {
-    let mut child = command(arguments)
+    run_binary(Path::new(ESKER), arguments, variables).await
+}
+
+/// Like `run_with`, for another binary.
+pub async fn run_binary(binary: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Finished {
+    let mut child = program_with(binary, arguments)
         // The message at the end is under test, not the log before it.
         .env("ESKER_LOG", "off")
         .envs(variables.iter().copied())

@@ -1,0 +1,277 @@
+//! The cluster fixture: `esker start` processes with their directories and addresses.
+//!
+//! [`Nodes`] describes the nodes and starts nothing, so a test can first choose each node's binary,
+//! directory, arguments and environment. [`Cluster`] is such a set once it serves requests. Dropping
+//! either kills the processes and then removes the temporary directory.
+
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+
+use esker_model::Region;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+
+use super::eventually;
+use super::operator::Operator;
+use super::process::{ESKER, Finished, PATIENCE, Process, free_address, run};
+
+/// The default number of voters of a region.
+pub const REPLICAS: usize = 3;
+
+/// One node. A change to a public field takes effect at its next start.
+pub struct Node {
+    pub binary: PathBuf,
+    pub data_dir: PathBuf,
+    pub address: String,
+    /// The addresses of the placement members.
+    pub join: Vec<String>,
+    /// Further arguments of `esker start`.
+    pub args: Vec<String>,
+    pub env: Vec<(&'static str, PathBuf)>,
+    /// `None` while the node is stopped.
+    process: Option<Process>,
+}
+
+impl Node {
+    /// Starts the node, and does not wait until it is ready.
+    pub fn start(&mut self) {
+        self.start_with(&[]);
+    }
+
+    /// Like `start`, with arguments for this start only.
+    pub fn start_with(&mut self, args: &[&str]) {
+        assert!(self.process.is_none(), "the node at {} was started already", self.address);
+        self.process = Some(self.spawn(args));
+    }
+
+    /// Starts a process that the caller owns, such as one that is expected to refuse to start.
+    pub fn spawn(&self, args: &[&str]) -> Process {
+        let data_dir = self.data_dir.to_str().expect("the path is UTF-8");
+        let join = self.join.join(",");
+        let mut all =
+            vec!["start", "--data-dir", data_dir, "--listen", &self.address, "--join", &join];
+        all.extend(self.args.iter().map(String::as_str).chain(args.iter().copied()));
+        Process::spawn_binary(&self.binary, &all, self.env.clone())
+    }
+
+    /// Adds arguments to every later start.
+    pub fn add_args(&mut self, args: &[&str]) {
+        self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
+    }
+
+    pub fn process(&self) -> &Process {
+        self.process.as_ref().expect("the node was started")
+    }
+
+    pub fn process_mut(&mut self) -> &mut Process {
+        self.process.as_mut().expect("the node was started")
+    }
+
+    /// Hands the process to the caller. The node counts as stopped from now on.
+    pub fn take_process(&mut self) -> Process {
+        self.process.take().expect("the node was started")
+    }
+
+    /// Waits until the node prints that it is ready.
+    pub async fn ready(&mut self) {
+        self.process_mut().line_after("ready: node at ").await;
+    }
+
+    /// Fails the test, with the node's log, if the process has exited.
+    pub fn assert_running(&mut self) {
+        let process = self.process_mut();
+        assert!(process.is_running(), "a node exited: {}", process.log());
+    }
+
+    /// Sends SIGKILL to a running node, and waits until it is gone.
+    pub async fn kill(&mut self) {
+        self.assert_running();
+        self.take_process().kill().await;
+    }
+
+    /// Sends SIGTERM, and waits until the node has exited with success.
+    pub async fn terminate(&mut self) {
+        self.take_process().terminate().await;
+    }
+}
+
+/// A set of nodes, running or not. It dereferences to a slice of them.
+pub struct Nodes {
+    nodes: Vec<Node>,
+    /// The addresses of the first placement members.
+    members: Vec<String>,
+    /// Declared last, so that it outlives the processes.
+    root: TempDir,
+}
+
+impl Nodes {
+    /// Describes `count` stopped nodes, of which the first `members` are placement members.
+    pub fn new(count: usize, members: usize) -> Self {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let addresses: Vec<String> = (0..count).map(|_| free_address()).collect();
+        let mut nodes = Nodes { nodes: Vec::new(), members: addresses[..members].to_vec(), root };
+        for address in addresses {
+            nodes.add_at(address);
+        }
+        nodes
+    }
+
+    /// Gives all present nodes a configuration file with this text.
+    pub fn with_settings(mut self, settings: &str) -> Self {
+        let config = self.root().join("settings.toml");
+        std::fs::write(&config, settings).expect("the settings are written");
+        for node in &mut self.nodes {
+            node.add_args(&["--config", config.to_str().expect("the path is UTF-8")]);
+        }
+        self
+    }
+
+    /// Appends a stopped node with an empty directory and a new address.
+    pub fn add(&mut self) -> &mut Node {
+        self.add_at(free_address())
+    }
+
+    /// Like `add`, at a given address.
+    pub fn add_at(&mut self, address: String) -> &mut Node {
+        let number = self.nodes.len();
+        self.nodes.push(Node {
+            binary: ESKER.into(),
+            data_dir: self.root.path().join(format!("node-{number}")),
+            address,
+            join: self.members.clone(),
+            args: Vec::new(),
+            env: Vec::new(),
+            process: None,
+        });
+        &mut self.nodes[number]
+    }
+
+    /// The temporary directory that holds the nodes' directories. A test may put files there.
+    pub fn root(&self) -> &Path {
+        self.root.path()
+    }
+
+    pub fn addresses(&self) -> Vec<String> {
+        self.iter().map(|node| node.address.clone()).collect()
+    }
+
+    /// Starts every stopped node, and does not wait.
+    pub fn start_all(&mut self) {
+        self.iter_mut().filter(|node| node.process.is_none()).for_each(Node::start);
+    }
+
+    /// Waits until the placement members that the first node joins respond.
+    pub async fn connect(&self) -> Operator {
+        Operator::connect(&self[0].join).await
+    }
+
+    /// Runs a command of this build against the first node.
+    pub async fn run(&self, words: &[String]) -> Finished {
+        run_at(&self[0].address, words).await
+    }
+
+    /// Runs a command that must succeed, and returns its JSON output.
+    pub async fn json(&self, words: &[String]) -> Value {
+        let finished = self.run(&[words, &["--json".to_owned()]].concat()).await;
+        assert!(finished.status.success(), "{words:?}: {finished:?}");
+        serde_json::from_str(&finished.output).expect("it is JSON")
+    }
+
+    /// Runs a command that must succeed, and returns the first region that it prints.
+    pub async fn change(&self, words: &[String]) -> Value {
+        self.json(words).await[0].clone()
+    }
+
+    /// Runs a command in the background.
+    pub fn begin(&self, words: Vec<String>) -> JoinHandle<Finished> {
+        let placement = self[0].address.clone();
+        tokio::spawn(async move { run_at(&placement, &words).await })
+    }
+}
+
+impl Deref for Nodes {
+    type Target = [Node];
+
+    fn deref(&self) -> &[Node] {
+        &self.nodes
+    }
+}
+
+impl DerefMut for Nodes {
+    fn deref_mut(&mut self) -> &mut [Node] {
+        &mut self.nodes
+    }
+}
+
+/// Nodes that have formed a cluster.
+pub struct Cluster {
+    pub nodes: Nodes,
+    pub operator: Operator,
+    /// The ids of the stores at the start, in the order of the nodes that have one.
+    pub stores: Vec<u64>,
+}
+
+impl Cluster {
+    /// Starts `count` nodes with default settings. The first is the only placement member.
+    pub async fn start(count: usize) -> Self {
+        Cluster::of(Nodes::new(count, 1)).await
+    }
+
+    /// Starts the stopped nodes. Waits until every region has three voters that keep up and
+    /// placement knows every store.
+    pub async fn of(mut nodes: Nodes) -> Self {
+        nodes.start_all();
+        let operator = nodes.connect().await;
+        operator.whole(REPLICAS, PATIENCE).await;
+        let has_store = |node: &&Node| !node.args.windows(2).any(|a| a == ["--roles", "placement"]);
+        let addresses: Vec<String> =
+            nodes.iter().filter(has_store).map(|node| node.address.clone()).collect();
+        let mut cluster = Cluster { nodes, operator, stores: Vec::new() };
+        // A store that registers late has no replica.
+        cluster.knows(addresses.len()).await;
+        for address in &addresses {
+            cluster.stores.push(cluster.operator.store_at(address).await);
+        }
+        cluster
+    }
+
+    /// Waits until placement knows exactly `count` stores that were not removed.
+    pub async fn knows(&self, count: usize) {
+        eventually("placement knows all stores", PATIENCE, async || {
+            let known = self.operator.placement().get_stores(true).await;
+            let known = known.map_err(|error| error.to_string())?.len();
+            if known == count { Ok(()) } else { Err(format!("{known} stores")) }
+        })
+        .await;
+    }
+
+    /// The index of the node whose placement member leads, as the operator last saw it.
+    pub fn placement_leader(&self) -> usize {
+        let address = self.operator.placement().leader_address();
+        self.nodes.iter().position(|node| address.ends_with(&node.address)).expect("a member leads")
+    }
+
+    /// The region that has this key, and the store that leads it.
+    pub async fn region_of(&self, key: &'static str) -> (Region, u64) {
+        let found = self.operator.placement().region_by_key(key.into()).await;
+        let found = found.expect("placement answers").expect("the cluster has regions");
+        (found.region, found.leader.expect("a region that works has a leader").store.0)
+    }
+
+    /// The stores that have no replica of a region.
+    pub fn without(&self, region: &Region) -> Vec<u64> {
+        let is_free = |store: &u64| region.peers.iter().all(|peer| peer.store.0 != *store);
+        self.stores.iter().copied().filter(is_free).collect()
+    }
+}
+
+async fn run_at(placement: &str, words: &[String]) -> Finished {
+    let words = words.iter().map(String::as_str).chain(["--placement", placement]);
+    run(&words.collect::<Vec<_>>()).await
+}
+
+/// Splits a command line at white space.
+pub fn words(line: String) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}
