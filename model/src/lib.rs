@@ -11,6 +11,7 @@
 //! | [`labels`] | what the labels of a store must be like for a replica |
 //! | [`replicas`] | how many replicas a region is to have, and what operators change of them |
 //! | [`timestamp`] | a point in the cluster's order of transactions |
+//! | [`version`] | the [`ClusterVersion`], and the [`FeatureGate`] for what older nodes would misread |
 //! | [`clock`] | the one clock: monotonic time and wall time |
 //! | [`limits`] | the largest key, region and epoch that any part of the system accepts |
 //!
@@ -34,6 +35,7 @@ pub mod region;
 pub mod replicas;
 pub mod report;
 pub mod timestamp;
+pub mod version;
 
 pub use clock::{Clock, SystemClock};
 pub use esker_raft::{LogIndex, PeerId, Term, Time};
@@ -44,3 +46,4 @@ pub use region::{Epoch, NewRegion, Peer, Region, Role, may_follow};
 pub use replicas::{NewReplica, ReplicaChanges, ReplicaCounts, ReplicaKind};
 pub use report::{DownPeer, RESTING_CLAIM_MS, RegionReport, Traffic};
 pub use timestamp::Timestamp;
+pub use version::{ClusterVersion, Feature, FeatureGate};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::RESTING_CLAIM_MS;
+use esker_model::{ClusterVersion, FeatureGate, RESTING_CLAIM_MS};
 
 /// The Raft log of a region starts behind this index, in this term, on every
 /// first replica: what bootstrap and split create is "a snapshot at 5".
@@ -195,6 +195,9 @@ pub const MAX_POINTS: usize = 4 << 10;
 /// What an operator may tune.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
+    /// What the cluster version allows. The default allows everything, which suits only a store whose
+    /// peers all run this release: a node passes a gate that follows placement.
+    pub features: FeatureGate,
     /// Threads that run the regions' Raft groups.
     pub workers: usize,
     /// Threads that apply committed entries.
@@ -336,6 +339,7 @@ impl StoreConfig {
 impl Default for StoreConfig {
     fn default() -> Self {
         StoreConfig {
+            features: FeatureGate::new(ClusterVersion::LATEST),
             workers: 2,
             apply_workers: 2,
             worker_excess: 2_000,

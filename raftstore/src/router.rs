@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Sender, TrySendError};
 use esker_engine::{Cf, EngineError, KvEngine, LogEngine};
-use esker_model::{Clock, Epoch, KeyRange, Peer, RegionId, StoreId};
+use esker_model::{Clock, Epoch, FeatureGate, KeyRange, Peer, RegionId, StoreId};
 use esker_raft::{PeerId, Term};
 use esker_rpc::proto::esker::RaftMessage;
 use prost::Message as _;
@@ -70,6 +70,7 @@ pub struct StoreHandle {
     pub(crate) beats: Arc<Beats>,
     pub(crate) rests: Arc<RestCounts>,
     pub(crate) region_sizes: RegionSizes,
+    pub(crate) features: FeatureGate,
 }
 
 impl std::fmt::Debug for StoreHandle {
@@ -85,6 +86,11 @@ impl StoreHandle {
 
     pub fn engine(&self) -> &KvEngine {
         &self.kv
+    }
+
+    /// What the cluster version allows.
+    pub fn features(&self) -> &FeatureGate {
+        &self.features
     }
 
     /// The store's clock.

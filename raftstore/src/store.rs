@@ -219,6 +219,7 @@ impl Store {
             beats,
             rests: shared.rests.clone(),
             region_sizes: shared.config.region_sizes,
+            features: shared.config.features.clone(),
         };
         for damage in [kv.damage(), log.damage()] {
             let (workers, found) = (shared.notices.clone(), handle.damage.clone());
