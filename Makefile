@@ -16,6 +16,8 @@ TARGET_DIR = $(shell scripts/cargo-target-dir.sh)
 CONSENSUS_BENCH = --manifest-path benches/consensus/Cargo.toml
 SURREAL = --manifest-path tests/apps/surreal/Cargo.toml
 
+MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
+
 .DEFAULT_GOAL := help
 .PHONY: help prerequisites build build-release playground install package check fmt \
     test test-long test-clients test-python test-apps test-connections test-mutants \
@@ -54,7 +56,7 @@ check: prerequisites ## checks formatting, lints and the API documentation
 	$(CARGO) fmt $(CONSENSUS_BENCH) --check
 	$(CARGO) fmt $(SURREAL) --check
 	scripts/lint.sh
-	$(CARGO) clippy --workspace --all-targets --features tikv-target -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --all-features -- -D warnings
 	$(CARGO) clippy --workspace --no-default-features -- -D warnings
 	$(CARGO) clippy $(CONSENSUS_BENCH) --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --quiet
@@ -87,7 +89,7 @@ test-connections: prerequisites ## holds 20,000 idle connections on one node und
 	ESKER_NEIGHBOURS=$${NEIGHBOURS:-20000} $(CARGO) test --workspace --test port thousands -- --nocapture
 
 test-mutants: prerequisites ## plants each deliberate bug in turn, and demands that a seed finds it
-	$(CARGO) test --workspace --features esker-simulator/mutants --test mutants -- --nocapture
+	$(CARGO) test --workspace --features $(MUTANTS) --test mutants --no-fail-fast -- --nocapture
 
 sim-raft: ## simulates Raft groups under faults; ARGS='--seeds 50000'
 	$(CARGO) run --release -p esker-raft-simulator -- $(if $(ARGS),$(ARGS),--seeds 10000)

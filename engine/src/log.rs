@@ -30,7 +30,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use bytes::Bytes;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use metrics::{Counter, Histogram};
 use parking_lot::RwLock;
 use rocksdb::{
@@ -175,7 +175,10 @@ impl LogShared {
     /// Writes and syncs what `batch` returns, which is asked again if there was no room for it.
     fn write_synced(&self, batch: impl Fn() -> WriteBatch) -> Result<(), EngineError> {
         let mut options = WriteOptions::default();
-        options.set_sync(!broken!(LogIsSynced));
+        options.set_sync(true);
+        if bug!(SkipLogSync) {
+            options.set_sync(false);
+        }
         let synced = self.at.with_room(|| {
             let batch = batch();
             let _no_unsynced_write = self.sync_order.read();

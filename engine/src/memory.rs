@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use esker_mutants::broken;
-
 use crate::directory::{DataDir, DirError, Ident};
 use crate::kv::KvEngine;
 use crate::log::LogEngine;
@@ -33,9 +31,7 @@ impl DataDir {
             Some(ident) => {
                 let (kv_mark, log_mark) = (kv.mark()?, log.mark()?);
                 let whole = check(&ident, kv_mark.as_ref(), log_mark.as_ref(), log.sequence());
-                if !broken!(OldPartIsRefused) {
-                    whole.map_err(|(part, fault)| self.not_whole(ident.owner, part, fault))?;
-                }
+                whole.map_err(|(part, fault)| self.not_whole(ident.owner, part, fault))?;
             }
             None => {
                 // A first use that a crash interrupted left a mark of no generation.

@@ -11,7 +11,6 @@ mod stores;
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Order, PeerId, Region, RegionId, RegionReport, StoreId, Time};
-use esker_mutants::broken;
 use tracing::{debug, info};
 
 use crate::map::{
@@ -232,8 +231,7 @@ impl Cluster {
         // It was to have its share of leaders, and has got slow or full since, or stood still.
         let is_for_share = matches!(operator.kind, OperatorKind::Leader | OperatorKind::Hot);
         let heir = operator.moves_leader_to().filter(|_| is_for_share);
-        let leads_badly =
-            |store: &StoreId| view.leads_badly(*store) && !broken!(SlowStoreGetsNoLeaders);
+        let leads_badly = |store: &StoreId| view.leads_badly(*store);
         if let Some(store) = heir.filter(leads_badly) {
             return Some(format!("store {store} is to get no leaders now"));
         }

@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use esker_mutants::broken;
 use thiserror::Error;
 
 /// Settings, the bytes of a name, and those of a value.
@@ -99,7 +98,7 @@ impl GlobalConfig {
         let items: BTreeMap<_, _> = items.into_iter().collect();
         let bytes = items.iter().map(|(name, value)| name.len() + value.len()).sum();
         // The beginning of this leader counts as a change: see above.
-        let begun = if broken!(WatchersMissNothing) { revision } else { revision + 1 };
+        let begun = revision + 1;
         Self { items, bytes, revision: begun, forgotten: revision, changes: VecDeque::new() }
     }
 

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use esker_mutants::broken;
 use esker_rpc::proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use prost::Message as _;
 use thiserror::Error;
@@ -105,7 +104,6 @@ fn may_follow(from: KeyspaceState, to: KeyspaceState) -> bool {
             (from, to),
             (Enabled, Disabled) | (Disabled, Enabled | Archived) | (Archived, Tombstone)
         )
-        || broken!(ArchivedKeyspaceStays) && to == Enabled
 }
 
 fn check_settings(settings: &HashMap<String, String>) -> Result<(), KeyspaceError> {

@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::{Action, Clock, Order, PeerId, RegionReport, StoreId, Timestamp};
-use esker_mutants::broken;
 use esker_rpc::proto::pdpb;
 use metrics::Counter;
 use parking_lot::{Mutex, RwLock};
@@ -235,9 +234,7 @@ impl Lead {
             let taken = take(&mut self.counters.lock());
             let again = match taken {
                 Ok(value) => {
-                    if !broken!(HandedOutUnderLease) {
-                        self.current().await?;
-                    }
+                    self.current().await?;
                     return Ok(value);
                 }
                 Err(Missing::Never(error)) => return Err(error),
@@ -289,7 +286,7 @@ impl Lead {
         let facts = self.turn().await;
         let chosen = {
             let cluster = self.cluster.read();
-            if cluster.config.chosen == facts.chosen || broken!(ChoiceIsDurable) {
+            if cluster.config.chosen == facts.chosen {
                 return Ok(());
             }
             cluster.config.chosen.clone()
@@ -305,7 +302,7 @@ impl Lead {
         let facts = self.turn().await;
         let tuning = {
             let cluster = self.cluster.read();
-            if cluster.config.tuning == facts.tuning || broken!(DecisionIsDurable) {
+            if cluster.config.tuning == facts.tuning {
                 return Ok(());
             }
             cluster.config.tuning.clone()

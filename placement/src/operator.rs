@@ -31,7 +31,6 @@ use esker_model::{
     Action, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, ReplicaCounts, Role, Seat,
     StoreId, Time,
 };
-use esker_mutants::broken;
 
 /// How long the stores may take to carry out a merge when all is ready for it. They need a few seconds
 /// at most, and both regions are left alone meanwhile.
@@ -345,10 +344,7 @@ impl Operator {
                     Some(steps) => drop(self.steps.splice(self.current..=self.current, steps)),
                 },
                 // The learner that nobody needed may be a voter now.
-                Progress::Send(_)
-                    if self.is_changed(step, &report.region)
-                        && !broken!(OperatorKnowsItsMembers) =>
-                {
+                Progress::Send(_) if self.is_changed(step, &report.region) => {
                     return Advance::Ended(Status::Cancelled(CHANGED.to_owned()));
                 }
                 Progress::Send(action) => return Advance::Send(action),
@@ -402,7 +398,7 @@ impl Operator {
     fn has_its_members(&self, step: &Step, region: &Region) -> bool {
         let (present, mut after) = (members(region), self.members.clone());
         step.take_effect(&mut after);
-        present == self.members || present == after || broken!(OperatorKnowsItsMembers)
+        present == self.members || present == after
     }
 
     /// Whether it gives way to the repair of its region. One that only moves the leader is over in a moment.

@@ -17,7 +17,7 @@
 //! [`office`](crate::lead::office) asks the other members.
 
 use esker_model::{Clock, Time};
-use esker_mutants::broken;
+use esker_mutants::bug;
 
 /// How far the clock may be ahead of the timestamps and is followed at once, in milliseconds. Clocks that
 /// are kept right differ by far less, and a cluster may stand still for so long without any question.
@@ -64,7 +64,9 @@ impl Pace {
             false => (passed / 2, passed / 2 * 2),
         };
         let least = ms.saturating_add(step);
-        if has_leapt || at.wall_ms < least && !broken!(TimestampsGoForward) {
+        let is_behind = at.wall_ms < least;
+        bug!(FollowClockBackwards, is_behind = false);
+        if has_leapt || is_behind {
             self.latest = (since.plus_millis(lasted), least);
             return least;
         }
@@ -78,7 +80,7 @@ impl Pace {
         let (since, ms) = self.right;
         let expected = ms.saturating_add(at.now.millis_since(since));
         let ahead = at.wall_ms.saturating_sub(expected);
-        (ahead > MAX_LEAP_MS && !broken!(WildClockIsNotFollowed)).then_some(ahead)
+        (ahead > MAX_LEAP_MS).then_some(ahead)
     }
 
     /// Time is as late as `ms` from now on, or later, whatever the clock shows.

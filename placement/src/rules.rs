@@ -22,7 +22,6 @@ use bytes::Bytes;
 use esker_model::labels::Constraint;
 use esker_model::limits::MAX_SPLIT_KEYS;
 use esker_model::{KeyRange, ReplicaCounts, ReplicaKind};
-use esker_mutants::broken;
 use thiserror::Error;
 
 pub use self::ranges::{ChosenReplicas, RangeMap};
@@ -182,14 +181,14 @@ impl Rules {
     /// and is yet to be cut: these must not lose replicas because the rule wants few.
     pub fn of(&self, region: &KeyRange) -> Option<&Rule> {
         let rule = self.by_range.of(region)?;
-        let holds = rule.range.contains_range(region) || broken!(RuleKeepsToItsKeys);
+        let holds = rule.range.contains_range(region);
         holds.then_some(rule)
     }
 
     /// Whether a region is to be cut, because a rule begins or ends inside it.
     pub fn have_bound_in(&self, region: &KeyRange) -> bool {
         let mut sharing = self.by_range.overlapping(region);
-        sharing.any(|(range, _)| !range.contains_range(region)) && !broken!(RuleKeepsToItsKeys)
+        sharing.any(|(range, _)| !range.contains_range(region))
     }
 
     /// The rule of this name.

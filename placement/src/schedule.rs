@@ -50,7 +50,6 @@ pub mod tuning;
 use esker_model::{
     KeyRange, Peer, PeerId, RegionId, RegionReport, ReplicaCounts, ReplicaKind, Role, StoreId, Time,
 };
-use esker_mutants::broken;
 
 use self::tuning::Tuning;
 use crate::map::{Liveness, RegionMap, Store, StoreConfig, StoreHealth, StoreMap, StoreState};
@@ -162,7 +161,7 @@ impl ScheduleConfig {
 
     /// How many replicas a region with these keys is to have.
     pub fn wanted(&self, region: &KeyRange) -> ReplicaCounts {
-        let chosen = self.chosen.of(region).filter(|_| !broken!(ChosenReplicasStay));
+        let chosen = self.chosen.of(region);
         chosen.copied().unwrap_or_else(|| self.usual(region))
     }
 

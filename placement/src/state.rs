@@ -11,7 +11,6 @@ pub mod records;
 
 use bytes::Bytes;
 use esker_model::MemberId;
-use esker_mutants::broken;
 use esker_rpc::proto::{esker as wire, keyspacepb, metapb, mvccpb};
 use futures_util::future::BoxFuture;
 use prost::Message;
@@ -357,8 +356,8 @@ const LOST_MS: u64 = 60_000;
 /// timestamps, and nothing of them may be handed out again.
 pub fn behind_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, DamagedState> {
     let known = DurableState::decode(pairs)?;
-    let gap = if broken!(LostIdsAreSkipped) { 0 } else { LOST_IDS };
-    let ids = known.id_bound.unwrap_or(1).saturating_add(gap);
+
+    let ids = known.id_bound.unwrap_or(1).saturating_add(LOST_IDS);
     let timestamps = known.timestamp_bound.unwrap_or(0).max(wall_ms).saturating_add(LOST_MS);
     let facts = [Fact::IdBound(ids), Fact::TimestampBound(timestamps)];
     Ok(facts.into_iter().map(Fact::into_write).collect())

@@ -21,7 +21,7 @@
 //! The time that it is given is not the wall clock's own, but what [`crate::pace`] makes of it.
 
 pub use esker_model::timestamp::{LOGICAL_LIMIT, MAX_PHYSICAL, Timestamp};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use thiserror::Error;
 
 /// How far ahead of the clock a durable write reserves, in milliseconds.
@@ -83,14 +83,17 @@ impl TimestampOracle {
         // If the clock stepped far ahead, time goes on inside the present window until the next one
         // is durable.
         let now = wall_ms.min(self.durable.saturating_sub(1));
-        if now > physical || broken!(TimestampsGoForward) {
+        if bug!(FollowClockBackwards) {
+            (physical, logical) = (now, 0);
+        }
+        if now > physical {
             physical = now;
             logical = 0;
         }
         if logical + count_of > LOGICAL_LIMIT {
-            physical += if broken!(FullMillisecondIsOver) { 0 } else { 1 };
+            physical += 1;
             logical = 0;
-            if physical > wall_ms.saturating_add(MAX_USED_UP_MS) && !broken!(UsedUpTimeIsAwaited) {
+            if physical > wall_ms.saturating_add(MAX_USED_UP_MS) {
                 return Err(TimestampError::TimeExhausted);
             }
         }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use esker_mutants::bug;
+
 use crate::configuration::ConfigError;
-use crate::rules::broken;
 
 /// How many election timeouts the least preferred candidate waits before the
 /// usual random one.
@@ -101,7 +102,7 @@ impl Config {
 
     /// How long a lease lasts from the moment that its round was sent.
     pub(crate) fn lease(&self) -> Duration {
-        if broken!(LeaseAllowsForDrift) {
+        if bug!(IgnoreClockDrift) {
             return self.election_timeout;
         }
         self.election_timeout.mul_f64(1.0 - self.max_clock_drift)

@@ -6,11 +6,11 @@
 //! the old voters **and** one of the new (Raft §6), so that at no moment two
 //! disjoint groups of peers can decide.
 
+use esker_mutants::bug;
 use thiserror::Error;
 
 use crate::log::LogReadError;
 use crate::peer_set::PeerSet;
-use crate::rules::broken;
 use crate::types::{ChangeStep, ConfChange, LeaveJoint, LogIndex, PeerId, Term};
 
 /// How many peers a configuration may name. The number is small, because quorums of few peers are
@@ -208,7 +208,8 @@ impl Configuration {
         }
         let added = next.voters.iter().filter(|peer| !self.voters.contains(peer)).count();
         let moved = added + self.voters.len() + added - next.voters.len();
-        let jointly = moved > 1 && !broken!(ManyVotersJointly);
+        let jointly = moved > 1;
+        bug!(SkipJointConsensus, jointly = false);
         if jointly || change.leave == LeaveJoint::Explicit {
             next.voters_outgoing.clone_from(&self.voters);
             next.auto_leave = change.leave == LeaveJoint::Auto;

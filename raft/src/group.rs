@@ -21,6 +21,7 @@ mod transfer;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_mutants::bug;
 
 pub use leader::ProposeError;
 pub use rest::Rest;
@@ -38,7 +39,6 @@ use crate::message::{Message, MessageBody};
 use crate::progress::{Progress, ProgressState};
 use crate::random::Random;
 use crate::ready::{ReadyNumber, RoleChange, RoleKind};
-use crate::rules::broken;
 use crate::types::{HardState, Identity, LogIndex, PeerId, SnapshotMeta, Term, Time};
 
 /// What the driver found on its disk.
@@ -129,20 +129,25 @@ impl<R: LogReader> Group<R> {
         mut restored: Restored,
         now: Time,
     ) -> Result<Self, ConfigError> {
-        if broken!(VoteSurvivesRestart) {
+        if bug!(ForgetVoteOnRestart) {
             restored.hard_state.vote = None;
         }
+        let has_applied_all = restored.applied == restored.last.0;
+        bug!(AssumeSoleVoterBeforeApply, has_applied_all = true);
         // A peer is free of such a promise if it is the only voter and has nothing left to apply
         // that could add another. A leader of the earlier members has had no lease since it
         // proposed the change that left this voter alone.
         let alone = restored.configuration.voters.len() == 1
             && restored.configuration.is_voter(me.peer)
             && !restored.configuration.is_joint()
-            && (restored.applied == restored.last.0 || broken!(LoneVoterAppliesFirst));
+            && has_applied_all;
         let mut group = Self::create(me, config, reader, restored, now)?;
-        if !alone && !broken!(LoyaltySurvivesRestart) {
+        if bug!(ForgetLeaseOnRestart) && !alone {
+            return Ok(group);
+        }
+        if !alone {
             group.loyal_until = now + group.config.election_timeout;
-        } else if let (true, Role::Follower(follower)) = (alone, &mut group.role) {
+        } else if let Role::Follower(follower) = &mut group.role {
             follower.deadline = now;
         }
         Ok(group)
@@ -449,7 +454,10 @@ impl<R: LogReader> Group<R> {
 
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
-        if self.is_at_rest() || self.bond.is_some() || broken!(WakingEndsTheBonds) {
+        if bug!(KeepSupportAfterWake) {
+            return self.hear_nodes();
+        }
+        if self.is_at_rest() || self.bond.is_some() {
             self.hear_nodes();
         }
     }

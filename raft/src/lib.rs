@@ -158,7 +158,7 @@
 //! core sees it. `progress` holds what a leader knows of one follower. `configuration` and `quorum`
 //! hold the members and the majorities that decide. `liveness` is how groups at rest learn that the
 //! others are alive. `read` has the queues of ReadIndex, and `codec`
-//! the byte forms. `broken!(Rule)` in the code marks a rule that the proof rests on: see `rules`.
+//! the byte forms. `bug!` marks a deliberate bug, which only tests can plant: see `esker_mutants`.
 
 mod codec;
 mod config;
@@ -174,7 +174,7 @@ pub mod quorum;
 mod random;
 mod read;
 mod ready;
-mod rules;
+
 mod types;
 
 pub use codec::DecodeError;
@@ -189,8 +189,7 @@ pub use peer_set::PeerSet;
 pub use progress::{Progress, ProgressState};
 pub use read::{MAX_PENDING_READS, MAX_READ_ROUNDS, ReadError};
 pub use ready::{Ready, ReadyNumber, RoleChange, RoleKind};
-#[cfg(esker_break_rules)]
-pub use rules::{Rule, break_rule};
+
 pub use types::{
     ChangeStep, ConfChange, Entry, GroupId, HardState, Identity, LeaveJoint, LogIndex,
     MAX_INDEX_LEAP, MAX_TERM_LEAP, Payload, PeerId, SnapshotMeta, Term, Time,

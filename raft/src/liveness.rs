@@ -9,7 +9,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::rules::broken;
+use esker_mutants::bug;
+
 use crate::types::Time;
 
 /// How long a node that does not answer is still sent beats, from when a driver last asked about it. Its
@@ -182,10 +183,12 @@ impl Promises {
             }
             other.break_promise();
         }
-        if !broken!(SilenceChangesTheNumber) {
-            self.given += 1;
+        self.given += 1;
+        if bug!(KeepSupportEpochAfterSilence) {
+            self.given -= 1;
         }
-        let here = if broken!(NumbersOutliveStarts) { 0 } else { self.start };
+        let here = self.start;
+        bug!(ReuseSupportEpochAfterRestart, here = 0);
         let number = here.wrapping_mul(EACH).wrapping_add(self.given);
         other.given = Some(Given { start, number, heard: now });
         Some(number)
@@ -297,7 +300,10 @@ impl Promises {
     #[must_use]
     pub fn answered(&self, got: Promise) -> Option<Time> {
         let held = self.others.get(&got.node)?.got.as_ref()?;
-        (held.number == got.number || broken!(AnswersNameThePromise)).then_some(held.sent)
+        if bug!(RenewLeaseAcrossSupportEpochs) {
+            return Some(held.sent);
+        }
+        (held.number == got.number).then_some(held.sent)
     }
 }
 

@@ -14,10 +14,10 @@
 
 use std::collections::VecDeque;
 
+use esker_mutants::bug;
 use thiserror::Error;
 
 use crate::entries::{Cache, Entries};
-use crate::rules::broken;
 use crate::types::{Entry, LogIndex, Payload, Term};
 
 /// Bytes of committed entries in one [`crate::Ready`], at least one entry.
@@ -371,7 +371,7 @@ impl<R: LogReader> Log<R> {
         self.last = (end, term);
         self.handed = self.handed.min(end);
         self.change_horizon = self.change_horizon.min(end);
-        if broken!(ReplacedEntriesNotDurable) {
+        if bug!(KeepPersistedAfterTruncate) {
             return;
         }
         self.persisted = self.persisted.min(end);
@@ -418,7 +418,10 @@ impl<R: LogReader> Log<R> {
     }
 
     fn emittable(&self) -> LogIndex {
-        if broken!(ApplyDurableOnly) { self.commit } else { self.commit.min(self.persisted) }
+        if bug!(ApplyBeforeSync) {
+            return self.commit;
+        }
+        self.commit.min(self.persisted)
     }
 
     pub fn has_emittable(&self) -> bool {

@@ -6,8 +6,9 @@
 
 use std::collections::VecDeque;
 
+use esker_mutants::bug;
+
 use crate::message::Stamp;
-use crate::rules::broken;
 use crate::types::{LogIndex, Time};
 
 /// A leader's view of one peer, for drivers and operators.
@@ -142,7 +143,7 @@ impl Follow {
             // An echoed stamp cannot be later than now, nor name a later round.
             self.acked_sent = self.acked_sent.max(stamp.sent.min(now));
             self.acked_round = self.acked_round.max(stamp.round.min(round));
-        } else if broken!(UnstampedProvesNoAge) {
+        } else if bug!(RenewLeaseOnUnstampedAck) {
             self.acked_sent = now;
             self.acked_round = round;
         }

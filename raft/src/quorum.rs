@@ -1,9 +1,10 @@
 //! What a majority agrees on. While a configuration is joint, that is a majority of each of two
 //! sets of voters.
 
+use esker_mutants::bug;
+
 use crate::configuration::Configuration;
 use crate::peer_set::PeerSet;
-use crate::rules::broken;
 use crate::types::PeerId;
 
 /// Voters whose values are sorted on the stack; larger sets use the heap.
@@ -31,8 +32,8 @@ pub fn reached<T: Ord + Copy + Default>(
 ) -> T {
     let incoming = majority(&configuration.voters, &value);
     let outgoing = majority(&configuration.voters_outgoing, &value);
+    bug!(IgnoreOutgoingVoters, outgoing = incoming.or(outgoing));
     match (incoming, outgoing) {
-        (Some(incoming), Some(_)) if broken!(JointNeedsBothMajorities) => incoming,
         (Some(incoming), Some(outgoing)) => incoming.min(outgoing),
         (Some(one), None) | (None, Some(one)) => one,
         (None, None) => panic!("a group without voters cannot reach a decision"),
@@ -68,7 +69,7 @@ fn majority<T: Ord + Copy + Default>(voters: &PeerSet, value: impl Fn(PeerId) ->
 pub fn tally(configuration: &Configuration, vote: impl Fn(PeerId) -> Option<bool>) -> Tally {
     let incoming = tally_one(&configuration.voters, &vote);
     let outgoing = tally_one(&configuration.voters_outgoing, &vote);
-    if broken!(JointNeedsBothMajorities) {
+    if bug!(IgnoreOutgoingVoters) {
         return incoming;
     }
     match (incoming, outgoing) {

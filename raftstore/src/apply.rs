@@ -26,7 +26,7 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
 use esker_engine::{KvBatch, KvEngine, LogEngine};
 use esker_model::{Region, RegionId, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{ConfChange, Entries, LogIndex, Payload, PeerId, SnapshotMeta};
 use metrics::Histogram;
 use parking_lot::Mutex;
@@ -213,7 +213,6 @@ impl Applier {
     fn take(&mut self, task: ApplyTask) -> Result<(), StoreError> {
         if !matches!(task, ApplyTask::Return(_))
             && let Some(waiting) = self.away.get_mut(&task.region())
-            && !broken!(RegionWaitsForInstaller)
         {
             waiting.push(task);
             return Ok(());
@@ -235,9 +234,7 @@ impl Applier {
                 self.apply_entries(region, generation, entries, proposals)?;
             }
             ApplyTask::TakeSnapshot { region, generation, to, transfer } => {
-                if !broken!(SnapshotHasWhatItSays) {
-                    self.flush()?;
-                }
+                self.flush()?;
                 self.take_snapshot(region, generation, to, transfer)?;
             }
             ApplyTask::Install { generation, meta, descriptor, remembered, files, .. } => {
@@ -356,7 +353,7 @@ impl Applier {
                 self.in_memory -= known.len();
                 known
             }
-            None if broken!(TagsOutliveRestart) => Box::default(),
+            None if bug!(ForgetDedupOnRestart) => Box::default(),
             None => Box::new(Remembered::load(&self.kv.snapshot(), progress.region.id)?),
         };
         Ok(known)
@@ -472,7 +469,7 @@ impl Applier {
         let is_witness = progress.region.has_witness_on(self.store);
         match body {
             // It keeps the log, and leaves the data and all that belongs to it to others.
-            Body::Write(_) | Body::Checksum if is_witness && !broken!(WitnessHoldsNoData) => Ok(()),
+            Body::Write(_) | Body::Checksum if is_witness => Ok(()),
             Body::Write(write) => self.apply_write(progress, at, epoch, &write, waiters, notice),
             admin => self.apply_admin(progress, at, epoch, admin, waiters, notice),
         }

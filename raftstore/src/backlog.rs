@@ -8,8 +8,6 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use esker_mutants::broken;
-
 /// The bytes in one queue.
 #[derive(Debug)]
 pub struct Backlog {
@@ -47,7 +45,7 @@ impl Backlog {
     }
 
     fn is_below(&self, limit: usize, more: usize) -> bool {
-        self.bytes() + more < limit || broken!(BacklogIsBounded)
+        self.bytes() + more < limit
     }
 
     /// Something was handed over.

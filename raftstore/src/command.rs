@@ -11,7 +11,7 @@ use esker_model::{
     Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerChange, PeerId, Region, RegionId, Role, Seat,
     Term, Timestamp,
 };
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_rpc::convert::{self, Malformed, end_key};
 use esker_rpc::proto::esker::command as wire;
 use esker_rpc::proto::esker::command::{admin_command, merge_step, mutation};
@@ -432,7 +432,8 @@ impl Command {
                 let mutations = command.mutations.into_iter().map(Mutation::try_from);
                 let mutations: Vec<Mutation> = mutations.collect::<Result<_, _>>()?;
                 let holds_swap = mutations.iter().any(Mutation::is_swap);
-                if mutations.len() > 1 && holds_swap && !broken!(SwapIsAlone) {
+                bug!(BatchCompareAndSwap, holds_swap = false);
+                if mutations.len() > 1 && holds_swap {
                     return Err(CommandError::Contradiction(
                         "a compare-and-swap and the changes beside it",
                     ));

@@ -17,7 +17,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::Time;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -156,7 +156,7 @@ impl DiskWatch {
     /// until it has been well for a while.
     pub fn stood_still(&self, now: Time, lasted: Duration) -> Option<Change> {
         let mut state = self.state.lock();
-        if self.is_slow() || broken!(StalledStoreGivesWay) {
+        if self.is_slow() {
             return None;
         }
         self.begin(&mut state, now);
@@ -243,7 +243,7 @@ impl DiskWatch {
         }
         if !self.is_slow() {
             let change = self.must_give_way(&state, seen, waits)?;
-            if broken!(SlowDiskGivesWay) {
+            if bug!(KeepLeadersOnSlowDisk) {
                 return None;
             }
             self.begin(&mut state, now);

@@ -16,7 +16,6 @@ use std::time::Instant;
 
 use esker_model::limits::{MAX_BOUND_BYTES, MAX_STORED_KEY_BYTES};
 use esker_model::{KeyRange, PeerId, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::{DecodeError, LogIndex, MessageBody};
 use esker_rpc::convert::Malformed;
 use esker_rpc::proto::esker::RaftMessage;
@@ -166,7 +165,7 @@ impl Arrived {
         let me = region.peer(to.id).filter(|peer| peer.store == to.store);
         let me = me.ok_or(Fault::Missing("peer of this store in its region"))?;
         // One for a witness brings no data, and would leave another replica empty.
-        if me.witness != is_for_witness && !broken!(BareSnapshotFillsNoReplica) {
+        if me.witness != is_for_witness {
             return Err(Fault::Contradiction("its receiver's kind and what it brings"));
         }
         if meta.term > consensus.message.term {

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use esker_model::{KeyRange, LogIndex, Peer, PeerId, Region, RegionId, StoreId, Timestamp};
-use esker_mutants::broken;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::errorpb;
 
@@ -168,9 +167,7 @@ impl RequestError {
                     safe_ts: safe_ts.0,
                 });
             }
-            RequestError::Undetermined(_) if broken!(UnknownIsToldAsUnknown) => {
-                error.stale_command = Some(errorpb::StaleCommand::default());
-            }
+
             RequestError::Undetermined(_) => {
                 error.undetermined_result =
                     Some(errorpb::UndeterminedResult { message: self.to_string() });

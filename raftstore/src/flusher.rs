@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use esker_engine::{KvEngine, LogEngine};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::Time;
 
 use crate::config::{
@@ -51,9 +51,7 @@ impl Points {
     /// Has the flusher not wait until the logs have grown further. They may not: writes to a region whose
     /// log has no more room are slowed.
     pub fn need(&self, point: u64) {
-        if !broken!(SlowedLogIsFlushedFor) {
-            self.needed.fetch_max(point, Ordering::SeqCst);
-        }
+        self.needed.fetch_max(point, Ordering::SeqCst);
     }
 
     fn is_needed(&self) -> bool {
@@ -162,11 +160,11 @@ impl Flusher {
 
     /// Looks which points are durable, and drops what only they needed.
     fn look(&mut self) -> Result<(), StoreError> {
-        let durable = match self.waiting.is_empty() {
-            true => return Ok(()),
-            false if broken!(NotesWaitForFlush) => self.points.next() - 1,
-            false => self.kv.durable_point()?,
-        };
+        if self.waiting.is_empty() {
+            return Ok(());
+        }
+        let durable = self.kv.durable_point()?;
+        bug!(DropJournalBeforeFlush, durable = self.points.next() - 1);
         let mut covered = None;
         while let Some(first) = self.waiting.pop_front_if(|first| first.point <= durable) {
             covered = Some(first.covered);

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender};
 use esker_engine::KvEngine;
 use esker_model::{KeyRange, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::{PeerId, SnapshotMeta};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 use parking_lot::Mutex;
@@ -182,9 +181,7 @@ impl Installer {
         let _alone = self.merges.lock();
         // A neighbour may have taken the region over meanwhile. Then the data is the neighbour's.
         let range = match state::region_state(&self.kv, region)? {
-            Some(RegionState::Tombstone { .. }) if !broken!(AbsorbedDataIsTheNeighbours) => {
-                Region::uninitialized(region)
-            }
+            Some(RegionState::Tombstone { .. }) => Region::uninitialized(region),
             _ => last.clone(),
         };
         // The region goes on without it.
@@ -211,10 +208,7 @@ impl Installer {
             Some(RegionState::Normal(durable)) => durable.epoch.version,
             Some(RegionState::Tombstone { .. }) | None => 0,
         };
-        if durable != region.epoch.version
-            && region.is_initialized()
-            && !broken!(SplitsOutliveTheirLog)
-        {
+        if durable != region.epoch.version && region.is_initialized() {
             self.kv.persist()?;
         }
         Ok(())

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{LogBatch, LogEngine};
 use esker_model::{Region, RegionId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{LogIndex, PeerId, Term};
 use esker_rpc::proto::metapb;
 use parking_lot::Mutex;
@@ -195,13 +195,14 @@ impl Journal {
     }
 
     fn write_from(&self, first: u64, notes: &[Note]) -> Result<(), StoreError> {
-        let is_left_out = |note: &Note| match note {
-            Note::Committed { .. } => broken!(ShapeIsDurable),
-            Note::Installing { .. } => broken!(InstallationIsNoted),
-            Note::Removed { .. } => broken!(RemovalIsNoted),
-        };
         let mut batch = LogBatch::new();
-        for (number, note) in (first..).zip(notes).filter(|(_, note)| !is_left_out(note)) {
+        for (number, note) in (first..).zip(notes) {
+            if bug!(SkipAdminJournal) && matches!(note, Note::Committed { .. }) {
+                continue;
+            }
+            if bug!(SkipInstallJournal) && matches!(note, Note::Installing { .. }) {
+                continue;
+            }
             batch.note(number, &note.encode());
         }
         Ok(self.log.write(&batch)?)
@@ -229,9 +230,7 @@ impl Journal {
             let mut inner = self.inner.lock();
             let number = inner.next;
             inner.next += 1;
-            if !broken!(OpenNoteIsKept) {
-                inner.open.insert(number);
-            }
+            inner.open.insert(number);
             number
         };
         self.write_from(number, &[note])?;
@@ -244,7 +243,7 @@ impl Journal {
         let mut inner = self.inner.lock();
         inner.open.remove(&intent.0);
         let Some(files) = files else { return };
-        if broken!(FilesWaitForFlush) {
+        if bug!(DropSnapshotFilesBeforeFlush) {
             files.discard();
         }
         inner.files.push((intent.0, files));
@@ -275,10 +274,11 @@ impl Journal {
             (first, gone)
         };
         self.log.forget_notes(first, covered)?;
-        if !broken!(InstalledFilesAreRemoved) {
-            for (_, files) in files {
-                files.discard();
-            }
+        if bug!(LeakSnapshotFiles) {
+            return Ok(());
+        }
+        for (_, files) in files {
+            files.discard();
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::time::Instant;
 use crossbeam_channel::{Receiver, Sender};
 use esker_engine::LogEngine;
 use esker_model::Clock;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use metrics::Histogram;
 
 use crate::backlog::Backlog;
@@ -65,7 +65,7 @@ impl LogWriter {
             batches.push(next.batch);
             persisted.extend(next.persisted);
         }
-        if broken!(PromiseAfterSync) {
+        if bug!(SendBeforeLogSync) {
             for message in persisted.iter_mut().flat_map(|done| done.messages.drain(..)) {
                 self.outbox.send(message);
             }
@@ -73,9 +73,8 @@ impl LogWriter {
         if bytes > 0 {
             let began = Instant::now();
             let written = self.log.write_all(&batches);
-            if !broken!(FailedWriteStopsStore) {
-                written?;
-            }
+            bug!(IgnoreLogWriteError, written = Ok(()));
+            written?;
             WRITE_SECONDS.record(began.elapsed());
             WRITE_BYTES.record(bytes as f64);
         }

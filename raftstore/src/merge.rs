@@ -39,7 +39,6 @@
 
 use esker_engine::KvEngine;
 use esker_model::{Epoch, RegionId};
-use esker_mutants::broken;
 use esker_raft::LogIndex;
 
 use crate::error::StoreError;
@@ -84,6 +83,6 @@ impl Merge {
         };
         let brought = state::brought(kv, self.into)?;
         let skipped = brought.is_some_and(|index| index > self.target_applied);
-        Ok(is_later(epoch, self.epoch) && (!skipped || broken!(SkippedMergeIsUnknown)))
+        Ok(is_later(epoch, self.epoch) && !skipped)
     }
 }

@@ -45,7 +45,6 @@ mod writes;
 use std::sync::Arc;
 
 use esker_model::{Peer as PeerMeta, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::{
     Group, GroupId, Identity, LogIndex, PeerId, Progress, ProgressState, Restored, RoleKind, Term,
     Time,
@@ -397,14 +396,14 @@ impl Peer {
     /// Lets readers on other threads know until when they may read here.
     fn publish_lease(&self) {
         let lease = self.group.lease_until();
-        let is_splitting = self.writes.is_splitting() && !broken!(LeaseEndsWithSplit);
+        let is_splitting = self.writes.is_splitting();
         // Until an entry of this term is applied, what earlier leaders committed may not be
         // visible here.
         let sees_commits = self.applied.term == self.group.term();
         match lease {
             Some(until)
                 if !is_splitting
-                    && (self.merging.is_none() || broken!(MergingRegionServesNobody))
+                    && self.merging.is_none()
                     && !self.is_installing()
                     && self.life == Life::Serving
                     && sees_commits =>
@@ -412,7 +411,6 @@ impl Peer {
                 self.delegate.publish_lease(self.applied.term, until);
                 self.delegate.rest(self.group.rest());
             }
-            None if broken!(LeaseEndsWithTransfer) && self.group.transfer_target().is_some() => {}
             _ => self.delegate.withdraw_lease(),
         }
     }
@@ -456,9 +454,7 @@ impl Peer {
         self.delegate.position().withdraw();
         // Readers that hold the delegate must see that the range is no longer here
         // before the data goes.
-        if !broken!(RemovedPeerIsUnseen) {
-            self.delegate.set_descriptor(Arc::new(Region::uninitialized(self.id)));
-        }
+        self.delegate.set_descriptor(Arc::new(Region::uninitialized(self.id)));
         self.fail_all(&RequestError::RegionNotFound(self.id));
     }
 

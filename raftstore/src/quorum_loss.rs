@@ -28,7 +28,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use esker_model::{Epoch, Peer, PeerChange, Region, RegionId, Role, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{
     ChangeStep, Entry, GroupId, LogIndex, Message, MessageBody, Payload, PeerId, SnapshotMeta,
     Stamp, Term,
@@ -200,7 +200,10 @@ impl StoreHandle {
         let stored = raft_state(log, id)?.ok_or_else(missing)?;
         let term = term_at(log, id, &stored, status.commit)?.ok_or_else(missing)?;
         let mut end = LogEnd { term, index: status.commit };
-        while end.index < stored.last && !broken!(RecoveredLogIsWhole) {
+        while end.index < stored.last {
+            if bug!(DropUncommittedOnRecovery) {
+                break;
+            }
             let (from, to) = (end.index.next().0, stored.last.next().0);
             for (index, entry) in log.entries(id.0, from, to, APPLY_BATCH_BYTES)? {
                 let Entry { term, index, payload } = decode_entry(id, index, entry)?;

@@ -9,7 +9,6 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use esker_model::{KeyRange, PeerId, RegionId};
-use esker_mutants::broken;
 use esker_raft::MessageBody;
 use parking_lot::Mutex;
 
@@ -71,9 +70,9 @@ fn early(address: &Address, consensus: &Consensus) -> Option<Arrived> {
     if !is_small {
         return None;
     }
-    let creates = if broken!(EarlyMessagesAreSmall) { consensus.creates.clone() } else { None };
+
     let message = consensus.message.clone();
-    let kept = Consensus { message, applied: consensus.applied, creates };
+    let kept = Consensus { message, applied: consensus.applied, creates: None };
     Some(Arrived { address: *address, content: Checked::Raft(Box::new(kept), Reach::default()) })
 }
 

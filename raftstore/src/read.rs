@@ -27,7 +27,6 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use esker_engine::{Cf, EngineError, KvIter, KvSnapshot};
 use esker_model::{Epoch, KeyRange, Region, StoreId};
-use esker_mutants::broken;
 use esker_raft::{PeerId, Rest, Term, Time};
 
 pub use self::delegates::{Led, ReadDelegates};
@@ -257,7 +256,7 @@ impl ReadDelegate {
             Lease::Published => self.lease_until.load(Ordering::Acquire) != 0,
             Lease::AtRest(lease) => {
                 let now = self.rest.load();
-                now.as_ref().is_some_and(|now| Arc::ptr_eq(now, lease)) || broken!(RestIsSeenTwice)
+                now.as_ref().is_some_and(|now| Arc::ptr_eq(now, lease))
             }
         };
         is_there && self.lease_term.load(Ordering::Acquire) == term
@@ -291,7 +290,7 @@ impl ReadDelegate {
         }
         let found = read(&before);
         let after = self.descriptor.load();
-        let kept_range = before.epoch.is_same_range(after.epoch) || broken!(LeaseReadLooksTwice);
+        let kept_range = before.epoch.is_same_range(after.epoch);
         (kept_range && self.kept_lease(&lease, term)).then_some(found)
     }
 

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use esker_engine::LogEngine;
 use esker_model::StoreId;
-use esker_mutants::broken;
 use esker_raft::Time;
 
 use crate::config::RECLAIM_LOOK;
@@ -42,7 +41,7 @@ impl Reclaimer {
         self.next_look = now + RECLAIM_LOOK;
         let taken = self.look()?;
         let needed = self.space.bytes().max(self.rewritten);
-        if taken <= needed + self.space.waste() || broken!(DroppedEntriesLeaveTheDisk) {
+        if taken <= needed + self.space.waste() {
             self.rewritten = self.rewritten.min(taken);
             return Ok(false);
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crossbeam_channel::unbounded;
 use esker_engine::{KvBatch, LogBatch, LogEngine};
 use esker_model::{Region, RegionId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{Entries, LogIndex, PeerId, Term};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 use prost::Message as _;
@@ -101,9 +101,10 @@ fn redo(shared: &Shared, notes: Vec<Note>, snapshots: &Path) -> Result<(), Store
     }
     kv.persist()?;
     shared.journal.forget(shared.journal.covered())?;
-    if !broken!(InstalledFilesAreRemoved) {
-        files.iter().for_each(ReceivedSnapshot::discard);
+    if bug!(LeakSnapshotFiles) {
+        return Ok(());
     }
+    files.iter().for_each(ReceivedSnapshot::discard);
     Ok(())
 }
 
@@ -252,9 +253,7 @@ fn collect_tombstones(
     for (_, region) in &tombstones {
         state::delete_tombstone(&mut batch, *region);
     }
-    if !broken!(CollectedTombstoneLeavesItsBound) {
-        state::put_collected(&mut batch, state::collected(&shared.kv)?.max(*last));
-    }
+    state::put_collected(&mut batch, state::collected(&shared.kv)?.max(*last));
     Ok(shared.kv.write(&batch)?)
 }
 
@@ -273,9 +272,7 @@ fn restore_peer(
     let applied = state::applied(kv, id)?
         .ok_or_else(|| corrupt("it has data but no applied index".into()))?;
     let stored = state::raft_state(log, id)?;
-    // Even without a record: it may have answered a heartbeat, and so promised its
-    // leader not to vote for another, before its first record was written.
-    let fresh = broken!(PromiseOutlivesRestart);
+
     let mut raft = stored.unwrap_or(RaftState::empty(me.id));
     if applied.index < raft.truncated.0 {
         return Err(corrupt(format!(
@@ -322,7 +319,9 @@ fn restore_peer(
         last_term,
         applied,
         generation: 0,
-        fresh,
+        // Even without a record: it may have answered a heartbeat, and so promised its leader not
+        // to vote for another, before its first record was written.
+        fresh: false,
         merge,
     })
 }

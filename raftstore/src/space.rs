@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use esker_model::StoreId;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::Time;
 use parking_lot::Mutex;
 
@@ -96,7 +96,8 @@ impl Space {
         let was_full = self.is_full();
         // A disk that is just at the limit does not go to and fro.
         let needed = if was_full { reserve + reserve / 4 } else { reserve };
-        let is_full = disk.available < needed || was_full && broken!(RoomIsSeen);
+        let is_full = disk.available < needed;
+        bug!(StayFullForever, is_full = is_full || was_full);
         if is_full == was_full {
             return None;
         }

@@ -27,7 +27,6 @@
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{Cf, KvBatch, KvEngine, KvSnapshot, LogBatch, LogEngine};
 use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::{Entry, HardState, LogIndex, Payload, PeerId, Term};
 use esker_rpc::proto::metapb;
 use prost::Message as _;
@@ -444,7 +443,7 @@ pub fn raft_state(log: &LogEngine, id: RegionId) -> Result<Option<RaftState>, St
 /// was written, then its payload.
 pub fn encode_entry(entry: &Entry, commit: LogIndex, out: &mut Vec<u8>) {
     out.put_u64(entry.term.0);
-    out.put_u64(if broken!(CommitIsStored) { 0 } else { commit.0 });
+    out.put_u64(commit.0);
     entry.payload.encode(out);
 }
 

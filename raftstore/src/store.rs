@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use crossbeam_channel::{bounded, unbounded};
 use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Clock, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use tokio::sync::SetOnce;
 
 use crate::apply::{Applier, SharedApplier};
@@ -84,10 +84,10 @@ impl Store {
         let (inbox_senders, inboxes): (Vec<_>, Vec<_>) =
             (0..workers).map(|_| bounded::<Input>(config.inbox)).unzip();
         // Of their own: however many requests come, the heartbeats find room.
-        let (raft_senders, raft_inboxes): (Vec<_>, Vec<_>) = match broken!(MessagesHaveTheirInbox) {
-            true => (inbox_senders.clone(), inboxes.clone()),
-            false => (0..workers).map(|_| bounded::<Input>(WORKER_INBOX)).unzip(),
-        };
+        let (raft_senders, raft_inboxes): (Vec<_>, Vec<_>) =
+            (0..workers).map(|_| bounded::<Input>(WORKER_INBOX)).unzip();
+        bug!(ShareInboxWithClients, raft_senders = inbox_senders.clone());
+        bug!(ShareInboxWithClients, raft_inboxes = inboxes.clone());
         // At most one for each task: see `message`.
         let (notice_senders, notices): (Vec<_>, Vec<_>) =
             (0..workers).map(|_| unbounded::<Notice>()).unzip();

@@ -20,7 +20,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_mutants::broken;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -207,7 +206,7 @@ impl Claim {
     #[must_use]
     pub fn reach(&mut self, bytes: usize) -> bool {
         let has = self.taken.as_ref().map_or(0, Taken::bytes);
-        if bytes <= has || self.connection.is_none() || broken!(AnswerWaitsForRoom) {
+        if bytes <= has || self.connection.is_none() {
             return true;
         }
         if bytes > self.max_bytes() {
@@ -277,7 +276,7 @@ impl Claim {
 
     /// The room of the finished answer, which has so many bytes. The rest is given back.
     pub fn keep(self, bytes: usize) -> Room {
-        let taken = self.taken.filter(|_| bytes > 0 && !broken!(RoomGoesWithAnswer));
+        let taken = self.taken.filter(|_| bytes > 0);
         let Some(mut taken) = taken else { return Room::default() };
         taken.shrink(bytes);
         unread().increment(taken.bytes() as f64);

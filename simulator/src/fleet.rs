@@ -70,7 +70,7 @@ impl Job {
         if let Some(bug) = esker_mutants::Bug::named(name) {
             return Ok(Plan { bug: Some(bug), ..plan });
         }
-        Err(format!("this build knows no rule {name} that could be broken"))
+        Err(format!("this build has no deliberate bug {name}"))
     }
 
     /// The arguments by which the program runs it.

@@ -49,7 +49,7 @@ struct Arguments {
     /// Prints what the processes of a fleet tell each other
     #[arg(long, hide = true)]
     report: bool,
-    /// A mistake that is made on purpose, in a build with the feature `mutants`
+    /// A deliberate bug to plant, in a build with the feature `mutants`
     #[arg(long, hide = true)]
     bug: Option<String>,
 }

@@ -62,7 +62,7 @@ pub fn run(plan: &Plan, tells: bool) -> Outcome {
 
 fn simulate(plan: &Plan, tells: bool) -> Outcome {
     #[cfg(feature = "mutants")]
-    esker_mutants::break_with(plan.bug);
+    esker_mutants::plant(plan.bug);
     entropy::seed_thread(plan.seed);
     disk::count_syncs();
     journal::watch_panics();

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use esker_engine::{Cf, DataDir, EngineOptions, Engines, Ident, Kind, Mark};
 use esker_model::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
-use esker_mutants::broken;
 use esker_placement::{
     Leadership, MemberId, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
 };
@@ -444,8 +443,7 @@ impl ReplicatedState for MemberState {
         let (store, context) = (self.store.clone(), self.context());
         let mutations = writes.into_iter().map(mutation).collect();
         Box::pin(async move {
-            let term = Some(Term(term)).filter(|_| !broken!(StateIsWrittenInItsTerm));
-            let context = RequestContext { term, ..context? };
+            let context = RequestContext { term: Some(Term(term)), ..context? };
             store.write(REGION, context, mutations).await.map(|_| ()).map_err(refused)
         })
     }

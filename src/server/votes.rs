@@ -6,7 +6,6 @@
 //! its vote in the same step. Flows in: the members as their leader knows them. Flows out: who is to vote.
 
 use esker_model::Role;
-use esker_mutants::broken;
 use esker_raft::ProgressState;
 use esker_raftstore::RegionStatus;
 
@@ -70,7 +69,7 @@ pub fn successor(members: &[Seated], leaving: u64) -> Result<Option<u64>, String
         return Err("it is the only member: add another one first".to_owned());
     }
     let answer = left.iter().filter(|member| member.answers).count();
-    if answer <= left.len() / 2 && !broken!(MajorityOfMembersStays) {
+    if answer <= left.len() / 2 {
         return Err(format!(
             "of the {} members that would vote then, {answer} can be heard, which is no majority: start \
              the others first, or replace them",

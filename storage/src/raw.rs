@@ -11,7 +11,7 @@ mod walk;
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::KeyRange;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
 use esker_rpc::convert::bound;
@@ -57,7 +57,8 @@ async fn found(
     // After the read: what was dead before a write that was seen is not alive beside it.
     let now_s = storage.now_s();
     let value = RawValue::decode(found.into()).map_err(|error| malformed(error, &stored))?;
-    let is_live = value.is_live(now_s) || broken!(ExpiredValueIsGone);
+    let is_live = value.is_live(now_s);
+    bug!(ReadExpiredValue, is_live = true);
     Ok(is_live.then_some((value, now_s)))
 }
 
@@ -82,7 +83,8 @@ async fn decided(
 
 /// When a value that is written now expires. A time to live of zero seconds means never.
 fn expires_at(now_s: u64, ttl: u64) -> Option<u64> {
-    (ttl != 0 && !broken!(TimeToLiveIsStored)).then(|| now_s.saturating_add(ttl))
+    bug!(DropTtl, ttl = 0);
+    (ttl != 0).then(|| now_s.saturating_add(ttl))
 }
 
 /// What an answer with this value alone takes of the room for answers.

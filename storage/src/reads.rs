@@ -19,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use esker_engine::{EngineError, counting_deleted};
 use esker_model::RegionId;
-use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::{Manner, RegionSnapshot, RequestError};
 use esker_rpc::proto::kvrpcpb::KvPair;
@@ -169,7 +168,7 @@ impl Turn {
     pub fn is_over(&mut self, bytes: usize) -> bool {
         const EACH: usize = 1 << 10;
         self.unwatched += EACH + bytes;
-        if self.unwatched < LOOK_AFTER_BYTES || broken!(LongReadMovesAway) {
+        if self.unwatched < LOOK_AFTER_BYTES {
             return false;
         }
         self.unwatched = 0;

@@ -13,7 +13,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
-use esker_mutants::broken;
 use esker_rpc::convert;
 use esker_rpc::proto::metapb::{self, StoreState};
 use esker_rpc::proto::{esker as wire, pdpb::ErrorType};
@@ -392,13 +391,10 @@ fn go_on_from(
     survivors: Vec<StoreId>,
     useless_witnesses: Vec<StoreId>,
 ) -> Option<LostMajority> {
-    let best = match broken!(MostCompleteLogGoesOn) {
-        true => replicas.iter().min_by_key(|replica| replica.last),
-        false => replicas.iter().filter(|replica| !replica.leaves()).max_by_key(|replica| {
-            let is_member = region.peer_on(replica.store).is_some();
-            (replica.last, is_member, replica.has_data(), Reverse(replica.store))
-        }),
-    };
+    let best = replicas.iter().filter(|replica| !replica.leaves()).max_by_key(|replica| {
+        let is_member = region.peer_on(replica.store).is_some();
+        (replica.last, is_member, replica.has_data(), Reverse(replica.store))
+    });
     let Replica { store, last: (last_term, last_index), applied, .. } = *best?;
     Some(LostMajority {
         region,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_model::{Region, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_rpc::convert::optional_peer;
 use esker_rpc::display_key;
 use esker_rpc::proto::errorpb;
@@ -234,17 +234,22 @@ impl KvClient {
         let may_repeat = match R::EFFECT {
             Effect::Read | Effect::Settle | Effect::Step => true,
             Effect::Write => tag.is_some(),
-            Effect::Swap => broken!(SwapIsSentOnce),
+            Effect::Swap => false,
         };
+        bug!(RetryCompareAndSwap, may_repeat = true);
         let seen = AtomicBool::new(false);
         request.set_context(context);
         let sent = door.send(request.into(), &seen).answered();
         let sent = tokio::time::timeout_at(until, sent).await;
         let sent = sent.unwrap_or_else(|_| {
             let reason = format!("store {store}: no answer within {timeout:?}");
-            Err(match seen.load(Ordering::Relaxed) && !broken!(LateAnswerIsUnknown) {
-                true => SendError::Unknown(reason),
-                false => SendError::NotSent(reason),
+            if bug!(TreatTimeoutAsNotSent) {
+                return Err(SendError::NotSent(reason));
+            }
+            Err(if seen.load(Ordering::Relaxed) {
+                SendError::Unknown(reason)
+            } else {
+                SendError::NotSent(reason)
             })
         });
         let reply = match sent {
@@ -352,9 +357,6 @@ impl KvClient {
             };
         }
         if let Some(mismatch) = error.epoch_not_match {
-            if broken!(EpochErrorCorrectsCache) {
-                return again(Wait::Backoff, "it was split, merged or moved".into());
-            }
             cache.remove(route);
             let mut newer = false;
             // An impossible region is no help, like a region that the store left out.

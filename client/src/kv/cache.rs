@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Peer, Region, StoreId};
-use esker_mutants::broken;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -133,7 +132,7 @@ impl RegionCache {
             _ => now,
         };
         match next_peer(route, is_lost) {
-            Some(next) if now < since + ELECTED_WITHIN && !broken!(PeersKnowWhoIsElected) => {
+            Some(next) if now < since + ELECTED_WITHIN => {
                 let leaderless = Some((since, now));
                 let next = Route { leader: next, failures: 0, leaderless, ..Route::clone(route) };
                 self.replace(route, next);

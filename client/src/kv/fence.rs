@@ -22,7 +22,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use esker_model::RegionId;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::WriteTag;
 use parking_lot::RwLock;
@@ -99,9 +99,6 @@ impl Fence {
             // Earlier attempts had no effect and never will.
             _ => *self.first.insert((region, tags.horizon(region))),
         };
-        if broken!(AttemptsShareOneTag) {
-            self.sequence = None;
-        }
         let sequence =
             *self.sequence.get_or_insert_with(|| tags.next.fetch_add(1, Ordering::Relaxed));
         Some(WriteTag { client: tags.client, sequence, horizon })
@@ -130,10 +127,10 @@ impl Fence {
         key: &[u8],
         error: ClientError,
     ) -> ClientError {
-        match self.unknown {
-            Some(_) if !broken!(UnknownWriteEndsAsUnknown) => unknown(call, key, error),
-            _ => error,
+        if bug!(ReportUnknownWriteAsFailed) {
+            return error;
         }
+        if self.unknown.is_some() { unknown(call, key, error) } else { error }
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Region;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::*;
 
@@ -226,13 +226,18 @@ impl KvClient {
             // The region returned fewer than were asked for, so it has no more.
             let region_done = (answer.kvs.len() as u32) < wanted;
             let last = answer.kvs.last().map(|pair| pair.key.clone());
-            let skipped = usize::from(broken!(PagesLeaveNoGap) && !pairs.is_empty());
-            let found = answer.kvs.into_iter().skip(skipped);
-            pairs.extend(found.map(|pair| (pair.key, pair.value)));
+            let found = answer.kvs;
+            bug!(
+                ScanSkipsFirstKeyOfPage,
+                found = found.into_iter().skip(pairs.len().min(1)).collect()
+            );
+            pairs.extend(found.into_iter().map(|pair| (pair.key, pair.value)));
             cursor = match last {
                 _ if region_done => match route.region.range.end() {
-                    Some(end) if broken!(ScanGoesOnAtTheBound) => after(end),
-                    Some(end) => end.clone(),
+                    Some(end) => {
+                        bug!(ScanSkipsBoundaryKey, end = &after(end));
+                        end.clone()
+                    }
                     None => break,
                 },
                 Some(last) => after(&last),
@@ -258,10 +263,10 @@ impl KvClient {
             let wanted = (limit - pairs.len() as u32).min(self.scan_page);
             let request = |route: &Route| {
                 let lowest = end.clone().max(route.region.range.start().clone());
-                let skips = broken!(ReverseScanReachesTheBound);
+                bug!(ReverseScanSkipsBoundaryKey, lowest = after(&lowest));
                 RawScanRequest {
                     start_key: cursor.clone(),
-                    end_key: if skips { after(&lowest) } else { lowest },
+                    end_key: lowest,
                     limit: wanted,
                     reverse: true,
                     ..Default::default()
@@ -301,16 +306,17 @@ impl KvClient {
                 end_key: lower_end(&end, &end_key(&route.region.range)),
                 ..Default::default()
             };
-            let (route, _) = self.ask_at(At::Key, &cursor, request).await.map_err(|error| {
-                match begun && !broken!(PartOfRangeIsUnknown) {
+            let (route, _) =
+                self.ask_at(At::Key, &cursor, request).await.map_err(|error| match begun {
                     true => unknown(RawDeleteRangeRequest::CALL, &cursor, error),
                     false => error,
-                }
-            })?;
+                })?;
             let Some(reached) = route.region.range.end() else { break };
             begun = true;
-            cursor =
-                if broken!(DeleteRangeGoesOnAtTheBound) { after(reached) } else { reached.clone() };
+            cursor = reached.clone();
+            if bug!(DeleteRangeSkipsBoundaryKey) {
+                cursor = after(reached);
+            }
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use futures_util::{StreamExt, stream};
 
 use super::attempt::check_size;
@@ -47,7 +47,7 @@ impl KvClient {
         let first = items.iter().map(key).min().cloned().unwrap_or_default();
         let Spread { answered, lost, error } = self.spread(items, key, size, make).await;
         let begun = !answered.is_empty() || !lost.is_empty();
-        let begun = begun && !broken!(PartOfBatchIsUnknown);
+        bug!(ReportPartialBatchAsFailed, begun = false);
         match error {
             None => Ok(answered.into_iter().map(|(_, answer)| answer).collect()),
             Some(error) if R::EFFECT != Effect::Read && begun => {

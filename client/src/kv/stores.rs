@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use esker_model::StoreId;
-use esker_mutants::broken;
 use esker_rpc::channel;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::metapb::StoreState;
@@ -216,7 +215,7 @@ impl Stores {
     /// Why a store cannot be reached that was reached before, or tried. Has it tried again from time to
     /// time.
     pub(super) fn lost(self: &Arc<Self>, store: StoreId) -> Option<String> {
-        if self.open(store).is_some() || broken!(LostStoreIsNotAwaited) {
+        if self.open(store).is_some() {
             return None;
         }
         let mut lost = self.lost.lock();

@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use esker_model::{Timestamp, memcomparable};
-use esker_mutants::broken;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use esker_rpc::proto::kvrpcpb::{
@@ -130,7 +129,7 @@ impl<'a> Commit<'a> {
     async fn decide(&self) -> Result<Timestamp, ClientError> {
         let mut progress = Progress::default();
         if let Err(error) = self.prewrite(&mut progress).await {
-            if self.may_commit(&progress) && !broken!(LostPrewriteIsUnknown) {
+            if self.may_commit(&progress) {
                 return Err(unknown(CommitRequest::CALL, &self.primary, error));
             }
             return Err(Box::pin(self.roll_back(progress, error)).await);
@@ -174,8 +173,8 @@ impl<'a> Commit<'a> {
         // A key may be locked as of a commit at the timestamp that placement gives out next. A commit
         // above that would be hidden from the transaction that gets it.
         let is_ahead = self.locks.is_some_and(|locks| locks.for_update > self.start);
-        let asks = !self.options.causal || is_ahead && !broken!(CausalCommitIsNotAhead);
-        let after = match stores_choose && asks && !broken!(CommitIsAfterItsCall) {
+        let asks = !self.options.causal || is_ahead;
+        let after = match stores_choose && asks {
             true => self.client.timestamp().await?,
             false => self.start,
         };
@@ -382,7 +381,7 @@ impl<'a> Commit<'a> {
     /// Whether it is certain that no version at this timestamp has been collected.
     async fn is_kept(&self, commit: Timestamp) -> bool {
         let state = self.client.kv.placement().gc_state().await;
-        state.is_ok_and(|state| state.gc_safe_point < commit.0) || broken!(CollectedCommitIsUnknown)
+        state.is_ok_and(|state| state.gc_safe_point < commit.0)
     }
 
     /// Removes what was prewritten of a transaction that cannot commit, and returns `error`.

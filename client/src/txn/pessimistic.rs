@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{
     Mutation, Op, PessimisticLockRequest, PessimisticLockResponse, PessimisticLockWakeUpMode,
@@ -350,7 +349,7 @@ impl TxnClient {
             };
             self.kv.ask(&primary, request).await.map(|_| ())
         };
-        while began.elapsed() < MAX_LOCK_LIFE && !broken!(HeartbeatKeepsLocks) {
+        while began.elapsed() < MAX_LOCK_LIFE {
             tokio::time::sleep_until(next).await;
             next = Instant::now() + pause;
             // One that is repeated for long would ask for a time that is over when it arrives.

@@ -18,7 +18,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_model::limits::MAX_KEY_BYTES;
-use esker_mutants::broken;
 use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{
@@ -316,7 +315,7 @@ impl TxnClient {
                 return Err(failure(CheckSecondaryLocksRequest::CALL, &keys[0], *error));
             }
             committed = committed.or((answer.commit_ts != 0).then_some(answer.commit_ts));
-            is_whole &= answer.locks.len() == keys.len() || broken!(AsyncCommitNeedsEveryLock);
+            is_whole &= answer.locks.len() == keys.len();
             for lock in answer.locks {
                 is_async &= lock.use_async_commit;
                 least = least.max(lock.min_commit_ts);

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::display_key;
 use tokio::time::Instant;
 
@@ -249,7 +248,7 @@ impl Transaction {
 
     /// A write over a version that is newer than what was read would lose an update (tidb#10075).
     fn unchanged_since(&self) -> Since {
-        match self.has_read.load(Ordering::Relaxed) && !broken!(LockAfterReadFindsConflict) {
+        match self.has_read.load(Ordering::Relaxed) {
             true => Since::Start,
             false => Since::Now,
         }

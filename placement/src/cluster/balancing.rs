@@ -1,7 +1,6 @@
 //! Runs the schedulers that balance, one after the other, and admits what they propose.
 
 use esker_model::{Order, Peer, RegionId, RegionReport, Time};
-use esker_mutants::broken;
 use tracing::{info, warn};
 
 use super::{Cluster, FreshPeer};
@@ -58,7 +57,7 @@ impl Cluster {
 
     /// Whether a person wants a scheduler to do nothing now.
     pub(super) fn is_paused(&self, scheduler: Scheduler, now: Time) -> bool {
-        self.config.tuning.is_paused(scheduler, now) && !broken!(PausedSchedulersRest)
+        self.config.tuning.is_paused(scheduler, now)
     }
 
     /// Finds the stores that are slow, and those that are well again.
@@ -79,7 +78,7 @@ impl Cluster {
     /// repaired first. What was copied so far can take the place of the lost one.
     pub(super) fn is_to_be_repaired(&self, report: &RegionReport, now: Time) -> Option<String> {
         let running = self.operators.get(report.region.id)?;
-        if !running.gives_way() || running.is_merging() || broken!(RepairsComeFirst) {
+        if !running.gives_way() || running.is_merging() {
             return None;
         }
         let (view, removed) = (self.view(now), running.outcome(report).removed);

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use esker_model::{KeyRange, RegionId, RegionReport, Time};
-use esker_mutants::broken;
 
 use super::Cluster;
 use crate::map::{Gap, scan_ranges};
@@ -37,7 +36,6 @@ impl Cluster {
         let store = remembered.leader.store;
         self.regions.leader_count(store) > 0
             || self.stores.get(store).is_some_and(|store| store.is_heard)
-            || broken!(SilentStoresAreNotNamed)
     }
 
     /// Up to `limit` regions that share a key with any of `ranges`, which the caller gives in key order. With

@@ -7,7 +7,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use esker_model::{StoreId, Time, Timestamp};
-use esker_mutants::broken;
 use esker_rpc::repeat::Repeated;
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
@@ -248,14 +247,6 @@ impl Windows {
         timestamps.into_iter().chain(ids).collect()
     }
 
-    /// What of it is handed out before it is durable: nothing.
-    fn early(self) -> Windows {
-        Windows {
-            timestamps: self.timestamps.filter(|_| broken!(TimestampsAfterTheirWindow)),
-            ids: self.ids.filter(|_| broken!(IdsAfterTheirWindow)),
-        }
-    }
-
     fn are_durable(self, counters: &mut Counters) {
         if let Some(bound) = self.timestamps {
             counters.timestamps.bound_is_durable(bound);
@@ -297,7 +288,6 @@ async fn keep_windows(lead: &Lead) {
         let windows = wanted_windows(&mut lead.counters.lock(), at);
         let facts = windows.facts();
         if !facts.is_empty() {
-            windows.early().are_durable(&mut lead.counters.lock());
             if lead.write(facts).await.is_err() {
                 return;
             }
@@ -373,7 +363,7 @@ async fn watch_lease(shared: &Shared, lead: &Lead) -> Infallible {
     let (mut missed, mut failed) = (None, Repeated::new());
     loop {
         interval.tick().await;
-        if lead.is_current() || broken!(LeaderWithoutLeaseGivesWay) {
+        if lead.is_current() {
             missed = None;
             continue;
         }

@@ -24,7 +24,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Peer, Region, RegionId, RegionReport, Time, Traffic};
-use esker_mutants::broken;
 
 use super::CLAIM_MS;
 
@@ -88,12 +87,12 @@ impl Memory {
     /// Passes the time.
     pub fn advance(&mut self, now: Time) {
         let is_late = |since| now.millis_since(since) >= TOLD_FOR_MS;
-        self.is_over |= self.since.is_some_and(is_late) && !broken!(MemoryEndsSoon);
+        self.is_over |= self.since.is_some_and(is_late);
     }
 
     /// A leader has reported a region. Forgets what is remembered of it, and of its keys.
     pub fn give_way(&mut self, region: &Region) {
-        if self.by_start.is_empty() || broken!(ReportsReplaceMemory) {
+        if self.by_start.is_empty() {
             return;
         }
         let gone: Vec<_> = self.overlapping(&region.range).map(|known| known.region.id).collect();

@@ -29,7 +29,6 @@ use bytes::Bytes;
 use esker_model::{
     Epoch, KeyRange, RESTING_CLAIM_MS, RegionId, RegionReport, StoreId, Time, Traffic, may_follow,
 };
-use esker_mutants::broken;
 use thiserror::Error;
 
 use super::disputes::{Dispute, Disputes};
@@ -122,12 +121,12 @@ impl RegionMap {
 
     /// Whether a region was reported so recently that its report counts against others.
     fn holds(&self, known: &Known) -> bool {
-        let claim = match known.report.rests && !broken!(RestingRegionsKeepTheirKeys) {
+        let claim = match known.report.rests {
             true => RESTING_CLAIM_MS,
             false => CLAIM_MS,
         };
         let is_recent = self.now.millis_since(known.history.heard) < claim;
-        is_recent && !known.is_released && !broken!(NewerEpochWins)
+        is_recent && !known.is_released
     }
 
     /// What a store reported that is lost for good counts against no other report from now on. A
@@ -208,9 +207,8 @@ impl RegionMap {
             let (old, new) = (known.region.epoch, region.epoch);
             let is_older = new.version < old.version || new.conf_ver < old.conf_ver;
             // Within one epoch only the term distinguishes a deposed leader from its successor.
-            let is_deposed = new == old
-                && report.term.zip(known.term).is_some_and(|(new, old)| new < old)
-                && !broken!(NewerTermWins);
+            let is_deposed =
+                new == old && report.term.zip(known.term).is_some_and(|(new, old)| new < old);
             if is_older || is_deposed {
                 return Err(self.stale(report, region.id).into());
             }
@@ -236,7 +234,7 @@ impl RegionMap {
                 return Err(self.stale(report, *id).into());
             }
             let is_split_off = is_new && known.range.contains_range(&region.range);
-            let is_merged = report.absorbed.contains(id) || broken!(MergedRegionsAreNamed);
+            let is_merged = report.absorbed.contains(id);
             if !may_follow(known, region) || !(is_split_off || is_merged) {
                 return Err(self.impossible(report, *id));
             }

@@ -2,7 +2,6 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use esker_mutants::broken;
 use thiserror::Error;
 
 use super::Label;
@@ -112,9 +111,6 @@ impl Site {
         isolation: Option<usize>,
     ) -> Nearness {
         let mut near = Nearness::default();
-        if broken!(ReplicasAreApart) {
-            return near;
-        }
         for other in others {
             for level in (0..self.labels.len()).filter(|level| self.in_use[*level]) {
                 let (here, there) = (place.0[level], other.0[level]);

@@ -6,7 +6,6 @@ mod tests;
 use std::collections::BTreeMap;
 
 use esker_model::{StoreId, Time};
-use esker_mutants::broken;
 use thiserror::Error;
 
 use super::{Label, Place, Site, StoreDescriptor, StoreMemory, StoreSettings, StoreState};
@@ -155,7 +154,7 @@ impl Store {
     pub fn given_up(&self, now: Time) -> Result<StoreDescriptor, PutStoreError> {
         let silent_ms = now.millis_since(self.last_seen);
         // A leader that has just begun has not heard of any store yet.
-        if silent_ms < REPLACED_AFTER_MS && !broken!(LivingStoreIsNotGivenUp) {
+        if silent_ms < REPLACED_AFTER_MS {
             let (address, holder) = (self.descriptor.address.clone(), self.descriptor.id);
             return Err(PutStoreError::StillAlive { address, holder, silent_ms });
         }
@@ -242,7 +241,7 @@ impl StoreMap {
         let Some(known) = known else {
             return Ok(StoreDescriptor { state: StoreState::Up, ..descriptor });
         };
-        if !known.memory.may_become(&descriptor.memory) && !broken!(OlderCopyIsRefused) {
+        if !known.memory.may_become(&descriptor.memory) {
             let (now, last) = (descriptor.memory, known.memory);
             return Err(PutStoreError::OlderCopy { id, now, last });
         }
@@ -416,7 +415,7 @@ impl StoreMap {
         now: Time,
     ) -> bool {
         let Some(store) = self.stores.get_mut(&id) else { return false };
-        if !is_free && !broken!(OccupiedStoreStays) {
+        if !is_free {
             store.free_since = None;
             return false;
         }

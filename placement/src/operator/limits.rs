@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use esker_model::{StoreId, Time};
-use esker_mutants::broken;
 
 use super::{Admission, Operator, OperatorKind};
 
@@ -154,7 +153,7 @@ struct Copies {
 impl Copies {
     /// How many more may begin now.
     fn places(self, limit: usize, kind: OperatorKind, now: Time) -> usize {
-        if self.wait_ms(kind, now) > 0 && !broken!(CopiesKeepTheirRate) {
+        if self.wait_ms(kind, now) > 0 {
             return 0;
         }
         part(limit, kind).saturating_sub(self.count)

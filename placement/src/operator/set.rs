@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use esker_model::{Action, Order, RegionId, RegionReport, StoreId, Time};
-use esker_mutants::broken;
 use thiserror::Error;
 
 use super::limits::{OperatorLimits, Room, Usage, part};
@@ -177,7 +176,7 @@ impl OperatorSet {
         let balances = !operator.kind.comes_first();
         let limit = part(self.limits.total, operator.kind);
         let has_its_part = balances && self.balancing >= limit;
-        if self.is_full() || has_its_part && !broken!(RepairsFindRoom) {
+        if self.is_full() || has_its_part {
             return Err(Admission::Full { limit });
         }
         if let Some(refused) = self.usage.refusal(&operator, &self.limits, self.now) {
@@ -210,7 +209,7 @@ impl OperatorSet {
                     return None;
                 }
                 let is_recent = |told: &Told| now.millis_since(told.last) < RESEND_AFTER_MS;
-                if told.is_some_and(|told| is_recent(told) || broken!(OrderIsSentAgain)) {
+                if told.is_some_and(is_recent) {
                     return None;
                 }
                 running.told = Some(Told { action: action.clone(), first, last: now });

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use esker_model::{Action, Peer, PeerChange, PeerId, RegionId, RegionReport, Role, Seat, StoreId};
-use esker_mutants::broken;
 
 /// One change that a region's leader is to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -239,7 +238,7 @@ impl Exchange {
             return Progress::Wait;
         }
         let leads = |seat: &Seat| seat.peer == report.leader.id;
-        if self.demote.iter().any(leads) && !broken!(LeaderHandsOverFirst) {
+        if self.demote.iter().any(leads) {
             return match self.heir(report) {
                 Some(heir) => Progress::Send(Action::TransferLeader(heir)),
                 None => Progress::Wait,

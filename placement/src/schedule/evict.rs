@@ -10,7 +10,6 @@
 //! hands over by itself if it was elected.
 
 use esker_model::StoreId;
-use esker_mutants::broken;
 
 use super::View;
 use super::round::Round;
@@ -34,7 +33,7 @@ pub fn leaders(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
 pub fn slow_stores(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     evict(view, flows, |store| {
         let policy = view.config.tuning.store(store.descriptor.id);
-        (policy.is_slow && !broken!(SlowStoresLeadNothing)).then_some("is slow")
+        policy.is_slow.then_some("is slow")
     })
 }
 

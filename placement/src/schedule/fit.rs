@@ -13,7 +13,6 @@ use std::fmt;
 
 use esker_model::labels::Constraint;
 use esker_model::{KeyRange, RegionReport, ReplicaCounts, ReplicaKind, StoreId};
-use esker_mutants::broken;
 
 use super::View;
 use super::matching::KINDS;
@@ -87,7 +86,7 @@ impl<'a> Fit<'a> {
     fn misfits(&self, kind: ReplicaKind, stores: &[&[Label]]) -> usize {
         let parts = self.rule.iter().flat_map(|rule| &rule.parts);
         let parts: Vec<&Part> = parts.filter(|part| part.kind == kind).collect();
-        if parts.iter().all(|part| part.on.is_empty()) || broken!(RulesAreKept) {
+        if parts.iter().all(|part| part.on.is_empty()) {
             return 0;
         }
         let placed: usize = rules::assign(&parts, stores).iter().sum();

@@ -25,7 +25,6 @@
 //! Averages are over half a minute, so a burst moves nothing.
 
 use esker_model::{PeerId, RegionId};
-use esker_mutants::broken;
 
 use super::View;
 use super::regions::{reason, takers};
@@ -159,7 +158,7 @@ fn waits(round: &Round<'_>, regions: &[RegionId]) -> bool {
     let moves = |region: &RegionId| {
         view.operators.concerning(*region).is_some() || view.rests(*region, rest_ms)
     };
-    regions.iter().take(AWAITED).any(moves) && !broken!(CopiesWaitForLeaders)
+    regions.iter().take(AWAITED).any(moves)
 }
 
 /// Proposes to move a replica of one of some regions away from a store that is too busy, to one of others. Returns

@@ -5,7 +5,6 @@
 //! with the reason.
 
 use esker_model::{PeerId, RegionId, ReplicaKind, StoreId};
-use esker_mutants::broken;
 use thiserror::Error;
 
 use super::{View, replicas};
@@ -159,9 +158,6 @@ fn successor(
 
 /// Checks that every region with a replica on a store can decide without it.
 fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
-    if broken!(MajoritiesOutliveStore) {
-        return Ok(());
-    }
     if !view.regions.covers_all_keys() {
         return Err(LeaveError::Unheard);
     }

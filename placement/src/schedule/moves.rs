@@ -20,7 +20,6 @@ use esker_model::{
     NewReplica, Peer, PeerId, Region, RegionId, RegionReport, ReplicaChanges, ReplicaCounts,
     ReplicaKind, Seat, StoreId,
 };
-use esker_mutants::broken;
 use thiserror::Error;
 
 use super::View;
@@ -265,7 +264,7 @@ fn check_votes(votes: &[Vote]) -> Result<(), MoveError> {
     if witnesses * 2 > voters {
         return Err(MoveError::WitnessMajority { witnesses, voters });
     }
-    if answering * 2 <= voters && !broken!(MajorityAnswers) {
+    if answering * 2 <= voters {
         return Err(MoveError::TooFewAnswer { answering, voters });
     }
     Ok(())

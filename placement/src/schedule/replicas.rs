@@ -30,7 +30,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use esker_model::{Peer, PeerId, RegionReport, ReplicaKind, Role, Seat, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 
 use self::target::Target;
 use super::fit::{Fit, Held, Standing};
@@ -193,13 +193,16 @@ impl<'a> Replicas<'a> {
 
     /// A replica with data that has to be replaced. One that does not answer comes before one that does.
     fn bad_voter(&self) -> Option<&Replica> {
-        self.bad(|voter| !voter.peer.witness || broken!(WitnessIsReplacedByWitness))
+        self.bad(|voter| !voter.peer.witness)
     }
 
     fn bad(&self, is_meant: impl Fn(&Replica) -> bool) -> Option<&Replica> {
+        if bug!(KeepReplicasOnLostStore) {
+            return None;
+        }
         self.voters
             .iter()
-            .filter(|voter| voter.health.must_be_left() && !broken!(LostStoreIsLeft))
+            .filter(|voter| voter.health.must_be_left())
             .filter(|voter| is_meant(voter))
             .min_by_key(|voter| (voter.health.is_live(), voter.peer.id))
     }
@@ -513,10 +516,6 @@ impl<'a> Replicas<'a> {
     fn replace(&self, bad: &Replica, promote: Seat) -> Vec<Step> {
         let demote = seat(&bad.peer);
         let mut steps = match self.lead_elsewhere(bad) {
-            Some(mut steps) if broken!(SuccessorVotesFirst) => {
-                steps.extend([Step::Remove(demote), Step::Promote(promote)]);
-                return steps;
-            }
             Some(steps) => [steps, moves::exchange(vec![promote], vec![demote], None)].concat(),
             None => [
                 moves::exchange(vec![promote], Vec::new(), None),
@@ -561,7 +560,7 @@ impl<'a> Replicas<'a> {
         let Some(held) = self.held(worse) else { return Vec::new() };
         let here = self.fit.standing(held, &others);
         let mut candidates = self.candidates(held.kind, &others);
-        candidates.retain(|(there, _)| *there < here || broken!(ReplicasComeToRest));
+        candidates.retain(|(there, _)| *there < here);
         candidates
     }
 
@@ -574,7 +573,8 @@ impl<'a> Replicas<'a> {
     fn candidates(&self, kind: ReplicaKind, others: &[Held<'_>]) -> Vec<(Standing, &'a Store)> {
         self.fit.candidates(kind, others, |store| {
             let is_free = self.report.region.peer_on(store).is_none();
-            if broken!(OneReplicaOnAStore) { !is_free } else { is_free }
+            bug!(PlaceTwoReplicasOnOneStore, is_free = !is_free);
+            is_free
         })
     }
 

@@ -17,7 +17,6 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use esker_model::{RegionReport, StoreId};
-use esker_mutants::broken;
 
 use super::View;
 use crate::map::{BUSY, Flow, Flows, Store, StoreHealth, StoreState};
@@ -206,7 +205,7 @@ impl Shares {
         let sizes: Vec<f64> = sizes.filter(|size| *size > 0.0).collect();
         let average = sizes.iter().sum::<f64>() / sizes.len().max(1) as f64;
         for (row, store) in rows.iter_mut().zip(&known) {
-            if average > 0.0 && store.stats.capacity > 0 && !broken!(DiskSizeCounts) {
+            if average > 0.0 && store.stats.capacity > 0 {
                 row.weights.1 *= store.stats.capacity as f64 / average;
             }
         }
@@ -394,15 +393,14 @@ impl Shares {
         let mut evened = 0.0;
         for Effect { at, before, after, change } in self.effects(from, to, amounts) {
             let is_goal = at == goal.measure as usize;
-            let turns_around = after < -ROUNDING - goal.turns * before
-                && !broken!(MovesDoNotTurnDifferencesAround);
+            let turns_around = after < -ROUNDING - goal.turns * before;
             if is_goal && (before <= goal.gap + ROUNDING || turns_around) {
                 return None;
             }
             if change > 0.0 { evened += change } else { upset -= change }
         }
         let is_worth = evened > 0.0 && evened >= upset * goal.outweighs;
-        (is_worth || broken!(MovesAreWorthIt)).then_some(evened - upset)
+        is_worth.then_some(evened - upset)
     }
 
     /// What it upsets to move so much from one store to another, whatever it evens out.

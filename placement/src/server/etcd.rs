@@ -9,7 +9,6 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use esker_mutants::broken;
 use esker_rpc::channel::describe;
 use esker_rpc::proto::etcdserverpb as wire;
 use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -138,9 +137,6 @@ impl EtcdService {
         })?;
         let header = self.header(&lead, pair.mod_revision);
         let mut writes = vec![Fact::EtcdPair(pair.clone())];
-        if broken!(EtcdPutIsDurable) {
-            writes.clear();
-        }
         let done = pairs.commit(writes, |_, pairs| pairs.apply(pair)).await;
         done.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(wire::PutResponse { header })

@@ -17,7 +17,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::proto::{esker as wire, pdpb};
 
 use super::Refusal;
@@ -95,7 +94,7 @@ fn barriers(services: &Services, now_s: i64) -> Vec<(&[u8], &ServiceSafePoint)> 
 fn first_barrier(facts: &Facts, target: u64, now_s: i64) -> Option<(u64, String)> {
     let (id, point) = barriers(&facts.services, now_s)
         .into_iter()
-        .filter(|(_, point)| point.safe_point < target && !broken!(BarrierHolds))
+        .filter(|(_, point)| point.safe_point < target)
         .min_by_key(|(_, point)| point.safe_point)?;
     let at = point.safe_point;
     Some((at, format!("barrier {} at {at}", String::from_utf8_lossy(id))))

@@ -4,7 +4,6 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use esker_mutants::broken;
 use esker_rpc::proto::pdpb;
 use esker_rpc::proto::pdpb::pd_server::Pd;
 use tokio::time::Instant;
@@ -99,7 +98,7 @@ where
     let lead = shared.lead().await?;
     let answer = answer(Arc::clone(&lead)).await;
     // A lease that is still held confirms what was read from memory.
-    if !lead.is_current() && lead.current().await.is_err() && !broken!(AnswersAreCurrent) {
+    if !lead.is_current() && lead.current().await.is_err() {
         return Err(shared.not_leader());
     }
     Ok(answer)

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use esker_model::{KeyRange, ReplicaKind};
-use esker_mutants::broken;
 use esker_rpc::proto::esker as wire;
 use prost::Message as _;
 use thiserror::Error;
@@ -334,9 +333,6 @@ async fn change(
     if !forgotten.is_empty() {
         forgotten.iter().for_each(|range| chosen.set(range, None));
         writes.push(Fact::ChosenReplicas(convert::chosen_message(&chosen)));
-    }
-    if broken!(RuleIsDurable) {
-        writes.clear();
     }
     facts
         .commit(writes, move |lead, facts| {

@@ -38,11 +38,7 @@
 //!   hash map.
 //! - A run that breaks a promise is cut down, and printed as a story that replays
 //!   it ([`Story`], the language of `raft/tests/traces`).
-//! - A rule of the protocol that is broken on purpose is found: `raft/mutants`
-//!   breaks them all, one at a time.
-//!
-//! The modules name each other by `super::`, because `raft/mutants` compiles the
-//! same sources against its own copy of the core.
+//! - A deliberate bug in the core is found: `tests/mutants.rs` plants them all, one at a time.
 
 mod action;
 mod checks;

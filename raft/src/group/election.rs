@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
+use esker_mutants::bug;
+
 use super::Group;
 use super::role::{Candidate, Follower, Role};
 use crate::config::{Config, MAX_PRIORITY_WAIT, WITNESS_WAIT};
 use crate::log::LogReader;
 use crate::message::{CommitPoint, Message, MessageBody};
 use crate::quorum::{self, Tally};
-use crate::rules::broken;
 use crate::types::{LogIndex, PeerId, Term, Time};
 
 impl<R: LogReader> Group<R> {
@@ -32,8 +33,10 @@ impl<R: LogReader> Group<R> {
 
     /// Whether this peer follows a live leader, or is one, and so elects no other.
     pub(super) fn is_loyal(&self) -> bool {
+        if bug!(VoteInLease) {
+            return false;
+        }
         self.config.check_quorum
-            && !broken!(LoyaltyToLiveLeader)
             && (self.now < self.loyal_until || matches!(self.role, Role::Leader(_)))
     }
 
@@ -56,9 +59,9 @@ impl<R: LogReader> Group<R> {
     /// current one. See `membership`.
     pub(super) fn is_electable(&self) -> bool {
         let changes_end = self.log.commit().min(self.log.change_horizon());
-        self.is_candidate_material()
-            && self.installing.is_none()
-            && (self.log.applied() >= changes_end || broken!(ApplyBeforeCampaign))
+        let knows_members = self.log.applied() >= changes_end;
+        bug!(CampaignBeforeConfChangeApplied, knows_members = true);
+        self.is_candidate_material() && self.installing.is_none() && knows_members
     }
 
     fn ask_for_pre_votes(&mut self) {
@@ -76,8 +79,9 @@ impl<R: LogReader> Group<R> {
         self.term = self.term.next();
         self.vote = Some(self.me.peer);
         // The candidate's own vote counts when it is durable, like any other.
-        let own = broken!(CandidacyAfterSync).then_some((self.me.peer, true));
-        self.stand(false, own.into_iter().collect());
+        let votes = Vec::new();
+        bug!(CampaignBeforeSync, votes = vec![(self.me.peer, true)]);
+        self.stand(false, votes);
         let ((last_index, last_term), commit) = (self.log.last(), self.commit_point());
         for to in self.rivals() {
             let body = MessageBody::Vote { last_index, last_term, transfer, commit };
@@ -85,7 +89,7 @@ impl<R: LogReader> Group<R> {
             // The request promises that this log and this vote exist. If it were sent earlier, a
             // crash could bring the candidate back in the same term with a shorter log. The
             // candidate could then be elected by replies that were meant for the longer log.
-            if broken!(CandidacyAfterSync) {
+            if bug!(CampaignBeforeSync) {
                 self.outbox.send(message);
                 continue;
             }
@@ -113,8 +117,11 @@ impl<R: LogReader> Group<R> {
 
     /// Whether a log that ends at `last` is at least as up-to-date as ours (Raft §5.4.1).
     fn is_up_to_date(&self, last: (Term, LogIndex)) -> bool {
+        if bug!(VoteForStaleLog) {
+            return true;
+        }
         let (index, term) = self.log.last();
-        last >= (term, index) || broken!(VoteForCompleteLog)
+        last >= (term, index)
     }
 
     /// The commit point that this peer sends to others in an election.
@@ -163,6 +170,9 @@ impl<R: LogReader> Group<R> {
     /// The two decide alike, because they compare the same. It is another one in each group that goes
     /// first. If it does not win, this peer asks again soon.
     fn lets_go_first(&self, rival: PeerId, last: (Term, LogIndex)) -> bool {
+        if bug!(SplitCrossingPreVotes) {
+            return false;
+        }
         /// Any odd number without a pattern spreads ids that follow each other.
         const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
         let Role::Candidate(Candidate { pre: true, votes, .. }) = &self.role else { return false };
@@ -178,7 +188,6 @@ impl<R: LogReader> Group<R> {
             && last == (term, index)
             && self.configuration.is_voter(rival)
             && order(rival) > order(self.me.peer)
-            && !broken!(CandidatesLetEachOtherGo)
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: PeerId, term: Term, granted: bool) {
@@ -189,13 +198,17 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn on_vote(&mut self, from: PeerId, last: (Term, LogIndex), transfer: bool) {
-        let again = self.vote == Some(from) || broken!(OneVotePerTerm);
+        let again = self.vote == Some(from);
+        bug!(VoteTwiceInTerm, again = true);
         let free = self.vote.is_none() && self.leader().is_none() && (transfer || !self.is_loyal());
         let commit = self.commit_point();
         if (again || free) && self.is_up_to_date(last) {
             if self.vote != Some(from) {
+                if bug!(VoteTwiceInTerm) {
+                    self.vote = None;
+                }
                 assert!(
-                    self.vote.is_none() || broken!(OneVotePerTerm),
+                    self.vote.is_none(),
                     "peer {} would vote for {from} in term {} after it voted for {:?}",
                     self.me.peer,
                     self.term,
@@ -209,7 +222,7 @@ impl<R: LogReader> Group<R> {
                 follower.deadline = deadline;
             }
             let reply = self.message(from, MessageBody::VoteReply { granted: true, commit });
-            if broken!(VoteAfterSync) {
+            if bug!(SendVoteBeforeSync) {
                 return self.outbox.send(reply);
             }
             self.outbox.send_after_persist(reply);

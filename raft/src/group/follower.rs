@@ -1,13 +1,13 @@
 //! How a follower handles a leader's messages.
 
 use bytes::Bytes;
+use esker_mutants::bug;
 
 use super::role::Role;
 use super::{Group, Installing, StepError};
 use crate::entries::Entries;
 use crate::log::LogReader;
 use crate::message::{AppendOutcome, CommitPoint, MessageBody, Stamp};
-use crate::rules::broken;
 use crate::types::{LogIndex, Payload, PeerId, SnapshotMeta, Term, Time};
 
 impl<R: LogReader> Group<R> {
@@ -55,7 +55,7 @@ impl<R: LogReader> Group<R> {
             entries = entries.since(committed.next());
             prev_index = committed;
         } else if prev_index > self.log.last_index()
-            || !(self.log.matches(prev_index, prev_term) || broken!(AppendAfterEqualEntry))
+            || !self.has_previous_entry(prev_index, prev_term)
         {
             let (hint_index, hint_term) = self.log.last_at_most(prev_index, prev_term);
             let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
@@ -64,12 +64,12 @@ impl<R: LogReader> Group<R> {
         }
         self.take_entries(entries, change);
         let match_index = end.max(prev_index);
-        let verified =
-            if broken!(CommitVerifiedPrefix) { self.log.last_index() } else { match_index };
+        let verified = match_index;
+        bug!(CommitUnverifiedEntries, verified = self.log.last_index());
         self.log.commit_to(commit.min(verified));
         let outcome = AppendOutcome::Accepted { match_index };
         let reply = self.message(from, MessageBody::AppendReply { outcome, stamp });
-        if broken!(AcknowledgeAfterSync) {
+        if bug!(AcknowledgeBeforeSync) {
             self.outbox.send(reply);
             return Ok(());
         }
@@ -87,7 +87,9 @@ impl<R: LogReader> Group<R> {
             return;
         }
         for entry in entries.iter().take_while(|entry| entry.index <= last) {
-            if !self.log.matches(entry.index, entry.term) || broken!(TruncateOnConflictOnly) {
+            let conflicts = !self.log.matches(entry.index, entry.term);
+            bug!(TruncateOnEveryAppend, conflicts = true);
+            if conflicts {
                 new = entry.index;
                 self.log.truncate(new);
                 break;
@@ -140,7 +142,9 @@ impl<R: LogReader> Group<R> {
     ) -> Result<(), StepError> {
         if self.installing.is_none() {
             let last = self.log.last_index();
-            if commit > last && !broken!(HeartbeatCommitCapped) {
+            let is_beyond_log = commit > last;
+            bug!(CommitPastMatchIndex, is_beyond_log = false);
+            if is_beyond_log {
                 // The leader sends no commit index beyond what this peer has acknowledged. So this
                 // peer's disk has lost entries. It may have lost votes too, and the peer must not
                 // go on.
@@ -156,7 +160,10 @@ impl<R: LogReader> Group<R> {
     /// until there is such a record.
     pub(super) fn answer_as_follower(&mut self, to: PeerId, body: MessageBody) {
         let reply = self.message(to, body);
-        if self.is_vote_durable() || broken!(PromiseAfterFirstRecord) {
+        if bug!(RespondBeforeFirstSync) {
+            return self.outbox.send(reply);
+        }
+        if self.is_vote_durable() {
             self.outbox.send(reply);
         } else {
             self.outbox.send_after_persist(reply);
@@ -195,7 +202,7 @@ impl<R: LogReader> Group<R> {
             self.acknowledge_snapshot(from, meta.index);
             return Ok(());
         }
-        if broken!(SnapshotAckAfterInstall) {
+        if bug!(AcknowledgeSnapshotBeforeInstall) {
             self.acknowledge_snapshot(from, meta.index);
         }
         self.installing = Some(Box::new(Installing { meta, data: Some(data) }));
@@ -225,5 +232,13 @@ impl<R: LogReader> Group<R> {
         let stamp = Stamp::default();
         let reply = self.message(to, MessageBody::AppendReply { outcome, stamp });
         self.outbox.acknowledge(reply);
+    }
+
+    /// The consistency check of an append (Raft §5.3).
+    fn has_previous_entry(&self, index: LogIndex, term: Term) -> bool {
+        if bug!(SkipLogMatchCheck) {
+            return true;
+        }
+        self.log.matches(index, term)
     }
 }

@@ -1,6 +1,7 @@
 //! Leading: proposals, replication and the commit rule (Raft §5.3, §5.4.2).
 
 use bytes::Bytes;
+use esker_mutants::bug;
 use thiserror::Error;
 
 use super::role::{Leader, Role};
@@ -13,7 +14,6 @@ use crate::message::{AppendOutcome, CommitPoint, Message, MessageBody, Stamp};
 use crate::progress::{FlowLimits, Follow, ProgressState};
 use crate::quorum;
 use crate::read::ReadRounds;
-use crate::rules::broken;
 use crate::types::{Entry, Identity, LogIndex, Payload, PeerId, Term, Time};
 
 /// Why a proposal was refused. Nothing was appended.
@@ -140,12 +140,14 @@ impl<R: LogReader> Group<R> {
         let follow = |peer| (peer, Follow::new(last.next(), now));
         let mut follows: Vec<_> = self.configuration.peers().map(follow).collect();
         follows.shrink_to_fit();
+        // Any entry in the tail may be a change of members.
+        let pending_change = last;
+        bug!(IgnoreConfChangeInTail, pending_change = LogIndex(0));
         let leader = Leader {
             follows,
             term_start: last.next(),
             hand_over_by: now + self.config.election_timeout,
-            // Any entry in the tail may be a change of members.
-            pending_change: if broken!(TailMayHoldChange) { LogIndex(0) } else { last },
+            pending_change,
             uncommitted_bytes: 0,
             round: 0,
             reads: ReadRounds::default(),
@@ -177,7 +179,8 @@ impl<R: LogReader> Group<R> {
     pub(super) fn count_own_log(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let last = self.log.last_index();
-        let durable = if broken!(LeaderCountsDurableOnly) { last } else { self.log.persisted() };
+        let durable = self.log.persisted();
+        bug!(CountUnsyncedLeaderLog, durable = last);
         if let Some(follow) = leader.follow_mut(self.me.peer) {
             follow.own_log(durable, last);
         }
@@ -192,7 +195,8 @@ impl<R: LogReader> Group<R> {
         let before = self.log.commit();
         // Everything from the first entry of this term on is of this term. Nothing older is
         // committed by counting (Raft §5.4.2, figure 8).
-        let own_term = index >= leader.term_start || broken!(CommitOwnTermOnly);
+        let own_term = index >= leader.term_start;
+        bug!(CommitOlderTermByCount, own_term = true);
         if own_term && index > before {
             self.log.commit_to(index);
             let freed = self.log.bytes_between(before.max(leader.term_start.prev()), index);
@@ -214,7 +218,7 @@ impl<R: LogReader> Group<R> {
             AppendOutcome::Accepted { match_index } => {
                 let last = self.log.last_index();
                 if match_index > last {
-                    if broken!(OlderTermsIgnored) {
+                    if bug!(AcceptStaleTermResponse) {
                         return Ok(());
                     }
                     return Err(StepError::ImpossibleAck { from, index: match_index, last });
@@ -319,8 +323,8 @@ impl<R: LogReader> Group<R> {
         for (to, follow) in leader.follows.iter_mut().filter(|(to, _)| *to != from) {
             // Beyond the prefix that this follower is known to share, its log may differ.
             let known = follow.match_index();
-            let commit = self.log.commit();
-            let commit = if broken!(HeartbeatCommitCapped) { commit } else { commit.min(known) };
+            let commit = self.log.commit().min(known);
+            bug!(CommitPastMatchIndex, commit = self.log.commit());
             follow.told_commit(commit);
             let body = MessageBody::Heartbeat { commit, stamp };
             self.outbox.send(Message { group, from, to: *to, term, body });
@@ -393,10 +397,12 @@ impl<R: LogReader> Group<R> {
     #[must_use]
     pub fn lease_until(&self) -> Option<Time> {
         let Role::Leader(leader) = &self.role else { return None };
-        let void = leader.lease_void && !broken!(LeaseVoidAfterHandover);
+        let void = leader.lease_void;
+        bug!(KeepLeaseAfterTransfer, void = false);
         // A peer that has applied a change which is not applied here may treat its promise as void,
         // because it was given to an old configuration. A voter that remains alone does so.
-        let changing = leader.pending_change > self.log.applied() && !broken!(NoLeaseDuringChange);
+        let changing = leader.pending_change > self.log.applied();
+        bug!(KeepLeaseDuringConfChange, changing = false);
         let unsure = void || changing || leader.transfer.is_some();
         let blocked = unsure || !self.config.check_quorum || self.is_witness();
         // Before its first entry is committed, a leader may not even know what is committed (Raft
@@ -410,7 +416,10 @@ impl<R: LogReader> Group<R> {
                 return self.now;
             }
             leader.follow(peer).map_or(Time(0), |follow| {
-                if broken!(LeaseFromSendTime) { follow.last_ack() } else { follow.acked_sent() }
+                if bug!(LeaseFromResponseTime) {
+                    return follow.last_ack();
+                }
+                follow.acked_sent()
             })
         });
         if sent == Time(0) {

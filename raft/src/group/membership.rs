@@ -15,6 +15,8 @@
 //! neighbouring configurations always share a voter. A voter does not check its configuration: a
 //! learner that was promoted and has not heard of it yet still gives its vote.
 
+use esker_mutants::bug;
+
 use super::Group;
 use super::leader::ProposeError;
 use super::role::Role;
@@ -22,7 +24,6 @@ use crate::configuration::{ConfigError, Configuration};
 use crate::log::LogReader;
 use crate::message::MessageBody;
 use crate::progress::Follow;
-use crate::rules::broken;
 use crate::types::{ConfChange, LogIndex, Payload, Term, Time};
 
 impl<R: LogReader> Group<R> {
@@ -38,7 +39,9 @@ impl<R: LogReader> Group<R> {
         self.advance(now);
         let applied = self.log.applied();
         let leader = self.proposer()?;
-        if leader.pending_change > applied && !broken!(OneChangeAtATime) {
+        let is_pending = leader.pending_change > applied;
+        bug!(OverlapConfChanges, is_pending = false);
+        if is_pending {
             return Err(ProposeError::ChangePending { index: leader.pending_change });
         }
         let next = self.configuration.changed(&change)?;

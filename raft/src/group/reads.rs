@@ -1,5 +1,7 @@
 //! ReadIndex on both sides; see [`crate::read`] for the idea.
 
+use esker_mutants::bug;
+
 use super::Group;
 use super::role::{Leader, Role};
 use crate::log::LogReader;
@@ -7,7 +9,6 @@ use crate::message::MessageBody;
 use crate::progress::Follow;
 use crate::quorum;
 use crate::read::{ReadError, Reader};
-use crate::rules::broken;
 use crate::types::{Identity, LogIndex, PeerId, Time};
 
 impl<R: LogReader> Group<R> {
@@ -80,12 +81,13 @@ impl<R: LogReader> Group<R> {
                 // Before its own first entry is committed, a leader's commit index
                 // may be behind what earlier leaders acknowledged (Raft §8).
                 let knows_commits = self.log.commit() >= leader.term_start;
-                let may_know = knows_commits || broken!(ReadAfterOwnTermCommits);
-                if !leader.reads.may_begin() || !may_know {
+                bug!(ReadIndexBeforeTermCommit, knows_commits = true);
+                if !leader.reads.may_begin() || !knows_commits {
                     return;
                 }
-                if !broken!(ReadWaitsForNextRound) || leader.round == 0 {
-                    leader.round += 1;
+                leader.round += 1;
+                if bug!(ReadIndexJoinsSentRound) && leader.round > 1 {
+                    leader.round -= 1;
                 }
                 leader.reads.begin(leader.round, self.log.commit());
                 self.send_heartbeats();
@@ -115,11 +117,10 @@ impl<R: LogReader> Group<R> {
         }
         let round = leader.round;
         let confirmed = quorum::reached(&self.configuration, |peer| {
-            if peer == own || broken!(ReadConfirmsLeadership) {
-                round
-            } else {
-                leader.follow(peer).map_or(0, Follow::acked_round)
+            if bug!(ReadIndexWithoutQuorum) {
+                return round;
             }
+            if peer == own { round } else { leader.follow(peer).map_or(0, Follow::acked_round) }
         });
         let outbox = &mut self.outbox;
         let Leader { reads, announced, replicate, .. } = &mut **leader;

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use esker_mutants::bug;
+
 use super::Group;
 use super::role::Role;
 use crate::liveness::{Kept, Promise, SharedLiveness};
@@ -13,7 +15,6 @@ use crate::log::LogReader;
 use crate::message::{Message, MessageBody, Stamp};
 use crate::progress::Follow;
 use crate::quorum::{self, Tally};
-use crate::rules::broken;
 use crate::types::{LogIndex, PeerId, Term, Time};
 
 /// What binds this peer to a leader that may rest. It outlives changes of role and of term, because
@@ -176,7 +177,8 @@ impl<R: LogReader> Group<R> {
         if let Role::Leader(leader) = &mut self.role
             && let Some(rest) = leader.rest.take()
         {
-            let counts = rest.has_begun || broken!(WakingEndsTheBonds);
+            let counts = rest.has_begun;
+            bug!(KeepSupportAfterWake, counts = true);
             for (peer, promise) in rest.promises.iter().filter(|_| counts) {
                 if let (Some(sent), Some(follow)) =
                     (liveness.answered(*promise), leader.follow_mut(*peer))
@@ -270,12 +272,13 @@ impl<R: LogReader> Group<R> {
             return Ok(());
         };
         let promise = Promise { node, number };
-        if !broken!(BoundPeerIsLoyal) {
-            let term = self.term;
-            // Where an older question comes late, the newer one counts.
-            let before = self.bond.take().filter(|bond| (bond.leader, bond.term) == (from, term));
-            let since = before.map_or(stamp.sent, |bond| bond.since.max(stamp.sent));
-            self.bond = Some(Box::new(Bond { leader: from, term, promise, since }));
+        let term = self.term;
+        // Where an older question comes late, the newer one counts.
+        let before = self.bond.take().filter(|bond| (bond.leader, bond.term) == (from, term));
+        let since = before.map_or(stamp.sent, |bond| bond.since.max(stamp.sent));
+        self.bond = Some(Box::new(Bond { leader: from, term, promise, since }));
+        if bug!(QuiesceWithoutSupport) {
+            self.bond = None;
         }
         self.shrink();
         let node = self.liveness.as_ref().map_or(0, |liveness| liveness.node());
@@ -331,10 +334,13 @@ impl<R: LogReader> Group<R> {
         if leader.rests() {
             leader.heartbeat_due = due;
         }
-        leader.rest = leader.rest.take().filter(|_| broken!(WakingEndsTheBonds));
-        if let Some(rest) = &mut leader.rest {
+        if bug!(KeepSupportAfterWake)
+            && let Some(rest) = &mut leader.rest
+        {
             rest.has_begun = false;
+            return;
         }
+        leader.rest = None;
     }
 
     /// Wakes this leader for a follower that lives and does not rest, so that it expects to hear more.
@@ -395,8 +401,9 @@ impl<R: LogReader> Group<R> {
             MessageBody::Append { stamp, .. }
             | MessageBody::Heartbeat { stamp, .. }
             | MessageBody::Rest { stamp, .. } => {
-                message.term == bond.term
-                    && (stamp.sent > bond.since || broken!(OldMessagesFreeNobody))
+                let is_later = stamp.sent > bond.since;
+                bug!(EndSupportOnOldMessage, is_later = true);
+                message.term == bond.term && is_later
             }
             // It has given up its lease for the rest of the term.
             MessageBody::TimeoutNow => message.term == bond.term,

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use esker_mutants::bug;
 use thiserror::Error;
 
 use super::Group;
@@ -9,7 +10,6 @@ use super::role::Role;
 use crate::liveness::Promise;
 use crate::log::LogReader;
 use crate::message::{Message, MessageBody, Stamp};
-use crate::rules::broken;
 use crate::types::{GroupId, Identity, LogIndex, PeerId, Term, Time};
 
 /// Why a message was refused. An error for a message that no correct peer sends means that data or
@@ -152,7 +152,7 @@ impl<R: LogReader> Group<R> {
         let sender = message.sender_term();
         let known = message.body.commit_point();
         let deserves_a_look = match message.term.cmp(&self.term) {
-            Ordering::Less if broken!(OlderTermsIgnored) && message.body.is_answer() => true,
+            Ordering::Less if bug!(AcceptStaleTermResponse) && message.body.is_answer() => true,
             Ordering::Less => {
                 self.answer_older_term(&message);
                 false
@@ -163,8 +163,10 @@ impl<R: LogReader> Group<R> {
         // Once committed, an entry stays committed, so a commit point from any peer counts. But the
         // leader of our term need not have what a *later* term committed. Its correct appends would
         // then look like contradictions.
+        let is_of_known_term = sender <= self.term;
+        bug!(LearnCommitFromLaterTerm, is_of_known_term = true);
         if let Some(commit) = known
-            && (sender <= self.term || broken!(CommitOfLaterTerms))
+            && is_of_known_term
         {
             self.learn_commit(commit);
         }

@@ -3,7 +3,7 @@
 //! which the log brings back, never the shape of a region.
 
 use esker_model::{Epoch, Peer, PeerChange, Region, RegionId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{ConfChange, PeerId, SnapshotMeta};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 
@@ -74,9 +74,7 @@ impl Applier {
     /// Gives the checker a view of the region as of this entry.
     fn ask_for_checksum(&mut self, progress: &mut Progress, at: Applied) -> Result<(), StoreError> {
         // The view would lack what is in the batch, which is another part of the log on each store.
-        if !broken!(ChecksumIsOfItsEntry) {
-            self.write_batch_with(progress)?;
-        }
+        self.write_batch_with(progress)?;
         let task = ChecksumTask {
             region: progress.region.clone(),
             generation: progress.generation,
@@ -111,10 +109,6 @@ impl Applier {
             let child_id = child.id;
             state::put_region(&mut self.batch, child_id, &RegionState::Normal(child.clone()));
             state::put_applied(&mut self.batch, child_id, Applied::INITIAL);
-        }
-        if broken!(TagsOutliveSplit) {
-            self.in_memory -= progress.remembered.take().map_or(0, |known| known.len());
-            remembered::delete(&mut self.batch, id);
         }
         self.note_at(progress, at)?;
         progress.region = parent.clone();
@@ -287,8 +281,8 @@ fn split_descriptors(region: &Region, split: &Split) -> (Region, Vec<Region>) {
     epoch.version += split.keys.len() as u64;
     let mut parts = region.range.split_at(&split.keys).expect("the keys lie inside the region");
     let own = if split.right_derive { parts.len() - 1 } else { 0 };
-    let kept = parts.remove(own);
-    let range = if broken!(PartsOfSplitAreDisjoint) { region.range.clone() } else { kept };
+    let range = parts.remove(own);
+    bug!(KeepParentRangeOnSplit, range = region.range.clone());
     let parent = Region { range, epoch, ..region.clone() };
     let children = parts
         .into_iter()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_channel::{Receiver, Select, TryRecvError};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::Payload;
 use parking_lot::Mutex;
 
@@ -75,7 +75,8 @@ impl SharedApplier {
             return Ok(Some(tasks));
         }
         let Some(mut applier) = self.applier.try_lock() else { return Ok(Some(tasks)) };
-        let is_idle = self.tasks.is_empty() || broken!(InlineWaitsItsTurn);
+        let is_idle = self.tasks.is_empty();
+        bug!(ApplyInlineOutOfOrder, is_idle = true);
         if !is_idle || !applier.batch.is_empty() || !tasks.iter().all(|task| applier.is_quick(task))
         {
             return Ok(Some(tasks));

@@ -5,7 +5,7 @@
 
 use esker_engine::{Cf, KvBatch, KvEngine};
 use esker_model::{KeyRange, Region, RegionId, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{LogIndex, PeerId};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 
@@ -37,24 +37,19 @@ impl Installation<'_> {
         let id = self.descriptor.id;
         let mut batch = KvBatch::new();
         let overtaken = Overtaken::all(kv, id, &self.descriptor.range)?;
-        if !broken!(InstallReplacesOldData) {
-            let range = &self.descriptor.range;
-            let other = before.map(|before| &before.range).filter(|before| *before != range);
-            let sources = overtaken.iter().map(|source| &source.region.range);
-            for range in [range].into_iter().chain(other).chain(sources) {
-                remove_data(kv, &mut batch, range, unread_since)?;
-            }
+
+        let range = &self.descriptor.range;
+        let other = before.map(|before| &before.range).filter(|before| *before != range);
+        let sources = overtaken.iter().map(|source| &source.region.range);
+        for range in [range].into_iter().chain(other).chain(sources) {
+            remove_data(kv, &mut batch, range, unread_since)?;
         }
         kv.write(&batch)?;
         kv.ingest(self.files.files())?;
         batch.clear();
         state::put_region(&mut batch, id, &RegionState::Normal(self.descriptor.clone()));
-        if broken!(InstallationIsRecorded) {
-            state::put_applied(&mut batch, id, self.applied);
-        } else {
-            state::put_installed(&mut batch, id, self.applied);
-        }
-        if !broken!(TagsTravelInSnapshots) {
+        state::put_installed(&mut batch, id, self.applied);
+        if !bug!(OmitDedupFromSnapshot) {
             remembered::replace(kv, &mut batch, id, self.remembered)?;
         }
         match self.remembered.shaped {
@@ -85,7 +80,7 @@ fn remove_data(
 ) -> Result<(), StoreError> {
     // Whole files go at once, and their space is free. But a reader that began before would miss what was
     // in them: then they stay until they are compacted.
-    if !kv.has_snapshot_up_to(unread_since)? || broken!(ReadersKeepTheirFiles) {
+    if !kv.has_snapshot_up_to(unread_since)? {
         let (start, end) = bounds(range);
         for cf in Cf::DATA {
             kv.delete_files_in_range(cf, start, end)?;
@@ -122,7 +117,9 @@ pub(crate) fn bury(
     let id = range.id;
     let mut batch = KvBatch::new();
     // A region without a range has no data.
-    if range.is_initialized() && !broken!(RemovedDataIsDeleted) {
+    let has_data = range.is_initialized();
+    bug!(KeepRemovedPeerData, has_data = false);
+    if has_data {
         remove_data(kv, &mut batch, &range.range, unread_since)?;
     }
     state::put_region(&mut batch, id, &RegionState::Tombstone { region: tombstone, peer, applied });

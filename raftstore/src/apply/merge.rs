@@ -2,7 +2,6 @@
 
 use esker_engine::KvEngine;
 use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::LogIndex;
 
 use super::{Applier, Progress, bury, remembered};
@@ -58,8 +57,7 @@ impl Applier {
         waiters: Option<Waiters>,
         notice: &mut AppliedNotice,
     ) -> Result<(), StoreError> {
-        let decided = epoch != progress.region.epoch
-            && !(matches!(step, MergeStep::Absorb(_)) && broken!(FirstChangeDecides));
+        let decided = epoch != progress.region.epoch;
         let effect = match step {
             _ if decided => None,
             MergeStep::Prepare { into, epoch } => {

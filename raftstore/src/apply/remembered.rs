@@ -35,7 +35,6 @@ use std::collections::{HashSet, VecDeque};
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{Cf, KvBatch, KvEngine, KvSnapshot};
 use esker_model::{Region, RegionId};
-use esker_mutants::broken;
 use esker_raft::LogIndex;
 use esker_rpc::convert;
 use esker_rpc::proto::esker::command::{RegionSnapshot as SnapshotData, RememberedEntry};
@@ -178,11 +177,9 @@ impl Remembered {
     /// had learnt how far the lost log was. The horizon says nothing about the log that goes on.
     pub(super) fn judge(&self, index: LogIndex, tagged: &TaggedCommand) -> Verdict {
         let is_known = self.known.contains(&(tagged.client, tagged.sequence));
-        if is_known && !broken!(DuplicateChangesNothing) {
+        if is_known {
             Verdict::Duplicate
-        } else if tagged.horizon < self.forgotten.0
-            || tagged.horizon >= index.0 && !broken!(HorizonIsOfThisLog)
-        {
+        } else if tagged.horizon < self.forgotten.0 || tagged.horizon >= index.0 {
             Verdict::Forgotten
         } else {
             Verdict::New

@@ -1,7 +1,7 @@
 //! What the writes of clients do when their entry is applied, and what their callers are answered.
 
 use esker_model::Epoch;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_rpc::display_key;
 
 use super::remembered::Verdict;
@@ -23,7 +23,7 @@ impl Applier {
         waiters: Option<Waiters>,
         notice: &mut AppliedNotice,
     ) -> Result<(), StoreError> {
-        if !epoch.is_same_range(progress.region.epoch) && !broken!(EpochIsCheckedAtApply) {
+        if !epoch.is_same_range(progress.region.epoch) {
             // The region was split between proposal and commit: on every replica alike.
             let error = RequestError::epoch_not_match(&progress.region);
             self.answer_writes(waiters, &mut |_| Err(error.clone()));
@@ -119,7 +119,7 @@ impl Applier {
                 }
                 Mutation::DeleteRange { cf, range } => {
                     let (start, end) = bounds(range);
-                    let end = end.filter(|_| !broken!(RangeEndsAtItsEnd));
+                    bug!(DeleteRangePastEnd, end = None);
                     self.batch.delete_range(*cf, start, end);
                 }
                 Mutation::Collected { safe_point, .. } => {
@@ -147,10 +147,6 @@ impl Applier {
         swap: &CompareAndSwap,
         notice: &mut AppliedNotice,
     ) -> Result<SwapResult, StoreError> {
-        if broken!(SwapCountsWithItsEffect) {
-            progress.applied.index = progress.applied.index.next();
-            progress.dirty = true;
-        }
         self.write_batch_with(progress)?;
         let CompareAndSwap { cf, key, expected, then, now_s } = swap;
         let previous = match self.kv.get(*cf, key)? {
@@ -162,8 +158,7 @@ impl Applier {
             }
             None => None,
         };
-        let previous =
-            previous.filter(|value| value.is_live(*now_s) || broken!(SwapSeesNoExpiredValue));
+        let previous = previous.filter(|value| value.is_live(*now_s));
         let swapped = previous.as_ref().map(|found| &found.value) == expected.as_ref();
         match then {
             Swap::Delete if swapped => self.batch.delete(*cf, key),

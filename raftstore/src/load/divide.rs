@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use esker_model::KeyRange;
-use esker_mutants::broken;
+use esker_mutants::bug;
 
 /// With fewer requests chance would decide.
 const ENOUGH: usize = 128;
@@ -24,7 +24,8 @@ pub fn divide(requests: &[KeyRange]) -> Option<Bytes> {
     // side and the later ones on the other. All that are to come would be in one part.
     let (earlier, later) = requests.split_at(requests.len() / 2);
     let is_fair = |some: &[KeyRange]| larger_part(some, best) * 3 <= some.len() * 2;
-    let divides = is_fair(earlier) && is_fair(later) || broken!(HotKeyIsLeftAlone);
+    let divides = is_fair(earlier) && is_fair(later);
+    bug!(SplitOnHotKey, divides = true);
     divides.then(|| best.clone())
 }
 

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use esker_model::limits::{MAX_SPLIT_KEYS, MAX_STORED_KEY_BYTES};
 use esker_model::{Epoch, NewRegion, PeerChange, Region};
-use esker_mutants::broken;
 use esker_raft::{ConfChange, LeaveJoint, PeerId, Time, TransferError};
 
 use super::{Life, Peer};
@@ -75,9 +74,7 @@ impl Peer {
             Ok(split) => {
                 let command = self.command(Body::Split(split));
                 // Before the message leaves: see `Writes::splitting`.
-                if !broken!(LeaseEndsWithSplit) {
-                    self.delegate.withdraw_lease();
-                }
+                self.delegate.withdraw_lease();
                 if let Some(index) = self.propose(now, command, Waiters::Admin(reply)) {
                     self.writes.split_proposed(index);
                     // The new regions' first elections wait for it on every store.
@@ -151,7 +148,7 @@ impl Peer {
         // The region would take no writes until the transfer has failed.
         let mut progress = self.group.progress();
         let silent = progress.find(|(peer, known)| Some(*peer) == to && !known.recently_active);
-        if silent.is_some() && !broken!(SilentPeerIsNoSuccessor) {
+        if silent.is_some() {
             return refused("the replica there does not answer".into());
         }
         drop(progress);

@@ -2,7 +2,7 @@
 //! [`crate::check`].
 
 use esker_model::{Peer as PeerMeta, PeerChange};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{PeerId, Time};
 use tokio::sync::oneshot;
 
@@ -143,7 +143,8 @@ impl Peer {
         if !waits || is_damaged {
             self.conclude(&mut check);
         }
-        if is_damaged && !broken!(DamagedReplicaServesNobody) {
+        bug!(ServeCorruptReplica, is_damaged = false);
+        if is_damaged {
             // Again and again, while it leads: the others may not be able to take over at once.
             self.retire(now);
         }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use esker_model::Peer as PeerMeta;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::quorum::{self, Tally};
 use esker_raft::{LogIndex, PeerId, Progress, Time};
 
@@ -39,11 +39,13 @@ impl Peer {
         mutations: &[Mutation],
     ) -> Result<(), RequestError> {
         let full = self.on_full_disks(now, space);
-        let adds_data = |mutation: &Mutation| mutation.adds_data() || broken!(FullDiskTakesDeletes);
-        if full.is_empty() || !mutations.iter().any(adds_data) {
+        let adds_data = !full.is_empty() && mutations.iter().any(Mutation::adds_data);
+        bug!(RefuseDeletesOnFullDisk, adds_data = !full.is_empty() && !mutations.is_empty());
+        bug!(AcceptDataOnFullDisk, adds_data = false);
+        if !adds_data {
             return Ok(());
         }
-        if self.takes_data(&full) || broken!(FullDiskTakesNoData) {
+        if self.takes_data(&full) {
             return Ok(());
         }
         let stores = full.iter().map(|peer| peer.store).collect();
@@ -79,8 +81,9 @@ impl Peer {
                 spared.pop();
             }
         }
-        if !broken!(FullDiskIsSpared) {
-            self.group.spare(&spared);
+        self.group.spare(&spared);
+        if bug!(ReplicateToFullDisk) {
+            self.group.spare(&[]);
         }
         self.spared = spared.into();
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use esker_engine::LogBatch;
 use esker_model::RegionId;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{
     Entries, Group, HardState, LogIndex, PeerId, Progress, ReadyNumber, SnapshotMeta, Term, Time,
 };
@@ -83,7 +83,7 @@ impl StoredLog {
 
     /// Whether this region may give more to the log writer, besides so many bytes that it will.
     pub fn has_room_beside(&self, more: usize, config: &StoreConfig) -> bool {
-        self.under_way_bytes + more < config.region_log_backlog || broken!(BacklogIsBounded)
+        self.under_way_bytes + more < config.region_log_backlog
     }
 
     /// What was written for this Ready, and for all before it, is durable.
@@ -117,18 +117,15 @@ impl StoredLog {
                 batch.append_with(group, entry.index.0, |value| encode_entry(entry, commit, value));
             }
             // The entries that are on the disk say where the log ends.
-            if first.index <= self.state.last
-                && last.index < self.state.last
-                && !broken!(ReplacedTailIsCut)
-            {
+            if first.index <= self.state.last && last.index < self.state.last {
                 batch.cut(group, last.index.0 + 1, self.state.last.0 + 1);
             }
             self.state.last = last.index;
         }
         let HardState { term, vote, .. } = self.state.hard_state;
         let is_new = self.written != Some((term, vote));
-        let is_forgotten = entries.is_empty() && broken!(VoteIsStoredAlone);
-        if must_sync && is_new && !is_forgotten {
+        bug!(DropVoteWithoutEntries, is_new = is_new && !entries.is_empty());
+        if must_sync && is_new {
             self.put_state(batch);
         }
     }
@@ -164,7 +161,7 @@ impl StoredLog {
         if self.next_durable.is_none() {
             self.next_durable = Some((points.next(), applied));
         }
-        if broken!(LogIsCutBehindDurableData) {
+        if bug!(TruncateLogBeforeFlush) {
             self.durable = Some(applied);
         }
     }
@@ -255,7 +252,7 @@ impl StoredLog {
 
     /// See [`LogPart::pause`].
     pub fn pause(&self, percent: u64) -> Option<Duration> {
-        self.part.pause(percent).filter(|_| !broken!(LogsAreBounded))
+        self.part.pause(percent)
     }
 
     /// Whether the log holds up the others with committed entries that are yet to be applied here. No more
@@ -269,7 +266,7 @@ impl StoredLog {
     /// The leader shortens the logs by the room that its own store has. Where this one has less, the
     /// peer forgets what it has applied by itself.
     pub fn keep_to_room(&mut self, applied: Applied) {
-        if self.part.is_too_large() && !broken!(LogsAreBounded) {
+        if self.part.is_too_large() {
             self.may_truncate(applied.index, applied.term);
         }
     }
@@ -297,15 +294,13 @@ pub fn dispensable(
         }
         if let Some(spared) = recipients.spares(peer) {
             // The log goes on where its snapshot ends.
-            if !broken!(LogWaitsForRecipients) {
-                behind = behind.min(spared.max(progress.match_index));
-            }
+            behind = behind.min(spared.max(progress.match_index));
         } else if is_useful(group, stored, &progress, config) {
             behind = behind.min(progress.match_index);
         }
     }
     let count = behind.next().0.checked_sub(first.0)?;
-    let is_large = stored.bytes_of(count) >= space.share() && !broken!(LogsAreBounded);
+    let is_large = stored.bytes_of(count) >= space.share();
     let old = stored.old.min(behind).next().0.saturating_sub(first.0);
     if count <= config.log_gc_threshold && !is_large && old < OLD_ENTRIES {
         return None;
@@ -325,9 +320,7 @@ fn is_useful(
     let has = progress.match_index.max(group.first_index().prev());
     let lag = group.last_index().0.saturating_sub(has.0);
     lag <= config.log_gc_max_lag
-        && (!stored.part.space().is_full()
-            || is_close(group, stored, progress)
-            || broken!(LogsAreBounded))
+        && (!stored.part.space().is_full() || is_close(group, stored, progress))
 }
 
 /// Whether a follower comes along, and lacks little.

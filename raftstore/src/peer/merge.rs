@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use esker_model::{Peer as PeerMeta, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::{LogIndex, PeerId, ProgressState, Time};
 use tokio::sync::oneshot;
 
@@ -97,7 +96,7 @@ impl Peer {
             "they are no neighbours"
         } else if !is_same(|_| true) {
             "their replicas are on different stores"
-        } else if !is_same(|peer| peer.witness) && !broken!(MergedKindsMatch) {
+        } else if !is_same(|peer| peer.witness) {
             "one has a witness on a store where the other has a replica with data"
         } else if self.group.configuration().is_joint() || target.in_joint() {
             "the members of one of them are being changed; try again"
@@ -144,9 +143,7 @@ impl Peer {
 
     /// From now on the region takes no requests.
     pub fn on_merge_prepared(&mut self, now: Time, descriptor: Region, merge: Merge) {
-        if !broken!(MergingRegionServesNobody) {
-            self.delegate.withdraw_lease();
-        }
+        self.delegate.withdraw_lease();
         self.merging = Some(Box::new(Merging::new(merge, now)));
         // Placement refuses a later version with the same range, unless it hears the reason.
         self.reports.absorbed(now, self.id);
@@ -230,9 +227,7 @@ impl Peer {
             }
             return;
         }
-        let is_ready = |peer: PeerId| {
-            peer == self.me.id || merging.ready.contains(&peer) || broken!(MergeWaitsForAll)
-        };
+        let is_ready = |peer: PeerId| peer == self.me.id || merging.ready.contains(&peer);
         let step = if self.descriptor.peers.iter().all(|peer| is_ready(peer.id)) {
             MergeStep::Absorb((*self.descriptor).clone())
         } else if now - merging.since >= MERGE_PATIENCE {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use esker_model::{Peer as PeerMeta, Region, StoreId};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{
     LogIndex, MAX_INDEX_LEAP, Message, MessageBody, PeerId, Progress, ProgressState,
     SnapshotOutcome, StepError, Time,
@@ -112,7 +112,7 @@ impl Peer {
         if !self.recipients.sent(now, to, delivered) {
             return;
         }
-        let delivered = delivered && !broken!(DeliveredSnapshotIsAwaited);
+
         let outcome = if delivered { SnapshotOutcome::Delivered } else { SnapshotOutcome::Failed };
         self.group.snapshot_sent(to, outcome);
     }
@@ -190,7 +190,7 @@ impl Peer {
     /// Tells the members that leave with this change, if this peer leads and they do not have it. They may
     /// rest, or be spared because their disks are full, and would not hear of it for long.
     pub fn say_farewell(&self, next: &Region, applied: LogIndex, out: &mut Outputs) {
-        if broken!(RemovedPeerIsTold) {
+        if bug!(NeverNotifyRemovedPeer) {
             return;
         }
         for (peer, progress) in self.group.progress() {

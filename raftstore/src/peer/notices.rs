@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use esker_model::Region;
-use esker_mutants::broken;
 use esker_raft::{ConfChange, Entry, LogIndex, ReadyNumber, SnapshotMeta, Time};
 
 use super::{Fetch, Outputs, Peer};
@@ -45,7 +44,6 @@ impl Peer {
         for effect in &notice.effects {
             match effect {
                 Effect::MayTruncate { index, term } => self.log.may_truncate(*index, *term),
-                Effect::SplitRefused { .. } if broken!(RefusedSplitIsOver) => {}
                 Effect::Split { index, .. } | Effect::SplitRefused { index } => {
                     self.writes.split_is_over(*index);
                 }

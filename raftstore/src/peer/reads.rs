@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use esker_engine::{KvEngine, KvSnapshot};
 use esker_model::Region;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{LogIndex, Term};
 
 use crate::config::MAX_WAITING_READS;
@@ -142,15 +142,13 @@ impl Reads {
     pub fn take_views(&mut self, kv: &KvEngine, applied: LogIndex) {
         let Some(places) = &mut self.places else { return };
         let mut view = None;
-        let is_far_enough = |index: LogIndex| index <= applied || broken!(ConfirmedReadWaits);
-        while places.confirmed.front().is_some_and(|(index, _)| is_far_enough(*index)) {
+        let readable = applied;
+        bug!(ReadBeforeApply, readable = LogIndex(u64::MAX));
+        while places.confirmed.front().is_some_and(|(index, _)| *index <= readable) {
             let Some((_, reads)) = places.confirmed.pop_front() else { break };
             let view = view.get_or_insert_with(|| kv.snapshot());
             // The engine knows how far the view is, but a worker does not read the disk.
-            let at_most = match broken!(ViewTellsHowFarItIs) {
-                true => applied,
-                false => self.given.max(applied),
-            };
+            let at_most = self.given.max(applied);
             places.ahead.push_back((at_most, view.clone(), reads));
         }
     }
@@ -162,9 +160,7 @@ impl Reads {
     /// from what it has applied, would see time run backwards.
     pub fn answer(&mut self, leads: bool, descriptor: &Arc<Region>, delegate: &Arc<ReadDelegate>) {
         let Some(places) = &mut self.places else { return };
-        let may_show = |index: LogIndex, leader: LogIndex| {
-            leads || index <= leader || broken!(FollowerReadsNoFurtherThanLeader)
-        };
+        let may_show = |index: LogIndex, leader: LogIndex| leads || index <= leader;
         while let Some((index, ..)) = places.ahead.front()
             && may_show(*index, self.leader_applied.1)
         {

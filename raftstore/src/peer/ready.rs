@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_engine::KvEngine;
 use esker_model::StoreId;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{PeerId, Ready, RoleChange, SnapshotMeta, Time};
 
 use super::{Life, Outputs, Peer, SLOW_PRIORITY};
@@ -45,7 +45,7 @@ impl Peer {
             return Ok(());
         }
         let backlog = shared.apply_backlog(worker, self.id);
-        if broken!(FullQueueStopsNoPeer) && !backlog.has_room_beside(0) {
+        if bug!(StallOnApplyBacklog) && !backlog.has_room_beside(0) {
             return Ok(());
         }
         self.spare_full_disks(now, &shared.space);
@@ -192,7 +192,7 @@ impl Peer {
     pub(super) fn keep_to_memory(&mut self) {
         let mut spare = self.group.spare_bytes();
         let allowance = usize::try_from(self.cached.allowance()).unwrap_or(usize::MAX);
-        if spare > allowance && !broken!(LogCacheIsBounded) {
+        if spare > allowance {
             self.group.trim_cache(allowance);
             spare = self.group.spare_bytes();
         }
@@ -231,7 +231,6 @@ impl Peer {
     /// From now on this peer campaigns after the others, or no more than they.
     pub fn yield_elections(&mut self, yields: bool) {
         if self.life == Life::Serving {
-            let yields = yields && !broken!(SlowStoreIsNotChosen);
             self.group.set_priority(if yields { SLOW_PRIORITY } else { 0 });
         }
     }
@@ -245,7 +244,7 @@ impl Peer {
         if self.life != Life::Serving || !self.is_leader() {
             return false;
         }
-        let successor = self.successor(led).filter(|_| !broken!(SuccessorsAreSpread));
+        let successor = self.successor(led);
         // Where there is nobody to hand over to, a slow leader is better than none.
         let Ok(successor) = self.group.transfer_leader(now, successor) else { return false };
         let store = self.meta_of(successor).map(|peer| peer.store);

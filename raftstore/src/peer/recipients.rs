@@ -9,7 +9,6 @@
 
 use std::time::Duration;
 
-use esker_mutants::broken;
 use esker_raft::{LogIndex, PeerId, Time};
 
 use crate::sending::{SnapshotProgress, Transfer};
@@ -48,10 +47,7 @@ impl Recipient {
     /// The present attempt came to nothing.
     fn fail(&mut self, now: Time) {
         let (first, most) = AGAIN_AFTER;
-        let pause = match broken!(FailedSnapshotPauses) {
-            true => Duration::ZERO,
-            false => first.saturating_mul(1 << self.failures.min(16)).min(most),
-        };
+        let pause = first.saturating_mul(1 << self.failures.min(16)).min(most);
         self.failures += 1;
         self.give_up(now + pause);
     }

@@ -2,7 +2,7 @@
 //! at the end of the turn.
 
 use esker_model::Epoch;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{LogIndex, PeerId, ProposeError, Term, Time};
 
 use super::{Life, Peer, writes};
@@ -50,7 +50,7 @@ impl Peer {
         if term.is_some_and(|term| term != self.group.term()) {
             return Err(RequestError::StaleCommand(self.id));
         }
-        if broken!(StaleRequestIsRefused) {
+        if bug!(AcceptStaleEpoch) {
             return Ok(());
         }
         self.check_range(epoch)?;
@@ -60,7 +60,6 @@ impl Peer {
         }
         if self.slowed_until.is_some()
             && self.writes.waiting_bytes() + request.bytes > MAX_SLOWED_BYTES
-            && !broken!(SlowedRegionLeavesOthersTheirRoom)
         {
             let reason = format!("region {} is slowed, because its log is too large", self.id);
             return Err(RequestError::ServerIsBusy { reason });
@@ -121,12 +120,10 @@ impl Peer {
     /// A region that waits to be merged takes no requests. Soon it does again, or another one has its
     /// range: its clients look for a leader meanwhile.
     fn check_merge(&self) -> Result<(), RequestError> {
-        match &self.merging {
-            Some(_) if !broken!(MergingRegionServesNobody) => {
-                Err(RequestError::NotLeader { region: self.id, leader: None })
-            }
-            _ => Ok(()),
+        if self.merging.is_some() {
+            return Err(RequestError::NotLeader { region: self.id, leader: None });
         }
+        Ok(())
     }
 
     fn check_peer(&self, asked: Option<PeerId>) -> Result<(), RequestError> {
@@ -170,10 +167,10 @@ impl Peer {
             if wanted.is_some_and(|wanted| wanted != term) {
                 return Some(RequestError::StaleCommand(descriptor.id));
             }
-            if broken!(StaleRequestIsRefused) {
+            if bug!(AcceptStaleEpoch) {
                 return None;
             }
-            let fits = epoch.is_same_range(descriptor.epoch) || broken!(HeldWriteIsCheckedAgain);
+            let fits = epoch.is_same_range(descriptor.epoch);
             (!fits).then(|| RequestError::epoch_not_match(descriptor))
         });
         let has_room = |peer: &Peer, handed: usize| {

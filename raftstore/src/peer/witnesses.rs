@@ -18,7 +18,6 @@
 use std::collections::BTreeSet;
 
 use esker_model::{Peer as PeerMeta, PeerChange, Region, RegionId, Role, StoreId};
-use esker_mutants::broken;
 use esker_raft::quorum::{self, Tally};
 use esker_raft::{Configuration, LogIndex, PeerId, PeerSet};
 
@@ -71,7 +70,7 @@ impl Peer {
     /// How far the logs of the region may be cut: no witness may need to help a replica with what is gone.
     pub(super) fn may_be_cut(&self) -> LogIndex {
         let members = self.group.configuration();
-        if members.witnesses.is_empty() || broken!(WitnessesKeepTheLog) {
+        if members.witnesses.is_empty() {
             return LogIndex::MAX;
         }
         let held_by = |voters: &PeerSet| {
@@ -109,7 +108,7 @@ impl Peer {
         let (Missed::Entries(end) | Missed::Splits(end) | Missed::Either(end)) = self.missed else {
             return Missed::Nothing;
         };
-        match self.may_be_cut() >= end || broken!(SnapshotSkipsNoSplit) {
+        match self.may_be_cut() >= end {
             true => Missed::Nothing,
             false => self.missed,
         }
@@ -155,7 +154,7 @@ impl Peer {
     /// Has the log count as one that only the disk bounds, if this replica may not cut it alone. Otherwise the
     /// other regions of the store would pay for it.
     pub(super) fn count_log(&mut self) {
-        let is_kept = !self.may_cut_alone() && !broken!(WitnessesLeaveOthersTheirRoom);
+        let is_kept = !self.may_cut_alone();
         self.log.keep(is_kept);
     }
 
@@ -177,7 +176,7 @@ impl Peer {
         let next = changed(&self.descriptor, changes);
         let voters_change =
             next.is_ok_and(|next| configuration(&next).voters != self.group.configuration().voters);
-        if !voters_change || broken!(PartsKeepTheirOldestData) {
+        if !voters_change {
             return Ok(());
         }
         let counts_on_them = |part: &&RegionId| {
@@ -217,7 +216,7 @@ impl Peer {
         let is_concerned =
             *voters != before.voters && voters.iter().any(|peer| witnesses.contains(peer));
         // One that does not lead any more is told so by its group.
-        if !is_concerned || !self.is_leader() || broken!(WitnessesHaveDataBesideThem) {
+        if !is_concerned || !self.is_leader() {
             return Ok(());
         }
         let held = held_by_every_majority(voters, witnesses, |peer| self.matched(peer));
@@ -253,7 +252,6 @@ impl Peer {
         let before = self.group.first_index().prev();
         if before < taken.meta.index
             && let Some(term) = self.group.term_at(before)
-            && !broken!(WitnessGetsTheWholeLog)
         {
             (taken.meta.index, taken.meta.term) = (before, term);
         }

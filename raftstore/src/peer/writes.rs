@@ -6,7 +6,7 @@ use std::iter::Peekable;
 use std::sync::LazyLock;
 
 use esker_model::RegionId;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term};
 use metrics::Histogram;
 
@@ -146,11 +146,7 @@ impl Writes {
     /// term are dead, because terms do not go back in a log. Every proposal is looked at: one of a
     /// later term may wait behind one with a higher index, which another leader has cut off.
     pub fn replaced_up_to(&mut self, index: LogIndex, term: Term) {
-        let outcome = if broken!(SkippedProposalIsUnknown) {
-            RequestError::StaleCommand(self.region)
-        } else {
-            RequestError::Undetermined(self.region)
-        };
+        let outcome = RequestError::Undetermined(self.region);
         for proposal in std::mem::take(&mut self.proposals) {
             if proposal.index <= index {
                 proposal.fail(&outcome);
@@ -165,9 +161,8 @@ impl Writes {
     /// Answers everybody who waits. Proposals may still be committed by others.
     pub fn fail_all(&mut self, error: &RequestError) {
         let unknown = RequestError::Undetermined(self.region);
-        let outcome = if broken!(RemovedPeersProposalIsUnknown) { error } else { &unknown };
         for proposal in self.proposals.drain(..) {
-            proposal.fail(outcome);
+            proposal.fail(&unknown);
         }
         self.waiting_bytes = 0;
         for write in self.waiting.drain(..) {
@@ -249,13 +244,15 @@ impl Iterator for Batches {
 
 /// Whether the request decides on what it finds: it is alone in its entry.
 fn is_swap(request: &WriteRequest) -> bool {
-    request.mutations.iter().any(Mutation::is_swap) && !broken!(SwapIsAlone)
+    if bug!(BatchCompareAndSwap) {
+        return false;
+    }
+    request.mutations.iter().any(Mutation::is_swap)
 }
 
 /// Whether a committed entry is the one that was proposed.
 fn is_proposed_as(proposal: &Proposal, entry: &Entry) -> bool {
-    proposal.index == entry.index
-        && (proposal.term == entry.term || broken!(ProposalIsAnsweredByItsEntry))
+    proposal.index == entry.index && proposal.term == entry.term
 }
 
 /// A place among the mutations of one entry, of which there are as many as its size allows.

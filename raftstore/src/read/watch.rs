@@ -15,7 +15,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use esker_model::{LogIndex, Region, RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::{Promise, Rest, Time};
 use parking_lot::Mutex;
 
@@ -109,7 +108,7 @@ impl LeaderWatch {
         };
         let mut woken = Vec::new();
         for (promise, (rest, regions)) in &self.promises {
-            if !rest.counts(*promise, now) && !broken!(ClosingEndsWithPromise) {
+            if !rest.counts(*promise, now) {
                 woken.extend(regions);
             }
         }
@@ -148,9 +147,7 @@ impl LeaderWatch {
         for region in changed {
             let replica = delegates.get(region).inspect(|replica| replica.teller.is_heard());
             self.set_leader(region, replica.and_then(|replica| replica.leader()));
-            if !(broken!(ClosingHearsOfWaking) && self.resting.contains_key(&region)) {
-                self.wake(region);
-            }
+            self.wake(region);
         }
     }
 

@@ -9,7 +9,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_mutants::broken;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -107,10 +106,7 @@ impl Kept {
             return;
         }
         let taken = passing.and_then(|passing| {
-            let taken = match broken!(HeldBytesAreBounded) {
-                true => Taken::nothing(),
-                false => self.room.of(passing).bytes.take(self.bytes)?,
-            };
+            let taken = self.room.of(passing).bytes.take(self.bytes)?;
             Some((passing, taken))
         });
         match taken {

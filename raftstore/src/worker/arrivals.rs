@@ -4,7 +4,7 @@
 
 use esker_model::limits::MAX_EPOCH_LEAP;
 use esker_model::{Epoch, Region, RegionId, may_follow};
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raft::{CommitPoint, LogIndex, Message, MessageBody, PeerId, Time};
 
 use super::Worker;
@@ -210,9 +210,7 @@ impl Worker {
             }
             return Ok(true);
         }
-        if let Some(last) = self.departed.tombstone(region)
-            && !broken!(TombstoneIsHeeded)
-        {
+        if let Some(last) = self.departed.tombstone(region) {
             // One change may have removed that peer and added another one here: the
             // newcomer's epoch is then the tombstone's own.
             let is_newcomer = to.id > last.peer && epoch.conf_ver >= last.epoch.conf_ver;
@@ -257,12 +255,12 @@ impl Worker {
             complain(self.shared.store, address, &Fault::TooManyEmpty);
             return Ok(false);
         }
-        if !self.shared.ranges.admit(region, to.id, range) && !broken!(SnapshotNeedsFreeRange) {
+        let is_admitted = self.shared.ranges.admit(region, to.id, range);
+        bug!(AcceptOverlappingRange, is_admitted = true);
+        if !is_admitted {
             // A split that is not applied here yet, or was applied just now, will create the
             // region; or a region that should have gone is still here.
-            if !broken!(EarlyMessagesAreKept) {
-                self.shared.ranges.keep_early(address, consensus);
-            }
+            self.shared.ranges.keep_early(address, consensus);
             if let Some(region) = self.shared.ranges.in_the_way(range, region) {
                 let owner = self.shared.places.of(region);
                 let _ = self.shared.notices[owner].send(Notice::InTheWay { region });
@@ -321,7 +319,7 @@ impl Worker {
 
     /// Tells a peer that it is no member of the region, which is at this epoch.
     fn tell_gone(&self, address: &Address, epoch: Epoch) {
-        if broken!(RemovedPeerIsTold) {
+        if bug!(NeverNotifyRemovedPeer) {
             return;
         }
         let address = address.reversed(epoch);
@@ -359,7 +357,7 @@ impl Worker {
             // It may be leaving, and come to that entry before it has left.
             None => self.shared.ranges.has(merge.into),
         };
-        epoch == peer.descriptor().epoch && (!needs_it || broken!(MergedDataIsKept))
+        epoch == peer.descriptor().epoch && !needs_it
     }
 
     fn on_snapshot(
@@ -377,10 +375,7 @@ impl Worker {
             Some(known) if known.is_initialized() && !may_follow(known, &descriptor) => {
                 Err(Fault::Contradiction("the region here and in the snapshot"))
             }
-            Some(known)
-                if changes_kind(known, &descriptor, address.to.id)
-                    && !broken!(BareSnapshotFillsNoReplica) =>
-            {
+            Some(known) if changes_kind(known, &descriptor, address.to.id) => {
                 Err(Fault::Contradiction("the replica's kind here and in the snapshot"))
             }
             _ => self.may_speak(&address),
@@ -412,9 +407,8 @@ impl Worker {
         let before = self.peers.get(&region).map(|peer| peer.descriptor().clone());
         let kept = before.as_ref().filter(|before| before.is_initialized()).map(|it| &it.range);
         let claimed = self.shared.ranges.claim_for_snapshot(region, kept, &descriptor.range);
-        if let Err(other) = claimed
-            && !broken!(SnapshotNeedsFreeRange)
-        {
+        bug!(AcceptOverlappingRange, claimed = Ok(()));
+        if let Err(other) = claimed {
             if let Some(times) = self.crowded.failed(now) {
                 tracing::info!(
                     %region, %other, store = %self.shared.store, times,

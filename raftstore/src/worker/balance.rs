@@ -10,7 +10,6 @@
 use std::time::Duration;
 
 use esker_model::RegionId;
-use esker_mutants::broken;
 use esker_raft::Time;
 
 use super::Worker;
@@ -109,7 +108,7 @@ impl Worker {
 
     /// Returns whether the region could go.
     fn hand_to(&mut self, worker: usize, region: RegionId) -> bool {
-        let may_go = |peer: &Peer| peer.may_leave() && (peer.is_at_rest() || broken!(MovesAtRest));
+        let may_go = |peer: &Peer| peer.may_leave() && peer.is_at_rest();
         if !self.peers.get(&region).is_some_and(may_go) {
             return false;
         }

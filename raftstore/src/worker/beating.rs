@@ -4,7 +4,6 @@
 //! since it began: the first begins it, and the last sends it.
 
 use esker_model::{RegionId, StoreId};
-use esker_mutants::broken;
 use esker_raft::Time;
 
 use super::Worker;
@@ -44,7 +43,7 @@ impl Worker {
 
     pub(super) fn pass_beat(&self, began: Time) {
         match self.shared.notices.get(self.number + 1) {
-            Some(next) if !broken!(BeatsPassAllWorkers) => drop(next.send(Notice::Beat(began))),
+            Some(next) => drop(next.send(Notice::Beat(began))),
             _ => self.shared.beats.finish(began),
         }
     }
@@ -63,7 +62,7 @@ impl Worker {
                     followers.push(*region);
                     share += 1.0 / peer.rivals_without(store) as f64;
                 }
-            } else if !peer.sleeps(now, &beats) || broken!(FollowedRegionsSleepOn) {
+            } else if !peer.sleeps(now, &beats) {
                 peer.tick(now);
                 // It may have tried to take somebody along, and rest again.
                 self.touched.insert(*region);
@@ -93,10 +92,7 @@ impl Worker {
         give: fn(&mut Peer, Time),
     ) {
         let count = self.peers.values().filter(|peer| is_concerned(peer)).count();
-        let at_once = match broken!(ReportsAreSpread) {
-            true => count.max(1),
-            false => count.div_ceil(REPORT_STEPS as usize).max(REPORTS_AT_ONCE),
-        };
+        let at_once = count.div_ceil(REPORT_STEPS as usize).max(REPORTS_AT_ONCE);
         let (mut due, mut left) = (from, at_once);
         let mut deadlines: Vec<(RegionId, Option<Time>)> = Vec::with_capacity(count);
         for (region, peer) in self.peers.iter_mut().filter(|(_, peer)| is_concerned(peer)) {

@@ -10,7 +10,6 @@ use std::collections::HashMap;
 
 use esker_engine::KvEngine;
 use esker_model::{Epoch, Region, RegionId};
-use esker_mutants::broken;
 use esker_raft::PeerId;
 
 use super::{Shared, Worker};
@@ -133,9 +132,7 @@ pub(crate) fn recall(shared: &Shared, workers: &mut [Worker]) -> Result<(), Stor
         worker.departed.forgotten = forgotten;
     }
     for (region, state) in region_states(kv)? {
-        if let Some(tombstone) = Tombstone::of(&state)
-            && !broken!(TombstonesOutliveRestart)
-        {
+        if let Some(tombstone) = Tombstone::of(&state) {
             workers[places.of(region)].departed.bury(region, tombstone);
         }
     }

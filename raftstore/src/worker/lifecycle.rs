@@ -2,7 +2,6 @@
 //! destroyed, and forgotten when their data is gone.
 
 use esker_model::{Peer as PeerMeta, Region, RegionId};
-use esker_mutants::broken;
 use esker_raft::{LogIndex, SnapshotMeta, Term, Time};
 
 use super::Worker;
@@ -112,7 +111,7 @@ impl Worker {
         let stored = self.departed.take_promise(region);
         let fresh = stored.is_none();
         let mut state = RaftState::empty(me.id);
-        if let Some(stored) = stored.filter(|_| !broken!(EmptyPeerKeepsItsVote)) {
+        if let Some(stored) = stored {
             // What it voted before a restart binds it; it has no entries yet.
             state.hard_state.term = stored.hard_state.term;
             state.hard_state.vote = stored.hard_state.vote;
@@ -160,12 +159,8 @@ impl Worker {
             tombstone.is_written(&self.shared.kv, region),
             "the tombstone of region {region} is another than {tombstone:?}"
         );
-        if !broken!(TombstoneIsRemembered) {
-            self.departed.bury(region, tombstone);
-        }
-        if broken!(RetiredLogIsRemoved) {
-            self.departed.keep_promise(region, *peer.raft_state());
-        } else if peer.is_absorbed() {
+        self.departed.bury(region, tombstone);
+        if peer.is_absorbed() {
             self.keep_absorbed_log(region);
         } else {
             self.out.log.batch.remove(region.0);

@@ -2,7 +2,6 @@
 //! any more.
 
 use esker_model::RegionId;
-use esker_mutants::broken;
 
 use super::Worker;
 use crate::message::{ApplyTask, Notice};
@@ -31,10 +30,7 @@ impl Worker {
     /// The region's log leads to data that a neighbour has now, and that a crash may still take back. So it
     /// stays until that data is durable.
     pub(super) fn keep_absorbed_log(&mut self, region: RegionId) {
-        let point = match broken!(AbsorbedLogWaitsForFlush) {
-            true => 0,
-            false => self.shared.points.next(),
-        };
+        let point = self.shared.points.next();
         self.absorbed_logs.push_back((point, region));
     }
 

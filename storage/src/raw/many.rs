@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_mutants::broken;
+use esker_mutants::bug;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RegionSnapshot, RequestError};
 use esker_rpc::proto::kvrpcpb::*;
@@ -46,7 +46,9 @@ impl Read for Gets {
             let added = view.get_with(*cf, stored, |value| {
                 bytes = value.len();
                 let value = StoredValue::read(value).map_err(|error| malformed(error, stored))?;
-                if value.is_live(*now_s) || broken!(ExpiredValueIsGone) {
+                let is_live = value.is_live(*now_s);
+                bug!(ReadExpiredValue, is_live = true);
+                if is_live {
                     turn.add_pair(key.len(), value.value.len())?;
                     found.push(key, value.value);
                 }

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_raftstore::Mutation;
 
 use super::Transactions;
@@ -66,9 +65,8 @@ impl Changes {
             }
         };
         // Or the transaction that started at this timestamp could still commit (tikv#8349).
-        let has_overlapped_rollback = recent.may_have(reader, key, commit_ts)
-            && reader.is_rolled_back(key, commit_ts)?
-            && !broken!(CommitKeepsRollback);
+        let has_overlapped_rollback =
+            recent.may_have(reader, key, commit_ts) && reader.is_rolled_back(key, commit_ts)?;
         let write = Write { kind, start_ts: lock.start_ts, has_overlapped_rollback };
         self.put_write(key, commit_ts, write, lock.short_value.as_deref());
         Ok(())
@@ -88,7 +86,7 @@ impl Changes {
             self.remove(Cf::Value, key, lock.start_ts);
         }
         // These locks decide whether their transaction commits, so none may come back (tikv#5575).
-        let is_primary = lock.primary == key.plain && !broken!(PrimaryRollbackIsProtected);
+        let is_primary = lock.primary == key.plain;
         self.note_rollback(
             (reader, shared),
             key,
@@ -116,7 +114,7 @@ impl Changes {
             }
             Some((commit, _)) if commit.has_overlapped_rollback => {}
             // Collection takes the key's latch, too, so this brings back nothing that it has removed.
-            Some((commit, value)) if !broken!(RollbackKeepsCommit) => {
+            Some((commit, value)) => {
                 let both = Write { has_overlapped_rollback: true, ..commit };
                 self.put_write(key, start_ts, both, value.as_deref());
             }
@@ -142,7 +140,7 @@ impl Changes {
     fn collapse(&mut self, key: &Key, older: Option<Version>) -> u8 {
         if let Some(older) = older
             && let WriteKind::Rollback { is_protected, collapsed, .. } = older.write.kind
-            && (!is_protected || broken!(ProtectedRollbackStays))
+            && !is_protected
             && collapsed < MAX_COLLAPSED_ROLLBACKS
         {
             self.remove(Cf::Write, key, older.ts);

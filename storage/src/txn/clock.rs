@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use esker_model::{RegionId, Timestamp};
-use esker_mutants::broken;
 use esker_raftstore::RequestError;
 use esker_raftstore::config::HOLD_PATIENCE;
 use parking_lot::Mutex;
@@ -131,10 +130,7 @@ impl Storage {
         if ts == Timestamp::ZERO {
             return Err(abort("a timestamp is 0: get one from placement".into()).into());
         }
-        if !clock.is_near_issued(ts)
-            && ts.physical() > clock.estimate_ms(self.monotonic_ms())
-            && !broken!(FutureIsRefused)
-        {
+        if !clock.is_near_issued(ts) && ts.physical() > clock.estimate_ms(self.monotonic_ms()) {
             Box::pin(self.await_time(region, ts)).await?;
         }
         Ok(ts)

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_model::{KeyRange, LogIndex, PeerId, RegionId, StoreId, Timestamp};
-use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::{LeaderWatch, ReadDelegate, RequestError};
 use esker_rpc::proto::kvrpcpb::*;
@@ -96,13 +95,10 @@ impl Storage {
 
     async fn close(&self) -> Result<(), StorageError> {
         let ts = self.fresh_timestamp(RegionId(0)).await?;
-        let (memory, mut unapplied) = (&self.txn().memory, Vec::new());
-        if !broken!(ClosingIsARead) {
-            let _ =
-                timeout(APPLIED_WITHIN, memory.before_read(ts, Span::Ranges(&[KeyRange::all()])))
-                    .await;
-            unapplied = memory.unapplied(ts);
-        }
+        let memory = &self.txn().memory;
+        let _ =
+            timeout(APPLIED_WITHIN, memory.before_read(ts, Span::Ranges(&[KeyRange::all()]))).await;
+        let unapplied = memory.unapplied(ts);
         let (now, closed) = (self.store().clock().now(), &self.txn().closed);
         let mut watch = closed.watch.lock();
         let looked_at = watch.look(self.store().delegates(), now, &unapplied);
@@ -162,7 +158,7 @@ impl Storage {
         let (safe_ts, index) = self.txn().closed.of(&replica);
         // What is closed for another range says nothing of this one.
         let is_same = Arc::ptr_eq(&region, &replica.descriptor());
-        if (ts > safe_ts || !is_same) && !broken!(StaleReadNeedsClosedTimestamp) {
+        if ts > safe_ts || !is_same {
             return match replica.leads() {
                 true => Ok(None),
                 false => Err(RequestError::DataIsNotReady { region: region.id, peer, safe_ts }),

@@ -12,7 +12,6 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use esker_model::StoreId;
-use esker_mutants::broken;
 use esker_rpc::proto::deadlock::WaitForEntry;
 use esker_rpc::proto::kvrpcpb::{Deadlock, GetLockWaitInfoRequest, GetLockWaitInfoResponse};
 use futures_util::StreamExt;
@@ -45,7 +44,7 @@ impl Storage {
         let waits = &self.txn().waits;
         let (mut stores, mut known_until) = (Vec::new(), Instant::now());
         loop {
-            let Some(since) = waits.suspect_since().filter(|_| !broken!(DeadlockIsFound)) else {
+            let Some(since) = waits.suspect_since() else {
                 waits.joined.notified().await;
                 continue;
             };

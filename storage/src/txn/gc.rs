@@ -15,7 +15,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{LogIndex, RegionId, Timestamp};
-use esker_mutants::broken;
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Mutation, RegionSnapshot};
 use esker_rpc::proto::kvrpcpb::{GcRequest, GcResponse};
@@ -215,15 +214,9 @@ fn collect(work: Work<'_>, safe_point: Timestamp) -> Result<usize, StorageError>
             if bytes > MAX_COMMAND_BYTES {
                 break 'keys;
             }
-            let is_delete = version.write.kind == WriteKind::Delete;
-            if newest.is_none()
-                && version.write.changes_data()
-                && !broken!(CollectionKeepsNewestPut)
-            {
+
+            if newest.is_none() && version.write.changes_data() {
                 newest = Some(version);
-                if is_delete && broken!(DeleteIsCollectedLast) {
-                    changes.remove(Cf::Write, key, version.ts);
-                }
             } else {
                 changes.remove(Cf::Write, key, version.ts);
                 if version.write.kind == WriteKind::Put && versions.short_value()?.is_none() {

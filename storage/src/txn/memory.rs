@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
-use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_rpc::proto::kvrpcpb::KeyError;
 use parking_lot::RwLock;
@@ -80,10 +79,8 @@ impl MemoryLocks {
     /// # Errors
     /// The lock of a writer that takes too long.
     pub async fn before_read(&self, ts: Timestamp, span: Span<'_>) -> Result<(), Box<KeyError>> {
-        if !broken!(ReadRaisesMaxTs) {
-            self.raise(ts);
-        }
-        if self.writers.load(SeqCst) == 0 || broken!(ReadAwaitsMemoryLocks) {
+        self.raise(ts);
+        if self.writers.load(SeqCst) == 0 {
             return Ok(());
         }
         let mut until = None;

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use esker_model::{Region, RegionId, Term, Timestamp};
-use esker_mutants::broken;
 use esker_raftstore::RequestError;
 use esker_raftstore::config::HOLD_PATIENCE;
 use parking_lot::RwLock;
@@ -40,7 +39,7 @@ pub(super) async fn in_time<T>(region: RegionId, asked: Asked<'_, T>) -> Result<
 }
 
 fn reign(region: &Region, term: Term) -> Reign {
-    (term, if broken!(MergeSyncsMaxTs) { 0 } else { region.epoch.version })
+    (term, region.epoch.version)
 }
 
 impl Storage {
@@ -52,9 +51,6 @@ impl Storage {
         region: &Region,
         term: Term,
     ) -> Result<(), StorageError> {
-        if broken!(LeaderSyncsMaxTs) {
-            return Ok(());
-        }
         let ts = self.fresh_timestamp(region.id).await;
         let ts = ts.map_err(|_| RequestError::MaxTimestampNotSynced(region.id))?;
         self.txn().memory.raise(ts);
@@ -108,8 +104,7 @@ impl Storage {
             let learnt = Box::pin(timeout(HOLD_PATIENCE, learn)).await;
             learnt.map_err(|_| RequestError::ReadIndexNotReady(region))??;
         }
-        let by_log =
-            if broken!(LogNamesSafePoint) { Timestamp::ZERO } else { delegates.collected() };
+        let by_log = delegates.collected();
         Ok(Timestamp(oracle.safe_point.load(SeqCst)).max(by_log))
     }
 }

@@ -16,7 +16,6 @@ pub mod scan_lock;
 
 use bytes::Bytes;
 use esker_model::{PeerId, RegionId, Timestamp};
-use esker_mutants::broken;
 use esker_raftstore::RequestError;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{Context, IsolationLevel, KeyError, KeyRange};
@@ -73,12 +72,9 @@ impl Reading {
         // async commit (tikv#8589), and a follower may not have applied the commit yet (tidb#43583).
         let is_open_primary = self.ts == Timestamp::MAX
             && lock.primary == key
-            && (!lock.is_async || broken!(NewestReadHeedsAsyncLock))
-            && (self.place == Place::Leader || broken!(NewestReadOnReplicaHeedsLock));
-        if lock.start_ts.max(lock.min_commit_ts) > self.ts
-            || is_open_primary
-            || broken!(ReadHeedsLock)
-        {
+            && !lock.is_async
+            && self.place == Place::Leader;
+        if lock.start_ts.max(lock.min_commit_ts) > self.ts || is_open_primary {
             return Ok(Met::Passed);
         }
         match self.place {
@@ -152,7 +148,6 @@ impl Storage {
         }
         match reading.place {
             _ if level == IsolationLevel::Rc => {}
-            Place::Replica if broken!(ReplicaReadAsksLeader) => {}
             Place::Replica => Box::pin(self.announce_read(*target, ts, span)).await?,
             _ => self.txn().memory.before_read(ts, span).await.map_err(StorageError::Key)?,
         }
@@ -162,9 +157,7 @@ impl Storage {
     /// Checks that the view of a read, which is done, lacked no version at its timestamp.
     async fn end_read(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
         match self.safe_point(region).await? {
-            safe_point if ts < safe_point && !broken!(OldReadIsRefused) => {
-                Err(too_old(ts, safe_point).into())
-            }
+            safe_point if ts < safe_point => Err(too_old(ts, safe_point).into()),
             _ => Ok(()),
         }
     }

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use esker_engine::Cf;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_raftstore::Mutation;
 
 use super::key::{self, Key};
@@ -38,7 +37,7 @@ impl Written {
 
     /// Before these are proposed, whatever becomes of them.
     pub fn note(&self, mutations: &[Mutation]) -> Result<(), StorageError> {
-        for mutation in mutations.iter().filter(|_| !broken!(RecentKnowsOwnWrites)) {
+        for mutation in mutations {
             if let Mutation::Put { cf: Cf::Write, key, .. } = mutation {
                 let (stored, ts) = key::parts(key)?;
                 self.newest(stored).fetch_max(ts.0, SeqCst);
@@ -59,8 +58,8 @@ pub(super) struct Recent<'a> {
 impl Recent<'_> {
     /// Whether the key may have a record at this timestamp or after it.
     pub fn may_have(self, reader: Reader<'_>, key: &Key, since: Timestamp) -> bool {
-        let may_have = since <= self.inherited && !broken!(RecentHeedsEarlierLeaders)
-            || since.0 <= self.written.newest(&key.stored).load(SeqCst);
+        let may_have =
+            since <= self.inherited || since.0 <= self.written.newest(&key.stored).load(SeqCst);
         let newest = || reader.versions(key, Timestamp::MAX).here().ok().flatten();
         debug_assert!(
             may_have || newest().is_none_or(|newest| newest.ts < since),

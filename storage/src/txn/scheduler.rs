@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
-use esker_mutants::broken;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::{Mutation, ReadDelegate, RequestContext, RequestError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -144,8 +143,7 @@ impl Storage {
         caller: &mut oneshot::Sender<Result<A, StorageError>>,
     ) -> Result<A, StorageError> {
         let region = target.region;
-        let latched = keys.iter().filter(|_| !broken!(CommandsTakeLatches));
-        let hashes = latched.map(|key| latches::hash(&key.stored)).collect();
+        let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
         let latches = self.txn().scheduler.latches.acquire(hashes).await;
         if caller.is_closed() {
             return Err(RequestError::StaleCommand(region).into());
@@ -205,8 +203,8 @@ impl Storage {
         }
         // In this order: the next command may publish the same keys.
         let held = (published, latches);
-        let term = Some(term).filter(|_| !broken!(WriteDemandsTermOfView));
-        let context = RequestContext { term, uses_reserve: !needs.space, ..target.context };
+        let context =
+            RequestContext { term: Some(term), uses_reserve: !needs.space, ..target.context };
         let mut write = pin!(self.store().write(region, context, mutations));
         tokio::select! {
             biased;

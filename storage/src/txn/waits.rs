@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::proto::deadlock::WaitForEntry;
 use esker_rpc::proto::kvrpcpb::Deadlock;
 use parking_lot::Mutex;
@@ -101,9 +100,7 @@ impl Bell {
 
 impl Queue {
     fn wake_first(&self, signal: Signal) {
-        let mut waiters = self.waiters.values();
-        let first = if broken!(OldestWaiterIsWoken) { waiters.next_back() } else { waiters.next() };
-        if let Some(first) = first {
+        if let Some(first) = self.waiters.values().next() {
             first.ring(signal);
         }
     }

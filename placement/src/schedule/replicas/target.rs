@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 
 use esker_model::ReplicaKind::{Learner, Voter, Witness};
 use esker_model::{PeerId, ReplicaCounts, ReplicaKind, Seat, StoreId};
-use esker_mutants::broken;
 
 use super::{Replica, Replicas, seat};
 use crate::map::{Store, StoreHealth};
@@ -109,7 +108,7 @@ impl Replicas<'_> {
 impl<'a> Target<'a> {
     /// Returns `None` if the region has no rule, meets it, or cannot meet it on the stores that there are.
     pub fn of(replicas: &'a Replicas<'a>) -> Option<Self> {
-        let parts = replicas.fit.parts().filter(|_| !broken!(RulesAreKept))?;
+        let parts = replicas.fit.parts()?;
         // Where an operator has chosen the numbers, placement neither adds nor removes a witness for a voter.
         let decides_kinds = replicas.fit.rule_of_kinds().is_some()
             || replicas.witnesses() == replicas.wanted_witnesses;

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::repeat::Repeated;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -202,11 +201,7 @@ async fn round(
     let evict_before = Timestamp::new(now.physical().saturating_sub(MAX_LOCK_AGE_MS), 0);
     let me = shared.state.members().into_iter().find(|member| member.id == shared.state.me());
     let me = me.ok_or("this member has left placement")?;
-    let live = if broken!(LocksAreResolvedBeforeGc) {
-        None
-    } else {
-        resolver.resolve(me.address, up_to, evict_before).await?
-    };
+    let live = resolver.resolve(me.address, up_to, evict_before).await?;
     let resolved = live.map_or(up_to, |start| start.previous().min(up_to));
     let facts = lead.turn().await;
     // A barrier, a hold or a longer life time may have come during the scan.

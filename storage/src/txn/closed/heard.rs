@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use esker_model::{LogIndex, Region, RegionId, Timestamp};
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::ClosedTimestampsResponse;
 
 #[derive(Default)]
@@ -55,9 +54,7 @@ impl Heard {
         for told in answer.regions {
             let id = RegionId(told.region_id);
             let known = self.regions.entry(id).or_default();
-            if told.index == 0 && broken!(ClosingEndsWithLease) {
-                continue;
-            }
+
             known.end_latest(self.ts, applied(id));
             known.latest = (told.index != 0)
                 .then_some(Point { version: told.version, index: LogIndex(told.index) });
@@ -70,7 +67,7 @@ impl Heard {
         let known = self.regions.get(&region.id)?;
         let mut points =
             known.latest.map(|point| (self.ts, point)).into_iter().chain(known.earlier);
-        let is_reached = |point: &Point| point.index <= applied || broken!(StaleReadAwaitsEntry);
+        let is_reached = |point: &Point| point.index <= applied;
         let (ts, point) =
             points.find(|(_, point)| point.version == region.epoch.version && is_reached(point))?;
         Some((ts, point.index.min(applied)))

@@ -7,7 +7,6 @@
 //! | one its pessimistic lock, its rollback, or nothing of it | no locks, and no timestamp | a protected rollback on that key, so that the answer stays true |
 //! | one that no transaction can lock, such as a key that is too long | no locks, and no timestamp | none |
 
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::{CheckSecondaryLocksRequest, CheckSecondaryLocksResponse};
 
 use super::rollback::roll_back;
@@ -34,9 +33,6 @@ pub(crate) async fn check_secondary_locks(
                 Some(lock) if !lock.is_pessimistic() => locks.push(lock.info(&key.plain)),
                 _ => {
                     let commit_ts = roll_back(&mut work, key, start_ts, true)?.map_or(0, |ts| ts.0);
-                    if broken!(MissingSecondaryIsRolledBack) {
-                        work.changes.mutations.clear();
-                    }
                     return Ok(CheckSecondaryLocksResponse { commit_ts, ..Default::default() });
                 }
             }

@@ -19,7 +19,6 @@
 //! one that lacks a lock, and rolls back one of a single key. So for them the store ends an expired one first.
 
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanHabit};
 
@@ -105,10 +104,7 @@ impl Check {
             && (self.caller, self.now) == (Timestamp::ZERO, Timestamp::MAX);
         let has_expired = self.now == Timestamp::MAX
             || self.start_ts.physical().saturating_add(lock.lock_ttl) < self.now.physical();
-        lock.use_async_commit
-            && has_expired
-            && (is_version_0_4 || may_be_fork)
-            && !broken!(StoreEndsAsyncCommit)
+        lock.use_async_commit && has_expired && (is_version_0_4 || may_be_fork)
     }
 
     fn decide(&self, work: &mut Work<'_>) -> Result<CheckTxnStatusResponse, StorageError> {
@@ -116,8 +112,7 @@ impl Check {
         let Some(lock) = work.reader.own_lock(key, self.start_ts)? else {
             return self.without_lock(work, key);
         };
-        let is_other =
-            self.verifies_primary && lock.primary != key.plain && !broken!(PrimaryIsVerified);
+        let is_other = self.verifies_primary && lock.primary != key.plain;
         if is_other && (!lock.is_pessimistic() || self.met_pessimistic) {
             let mismatch = PrimaryMismatch { lock_info: Some(Box::new(lock.info(&key.plain))) };
             return Err(KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }.into());
@@ -128,7 +123,7 @@ impl Check {
             work.changes.unlock(key);
             return self.without_lock(work, key);
         }
-        if lock.is_async && !self.forces_two_phases && !broken!(AsyncCommitDoesNotExpire) {
+        if lock.is_async && !self.forces_two_phases {
             return Ok(alive(key, &lock, Action::NoAction));
         }
         if !lock.has_expired(self.now) {

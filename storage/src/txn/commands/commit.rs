@@ -14,7 +14,6 @@
 use std::sync::Arc;
 
 use esker_model::{RegionId, Timestamp};
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::*;
 
 use super::{move_to_front, parts};
@@ -74,8 +73,8 @@ pub(super) fn commit_key(
 ) -> Result<(), StorageError> {
     match work.reader.own_lock(key, start_ts)? {
         // Nothing was checked for it: a version might take the place of another's.
-        Some(lock) if lock.is_pessimistic() && !broken!(PessimisticLockIsNotCommitted) => {}
-        Some(lock) if commit_ts < lock.min_commit_ts && !broken!(CommitHeedsPush) => {
+        Some(lock) if lock.is_pessimistic() => {}
+        Some(lock) if commit_ts < lock.min_commit_ts => {
             let expired = CommitTsExpired {
                 start_ts: start_ts.0,
                 attempted_commit_ts: commit_ts.0,

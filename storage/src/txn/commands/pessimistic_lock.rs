@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::room::{Claim, ConnectionRoom, Room, SMALL_VALUE_BYTES};
@@ -290,17 +289,14 @@ impl Locking {
         apart::check_not_raw(work.reader, key, work.now_s)?;
         let mut versions = work.reader.versions(key, Timestamp::MAX);
         // Also under its own lock: the statement would go on with a stale value (tikv#10570).
-        let newer = versions
-            .next_commit()?
-            .filter(|commit| commit.ts > self.read_ts && !broken!(LockSeesConflict));
+        let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);
         let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
         let reads = self.returns_values || self.tells_existence || must_be_new || newer.is_some();
         let put = if reads { versions.next_put()? } else { None };
         if let Some(newer) = newer {
             let is_forced = self.forces
                 && !(must_be_new && put.is_some() || self.only_if_exists && put.is_none())
-                && (work.reader.outcome(key, start_ts)? == Outcome::Open
-                    || broken!(StaleForceLockIsRefused));
+                && work.reader.outcome(key, start_ts)? == Outcome::Open;
             if !is_forced {
                 let loser = Loser { start_ts, primary };
                 return Err(loser
@@ -325,8 +321,7 @@ impl Locking {
             lock.min_commit_ts = lock.min_commit_ts.max(conflict.next());
         }
         match own {
-            Some(own)
-                if own.for_update_ts >= lock.for_update_ts && !broken!(OlderLockIsIgnored) => {}
+            Some(own) if own.for_update_ts >= lock.for_update_ts => {}
             Some(own) => {
                 let (ttl_ms, min_commit_ts) =
                     (lock.ttl_ms.max(own.ttl_ms), lock.min_commit_ts.max(own.min_commit_ts));

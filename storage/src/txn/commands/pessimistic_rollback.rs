@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::{PessimisticRollbackRequest, PessimisticRollbackResponse};
 
 use crate::txn::key::Key;
@@ -24,7 +23,7 @@ pub(crate) async fn pessimistic_rollback(
     let start_ts = storage.checked(target.region, request.start_version).await?;
     let up_to = Timestamp(request.for_update_ts);
     let is_released = move |lock: &Lock| {
-        let is_later = lock.for_update_ts > up_to && !broken!(LaterLockIsNotReleased);
+        let is_later = lock.for_update_ts > up_to;
         lock.start_ts == start_ts && lock.is_pessimistic() && !is_later
     };
     let release = move |work: &mut Work<'_>, key: &Key| {

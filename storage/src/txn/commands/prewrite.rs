@@ -21,7 +21,6 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
@@ -274,7 +273,7 @@ impl Prewrite {
         work: &Work<'_>,
         keys: &[Key],
     ) -> Result<Option<PrewriteResponse>, StorageError> {
-        for key in keys.iter().filter(|_| !broken!(PrewriteFindsOwnCommit)) {
+        for key in keys {
             if let Outcome::Committed(commit_ts) = work.reader.outcome(key, self.lock.start_ts)? {
                 let one_pc_commit_ts = if self.tries_one_phase { commit_ts.0 } else { 0 };
                 return Ok(Some(PrewriteResponse {
@@ -302,7 +301,7 @@ impl Prewrite {
             }
             // No lock is lost by accident here. Whoever has ended this one may take the transaction for
             // rolled back, and do that to its other keys (tikv#7980).
-            _ if change.check == Check::Locked && !broken!(LostLockAborts) => {
+            _ if change.check == Check::Locked => {
                 return Err(self.lost_lock(key));
             }
             Some(lock) => {
@@ -313,7 +312,7 @@ impl Prewrite {
             None => None,
         };
         // Its rollback, or what it conflicts with, may be gone.
-        if start_ts <= work.safe_point && !broken!(OldTransactionIsRefused) {
+        if start_ts <= work.safe_point {
             return Err(too_old(start_ts, work.safe_point).into());
         }
         match change.kind {
@@ -326,8 +325,7 @@ impl Prewrite {
             return Err(self.lost_lock(key));
         }
         // A lock that is left over from another statement has checked nothing for this one (tidb#40114).
-        let is_safe =
-            own.is_some() && (change.check == Check::Locked || broken!(LeftoverLockChecksNothing));
+        let is_safe = own.is_some() && change.check == Check::Locked;
         let is_asserted = change.assertion != Assertion::None
             && (self.assertions == AssertionLevel::Strict
                 || self.assertions == AssertionLevel::Fast && !is_safe);
@@ -364,24 +362,19 @@ impl Prewrite {
         let Some(newest) = versions.here()?.filter(|newest| newest.ts >= start_ts) else {
             return Ok(());
         };
-        let is_rolled_back =
-            work.reader.is_rolled_back(key, start_ts)? && !broken!(PrewriteSeesOwnRollback);
+        let is_rolled_back = work.reader.is_rolled_back(key, start_ts)?;
         match check {
             Check::Locked => Ok(()),
             _ if is_rolled_back => {
                 Err(loser.conflict(&key.plain, (start_ts, start_ts), Reason::SelfRolledBack).into())
             }
-            Check::SinceStart(reason) if newest.ts > start_ts && !broken!(PrewriteSeesConflict) => {
+            Check::SinceStart(reason) if newest.ts > start_ts => {
                 Err(loser.conflict(&key.plain, newest.span(), reason).into())
             }
             Check::SinceStart(_) => Ok(()),
             // In every attempt, or one after the commit would commit again (tikv#11187).
             Check::Skipped => match versions.next_commit()? {
-                Some(commit)
-                    if commit.ts > for_update_ts && !broken!(RetriedPrewriteCommitsOnce) =>
-                {
-                    Err(self.lost_lock(key))
-                }
+                Some(commit) if commit.ts > for_update_ts => Err(self.lost_lock(key)),
                 _ => Ok(()),
             },
         }
@@ -424,7 +417,7 @@ impl Prewrite {
         for (key, found) in work.keys.iter().zip(found) {
             match found {
                 // An earlier attempt has fallen back, and others may have seen that (tikv#9884).
-                Found::Prewritten(lock) if !lock.is_async && !broken!(FallbackIsRemembered) => {
+                Found::Prewritten(lock) if !lock.is_async => {
                     return None;
                 }
                 Found::Prewritten(lock) => stored = stored.max(lock.min_commit_ts),

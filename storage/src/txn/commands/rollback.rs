@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
-use esker_mutants::broken;
 use esker_raftstore::RequestError;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_rpc::proto::kvrpcpb::*;
@@ -93,9 +92,7 @@ pub(crate) async fn cleanup(
                 Some(lock) if now != Timestamp::ZERO && !lock.has_expired(now) => {
                     Err(locked(&key.plain, &lock).into())
                 }
-                Some(lock) if lock.is_async && !broken!(CleanupKeepsAsyncCommit) => {
-                    Ok(Err(lock.info(&key.plain)))
-                }
+                Some(lock) if lock.is_async => Ok(Err(lock.info(&key.plain))),
                 _ => roll_back(&mut work, key, start_ts, true).map(Ok),
             }
         })
@@ -141,7 +138,6 @@ pub(super) fn roll_back(
     }
     match lock {
         Some(lock) => work.changes.roll_back((work.reader, work.shared), key, &lock, decides)?,
-        None if broken!(MissingLockLeavesRollback) => {}
         None => work.changes.note_rollback((work.reader, work.shared), key, start_ts, decides)?,
     }
     Ok(None)

@@ -30,8 +30,8 @@ fn report(version: u64) -> RegionReport {
     }
 }
 
-/// Whether the replica on a store that is gone leaves before another one votes.
-pub fn a_voter_is_removed_before_its_successor_votes() -> bool {
+#[test]
+fn a_lost_voter_is_removed_only_after_its_replacement_votes() {
     let mut stores = StoreMap::default();
     for id in (1..=4).map(StoreId) {
         let state = if id == LOST { StoreState::Tombstone } else { StoreState::Up };
@@ -55,13 +55,13 @@ pub fn a_voter_is_removed_before_its_successor_votes() -> bool {
     let leaves =
         steps.iter().position(|step| matches!(step, Step::Remove(seat) if seat.store == LOST));
     let votes = steps.iter().position(|step| matches!(step, Step::Promote(_) | Step::Exchange(_)));
-    leaves.expect("it leaves") < votes.expect("another votes")
+    assert!(votes.expect("another votes") < leaves.expect("it leaves"));
 }
 
-/// Whether a region is known as of an older report, after a newer one.
-pub fn an_older_report_wins() -> bool {
+#[test]
+fn a_stale_region_heartbeat_is_ignored() {
     let mut regions = RegionMap::default();
     regions.report(report(3)).expect("nothing else is known");
     let _ = regions.report(report(2));
-    regions.get(REGION).is_some_and(|known| known.region.epoch.version == 2)
+    assert_eq!(regions.get(REGION).map(|known| known.region.epoch.version), Some(3));
 }

@@ -65,8 +65,8 @@ fn stall(world: &mut World, host: Host) {
     machine.stalls.disk = Instant::now() + FOR_EVER;
 }
 
-/// Whether an operation on a region that was split fails for a client that knew it before.
-pub fn a_client_keeps_an_outdated_region() -> bool {
+#[test]
+fn an_epoch_error_corrects_the_clients_region_cache() {
     within(async |world: &mut World| {
         let placement = placement(world, 0).await;
         let asking = async {
@@ -78,7 +78,7 @@ pub fn a_client_keeps_an_outdated_region() -> bool {
             while client().split_region(vec!["g".into()]).await.is_err() {
                 sleep(PAUSE).await;
             }
-            old.put("k", "2").await.is_err()
+            old.put("k", "2").await.expect("the client learns of the split");
         };
         world.drive(asking).await
     })
@@ -94,8 +94,8 @@ async fn ids(world: &mut World, placement: &PlacementClient) -> Option<Range<u64
     drawn.ok()?.ok()
 }
 
-/// Whether placement gives an id twice, when it has lost power while its disk was stalled.
-pub fn ids_come_again_after_a_crash() -> bool {
+#[test]
+fn ids_are_not_reused_after_power_loss_on_a_stalled_disk() {
     within(async |world: &mut World| {
         let (member, before) = (Host::member(0), placement(world, 0).await);
         stall(world, member);
@@ -106,7 +106,7 @@ pub fn ids_come_again_after_a_crash() -> bool {
         world.crash(member, Crash::Power, DOWN);
         let after = placement(world, 1).await;
         let again = ids(world, &after).await.expect("the member serves again");
-        drawn.iter().any(|range| range.start < again.end && again.start < range.end)
+        assert!(drawn.iter().all(|range| again.end <= range.start || range.end <= again.start));
     })
 }
 
@@ -116,9 +116,8 @@ async fn timestamp(world: &mut World, placement: &PlacementClient) -> Option<u64
     Some(drawn.ok()?.ok()?.0)
 }
 
-/// Whether timestamps go back, when placement has lost power while its disk was stalled, and its
-/// wall clock is set back.
-pub fn timestamps_go_back_after_a_crash() -> bool {
+#[test]
+fn timestamps_advance_after_power_loss_on_a_stalled_disk_and_a_clock_set_back() {
     within(async |world: &mut World| {
         let (member, before) = (Host::member(0), placement(world, 0).await);
         stall(world, member);
@@ -129,7 +128,7 @@ pub fn timestamps_go_back_after_a_crash() -> bool {
         world.machines[&member].clock.set_ahead_ms(-60_000);
         let after = placement(world, 1).await;
         let later = timestamp(world, &after).await.expect("the member serves again");
-        earlier.is_some_and(|earlier| earlier >= later)
+        assert!(earlier.is_none_or(|earlier| earlier < later));
     })
 }
 
@@ -137,8 +136,8 @@ fn disk(world: &World, host: Host) -> PathBuf {
     world.machines[&host].disk().path()
 }
 
-/// Whether a store starts with its directory as it was one start before.
-pub fn a_store_starts_with_an_older_copy() -> bool {
+#[test]
+fn a_store_does_not_start_from_an_older_copy_of_its_directory() {
     within(async |world: &mut World| {
         let host = Host::store(1);
         let aside = world.around.root.join("aside");
@@ -155,10 +154,7 @@ pub fn a_store_starts_with_an_older_copy() -> bool {
         let until = Instant::now() + DOWN + START;
         while Instant::now() < until {
             world.drive(sleep(Duration::from_millis(10))).await;
-            if world.machines[&host].on().is_some() {
-                return true;
-            }
+            assert!(world.machines[&host].on().is_none(), "it started from the older copy");
         }
-        false
     })
 }

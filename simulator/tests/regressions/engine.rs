@@ -26,8 +26,8 @@ fn start(directory: &Path) -> Result<(), DirError> {
     Ok(())
 }
 
-/// Whether a store starts with the log as it was one start before.
-pub fn an_older_log_is_opened() -> bool {
+#[test]
+fn a_store_does_not_open_with_the_log_of_an_earlier_start() {
     let root = tempfile::tempdir().expect("a directory");
     let (directory, aside) = (root.path().join("store"), root.path().join("aside"));
     let log = directory.join("log");
@@ -36,5 +36,5 @@ pub fn an_older_log_is_opened() -> bool {
     start(&directory).expect("it starts again");
     fs::remove_dir_all(&log).expect("it is removed");
     copy(&aside, &log).expect("it is put back");
-    start(&directory).is_ok()
+    start(&directory).expect_err("the log is older than the data");
 }

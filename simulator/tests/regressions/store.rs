@@ -228,9 +228,8 @@ fn ask_for_vote(last_index: LogIndex, last_term: Term) -> MessageBody {
     MessageBody::Vote { last_index, last_term, transfer: false, commit: CommitPoint::default() }
 }
 
-/// Whether a peer that a leader has not filled yet votes for two candidates of one term, with a
-/// restart in between.
-pub fn an_empty_peer_votes_twice() -> bool {
+#[test]
+fn an_uninitialized_peer_keeps_its_vote_across_a_restart() {
     const TERM: Term = Term(8);
     let mut bench = Bench::without(StoreId(1), region(&[1, 2, 3].map(voter)));
     let range = || Some(KeyRange::all());
@@ -246,12 +245,11 @@ pub fn an_empty_peer_votes_twice() -> bool {
         bench.settle().expect("it is asked");
         bench.wait(Duration::from_secs(60));
     }
-    bench.voted_for(PeerId(3))
+    assert!(!bench.voted_for(PeerId(3)));
 }
 
-/// Whether a peer that has just acknowledged a leader's heartbeat, so that the leader holds a lease,
-/// elects another one after a restart.
-pub fn a_promise_to_a_leader_is_forgotten() -> bool {
+#[test]
+fn a_restarted_follower_honours_the_leaders_lease() {
     let leads = Term(INITIAL_TERM + 1);
     let mut bench = Bench::new(StoreId(1), region(&[1, 2, 3].map(voter)));
     bench.settle().expect("it follows");
@@ -268,12 +266,11 @@ pub fn a_promise_to_a_leader_is_forgotten() -> bool {
     let ask = ask_for_vote(LogIndex(INITIAL_INDEX), Term(INITIAL_TERM));
     bench.hear(heard_of(3), leads.next(), ask, None);
     bench.settle().expect("it is asked");
-    bench.voted_for(PeerId(3))
+    assert!(!bench.voted_for(PeerId(3)));
 }
 
-/// Whether a compare-and-swap that cannot be decided counts as applied, so that the next start
-/// would go on behind it.
-pub fn a_swap_that_stops_the_store_counts_as_applied() -> bool {
+#[test]
+fn a_compare_and_swap_that_stops_the_store_is_not_applied() {
     let (mut bench, key) = (Bench::leading(&[]), Bytes::from_static(b"k"));
     // Nothing that a value could begin with.
     bench.put(&key, Bytes::from_static(b"\x07"));
@@ -282,11 +279,11 @@ pub fn a_swap_that_stops_the_store_counts_as_applied() -> bool {
         CompareAndSwap { cf: Cf::Default, key, expected: None, then: Swap::Delete, now_s: 1 };
     let _answer = bench.write(Mutation::CompareAndSwap(swap));
     bench.settle().expect_err("the value cannot be read");
-    bench.applied() != before
+    assert_eq!(bench.applied(), before);
 }
 
-/// Whether a compare-and-swap that expects no value fails because of one that has expired.
-pub fn a_swap_finds_an_expired_value() -> bool {
+#[test]
+fn compare_and_swap_treats_an_expired_value_as_absent() {
     let (mut bench, key) = (Bench::leading(&[]), Bytes::from_static(b"k"));
     bench.put(&key, RawValue::new(Bytes::from_static(b"old"), Some(10)).encode());
     let then = Swap::Put { value: Bytes::from_static(b"new"), expires_at: None };
@@ -294,12 +291,11 @@ pub fn a_swap_finds_an_expired_value() -> bool {
     let mut answer = bench.write(Mutation::CompareAndSwap(swap));
     bench.settle().expect("it is decided");
     let result = answer.try_recv().expect("it is answered").expect("it is carried out");
-    !result.swap.expect("it was a swap").swapped
+    assert!(result.swap.expect("it was a swap").swapped);
 }
 
-/// Whether nobody answers a candidate of a region whose split is applied here after the candidate
-/// has asked for a vote.
-pub fn an_early_message_is_lost() -> bool {
+#[test]
+fn a_vote_request_that_precedes_the_split_gets_a_response() {
     let mut bench = Bench::leading(&[]);
     let (here, there) = (Peer::voter(PeerId(21), StoreId(1)), Peer::voter(PeerId(22), StoreId(2)));
     let (child, key) = (RegionId(9), Bytes::from_static(b"m"));
@@ -317,11 +313,11 @@ pub fn an_early_message_is_lost() -> bool {
     bench.settle().expect("it is split");
     assert!(matches!(answer.try_recv(), Ok(Ok(_))), "it is answered");
     let messages = bench.sent.messages.lock();
-    !messages.iter().any(|sent| sent.address.to.id == there.id)
+    assert!(messages.iter().any(|sent| sent.address.to.id == there.id));
 }
 
-/// Whether somebody who holds a peer's delegate sees its region after it was removed.
-pub fn a_removed_peer_is_still_seen() -> bool {
+#[test]
+fn the_read_delegate_of_a_removed_peer_has_no_range() {
     let peers = [1, 2, 3].map(voter);
     let mut bench = Bench::new(StoreId(1), region(&peers));
     bench.settle().expect("it follows");
@@ -331,11 +327,11 @@ pub fn a_removed_peer_is_still_seen() -> bool {
     bench.store.handle.raft_message(address.with(Content::Gone));
     bench.settle().expect("it leaves");
     assert!(bench.store.handle.delegates().get(REGION).is_none(), "it has left");
-    delegate.descriptor().is_initialized()
+    assert!(!delegate.descriptor().is_initialized());
 }
 
-/// Whether a follower gets another snapshot while it installs the one that it has received.
-pub fn a_snapshot_that_arrived_is_sent_again() -> bool {
+#[test]
+fn a_delivered_snapshot_is_not_sent_again_while_it_is_installed() {
     let learner = Peer::learner(PeerId(2), StoreId(2));
     let mut bench = Bench::leading(&[learner]);
     let (term, prev_index) = bench.append();
@@ -355,12 +351,11 @@ pub fn a_snapshot_that_arrived_is_sent_again() -> bool {
         bench.hear(address, term, MessageBody::HeartbeatReply { stamp }, None);
         bench.settle().expect("it goes on");
     }
-    bench.sent.snapshots.load(Ordering::SeqCst) > 1
+    assert_eq!(bench.sent.snapshots.load(Ordering::SeqCst), 1);
 }
 
-/// Whether a reader under a lease gets its view although the region was split before the view was
-/// taken.
-pub fn a_lease_read_misses_a_split() -> bool {
+#[test]
+fn a_lease_read_fails_if_the_region_splits_before_its_snapshot() {
     let options = EngineOptions::in_memory(MemoryEnv::new());
     let kv = KvEngine::open(Path::new("/kv"), &options).expect("an engine");
     let (whole, leader) = (region(&[voter(1)]), PeerId(1));
@@ -375,11 +370,11 @@ pub fn a_lease_read_misses_a_split() -> bool {
         delegate.set_descriptor(split);
         kv.snapshot()
     });
-    read.is_some()
+    assert!(read.is_none());
 }
 
-/// Whether a member writes placement's state in another term than it was asked to.
-pub fn state_is_written_in_another_term() -> bool {
+#[test]
+fn placement_state_is_not_written_in_another_term() {
     let me = MemberId(1);
     let address = "member1:2379".to_owned();
     let all = vec![MemberInfo { id: me, name: "member1".to_owned(), address }];
@@ -400,7 +395,7 @@ pub fn state_is_written_in_another_term() -> bool {
         let mut writing = state.write(vec![put], term + 1);
         loop {
             if let Poll::Ready(written) = futures_util::poll!(&mut writing) {
-                return written.is_ok();
+                return assert!(written.is_err());
             }
             bench.settle().expect("it goes on");
         }
