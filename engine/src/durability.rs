@@ -11,6 +11,8 @@
 use std::fmt;
 use std::io;
 
+use esker_mutants::bug;
+
 use crate::directory::{DataDir, DirError};
 use crate::log::flushed_state;
 use crate::options::EngineOptions;
@@ -109,6 +111,7 @@ impl DataDir {
             (mark.owner, mark.lineage) == (ident.owner, ident.lineage)
                 && (mark.generation >= ident.generation || flushed >= ident.log_sequence)
         });
+        bug!(AcceptShortenedWal, watermark = None);
         Ok(match watermark {
             _ if !is_of_last_start && scan.has_files => Verdict::OtherLog,
             Some(Slot { sequence: synced, .. }) if scan.end < synced => {

@@ -214,4 +214,12 @@ bugs! {
     KeepReplicasOnLostStore,
     /// A survivor drops what it had not heard to be committed.
     DropUncommittedOnRecovery,
+    /// A store starts although its WAL ends before what it had synced.
+    AcceptShortenedWal,
+    /// The safe point advances past locks that nobody has resolved.
+    CollectWithoutResolvingLocks,
+    /// A safe point in the future is accepted.
+    AcceptFutureSafePoint,
+    /// Transactional clients are shown region boundaries that they cannot decode.
+    ShowUndecodableBoundaries,
 }

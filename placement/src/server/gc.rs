@@ -17,6 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use esker_model::Timestamp;
+use esker_mutants::bug;
 use esker_rpc::proto::{esker as wire, pdpb};
 
 use super::Refusal;
@@ -39,6 +40,9 @@ type Services = HashMap<Vec<u8>, ServiceSafePoint>;
 /// would be refused until its time has come.
 pub(super) async fn check_not_future(lead: &Lead, point: u64) -> Result<(), Refusal> {
     let now = lead.timestamps(1).await?;
+    if bug!(AcceptFutureSafePoint) {
+        return Ok(());
+    }
     if point <= now.0 {
         return Ok(());
     }

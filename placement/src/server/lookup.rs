@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use esker_model::memcomparable::{ceiling, is_encoded};
 use esker_model::{KeyRange, RegionReport};
+use esker_mutants::bug;
 use esker_rpc::boundaries::{LookupHistory, OWN_CLIENT, rounded};
 use esker_rpc::server::lookup_history;
 use tonic::Request;
@@ -75,6 +76,7 @@ impl Client {
     }
 
     fn view(&self, may_decode: bool) -> View {
+        bug!(ShowUndecodableBoundaries, may_decode = false);
         if may_decode && !self.is_own {
             View::Rounded { marks_leader_only: self.is_java }
         } else {

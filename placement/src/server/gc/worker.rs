@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_model::Timestamp;
+use esker_mutants::bug;
 use esker_rpc::repeat::Repeated;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -201,6 +202,11 @@ async fn round(
     let evict_before = Timestamp::new(now.physical().saturating_sub(MAX_LOCK_AGE_MS), 0);
     let me = shared.state.members().into_iter().find(|member| member.id == shared.state.me());
     let me = me.ok_or("this member has left placement")?;
+    if bug!(CollectWithoutResolvingLocks) {
+        let facts = lead.turn().await;
+        let point = up_to.0.min(target(lead, &facts).0);
+        return publish(facts, point).await.map(|_| None).map_err(|error| error.to_string());
+    }
     let live = resolver.resolve(me.address, up_to, evict_before).await?;
     let resolved = live.map_or(up_to, |start| start.previous().min(up_to));
     let facts = lead.turn().await;
