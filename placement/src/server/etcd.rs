@@ -136,7 +136,7 @@ impl EtcdService {
             _ => Status::invalid_argument(refused.to_string()),
         })?;
         let header = self.header(&lead, pair.mod_revision);
-        let mut writes = vec![Fact::EtcdPair(pair.clone())];
+        let writes = vec![Fact::EtcdPair(pair.clone())];
         let done = pairs.commit(writes, |_, pairs| pairs.apply(pair)).await;
         done.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(wire::PutResponse { header })

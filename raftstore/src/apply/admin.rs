@@ -7,7 +7,7 @@ use esker_mutants::bug;
 use esker_raft::{ConfChange, PeerId, SnapshotMeta};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 
-use super::{Answer, Applier, Progress, remembered};
+use super::{Answer, Applier, Progress};
 use crate::check::ChecksumTask;
 use crate::command::{Body, Command, Split};
 use crate::door::split_fits;
