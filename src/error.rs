@@ -21,7 +21,7 @@ use esker_model::StoreId;
 ///
 /// An error that names a path is about a directory that was used before, as a rule. Nothing is
 /// repaired then, because a store or a placement member that goes on with less than it knew breaks
-/// its promises. First of all make sure that every disk is mounted. `docs/operations.md` says what
+/// its promises. First of all make sure that every disk is mounted. `docs/operations/disk-failures.md` says what
 /// to do when a directory is lost for good.
 ///
 /// ```no_run

@@ -1,4 +1,4 @@
-//! How far automatic garbage collection may go, and when it runs. `docs/gc.md` describes the whole.
+//! How far automatic garbage collection may go, and when it runs. `docs/operations/gc.md` describes the whole.
 //!
 //! Flows in: ticks, the setting `gc-life-time`, and what clients report of their oldest snapshots.
 //! Flows out: a limit for the safe point. Nothing here does I/O or is durable.

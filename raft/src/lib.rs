@@ -3,7 +3,7 @@
 //!
 //! This text describes the protocol as it is implemented. "Raft" with a section is Ongaro and
 //! Ousterhout, "In Search of an Understandable Consensus Algorithm" (the extended version);
-//! "dissertation" is Ongaro's, "Consensus: Bridging Theory and Practice". `docs/consensus.md`
+//! "dissertation" is Ongaro's, "Consensus: Bridging Theory and Practice". `docs/design/raft.md`
 //! describes the same protocol by its hazards: each classic hazard, how it is met, and the test
 //! that shows it.
 //!

@@ -1,8 +1,8 @@
 //! What the nodes of a group's peers say to each other, for all their groups at once.
 //!
 //! A group with nothing to do rests: its leader sends nothing, and its followers expect nothing. What
-//! its heartbeats would say is said once for each pair of nodes. See "Idle regions" in
-//! `docs/consensus.md`.
+//! its heartbeats would say is said once for each pair of nodes. See
+//! `docs/design/quiescence.md`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

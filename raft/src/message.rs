@@ -125,8 +125,8 @@ pub enum MessageBody {
         /// The heartbeat's stamp.
         stamp: Stamp,
     },
-    /// The sender still leads, and will rest if the receiver does: see "Idle regions" in
-    /// `docs/consensus.md`. Only for a follower that has the leader's whole log.
+    /// The sender still leads, and will rest if the receiver does: see
+    /// `docs/design/quiescence.md`. Only for a follower that has the leader's whole log.
     Rest {
         /// The end of the log, which is committed.
         last: LogIndex,

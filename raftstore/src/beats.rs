@@ -1,5 +1,5 @@
-//! What stores say to each other instead of the heartbeats of regions at rest: see "Idle regions" in
-//! `docs/consensus.md`. In the same way a store says that its disk is full: see [`crate::space`].
+//! What stores say to each other instead of the heartbeats of regions at rest: see
+//! `docs/design/quiescence.md`. In the same way a store says that its disk is full: see [`crate::space`].
 //!
 //! The protocol of regions at rest is in [`Promises`]. Here it gets a clock, a lock and a way to the
 //! other stores. Beats are taken and answered on the thread that received them.

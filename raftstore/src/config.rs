@@ -208,7 +208,7 @@ pub struct StoreConfig {
     /// A follower that hears nothing for this long, to one and a half times as long, campaigns.
     pub election_timeout: Duration,
     pub heartbeat_interval: Duration,
-    /// Regions with nothing to do send no heartbeats: see "Idle regions" in `docs/consensus.md`.
+    /// Regions with nothing to do send no heartbeats: see `docs/design/quiescence.md`.
     pub idle_regions_rest: bool,
     /// Bound on how much faster one store's clock may run than another's, as a fraction.
     pub max_clock_drift: f64,

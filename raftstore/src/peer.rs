@@ -1,12 +1,13 @@
 //! One replica of one region: the Raft group, what waits for it, and the region it describes.
 //!
 //! In: requests, messages and notices, called by the worker that owns the peer.
-//! Out: everything gathers in the [`Outputs`] of the worker's turn. Nothing here
-//! blocks, reads a clock or a disk, or touches a socket. Log entries that the group no longer holds
-//! in memory are read by an apply worker (`log_reader.rs`).
+//! Out: everything gathers in the [`Outputs`] of the worker's turn. A peer touches no
+//! socket, and reads the disk only when it is created. The time is an argument; only the rate limit
+//! of a log line reads the clock. Log entries that the group no longer holds in memory are read by
+//! the store's fetcher (`log_reader.rs`).
 //!
 //! What a peer holds is kept in rooms: [`Writes`], [`Reads`], the [`StoredLog`], [`Snapshots`],
-//! [`Recipients`], [`Reports`] and [`Members`]. A room knows neither the peer nor the other rooms. It states
+//! [`Recipients`], [`Reports`] and [`Members`]. A room does not know the peer. It states
 //! beside its fields what is always true of them, and changes them. What happens, and in which
 //! order, is decided here, in the parts of the `impl Peer`:
 //!

@@ -1,4 +1,4 @@
-//! Region boundaries as clients see them. `docs/keys.md` explains the whole.
+//! Region boundaries as clients see them. `docs/reference/protocol.md` explains the whole.
 //!
 //! A stored boundary is any byte string. Clients of transactions and of keyspaces decode every boundary that
 //! they get as a memcomparable key. They get regions from [`rounded`] alone, which rounds each boundary up to the

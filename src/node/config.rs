@@ -1,7 +1,7 @@
 //! What an operator may set in a file. Every setting has a default and a range.
 //!
 //! [`SETTINGS`] is the one table of them. [`NodeConfig`] has a field for each, the configuration
-//! file is read by the table, and `docs/operations.md` is checked against it. A value that is out
+//! file is read by the table, and `docs/reference/configuration.md` is checked against it. A value that is out
 //! of range is refused before a node makes anything, with the setting's name and range.
 
 mod memory;
@@ -584,9 +584,9 @@ mod tests {
 
     #[test]
     fn the_documentation_has_every_setting_with_its_default_and_range() {
-        let documented: Vec<_> = include_str!("../../docs/operations.md")
+        let documented: Vec<_> = include_str!("../../docs/reference/configuration.md")
             .lines()
-            .skip_while(|line| *line != "## Settings")
+            .skip_while(|line| *line != "## Node settings")
             .skip_while(|line| !line.starts_with("|---"))
             .skip(1)
             .take_while(|line| line.starts_with('|'))
@@ -601,6 +601,6 @@ mod tests {
                 )
             })
             .collect();
-        assert_eq!(documented, table, "docs/operations.md should have:\n{}", table.join("\n"));
+        assert_eq!(documented, table, "the manual should have:\n{}", table.join("\n"));
     }
 }

@@ -1,5 +1,5 @@
 //! Transactions: Percolator (Peng and Dabek, OSDI 2010) on many versions of each key, with TiKV's
-//! pessimistic locks, async commit and one-phase commit. `docs/transactions.md` explains the whole.
+//! pessimistic locks, async commit and one-phase commit. `docs/design/mvcc.md` explains the whole.
 //!
 //! A store is no coordinator. It decides each request on one view of one region, and writes one atomic
 //! command.

@@ -69,8 +69,8 @@ fn fill(log: &LogEngine, index: &mut u64, bytes: u64, entry: &[u8]) -> Duration 
     started.elapsed()
 }
 
-/// Prints how much faster or slower appends are than with RocksDB's own preallocation. The numbers
-/// are for `docs/performance.md`. There is nothing to assert, because disks differ.
+/// Prints how much faster or slower appends are than with RocksDB's own preallocation. There is
+/// nothing to assert, because disks differ.
 #[test]
 #[ignore = "measures, for minutes"]
 fn what_preallocation_costs() {

@@ -1,7 +1,7 @@
 //! Placement's settings: what a person changes by command while placement runs. They are durable, and hold
 //! under every leader of placement.
 //!
-//! [`SETTINGS`] is the one table of them. `docs/operations.md` is checked against it.
+//! [`SETTINGS`] is the one table of them. `docs/reference/configuration.md` is checked against it.
 
 use std::ops::RangeInclusive;
 
@@ -341,9 +341,9 @@ mod tests {
 
     #[test]
     fn the_documentation_has_every_setting_with_its_default_and_range() {
-        let documented: Vec<_> = include_str!("../../../docs/operations.md")
+        let documented: Vec<_> = include_str!("../../../docs/reference/configuration.md")
             .lines()
-            .skip_while(|line| *line != "### Placement's settings")
+            .skip_while(|line| *line != "## Cluster settings")
             .skip_while(|line| !line.starts_with("|---"))
             .skip(1)
             .take_while(|line| line.starts_with('|'))
@@ -355,6 +355,6 @@ mod tests {
             format!("| `{}` | {default} | {low} to {high} | {} |", setting.name, setting.meaning)
         };
         let table: Vec<_> = SETTINGS.iter().map(row).collect();
-        assert_eq!(documented, table, "docs/operations.md should have:\n{}", table.join("\n"));
+        assert_eq!(documented, table, "the manual should have:\n{}", table.join("\n"));
     }
 }

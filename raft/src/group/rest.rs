@@ -1,4 +1,4 @@
-//! Groups at rest send nothing: see "Idle regions" in `docs/consensus.md`.
+//! Groups at rest send nothing: see `docs/design/quiescence.md`.
 //!
 //! A leader whose log every live follower has asks them to rest with it. Each follower that agrees is
 //! *bound*: it hears its leader when its node hears the leader's node. The leader counts the answered

@@ -183,8 +183,8 @@ proptest! {
     }
 }
 
-/// What the door costs beside the rest of what a follower does with an append. Figures for
-/// docs/performance.md: `cargo test -p esker-raftstore the_door_costs -- --ignored --nocapture`.
+/// What the door costs beside the rest of what a follower does with an append. To print it:
+/// `cargo test -p esker-raftstore the_door_costs -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, which shows nothing on a busy machine"]
 fn the_door_costs_a_follower_little() {

@@ -13,7 +13,7 @@
 //!
 //! A region has one witness at most. Only while one takes the place of another are there two.
 //!
-//! The argument is in `docs/consensus.md`, under "Clusters of even size, learners and witnesses".
+//! The argument is in `docs/design/witnesses.md`.
 
 use std::collections::BTreeSet;
 
