@@ -10,12 +10,14 @@
 //! drawn on a terminal only; who waits for a store to leave without one gets a line every few seconds.
 
 mod cluster;
+mod completions;
 mod config;
 mod error;
 mod gc;
 mod interrupt;
 mod key;
 mod kv;
+mod manpages;
 mod number;
 mod operator;
 mod output;
@@ -76,6 +78,8 @@ enum Command {
     Txn(txn::TxnArguments),
     Gc(gc::GcArguments),
     Ycsb(ycsb::YcsbArguments),
+    Completions(completions::CompletionsArguments),
+    Manpages(manpages::ManpagesArguments),
 }
 
 /// Reads the process's arguments, carries them out, and reports.
@@ -123,6 +127,8 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::Txn(arguments) => wait_for(arguments.execute()),
         Command::Gc(arguments) => wait_for(arguments.execute()),
         Command::Ycsb(arguments) => wait_for(arguments.execute()),
+        Command::Completions(arguments) => arguments.execute(),
+        Command::Manpages(arguments) => arguments.execute(),
     }
 }
 

@@ -16,6 +16,8 @@ pub enum CliError {
     Runtime(#[source] io::Error),
     #[error("cannot write to standard output: {0}")]
     Output(#[source] io::Error),
+    #[error("cannot write manual pages to {}: {source}; name another directory", .directory.display())]
+    Manpages { directory: PathBuf, source: io::Error },
     #[error("{variable} is no filter for the log: {reason}; write something like info,esker=debug")]
     Log { variable: &'static str, reason: String },
     /// An error of the servers, whose message contains what to do.

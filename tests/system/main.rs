@@ -16,6 +16,7 @@ mod http;
 mod idle;
 mod large_region;
 mod memory;
+mod packaging;
 mod placement;
 mod processes;
 mod recover;

@@ -1,0 +1,57 @@
+//! What the packages take from the binary and ship beside it: completions, manual pages, settings.
+
+use std::fs;
+
+use esker::node::SETTINGS;
+
+use crate::common::process::run;
+
+#[tokio::test]
+async fn completions_cover_nested_commands_and_their_options() {
+    for shell in ["bash", "zsh", "fish"] {
+        let finished = run(&["completions", shell]).await;
+        assert!(finished.status.success(), "{finished:?}");
+        for word in ["playground", "transfer-leader", "data-dir"] {
+            assert!(finished.output.contains(word), "{shell} does not complete {word}");
+        }
+    }
+    let finished = run(&["completions", "csh"]).await;
+    assert_eq!(finished.status.code(), Some(2));
+    assert!(finished.errors.contains("bash"), "{finished:?}");
+}
+
+#[tokio::test]
+async fn manual_pages_cover_nested_commands_and_their_global_options() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let directory = root.path().join("man/man1");
+    let finished = run(&["manpages", directory.to_str().expect("a plain name")]).await;
+    assert!(finished.status.success(), "{finished:?}");
+
+    let page = |name| fs::read_to_string(directory.join(name)).expect(name);
+    assert!(page("esker.1").contains(r"esker\-start(1)"));
+    assert!(page("esker-start.1").contains(r"\-\-data\-dir"));
+    assert!(page("esker-kv-get.1").contains(r"\-\-placement"));
+}
+
+#[tokio::test]
+async fn manual_pages_name_a_directory_that_cannot_be_written() {
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let path = file.path().to_str().expect("a plain name");
+    let finished = run(&["manpages", path]).await;
+    assert_eq!(finished.status.code(), Some(1));
+    assert!(finished.errors.contains(path) && finished.errors.lines().count() == 1, "{finished:?}");
+}
+
+#[test]
+fn the_packaged_settings_file_shows_the_defaults() {
+    let defaults: Vec<_> =
+        SETTINGS.iter().map(|setting| format!("#{} = {}", setting.name, setting.default)).collect();
+    let shown: Vec<_> = include_str!("../../packaging/esker.toml")
+        .lines()
+        .filter(|line| line.contains('='))
+        .collect();
+    assert!(!shown.is_empty());
+    for line in shown {
+        assert!(defaults.iter().any(|default| default == line), "`{line}` is not a default");
+    }
+}
