@@ -1,0 +1,28 @@
+# docker build --build-arg ESKER_COMMIT=$(git rev-parse --short HEAD) -t esker:0.2.0 .
+# docker run -p 127.0.0.1:2379:2379 -v esker-data:/var/lib/esker esker:0.2.0
+
+FROM rust:1.95-bookworm AS build
+WORKDIR /src
+COPY . .
+# The commit that `esker --version` shows.
+ARG ESKER_COMMIT
+# As root, `make` installs libclang itself. The caches keep RocksDB and the crates between builds.
+RUN --mount=type=cache,target=/root/.cache/esker \
+    --mount=type=cache,target=/usr/local/cargo/registry \
+    --mount=type=cache,target=/src/target,sharing=locked \
+    make install PREFIX=/out \
+    && install -D -m 644 -t /out/share/doc/esker LICENSE \
+    && python3 packaging/licenses.py >/out/share/doc/esker/THIRD-PARTY-LICENSES
+
+FROM debian:bookworm-slim
+RUN groupadd --gid 10001 esker \
+    && useradd --no-log-init --uid 10001 --gid esker --home-dir /var/lib/esker esker \
+    && install -d -o esker -g esker -m 750 /var/lib/esker
+COPY --from=build /out /usr/local
+# A number, so that Kubernetes can verify runAsNonRoot.
+USER 10001:10001
+VOLUME /var/lib/esker
+EXPOSE 2379
+ENTRYPOINT ["esker"]
+# A cluster of one node, for clients on the host. Nodes of a larger cluster need their own arguments.
+CMD ["start", "--data-dir=/var/lib/esker", "--listen=0.0.0.0:2379", "--advertise=127.0.0.1:2379", "--join=127.0.0.1:2379"]
