@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Checks what is not Rust: gofmt for Go, ruff and mypy for Python, shellcheck for shell scripts.
+# Checks what is not Rust: gofmt for Go, ruff and mypy for Python, shellcheck for shell scripts,
+# actionlint for the workflows, and cargo-deny for the dependencies' licences and bans.
 # (`go vet` needs the clients' modules, so tests/clients/suite runs it when it compiles them.)
 #
-# The linters are installed from PyPI, outside the clone. One that cannot be had is reported as
-# skipped.
+# The linters are installed from PyPI or conda-forge, outside the clone. One that cannot be had is
+# reported as skipped.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/esker/linters
@@ -18,7 +19,7 @@ files() {
 }
 mapfile -t go_files < <(files '*.go')
 mapfile -t python_files < <(files '*.py')
-mapfile -t shell_files < <(files '*.sh' tests/clients/suite)
+mapfile -t shell_files < <(files '*.sh' tests/clients/suite packaging/debian/{postinst,prerm,postrm})
 
 if ! command -v gofmt >/dev/null; then
     echo "lint: gofmt is skipped: Go is not installed"
@@ -28,6 +29,24 @@ else
     echo "lint: run gofmt -w on $unformatted" >&2
     exit 1
 fi
+
+# Runs version $2 of the linter $1 from conda-forge with the other arguments. Without micromamba,
+# it runs the linter on the PATH.
+run_conda_linter() {
+    local name=$1 prefix=$cache-$1-$2 linter
+    if [[ -x $prefix/bin/$name ]] || { command -v micromamba >/dev/null &&
+        micromamba create --quiet --yes --prefix "$prefix" --override-channels \
+            --channel conda-forge "$name=$2" >&2; }; then
+        linter=$prefix/bin/$name
+    elif ! linter=$(command -v "$name"); then
+        echo "lint: $name is skipped: install it, or micromamba"
+        return
+    fi
+    "$linter" "${@:3}"
+    echo "lint: $name passed"
+}
+run_conda_linter actionlint 1.7.12
+run_conda_linter cargo-deny 0.19.0 --locked --log-level error check licenses bans sources
 
 if ! { python3 -m venv "$cache" &&
     "$cache/bin/pip" install --quiet --disable-pip-version-check --retries 1 \

@@ -1,0 +1,41 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The upgrade tests build an earlier release from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: make test-long
+
+  packages:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # cargo cannot fetch from a shallow clone.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: sudo apt-get install --yes --no-install-recommends debootstrap
+      - run: make package
+      - run: sudo packaging/verify.sh dist
+      - run: packaging/verify-source.sh
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages
+          path: dist
