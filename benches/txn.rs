@@ -4,7 +4,8 @@
 //! speed drifts treats them alike. A ratio is the median of those of the rounds. Each client has
 //! keys of its own: this measures the protocol, not conflicts.
 //!
-//! `ESKER_TXN_CLIENTS=4` has fewer clients, which leave the processors of a small machine time to spare.
+//! `cargo bench --bench txn -- --clients 4` has fewer clients, which leave the processors of a small
+//! machine time to spare.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -18,7 +19,8 @@ use futures_util::future::join_all;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 static CLIENTS: LazyLock<usize> = LazyLock::new(|| {
-    std::env::var("ESKER_TXN_CLIENTS").map_or(64, |count| count.parse().expect("a number"))
+    let count = std::env::args().skip_while(|argument| argument != "--clients").nth(1);
+    count.map_or(64, |count| count.parse().expect("a number"))
 });
 const ROUNDS: usize = 9;
 const LASTS: Duration = Duration::from_millis(500);

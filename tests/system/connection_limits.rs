@@ -5,11 +5,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::eventually;
 use crate::common::http::metric;
 use crate::common::load::Load;
 use crate::common::operator::Operator;
 use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::{alone, eventually, in_own_process};
 use esker::Node;
 use esker::node::Roles;
 use esker_rpc::proto::grpc::health::v1::HealthCheckRequest;
@@ -26,9 +26,8 @@ use tonic::transport::Channel;
 /// The longest that a client waits.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
-/// Neighbours of one node, unless the environment sets another number.
+/// Neighbours of one node. `ESKER_TEST_SCALE` multiplies them.
 const NEIGHBOURS: usize = 3000;
-const NEIGHBOURS_VARIABLE: &str = "ESKER_NEIGHBOURS";
 
 /// How many neighbours connect at the same moment.
 const AT_A_TIME: usize = 500;
@@ -176,12 +175,12 @@ fn make_room_for(neighbours: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_idle_neighbours_cost_no_client_its_time_and_the_store_no_file() {
-    let asked =
-        std::env::var(NEIGHBOURS_VARIABLE).ok().map(|count| count.parse().expect("a number"));
-    let neighbours = make_room_for(asked.unwrap_or(NEIGHBOURS));
+    in_own_process(async {
+    let _alone = alone().await;
+    let neighbours = make_room_for(esker_testing::scaled(NEIGHBOURS));
     // A soft limit of 1,024 is the usual one after a login, and the node raises it. By default the
     // hard limit is low as well, so that fewer neighbours suffice to fill the port.
-    let limits = if asked.is_some() { "-Sn 1024" } else { "-Sn 1024 && ulimit -Hn 2048" };
+    let limits = if esker_testing::scale() > 1 { "-Sn 1024" } else { "-Sn 1024 && ulimit -Hn 2048" };
     let root = tempfile::tempdir().expect("a temporary directory");
     let data_dir = root.path().join("data");
     let settings = root.path().join("settings");
@@ -242,6 +241,8 @@ async fn thousands_of_idle_neighbours_cost_no_client_its_time_and_the_store_no_f
     assert!(log.contains("open files") && log.contains("before=1024"), "{log}");
     drop(settled);
     node.kill().await;
+    })
+    .await;
 }
 
 #[tokio::test]

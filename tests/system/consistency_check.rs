@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use crate::common::cluster::Cluster;
 use crate::common::eventually;
 use crate::common::http::page;
-use crate::common::operator::Operator;
-use crate::common::process::{Finished, PATIENCE, Process, free_address, run};
+use crate::common::process::{Finished, PATIENCE, run};
 use esker_engine::{Cf, EngineOptions, KvBatch, KvEngine};
 use serde_json::Value;
 
@@ -43,29 +43,24 @@ fn findings(checked: &Finished) -> Vec<(u64, String)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
-    let root = tempfile::tempdir().expect("a temporary directory");
-    let addresses: Vec<String> = (0..NODES).map(|_| free_address()).collect();
-    let join = [addresses[0].clone()];
-    let folder = |node: usize| root.path().join(node.to_string());
-    let start = |node: usize| Process::node(&folder(node), &addresses[node], &join);
-    let mut nodes: Vec<Process> = (0..NODES).map(start).collect();
-    let operator = Operator::connect(&join).await;
+    let Cluster { mut nodes, operator, stores } = Cluster::start(NODES).await;
+    let first = nodes[0].address.clone();
     let region = operator.whole(NODES, PATIENCE).await.remove(0).region;
     for number in 0..20 {
         operator.kv().put(format!("key-{number}"), VALUE).await.expect("a write");
     }
     let id = region.id.to_string();
-    let check = async || run(&["region", "check", &id, "--json", "--placement", &join[0]]).await;
+    let check = async || run(&["region", "check", &id, "--json", "--placement", &first]).await;
     let checked = check().await;
     assert!(checked.status.success(), "{checked:?}");
     assert!(findings(&checked).iter().all(|(_, found)| found == "same"), "{checked:?}");
 
     // The last node has no placement member, and is stopped so that all of its data is on the disk.
-    let victim = operator.store_at(&addresses[NODES - 1]).await;
+    let victim = stores[NODES - 1];
     let before = region.peers.iter().find(|peer| peer.store.0 == victim).expect("a replica").id;
-    nodes.pop().expect("it runs").terminate().await;
-    lose_a_pair(&folder(NODES - 1).join("store/kv"));
-    nodes.push(start(NODES - 1));
+    nodes[NODES - 1].terminate().await;
+    lose_a_pair(&nodes[NODES - 1].data_dir.join("store/kv"));
+    nodes[NODES - 1].start();
     // Only the first check can name it. If the leader has not heard of the replica again, that check ends without
     // it, and its checksum has it replaced all the same when it comes. Placement may not know that it was away.
     operator.kv().put("afterwards", "anything").await.expect("a write");
@@ -83,7 +78,7 @@ async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
     for (store, found) in findings(&checked) {
         assert_eq!(found, if store == victim { "damaged" } else { "same" }, "{checked:?}");
     }
-    let metrics = page(&addresses[0], "/metrics").await;
+    let metrics = page(&first, "/metrics").await;
     assert!(metrics.contains("esker_region_replicas_damaged_total{"), "{metrics}");
 
     // There is no other store for the new replica.

@@ -6,66 +6,27 @@ mod wal;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::common::cluster::{Node, Nodes};
 use crate::common::eventually;
 use crate::common::http::try_page;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address, run};
+use crate::common::process::{PATIENCE, run};
 use esker_rpc::proto::metapb::StoreState;
 
-/// Nodes with directories of their own. They can be stopped, damaged and started again.
-struct Machines {
-    root: tempfile::TempDir,
-    addresses: Vec<String>,
-    join: Vec<String>,
-    running: Vec<Option<Process>>,
+/// Starts `count` nodes, of which the first `members` are placement members.
+async fn start(count: usize, members: usize) -> (Nodes, Operator) {
+    let mut nodes = Nodes::new(count, members);
+    nodes.start_all();
+    let operator = nodes.connect().await;
+    (nodes, operator)
 }
 
-impl Machines {
-    /// Makes `count` nodes, of which the first `placements` are placement members. Nothing runs
-    /// yet.
-    fn new(count: usize, placements: usize) -> Self {
-        let addresses: Vec<String> = (0..count).map(|_| free_address()).collect();
-        let join = addresses[..placements].to_vec();
-        let root = tempfile::tempdir().expect("a temporary directory");
-        Machines { root, addresses, join, running: (0..count).map(|_| None).collect() }
-    }
-
-    async fn all_started(count: usize, placements: usize) -> (Self, Operator) {
-        let mut machines = Machines::new(count, placements);
-        for node in 0..count {
-            machines.start(node);
-        }
-        let operator = Operator::connect(&machines.join).await;
-        (machines, operator)
-    }
-
-    fn folder(&self, node: usize) -> PathBuf {
-        self.root.path().join(format!("n{}", node + 1))
-    }
-
-    fn process(&self, node: usize, more: &[&str]) -> Process {
-        Process::node_with(&self.folder(node), &self.addresses[node], &self.join, more)
-    }
-
-    fn start(&mut self, node: usize) {
-        self.running[node] = Some(self.process(node, &[]));
-    }
-
-    async fn kill(&mut self, node: usize) {
-        self.running[node].take().expect("it runs").kill().await;
-    }
-
-    async fn terminate(&mut self, node: usize) {
-        self.running[node].take().expect("it runs").terminate().await;
-    }
-
-    /// Starts a node that must refuse. Returns the line that gives the reason.
-    async fn refusal(&self, node: usize, more: &[&str]) -> String {
-        let (status, log) = self.process(node, more).ended().await;
-        let line = log.lines().last().unwrap_or_default().to_owned();
-        assert!(status.code() == Some(1) && line.starts_with("error: "), "{status}: {log}");
-        line
-    }
+/// Starts a node that must refuse. Returns the line that gives the reason.
+async fn refusal(node: &Node, more: &[&str]) -> String {
+    let (status, log) = node.spawn(more).ended().await;
+    let line = log.lines().last().unwrap_or_default().to_owned();
+    assert!(status.code() == Some(1) && line.starts_with("error: "), "{status}: {log}");
+    line
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -117,14 +78,14 @@ async fn stores_are(operator: &Operator, count: usize) -> Vec<(u64, String)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_that_lost_a_part_of_its_memory_refuses_to_start_and_says_which() {
     // The placement driver on a node of its own, and three stores.
-    let (mut machines, operator) = Machines::all_started(4, 1).await;
+    let (mut nodes, operator) = start(4, 1).await;
     stores_are(&operator, 4).await;
     operator.whole(3, PATIENCE).await;
     let keys = put(&operator, "key", 5).await;
     let lost = 3;
-    machines.kill(lost).await;
-    let folder = machines.folder(lost).join("store");
-    let whole = machines.root.path().join("whole");
+    nodes[lost].kill().await;
+    let folder = nodes[lost].data_dir.join("store");
+    let whole = nodes.root().join("whole");
     copy(&folder, &whole);
     for (parts, named) in [
         (&["log"][..], "log"),
@@ -141,95 +102,95 @@ async fn a_store_that_lost_a_part_of_its_memory_refuses_to_start_and_says_which(
                 fs::remove_file(part).expect("a file");
             }
         }
-        let line = machines.refusal(lost, &[]).await;
+        let line = refusal(&nodes[lost], &[]).await;
         assert!(line.contains(&folder.join(named).display().to_string()), "{parts:?}: {line}");
         assert!(line.contains("--replace"), "{parts:?}: {line}");
         copy(&whole, &folder);
     }
     // The whole directory is lost: it is empty, at an address that is taken. Nothing is made in it.
     fs::remove_dir_all(&folder).expect("a folder");
-    let line = machines.refusal(lost, &[]).await;
-    assert!(line.contains(&machines.addresses[lost]) && line.contains("--replace"), "{line}");
+    let line = refusal(&nodes[lost], &[]).await;
+    assert!(line.contains(&nodes[lost].address) && line.contains("--replace"), "{line}");
     assert!(!folder.join("IDENT").exists(), "half made");
     copy(&whole, &folder);
     // When it is whole again, the node starts, and everything is there.
-    machines.start(lost);
+    nodes[lost].start();
     operator.whole(3, PATIENCE).await;
     all_there(&operator, &keys).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_yesterday_is_refused_and_a_lost_store_is_replaced() {
-    let (mut machines, operator) = Machines::all_started(4, 1).await;
+    let (mut nodes, operator) = start(4, 1).await;
     operator.whole(3, PATIENCE).await;
     let lost = 3;
     eventually("the store is known", PATIENCE, async || {
         let known = stores(&operator).await;
-        let there = known.iter().any(|(_, address)| *address == machines.addresses[lost]);
+        let there = known.iter().any(|(_, address)| *address == nodes[lost].address);
         there.then_some(()).ok_or_else(|| format!("{known:?}"))
     })
     .await;
-    let old = operator.store_at(&machines.addresses[lost]).await;
+    let old = operator.store_at(&nodes[lost].address).await;
     // A copy of a store that was stopped well, which then goes on for a while.
-    machines.terminate(lost).await;
-    let folder = machines.folder(lost).join("store");
-    let yesterday = machines.root.path().join("yesterday");
+    nodes[lost].terminate().await;
+    let folder = nodes[lost].data_dir.join("store");
+    let yesterday = nodes.root().join("yesterday");
     copy(&folder, &yesterday);
-    let mut process = machines.process(lost, &[]);
+    let mut process = nodes[lost].spawn(&[]);
     process.line_after("ready: node at ").await;
     process.kill().await;
     copy(&yesterday, &folder);
-    let line = machines.refusal(lost, &[]).await;
+    let line = refusal(&nodes[lost], &[]).await;
     assert!(line.contains("older copy") && line.contains(&format!("store {old}")), "{line}");
 
     // The store is lost for good. Another store takes its place, and the old one is gone forever.
     fs::remove_dir_all(&folder).expect("a folder");
-    let mut process = machines.process(lost, &["--replace"]);
+    let mut process = nodes[lost].spawn(&["--replace"]);
     process.line_after("ready: node at ").await;
-    let new = operator.store_at(&machines.addresses[lost]).await;
+    let new = operator.store_at(&nodes[lost].address).await;
     assert_ne!(new, old, "the new store took the id of the old one");
     let all = operator.placement().get_stores(false).await.expect("placement answers");
     let state = all.iter().find(|store| store.id == old).map(|store| store.state());
     assert_eq!(state, Some(StoreState::Tombstone));
     process.terminate().await;
     copy(&yesterday, &folder);
-    let line = machines.refusal(lost, &[]).await;
+    let line = refusal(&nodes[lost], &[]).await;
     assert!(line.contains(&format!("store {old} was removed")), "{line}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_replaced() {
-    let mut machines = Machines::new(4, 3);
+    let mut nodes = Nodes::new(4, 3);
     for member in 0..3 {
-        machines.start(member);
+        nodes[member].start();
     }
-    let operator = Operator::connect(&machines.join).await;
+    let operator = nodes.connect().await;
     operator.whole(3, PATIENCE).await;
     let keys = put(&operator, "key", 5).await;
     // The fourth node is registered while the second one is away.
-    machines.kill(1).await;
-    machines.start(3);
+    nodes[1].kill().await;
+    nodes[3].start();
     let before = stores_are(&operator, 4).await;
     let timestamp = operator.placement().tso(1).await.expect("a timestamp");
     let id = operator.placement().alloc_id(1).await.expect("an id").start;
-    machines.kill(0).await;
-    machines.kill(2).await;
+    nodes[0].kill().await;
+    nodes[2].kill().await;
     // The third node, which knew of it, loses everything. The second one, which did not, returns.
-    fs::remove_dir_all(machines.folder(2)).expect("a folder");
-    machines.start(1);
-    machines.start(2);
+    fs::remove_dir_all(&nodes[2].data_dir).expect("a folder");
+    nodes[1].start();
+    nodes[2].start();
     eventually("the third member says that it waits", PATIENCE, async || {
-        let log = machines.running[2].as_ref().map(Process::log).unwrap_or_default();
+        let log = nodes[2].process().log();
         let says = log.contains("esker placement replace placement-");
         says.then_some(()).ok_or(log)
     })
     .await;
     // Two of three run, but one of them has no memory: there is no leader.
-    let asked = run(&["placement", "tso", "--placement", &machines.join[1]]).await;
+    let asked = run(&["placement", "tso", "--placement", &nodes[1].address]).await;
     assert_eq!(asked.status.code(), Some(1), "{asked:?}");
 
-    machines.start(0);
-    let operator = Operator::connect(&machines.join).await;
+    nodes[0].start();
+    let operator = nodes.connect().await;
     assert_eq!(stores(&operator).await, before, "placement forgot or invented a store");
     let later = operator.placement().tso(1).await.expect("a timestamp");
     assert!(later > timestamp, "timestamps went back");
@@ -239,9 +200,10 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
 
     // With a command the third member joins again, under a new id.
     let members = operator.placement().get_members().await.expect("an answer").members;
-    let address = format!("http://{}", machines.addresses[2]);
+    let address = format!("http://{}", nodes[2].address);
     let lost = members.iter().find(|m| m.client_urls.contains(&address)).expect("a member");
-    let placement = ["--placement", &machines.join[0]];
+    let first = nodes[0].address.clone();
+    let placement = ["--placement", &first];
     let refused = run(&["placement", "replace", "placement-9", placement[0], placement[1]]).await;
     assert!(
         refused.status.code() == Some(1) && refused.errors.contains("placement-9"),
@@ -256,10 +218,10 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
     assert!(twice.status.code() == Some(1), "{twice:?}");
 
     // It is a full member: with it and one other the group goes on, after restarts, too.
-    machines.terminate(0).await;
-    machines.kill(2).await;
-    machines.start(2);
-    let operator = Operator::connect(&machines.join[1..]).await;
+    nodes[0].terminate().await;
+    nodes[2].kill().await;
+    nodes[2].start();
+    let operator = Operator::connect(&nodes[0].join[1..]).await;
     let last = operator.placement().tso(1).await.expect("a timestamp");
     assert!(last > later);
     assert_eq!(stores(&operator).await, before);
@@ -267,90 +229,89 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_directory_is_not_whole_refuses_and_a_lone_one_is_never_founded_anew() {
-    let (mut machines, operator) = Machines::all_started(1, 1).await;
+    let (mut nodes, operator) = start(1, 1).await;
     operator.whole(1, PATIENCE).await;
-    machines.kill(0).await;
-    let folder = machines.folder(0).join("placement");
-    let whole = machines.root.path().join("whole");
+    nodes[0].kill().await;
+    let folder = nodes[0].data_dir.join("placement");
+    let whole = nodes.root().join("whole");
     copy(&folder, &whole);
     for part in ["log", "kv"] {
         fs::remove_dir_all(folder.join(part)).expect("a folder");
-        let line = machines.refusal(0, &[]).await;
+        let line = refusal(&nodes[0], &[]).await;
         assert!(line.contains("placement member 1") && line.contains(part), "{line}");
         assert!(line.contains("esker placement replace"), "{line}");
         copy(&whole, &folder);
     }
     fs::remove_file(folder.join("MEMBERS")).expect("a file");
-    assert!(machines.refusal(0, &[]).await.contains("MEMBERS"));
+    assert!(refusal(&nodes[0], &[]).await.contains("MEMBERS"));
     // Its store was in use: this is no new cluster.
     fs::remove_dir_all(&folder).expect("a folder");
-    let line = machines.refusal(0, &[]).await;
+    let line = refusal(&nodes[0], &[]).await;
     assert!(line.contains(&folder.display().to_string()) && line.contains("empty"), "{line}");
     copy(&whole, &folder);
-    machines.start(0);
+    nodes[0].start();
     operator.whole(1, PATIENCE).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_member_whose_disk_vanished_founds_no_second_cluster() {
-    let (mut machines, operator) = Machines::all_started(2, 1).await;
+    let (mut nodes, operator) = start(2, 1).await;
     stores_are(&operator, 2).await;
     let keys = put(&operator, "key", 5).await;
-    machines.kill(0).await;
-    let (folder, whole) = (machines.folder(0), machines.root.path().join("whole"));
+    nodes[0].kill().await;
+    let (folder, whole) = (nodes[0].data_dir.clone(), nodes.root().join("whole"));
     fs::rename(&folder, &whole).expect("a folder");
     // The other store still asks for its cluster.
-    let line = machines.refusal(0, &[]).await;
+    let line = refusal(&nodes[0], &[]).await;
     assert!(line.contains("is asked for at its address") && line.contains("placement"), "{line}");
     // The member remembers that when no store asks any more.
-    machines.kill(1).await;
-    let line = machines.refusal(0, &[]).await;
+    nodes[1].kill().await;
+    let line = refusal(&nodes[0], &[]).await;
     assert!(line.contains("is asked for at its address"), "{line}");
     fs::remove_dir_all(&folder).expect("a folder");
     fs::rename(&whole, &folder).expect("a folder");
-    machines.start(0);
-    machines.start(1);
-    let operator = Operator::connect(&machines.join).await;
+    nodes[0].start();
+    nodes[1].start();
+    let operator = nodes.connect().await;
     all_there(&operator, &keys).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_of_a_members_directory_and_another_members_are_refused() {
-    let (mut machines, operator) = Machines::all_started(3, 3).await;
+    let (mut nodes, operator) = start(3, 3).await;
     operator.whole(3, PATIENCE).await;
-    machines.terminate(2).await;
-    let folder = machines.folder(2).join("placement");
-    let (yesterday, newest) =
-        (machines.root.path().join("yesterday"), machines.root.path().join("newest"));
+    nodes[2].terminate().await;
+    let folder = nodes[2].data_dir.join("placement");
+    let (yesterday, newest) = (nodes.root().join("yesterday"), nodes.root().join("newest"));
     copy(&folder, &yesterday);
-    let mut process = machines.process(2, &[]);
+    let mut process = nodes[2].spawn(&[]);
     process.line_after("ready: node at ").await;
     process.kill().await;
     copy(&folder, &newest);
     copy(&yesterday, &folder);
-    let line = machines.refusal(2, &[]).await;
+    let line = refusal(&nodes[2], &[]).await;
     assert!(line.contains("older copy") && line.contains("esker placement replace"), "{line}");
-    machines.terminate(1).await;
-    copy(&machines.folder(1).join("placement"), &folder);
-    let line = machines.refusal(2, &[]).await;
+    nodes[1].terminate().await;
+    copy(&nodes[1].data_dir.join("placement"), &folder);
+    let line = refusal(&nodes[2], &[]).await;
     assert!(line.contains("is the directory of member placement-"), "{line}");
     copy(&newest, &folder);
-    machines.start(1);
-    let mut process = machines.process(2, &[]);
+    nodes[1].start();
+    let mut process = nodes[2].spawn(&[]);
     process.line_after("ready: node at ").await;
     process.terminate().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_whose_copy_was_started_elsewhere_ends() {
-    let (mut machines, operator) = Machines::all_started(2, 1).await;
+    let (mut nodes, operator) = start(2, 1).await;
     stores_are(&operator, 2).await;
-    let mut original = machines.running[1].take().expect("it runs");
+    let mut original = nodes[1].take_process();
     original.line_after("ready: node at ").await;
     original.freeze().await;
-    let elsewhere = machines.root.path().join("elsewhere");
-    copy(&machines.folder(1), &elsewhere);
-    let mut moved = Process::node_with(&elsewhere, &free_address(), &machines.join, &[]);
+    let elsewhere = nodes.add().data_dir.clone();
+    copy(&nodes[1].data_dir, &elsewhere);
+    let mut moved = nodes[2].spawn(&[]);
     moved.line_after("ready: node at ").await;
     original.thaw().await;
     // Placement may notice first, or a leader that finds its log shorter.
@@ -362,16 +323,16 @@ async fn a_store_whose_copy_was_started_elsewhere_ends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_store_leaves_nothing_behind_and_the_only_one_is_not_replaced() {
-    let mut machines = Machines::new(2, 1);
-    machines.running[0] = Some(machines.process(0, &["--roles", "placement"]));
-    machines.start(1);
-    let operator = Operator::connect(&machines.join).await;
+    let mut nodes = Nodes::new(2, 1);
+    nodes[0].start_with(&["--roles", "placement"]);
+    nodes[1].start();
+    let operator = nodes.connect().await;
     operator.whole(1, PATIENCE).await;
-    machines.kill(1).await;
-    let store = machines.folder(1).join("store");
+    nodes[1].kill().await;
+    let store = nodes[1].data_dir.join("store");
     fs::remove_dir_all(&store).expect("a folder");
     for (more, why) in [(&[][..], "is the address of store"), (&["--replace"], "the only one")] {
-        let line = machines.refusal(1, more).await;
+        let line = refusal(&nodes[1], more).await;
         assert!(line.contains(why), "{line}");
         assert!(!store.exists(), "{more:?} left something behind");
     }
@@ -379,7 +340,7 @@ async fn a_refused_store_leaves_nothing_behind_and_the_only_one_is_not_replaced(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_again() {
-    let (mut machines, operator) = Machines::all_started(4, 1).await;
+    let (mut nodes, operator) = start(4, 1).await;
     operator.whole(3, PATIENCE).await;
     let keys = put(&operator, "key", 200).await;
     // The data must be on disk, and not in a cache, so the store is stopped cleanly and started
@@ -389,14 +350,14 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
     let mut victim = None;
     for store in holder {
         let address = operator.address(store).await.expect("placement knows it");
-        let node = machines.addresses.iter().position(|a| *a == address).expect("one of ours");
+        let node = nodes.iter().position(|node| node.address == address).expect("one of ours");
         if node != 0 {
             victim = Some((node, store));
         }
     }
     let (node, store) = victim.expect("two of three replicas are not on the first node");
-    machines.terminate(node).await;
-    let kv = machines.folder(node).join("store/kv");
+    nodes[node].terminate().await;
+    let kv = nodes[node].data_dir.join("store/kv");
     let mut spoilt = 0;
     for entry in fs::read_dir(&kv).expect("a folder") {
         let path = entry.expect("an entry").path();
@@ -413,7 +374,7 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
         }
     }
     assert!(spoilt > 0, "no file of {} holds the keys", kv.display());
-    machines.start(node);
+    nodes[node].start();
     operator.whole(3, PATIENCE).await;
     // The store leads, and gets reads.
     eventually("the damage is met", PATIENCE, async || {
@@ -422,27 +383,26 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
             let _ = operator.transfer_leader(&region, store).await;
         }
         all_there(&operator, &keys).await;
-        let log = machines.running[node].as_ref().map(Process::log).unwrap_or_default();
+        let log = nodes[node].process().log();
         log.contains("stops serving, its data is damaged").then_some(()).ok_or(log)
     })
     .await;
     // No client got wrong data, and another store leads the region.
     all_there(&operator, &keys).await;
     eventually("the operator sees which file", PATIENCE, async || {
-        let listed = run(&["store", "list", "--placement", &machines.join[0]]).await;
-        let metrics = try_page(&machines.addresses[node], "/metrics").await;
+        let listed = run(&["store", "list", "--placement", &nodes[0].address]).await;
+        let metrics = try_page(&nodes[node].address, "/metrics").await;
         let metrics = metrics.map_err(|error| error.to_string())?;
         let seen = listed.output.contains("damaged") && metrics.contains("esker_store_damaged 1");
         seen.then_some(()).ok_or_else(|| format!("{}\n{metrics}", listed.output))
     })
     .await;
-    machines.terminate(node).await;
-    let line = machines.refusal(node, &[]).await;
+    nodes[node].terminate().await;
+    let line = refusal(&nodes[node], &[]).await;
     assert!(line.contains(".sst") && line.contains("--replace"), "{line}");
-    fs::remove_dir_all(machines.folder(node)).expect("a folder");
-    let mut process = machines.process(node, &["--replace"]);
-    process.line_after("ready: node at ").await;
-    machines.running[node] = Some(process);
+    fs::remove_dir_all(&nodes[node].data_dir).expect("a folder");
+    nodes[node].start_with(&["--replace"]);
+    nodes[node].ready().await;
     operator.whole(3, PATIENCE).await;
     all_there(&operator, &keys).await;
 }

@@ -3,63 +3,62 @@
 mod restart;
 
 use std::os::unix::fs::MetadataExt;
-use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::common::eventually;
 use crate::common::operator::Operator;
+use crate::common::{eventually, in_own_process};
 use esker::model::KeyRange;
 use esker::node::{NodeConfig, Roles};
 use esker::{Cluster, ClusterOptions, KvClient, Node};
 use futures_util::FutureExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Every test begins with this: what counts is looked up once in a process.
-static METRICS: LazyLock<PrometheusHandle> =
-    LazyLock::new(|| PrometheusBuilder::new().install_recorder().expect("the only recorder"));
-
-/// The test that counts requests on sockets has this alone, and the others share it.
-static SOCKETS: RwLock<()> = RwLock::const_new(());
+/// Installs the metrics recorder of this process. It must precede the first node, because the node
+/// looks for a recorder only once.
+fn record_metrics() -> PrometheusHandle {
+    PrometheusBuilder::new().install_recorder().expect("the only recorder")
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_own_client_needs_no_socket_and_its_data_outlives_it() {
-    let _sockets = SOCKETS.write().await;
-    // Both ends of every batched request that passes a socket count it.
-    let counts = || {
-        let page = METRICS.render();
-        let line = page.lines().find(|line| line.starts_with("esker_client_batch_requests_count"));
-        line.map(str::to_owned)
-    };
-    let before = counts();
-    let folder = tempfile::tempdir().expect("a folder");
-    let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
-    let client = node.client().await.expect("a client");
-    for n in 0..100 {
-        client.put(format!("k{n:02}"), format!("v{n}")).await.expect("a write");
-    }
-    let found = client.scan("k", "l", 1000).await.expect("a scan");
-    assert_eq!(found.len(), 100);
-    let passed_a_socket = || counts() != before;
-    assert!(!passed_a_socket(), "a local request went through a socket");
-    let remote = KvClient::new(node.placement().clone(), []);
-    assert_eq!(remote.get("k07").await.expect("a read").as_deref(), Some(&b"v7"[..]));
-    assert!(passed_a_socket(), "the count counts nothing");
-    node.stop().await;
+    in_own_process(async {
+        let metrics = record_metrics();
+        // Both ends of every batched request that passes a socket count it.
+        let counts = || {
+            let page = metrics.render();
+            let line =
+                page.lines().find(|line| line.starts_with("esker_client_batch_requests_count"));
+            line.map(str::to_owned)
+        };
+        let before = counts();
+        let folder = tempfile::tempdir().expect("a folder");
+        let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
+        let client = node.client().await.expect("a client");
+        for n in 0..100 {
+            client.put(format!("k{n:02}"), format!("v{n}")).await.expect("a write");
+        }
+        let found = client.scan("k", "l", 1000).await.expect("a scan");
+        assert_eq!(found.len(), 100);
+        let passed_a_socket = || counts() != before;
+        assert!(!passed_a_socket(), "a local request went through a socket");
+        let remote = KvClient::new(node.placement().clone(), []);
+        assert_eq!(remote.get("k07").await.expect("a read").as_deref(), Some(&b"v7"[..]));
+        assert!(passed_a_socket(), "the count counts nothing");
+        node.stop().await;
 
-    let node = Node::builder().data_dir(folder.path()).start().await.expect("the node again");
-    let client = node.client().await.expect("a client");
-    assert_eq!(client.get("k42").await.expect("a read").as_deref(), Some(&b"v42"[..]));
-    node.stop().await;
+        let node = Node::builder().data_dir(folder.path()).start().await.expect("the node again");
+        let client = node.client().await.expect("a client");
+        assert_eq!(client.get("k42").await.expect("a read").as_deref(), Some(&b"v42"[..]));
+        node.stop().await;
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() {
-    LazyLock::force(&METRICS);
-    let _sockets = SOCKETS.read().await;
     let config = NodeConfig {
         log_gc_threshold: Some(20),
         log_gc_max_lag: Some(40),
@@ -131,8 +130,6 @@ fn allocated(path: &std::path::Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
-    LazyLock::force(&METRICS);
-    let _sockets = SOCKETS.read().await;
     const A_FEW: u64 = 8 << 20;
     let folder = tempfile::tempdir().expect("a folder");
     let cluster = Cluster::start(ClusterOptions {
@@ -154,8 +151,6 @@ async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stores() {
-    LazyLock::force(&METRICS);
-    let _sockets = SOCKETS.read().await;
     const VALUE: usize = 16 << 10;
     const VALUES: usize = 24 << 6;
     let config =
@@ -196,56 +191,56 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_different_stores() {
-    let metrics = &*METRICS;
-    let _sockets = SOCKETS.read().await;
-    const KEYS: usize = 1_000;
-    const READERS: usize = 16;
-    let key = |number: usize| format!("k{number:03}");
-    let config = NodeConfig { hot_region_requests: Some(500), ..NodeConfig::default() };
-    let options = ClusterOptions { config, ..ClusterOptions::default() };
-    let cluster = Cluster::start(options).await.expect("a cluster");
-    let client = cluster.client().await.expect("a client");
-    let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-    let pairs = (0..KEYS).map(|number| (key(number).into(), "value".into()));
-    client.batch_put(pairs.collect()).await.expect("a write");
-    let mut readers = JoinSet::new();
-    for reader in 0..READERS {
-        let client = client.clone();
-        readers.spawn(async move {
-            for read in 0_usize.. {
-                let number = (reader * KEYS / READERS + read * 7) % KEYS;
-                let found = client.get(key(number)).await.expect("a read");
-                assert_eq!(found.as_deref(), Some(&b"value"[..]));
-            }
-        });
-    }
-    let parts = eventually("the region is cut, and its parts spread", PATIENCE, async || {
-        let regions = operator.regions_in(&KeyRange::from("k".into())).await;
-        let mut parts = Vec::new();
-        for region in regions {
-            let holds = |number: &usize| region.region.contains(key(*number).as_bytes());
-            let keys = (0..KEYS).filter(holds).count();
-            if keys > 0 {
-                parts.push((region.leader.ok_or("no leader")?.store, keys));
-            }
+    in_own_process(async {
+        let metrics = record_metrics();
+        const KEYS: usize = 1_000;
+        const READERS: usize = 16;
+        let key = |number: usize| format!("k{number:03}");
+        let config = NodeConfig { hot_region_requests: Some(500), ..NodeConfig::default() };
+        let options = ClusterOptions { config, ..ClusterOptions::default() };
+        let cluster = Cluster::start(options).await.expect("a cluster");
+        let client = cluster.client().await.expect("a client");
+        let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
+        let pairs = (0..KEYS).map(|number| (key(number).into(), "value".into()));
+        client.batch_put(pairs.collect()).await.expect("a write");
+        let mut readers = JoinSet::new();
+        for reader in 0..READERS {
+            let client = client.clone();
+            readers.spawn(async move {
+                for read in 0_usize.. {
+                    let number = (reader * KEYS / READERS + read * 7) % KEYS;
+                    let found = client.get(key(number)).await.expect("a read");
+                    assert_eq!(found.as_deref(), Some(&b"value"[..]));
+                }
+            });
         }
-        match parts.iter().any(|(store, _)| *store != parts[0].0) {
-            true => Ok(parts),
-            false => Err(format!("{parts:?}")),
-        }
+        let parts = eventually("the region is cut, and its parts spread", PATIENCE, async || {
+            let regions = operator.regions_in(&KeyRange::from("k".into())).await;
+            let mut parts = Vec::new();
+            for region in regions {
+                let holds = |number: &usize| region.region.contains(key(*number).as_bytes());
+                let keys = (0..KEYS).filter(holds).count();
+                if keys > 0 {
+                    parts.push((region.leader.ok_or("no leader")?.store, keys));
+                }
+            }
+            match parts.iter().any(|(store, _)| *store != parts[0].0) {
+                true => Ok(parts),
+                false => Err(format!("{parts:?}")),
+            }
+        })
+        .await;
+        assert!(parts.iter().all(|(_, keys)| *keys <= KEYS * 3 / 4), "{parts:?}");
+        assert!(metrics.render().contains("esker_regions_cut_total{reason=\"load\"}"));
+        assert!(readers.try_join_next().is_none(), "a reader has failed");
+        drop(readers);
+        cluster.stop().await;
     })
     .await;
-    assert!(parts.iter().all(|(_, keys)| *keys <= KEYS * 3 / 4), "{parts:?}");
-    assert!(metrics.render().contains("esker_regions_cut_total{reason=\"load\"}"));
-    assert!(readers.try_join_next().is_none(), "a reader has failed");
-    drop(readers);
-    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nodes_own_client_gets_timestamps_without_a_socket_and_in_order_with_those_of_others() {
-    LazyLock::force(&METRICS);
-    let _sockets = SOCKETS.read().await;
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
     let own = node.txn_client().await.expect("a client");

@@ -3,11 +3,11 @@
 //! scans that never end, a burst of requests. A leader on a bad disk hands its regions over, once; no
 //! region of another store changes its leader, and its clients go on.
 //!
-//! `ESKER_FORCE_LONG=1` also waits until a store that gave way leads again, and makes more of
-//! everything.
+//! With `ESKER_TEST_SCALE` above 1, the tests also wait until a store that shed its leaders leads
+//! again, fill the data engine until it stops writes, and scan more deleted keys.
 
-mod cluster;
 mod disk;
+mod leaders;
 mod traffic;
 
 use std::fs;
@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use crate::common::process::PATIENCE;
 use crate::common::{alone, eventually};
 use bytes::Bytes;
-use cluster::{Cluster, Node, led_by, prefix};
 use esker_client::KvClient;
 use esker_model::StoreId;
 use esker_rpc::proto::kvrpcpb::{Context, RawGetRequest, RawScanRequest};
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use futures_util::future::{join_all, try_join_all};
+use leaders::{Node, Observed, led_by, prefix};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 use traffic::Traffic;
@@ -68,19 +68,11 @@ const GIVEN_UP: &str = "esker_store_leaders_given_up_total";
 
 /// Whether there is time for more of everything.
 fn is_long() -> bool {
-    std::env::var_os("ESKER_FORCE_LONG").is_some()
-}
-
-/// Says so where disks cannot be held up: then there is nothing to test.
-fn can_hold_up_disks() -> bool {
-    if !disk::CAN_BE_HELD_UP {
-        println!("on this platform no library can stand before the one that syncs files");
-    }
-    disk::CAN_BE_HELD_UP
+    esker_testing::scale() > 1
 }
 
 /// Demands that the store of this node, and no other, gives way, and that an operator sees it.
-async fn gives_way_alone(cluster: &Cluster, node: &Node, why: &str) {
+async fn gives_way_alone(cluster: &Observed, node: &Node, why: &str) {
     node.logs(why).await;
     for other in &cluster.nodes {
         let is_slow = other.metric(SLOW_STORES).await > 0.0;
@@ -89,7 +81,7 @@ async fn gives_way_alone(cluster: &Cluster, node: &Node, why: &str) {
 }
 
 /// Waits until the node's disk has been well for so long that its store leads again.
-async fn leads_again(cluster: &Cluster, node: &Node) {
+async fn leads_again(cluster: &Observed, node: &Node) {
     const WITHIN: Duration = Duration::from_secs(40);
     eventually("the store leads again", WITHIN, async || {
         match led_by(&cluster.reigns().await, node.store) {
@@ -102,12 +94,10 @@ async fn leads_again(cluster: &Cluster, node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(all(target_os = "linux", target_env = "gnu")), ignore = "needs glibc")]
 async fn a_disk_that_stalls_for_two_seconds_moves_the_regions_of_its_store_once_and_no_others() {
-    if !can_hold_up_disks() {
-        return;
-    }
     let _alone = alone().await;
-    let cluster = Cluster::start("").await;
+    let cluster = Observed::start("").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
     let before = cluster.reigns().await;
     let node = &cluster.nodes[0];
@@ -145,12 +135,10 @@ async fn a_disk_that_stalls_for_two_seconds_moves_the_regions_of_its_store_once_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(all(target_os = "linux", target_env = "gnu")), ignore = "needs glibc")]
 async fn a_disk_whose_every_sync_is_slow_moves_the_regions_of_its_store_once_and_no_others() {
-    if !can_hold_up_disks() {
-        return;
-    }
     let _alone = alone().await;
-    let cluster = Cluster::start("").await;
+    let cluster = Observed::start("").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
     let before = cluster.reigns().await;
     let node = &cluster.nodes[0];
@@ -175,7 +163,7 @@ async fn a_disk_whose_every_sync_is_slow_moves_the_regions_of_its_store_once_and
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_stands_still_loses_its_regions_for_a_while_and_shows_nothing_old() {
     let _alone = alone().await;
-    let cluster = Cluster::start("").await;
+    let cluster = Observed::start("").await;
     let client = cluster.operator.kv();
     let traffic = Traffic::start(client).await;
     let before = cluster.reigns().await;
@@ -191,7 +179,7 @@ async fn a_process_that_stands_still_loses_its_regions_for_a_while_and_shows_not
         let before = cluster.reigns().await;
         let node = cluster.busiest(&before);
         let is_led = |region: &usize| before[&cluster.regions[*region]].store == node.store;
-        let region = (0..cluster::REGIONS).find(is_led).expect("it leads most");
+        let region = (0..leaders::REGIONS).find(is_led).expect("it leads most");
         let key = Bytes::from(format!("{}mark", prefix(region)));
         client.put(key.clone(), "old").await.expect("it is written");
         let found = client.placement().region_by_key(key.clone()).await;
@@ -246,12 +234,10 @@ fn holds_up_writes(node: &Node, how: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(all(target_os = "linux", target_env = "gnu")), ignore = "needs glibc")]
 async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
-    if !can_hold_up_disks() {
-        return;
-    }
     let _alone = alone().await;
-    let cluster = Cluster::start("write-buffer-mib = 1\n").await;
+    let cluster = Observed::start("write-buffer-mib = 1\n").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
     let before = cluster.reigns().await;
     let node = &cluster.nodes[0];
@@ -262,7 +248,7 @@ async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
     let mut written = 0;
     while !holds_up_writes(node, how) {
         assert!(written < LARGE_VALUES, "the engine takes everything");
-        let key = format!("{}large/{written}", prefix(written % cluster::REGIONS));
+        let key = format!("{}large/{written}", prefix(written % leaders::REGIONS));
         let (client, value) = (client.clone(), vec![b'v'; LARGE_VALUE]);
         filling.spawn(async move { client.put(key, value).await });
         written += 1;
@@ -309,9 +295,9 @@ async fn scan(address: String, context: Context, region: usize) -> usize {
 #[tokio::test(flavor = "multi_thread")]
 async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() {
     let _alone = alone().await;
-    let cluster = Cluster::start("").await;
+    let cluster = Observed::start("").await;
     let client = cluster.operator.kv();
-    let more = if is_long() { 5 } else { 1 };
+    let more = esker_testing::scaled(1);
     let key = |kind: &str, number: usize| Bytes::from(format!("{}{kind}/{number:08}", prefix(0)));
     let began = Instant::now();
     for first in (0..SCANNED).step_by(BATCH) {
@@ -347,7 +333,7 @@ async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() 
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_thousand_requests_at_once_move_no_leader_and_are_all_answered() {
     let _alone = alone().await;
-    let cluster = Cluster::start("").await;
+    let cluster = Observed::start("").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
     let before = cluster.reigns().await;
     let placement = cluster.operator.placement();
@@ -357,10 +343,10 @@ async fn twenty_thousand_requests_at_once_move_no_leader_and_are_all_answered() 
     let began = Instant::now();
     let burst = (0..BURST).map(|number| {
         let client = &clients[number % BURSTING];
-        let key = format!("{}burst/{number}", prefix(number % cluster::REGIONS));
+        let key = format!("{}burst/{number}", prefix(number % leaders::REGIONS));
         async move {
             // Of each region as many writes as reads.
-            match number / cluster::REGIONS % 2 {
+            match number / leaders::REGIONS % 2 {
                 0 => client.put(key, "value").await,
                 _ => client.get(key).await.map(drop),
             }

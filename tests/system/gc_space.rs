@@ -1,8 +1,8 @@
 //! A thousand keys are overwritten again and again, and nobody collects garbage. What the stores take of the disk
 //! stays near the live data.
 //!
-//! The short form sets `gc-life-time` to a second and overwrites at full speed. With `ESKER_COLLECTION_SECONDS`
-//! the cluster gets no command at all. The versions of the last ten minutes must stay then, so each key is
+//! The short form sets `gc-life-time` to a second and overwrites at full speed. With `ESKER_TEST_SCALE=n`
+//! the load lasts `n` minutes, and the cluster gets no command at all. The versions of the last ten minutes must stay then, so each key is
 //! overwritten once in a quarter of an hour: after an hour the disk would hold five times the live data without
 //! collection.
 #![cfg(target_os = "linux")]
@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::nodes::{Nodes, words};
+use crate::common::cluster::{Cluster, Nodes, words};
 use crate::common::process::PATIENCE;
 use crate::common::{alone, eventually, taken};
 use bytes::Bytes;
@@ -74,8 +74,8 @@ impl Load {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
     let _alone = alone().await;
-    let long = std::env::var("ESKER_COLLECTION_SECONDS").ok();
-    let long = long.map(|seconds| Duration::from_secs(seconds.parse().expect("a number")));
+    let scale = esker_testing::scale();
+    let long = (scale > 1).then(|| Duration::from_secs(60 * scale));
     // The least room for logs is more than the short load has of live data, so there they do not count.
     let (load, buffer_mib) = match long {
         Some(lasts) => {
@@ -87,20 +87,17 @@ async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
             (Load { value_bytes: 8 << 10, round, lasts: Duration::ZERO, rounds: 8 }, 1)
         }
     };
-    let settings = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(&settings, format!("write-buffer-mib = {buffer_mib}\nlog-mib = 64\n"))
-        .expect("it is written");
-    let more = ["--config", settings.path().to_str().expect("a plain name")];
-    let nodes = Nodes::start_with(&[&more[..]; 3]).await;
-    let client = TxnClient::new(nodes.operator.kv().clone());
+    let settings = format!("write-buffer-mib = {buffer_mib}\nlog-mib = 64\n");
+    let cluster = Cluster::of(Nodes::new(3, 1).with_settings(&settings)).await;
+    let client = TxnClient::new(cluster.operator.kv().clone());
     if long.is_none() {
-        nodes.json(&words("config set gc-life-time 1s".to_owned())).await;
+        cluster.nodes.json(&words("config set gc-life-time 1s".to_owned())).await;
     }
 
     let live = KEYS * load.value_bytes as u64;
     let most_of = |parts: &[&str]| {
         let of_store = |node: usize| {
-            let store = nodes.root.path().join(node.to_string()).join("store");
+            let store = cluster.nodes[node].data_dir.join("store");
             parts.iter().map(|part| taken(&store.join(part))).sum::<u64>()
         };
         (0..3).map(of_store).max().expect("there are three")

@@ -1,18 +1,17 @@
 //! Transactions on three nodes that are killed, and whose clocks are set. What their clients saw is
 //! checked for snapshot isolation. The workloads and the checkers are in `histories/`.
 //!
-//! `ESKER_HISTORY_ROUNDS=30` goes through the faults so often.
+//! `ESKER_TEST_SCALE` multiplies the rounds of faults.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::clock::{self, Clock};
-use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::cluster::{Cluster, Nodes};
+use crate::common::process::PATIENCE;
 use crate::common::{alone, eventually};
 use esker_client::txn::TxnOptions;
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
@@ -25,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 const NODES: usize = 3;
-/// How often the faults come unless told otherwise.
+/// How often the faults come at scale 1.
 const ROUNDS: usize = 2;
 /// Clients of each workload.
 const SESSIONS: usize = 3;
@@ -40,64 +39,17 @@ const COMMITS: usize = 6;
 /// Seconds by which clocks are set, in turn: more than a lock lives, and far more.
 const STEPS: [i64; 4] = [5, -3_600, 3_600, -5];
 
-struct Node {
-    address: String,
-    directory: PathBuf,
-    clock: Clock,
-    /// `None` while it is down.
-    process: Option<Process>,
-}
-
-/// Three nodes, each a store and a placement member.
-struct Cluster {
-    nodes: Vec<Node>,
-    addresses: Vec<String>,
-    library: PathBuf,
-    _root: tempfile::TempDir,
-}
-
-impl Cluster {
-    /// Starts the nodes, with a region for every two keys of these workloads.
-    async fn start(workloads: &[Workload]) -> (Cluster, Operator) {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        let library = clock::library(root.path()).await;
-        let addresses: Vec<String> = (0..NODES).map(|_| free_address()).collect();
-        let node = |(number, address): (usize, &String)| Node {
-            address: address.clone(),
-            directory: root.path().join(format!("node-{number}")),
-            clock: Clock::new(root.path().join(format!("clock-{number}"))),
-            process: None,
-        };
-        let nodes = addresses.iter().enumerate().map(node).collect();
-        let mut cluster = Cluster { nodes, addresses, library, _root: root };
-        (0..NODES).for_each(|node| cluster.bring_up(node));
-        let operator = Operator::connect(&cluster.addresses).await;
-        operator.whole(NODES, PATIENCE).await;
-        let keys = workloads.iter().flat_map(|workload| workload.keys()).skip(1).step_by(2);
-        let mut bounds: Vec<_> = keys.map(|key| memcomparable::encode(key.as_bytes())).collect();
-        bounds.sort();
-        operator.split(bounds, NODES, PATIENCE).await;
-        (cluster, operator)
-    }
-
-    fn bring_up(&mut self, node: usize) {
-        let Node { address, directory, clock, process } = &mut self.nodes[node];
-        let variables = clock.environment(&self.library);
-        *process = Some(Process::node_in(directory, address, &self.addresses, &[], variables));
-    }
-
-    async fn kill(&mut self, node: usize) {
-        let mut process = self.nodes[node].process.take().expect("it was started");
-        assert!(process.is_running(), "a node has ended by itself: {}", process.log());
-        process.kill().await;
-    }
-
-    /// The node whose placement member leads.
-    async fn leader(&self, placement: &PlacementClient) -> usize {
-        placement.tso(1).await.expect("somebody leads");
-        let address = placement.leader_address();
-        self.nodes.iter().position(|node| address.ends_with(&node.address)).expect("it is a node")
-    }
+/// Starts three nodes, each a store and a placement member with a clock of its own. There is a region
+/// for every two keys of these workloads.
+async fn start(workloads: &[Workload]) -> (Cluster, Vec<Clock>) {
+    let mut nodes = Nodes::new(NODES, NODES);
+    let clocks = clock::install(&mut nodes, NODES).await;
+    let cluster = Cluster::of(nodes).await;
+    let keys = workloads.iter().flat_map(|workload| workload.keys()).skip(1).step_by(2);
+    let mut bounds: Vec<_> = keys.map(|key| memcomparable::encode(key.as_bytes())).collect();
+    bounds.sort();
+    cluster.operator.split(bounds, NODES, PATIENCE).await;
+    (cluster, clocks)
 }
 
 /// Clients of all workloads, and one that collects garbage.
@@ -158,38 +110,39 @@ impl Clients {
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
     let _alone = alone().await;
-    let asked = std::env::var("ESKER_HISTORY_ROUNDS").ok();
-    let rounds = asked.and_then(|rounds| rounds.parse().ok()).unwrap_or(ROUNDS);
-    let (mut cluster, operator) = Cluster::start(&Workload::ALL).await;
+    let rounds = esker_testing::scaled(ROUNDS);
+    let (mut cluster, clocks) = start(&Workload::ALL).await;
+    let operator = &cluster.operator;
     let placement = operator.placement();
     let clients = Clients::start(placement);
     clients.get_on("all are well").await;
     for (round, step) in (0..rounds).zip(STEPS.into_iter().cycle()) {
-        let leader = cluster.leader(placement).await;
+        placement.tso(1).await.expect("somebody leads");
+        let leader = cluster.placement_leader();
         let other = (leader + 1 + round % 2) % NODES;
-        cluster.nodes[leader].clock.set_ahead(step).await;
-        cluster.nodes[other].clock.set_ahead(-step).await;
+        clocks[leader].set_ahead(step).await;
+        clocks[other].set_ahead(-step).await;
         clients.get_on(&format!("two clocks are {step} s off")).await;
         for (node, what) in [(other, "a store is killed"), (leader, "placement's leader is killed")]
         {
-            let store = operator.store_at(&cluster.addresses[node]).await;
-            cluster.kill(node).await;
+            let store = cluster.stores[node];
+            cluster.nodes[node].kill().await;
             clients.get_on(what).await;
-            cluster.bring_up(node);
+            cluster.nodes[node].start();
             operator.opened(store, PATIENCE).await;
             clients.get_on("it is back").await;
         }
-        for node in &cluster.nodes {
-            node.clock.set_ahead(0).await;
+        for clock in &clocks {
+            clock.set_ahead(0).await;
         }
     }
     let history = clients.stop().await;
 
     // What was acknowledged is on the disks.
     for node in 0..NODES {
-        cluster.kill(node).await;
+        cluster.nodes[node].kill().await;
     }
-    (0..NODES).for_each(|node| cluster.bring_up(node));
+    cluster.nodes.start_all();
     let mut last = Session::new(TxnClient::new(operator.kv().clone()), history.clone(), 0);
     last.conclude().await.expect("every lock can be resolved, and every key read");
 
@@ -230,8 +183,8 @@ async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_skew_is_allowed_and_a_lock_prevents_it() {
     let _alone = alone().await;
-    let (_cluster, operator) = Cluster::start(&[Workload::WriteSkew, Workload::LockedSkew]).await;
-    let client = TxnClient::new(operator.kv().clone());
+    let (cluster, _clocks) = start(&[Workload::WriteSkew, Workload::LockedSkew]).await;
+    let client = TxnClient::new(cluster.operator.kv().clone());
     both_go_off_call(&client, Workload::WriteSkew).await.expect("they write different keys");
     let refusal = both_go_off_call(&client, Workload::LockedSkew).await.expect_err("they meet");
     assert!(matches!(refusal, ClientError::Conflict { .. }), "{refusal}");

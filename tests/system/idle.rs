@@ -1,14 +1,14 @@
 //! What regions cost with which nobody does anything, and what becomes of them when a store is lost: three
 //! stores in this process, and a clock.
 //!
-//! `ESKER_IDLE_REGIONS=10000 cargo test --test idle -- --nocapture` measures so many, takes more time for
-//! it, and prints the figures.
+//! `ESKER_TEST_SCALE` multiplies the regions. Above 1, the test also measures for longer.
+#![cfg(target_os = "linux")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::common::eventually;
+use crate::common::{alone, eventually, in_own_process};
 use esker::client::admin::SplitAt;
 use esker::node::NodeConfig;
 use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, Node, TxnClient};
@@ -19,17 +19,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-/// The allocator of the binary, with its settings: what is measured is what a node takes.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
-#[unsafe(export_name = "malloc_conf")]
-#[allow(non_upper_case_globals, reason = "the allocator looks for this name")]
-pub static malloc_conf: Option<&u8> =
-    Some(&b"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0\0"[0]);
-
 const PATIENCE: Duration = Duration::from_secs(900);
-/// Regions, unless another number is asked for.
+/// Regions at scale 1.
 const FEW: usize = 600;
 /// The most keys at which a region is split by one request.
 const SPLIT_KEYS: usize = 256;
@@ -226,9 +217,10 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_after_a_loss() {
-    let asked = std::env::var("ESKER_IDLE_REGIONS").ok();
-    let is_long = asked.is_some();
-    let regions = asked.map_or(FEW, |said| said.parse().expect("a number"));
+    in_own_process(async {
+    let _alone = alone().await;
+    let is_long = esker_testing::scale() > 1;
+    let regions = esker_testing::scaled(FEW);
     let window = if is_long { WINDOW.1 } else { WINDOW.0 };
     let folder = tempfile::tempdir().expect("a folder");
     let data_dir = Some(folder.path().to_owned());
@@ -275,4 +267,6 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
     cluster.stop().await;
     let many = many.max(closing);
     assert!(many < few + 0.05, "{regions} idle regions take {:.1} % of a core", many * 100.0);
+    })
+    .await;
 }

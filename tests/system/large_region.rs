@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::common::cluster::{Cluster, Node, Nodes};
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::process::PATIENCE;
 use crate::common::{alone, eventually, taken};
 use bytes::Bytes;
 use esker_client::{KvClient, RegionInfo};
@@ -21,12 +22,11 @@ use tokio::time::sleep;
 const MIB: u64 = 1 << 20;
 const NODES: usize = 3;
 
-/// Set to a number of GB, the region gets so large, and the nodes have their usual settings. That takes
-/// five times as much of the disk under `TMPDIR`.
-const LARGE_VARIABLE: &str = "ESKER_LARGE_GB";
+/// The size of the region at scale 1. A run takes five times the region's size under `TMPDIR`.
+const REGION_BYTES: u64 = 128 * MIB;
 
-/// Set to a number, the region's keys are written so often while the store is down, and not once.
-const PASSES_VARIABLE: &str = "ESKER_LARGE_PASSES";
+/// From this size of the region on (`ESKER_TEST_SCALE=8`), the nodes have their default settings.
+const DEFAULT_SETTINGS_FROM_BYTES: u64 = 1_024 * MIB;
 
 const WRITERS: u64 = 16;
 const VALUE_BYTES: usize = 128 << 10;
@@ -58,52 +58,23 @@ struct Scale {
 
 impl Scale {
     fn chosen() -> Scale {
-        match std::env::var(LARGE_VARIABLE) {
-            Ok(size) => Scale {
-                region: size.parse::<u64>().expect("a number") << 30,
-                settings: SETTINGS.to_owned(),
-                memory: 2_048 * MIB,
-                log: 2_048 * MIB,
-            },
-            Err(_) => Scale {
-                region: 128 * MIB,
-                settings: format!("{SETTINGS}{SMALL}"),
-                memory: 512 * MIB,
-                log: 64 * MIB,
-            },
+        let region = REGION_BYTES * esker_testing::scale();
+        if region >= DEFAULT_SETTINGS_FROM_BYTES {
+            Scale { region, settings: SETTINGS.to_owned(), memory: 2_048 * MIB, log: 2_048 * MIB }
+        } else {
+            let settings = format!("{SETTINGS}{SMALL}");
+            Scale { region, settings, memory: 512 * MIB, log: 64 * MIB }
         }
+    }
+
+    /// How often every key is written while the store is down: enough to fill the log twice.
+    fn passes(&self) -> u64 {
+        (2 * self.log).div_ceil(self.region)
     }
 
     /// How long a new replica may take.
     fn patience(&self) -> Duration {
         PATIENCE + Duration::from_secs(self.region / (20 * MIB))
-    }
-}
-
-struct Nodes {
-    addresses: Vec<String>,
-    config: PathBuf,
-    root: tempfile::TempDir,
-}
-
-impl Nodes {
-    fn new(settings: &str) -> Nodes {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        let config = root.path().join("settings");
-        std::fs::write(&config, settings).expect("they are written");
-        Nodes { addresses: (0..NODES).map(|_| free_address()).collect(), config, root }
-    }
-
-    fn store(&self, node: usize) -> PathBuf {
-        self.root.path().join(node.to_string()).join("store")
-    }
-
-    /// The first node runs the placement driver.
-    fn start(&self, node: usize, more: &[&str]) -> Process {
-        let config = self.config.to_str().expect("a plain name");
-        let more = [&["--config", config][..], more].concat();
-        let folder = self.root.path().join(node.to_string());
-        Process::node_with(&folder, &self.addresses[node], &self.addresses[..1], &more)
     }
 }
 
@@ -184,8 +155,8 @@ impl Watch {
         }
     }
 
-    fn say(&self, what: &str, took: Duration, processes: &[Process]) {
-        let memory = processes.iter().map(|process| process.memory().1 / MIB);
+    fn say(&self, what: &str, took: Duration, nodes: &[Node]) {
+        let memory = nodes.iter().map(|node| node.process().memory().1 / MIB);
         println!(
             "{what} took {took:.1?}. A log took {} MiB at most, a request to another region {:.1?}, and the \
              nodes {:?} MiB of memory",
@@ -226,38 +197,35 @@ async fn filled(operator: &Operator, store: u64, within: Duration) -> u64 {
 async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_its_room() {
     let _alone = alone().await;
     let scale = Scale::chosen();
-    let nodes = Nodes::new(&scale.settings);
-    let mut processes: Vec<Process> = (0..NODES).map(|node| nodes.start(node, &[])).collect();
-    let operator = Operator::connect(&nodes.addresses[..1]).await;
-    operator.whole(NODES, PATIENCE).await;
+    let Cluster { mut nodes, operator, .. } =
+        Cluster::of(Nodes::new(NODES, 1).with_settings(&scale.settings)).await;
     operator.split(vec!["small".into()], NODES, PATIENCE).await;
     let kv = operator.kv().clone();
     let lost = NODES - 1;
-    processes.remove(lost).kill().await;
+    nodes[lost].kill().await;
     for key in ["large/", "small"] {
         kv.put(key, "value").await.expect("another store leads");
     }
-    processes.iter().for_each(Process::forget_peak);
+    nodes[..lost].iter().for_each(|node| node.process().forget_peak());
     let watch = Arc::new(Watch::default());
     let mut watching = JoinSet::new();
-    let logs = (0..NODES).map(|node| nodes.store(node).join("log")).collect();
+    let logs = nodes.iter().map(|node| node.data_dir.join("store/log")).collect();
     watching.spawn(watch.clone().logs(logs));
     watching.spawn(watch.clone().small_requests(kv.clone()));
 
-    let passes: u64 = std::env::var(PASSES_VARIABLE).map_or(1, |n| n.parse().expect("a number"));
+    let passes = scale.passes();
     let began = Instant::now();
     let writers = Writer::all(&kv, scale.region).into_iter();
     let writing =
         writers.map(|writer| writer.write_while(|writer| writer.writes < passes * writer.keys));
     let writers = join_all(writing).await;
     let what = format!("writing {} MiB with a store down", passes * scale.region / MIB);
-    watch.say(&what, began.elapsed(), &processes);
+    watch.say(&what, began.elapsed(), &nodes[..lost]);
 
-    std::fs::remove_dir_all(nodes.store(lost)).expect("a folder");
-    let mut newcomer = nodes.start(lost, &["--replace"]);
-    newcomer.line_after("ready: node at ").await;
-    processes.push(newcomer);
-    let store = operator.store_at(&nodes.addresses[lost]).await;
+    std::fs::remove_dir_all(nodes[lost].data_dir.join("store")).expect("a folder");
+    nodes[lost].start_with(&["--replace"]);
+    nodes[lost].ready().await;
+    let store = operator.store_at(&nodes[lost].address).await;
     let began = Instant::now();
     let is_over = AtomicBool::new(false);
     let writers = writers.into_iter();
@@ -270,11 +238,7 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
     let (writers, total) = tokio::join!(join_all(writing), filling);
     let written: u64 = writers.iter().map(|writer| writer.writes - passes * writer.keys).sum();
     let mib = written * VALUE_BYTES as u64 / MIB;
-    watch.say(
-        &format!("a new replica, while {mib} MiB were written,"),
-        began.elapsed(),
-        &processes,
-    );
+    watch.say(&format!("a new replica, while {mib} MiB were written,"), began.elapsed(), &nodes);
     assert!(total > 0, "the leader did not say that it sends a snapshot");
     assert!(written > 0, "nothing was written");
 
@@ -295,9 +259,9 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
     // When a log is rewritten, it is there twice for a moment.
     assert!(log <= 2 * scale.log + BETWEEN_LOOKS, "a log took {} MiB", log / MIB);
     assert!(longest <= SOON, "a request to another region took {longest:?}");
-    for process in &mut processes {
-        let (_, peak) = process.memory();
+    for node in nodes.iter_mut() {
+        let (_, peak) = node.process().memory();
         assert!(peak <= scale.memory / 4 * 5, "{} MiB of memory", peak / MIB);
-        assert!(process.is_running(), "{}", process.log());
+        node.assert_running();
     }
 }

@@ -1,4 +1,8 @@
 //! System tests: whole nodes and clusters, embedded or as processes of their own.
+//!
+//! All tests share this binary, and `scripts/test.sh` runs several at a time. A test that asserts a
+//! latency or saturates the processors calls [`common::alone`] and is listed in that script. A test
+//! that measures or changes its process runs in [`common::in_own_process`].
 
 mod common;
 
@@ -27,3 +31,12 @@ mod stores;
 mod tikv_client;
 mod tikv_txn;
 mod txn;
+
+/// The allocator of `esker`, with its settings, so that an embedded node takes the same memory.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+#[unsafe(export_name = "malloc_conf")]
+#[allow(non_upper_case_globals, reason = "the allocator looks for this name")]
+pub static malloc_conf: Option<&u8> =
+    Some(&b"background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0\0"[0]);

@@ -1,15 +1,18 @@
 //! Large requests, large answers and long reads: what they cost a node, and the other clients of that
 //! node.
+//!
+//! `ESKER_TEST_SCALE` multiplies the unread scans, the duration of the writes and the expired pairs.
+//! Above 1, the node also has its default memory quotas, and requests and responses are larger.
 #![cfg(target_os = "linux")]
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::common::clock::{self, Clock};
-use crate::common::eventually;
+use crate::common::clock;
+use crate::common::cluster::Nodes;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address, run};
+use crate::common::process::{PATIENCE, Process, run};
+use crate::common::{alone, eventually};
 use bytes::Bytes;
 use esker_client::RegionInfo;
 use esker_model::limits::MAX_COMMAND_BYTES;
@@ -42,17 +45,6 @@ const BACK_OFF: Duration = Duration::from_millis(100);
 /// How soon a node has its memory back when nobody wants its answers any more.
 const SOON: Duration = Duration::from_secs(5);
 
-/// Set to a number, there are so many scans that nobody reads, of 40 MiB each, and the node has its
-/// usual memory for answers.
-const UNREAD_VARIABLE: &str = "ESKER_UNREAD_SCANS";
-
-/// Set to a number, so many pairs have expired.
-const EXPIRED_VARIABLE: &str = "ESKER_EXPIRED_PAIRS";
-
-/// Set to a number of seconds, two thousand clients write values of a MiB for so long, and two hundred
-/// values of 8 MiB, to a node with the usual memory.
-const WRITING_VARIABLE: &str = "ESKER_WRITING_SECONDS";
-
 const VALUE_BYTES: usize = 128 << 10;
 
 /// What is asked for and not read.
@@ -65,55 +57,42 @@ struct Scale {
 
 impl Scale {
     fn chosen() -> Scale {
-        match std::env::var(UNREAD_VARIABLE) {
-            Ok(scans) => Scale {
-                scans: scans.parse().expect("a number"),
-                answer: 40 * MIB,
-                memory: 256 * MIB,
-            },
-            Err(_) => Scale { scans: 60, answer: 10 * MIB, memory: 64 * MIB },
+        let scans = esker_testing::scaled(60);
+        if esker_testing::scale() > 1 {
+            Scale { scans, answer: 40 * MIB, memory: 256 * MIB }
+        } else {
+            Scale { scans, answer: 10 * MIB, memory: 64 * MIB }
         }
     }
 }
 
-/// A node as a process of its own.
+/// A cluster of one node, and clients of it.
 struct Alone {
     process: Process,
     address: String,
     operator: Operator,
-    root: tempfile::TempDir,
+    nodes: Nodes,
 }
 
 impl Alone {
     async fn start(settings: &str) -> Alone {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        std::fs::write(root.path().join("settings"), settings).expect("written");
-        Alone::start_in(root, free_address(), Vec::new()).await
+        Alone::of(Nodes::new(1, 1).with_settings(settings)).await
     }
 
-    async fn start_in(
-        root: tempfile::TempDir,
-        address: String,
-        variables: Vec<(&'static str, PathBuf)>,
-    ) -> Alone {
-        let (data, config) = (root.path().join("data"), root.path().join("settings"));
-        let more = ["--config", config.to_str().expect("a plain name")];
-        let join = [address.clone()];
-        let mut process = Process::node_in(&data, &address, &join, &more, variables);
+    async fn of(nodes: Nodes) -> Alone {
+        let mut process = nodes[0].spawn(&[]);
         process.line_after("ready: node at ").await;
-        let operator = Operator::connect(&join).await;
+        let operator = nodes.connect().await;
         operator.whole(1, PATIENCE).await;
-        Alone { process, address, operator, root }
+        Alone { process, address: nodes[0].address.clone(), operator, nodes }
     }
 
     /// Stops the node, and starts it with a clock that is so many seconds ahead.
     async fn start_later(self, seconds: i64) -> Alone {
-        let Alone { process, address, root, .. } = self;
+        let Alone { process, mut nodes, .. } = self;
         process.terminate().await;
-        let clock = Clock::new(root.path().join("clock"));
-        clock.set(seconds);
-        let variables = clock.environment(&clock::library(root.path()).await);
-        Alone::start_in(root, address, variables.into()).await
+        clock::install(&mut nodes, 1).await[0].set(seconds);
+        Alone::of(nodes).await
     }
 
     /// The context of a request to the node's only region.
@@ -200,7 +179,7 @@ impl Unread {
 }
 
 async fn unread_answers(batched: bool) {
-    let _alone = crate::common::alone().await;
+    let _alone = alone().await;
     let Scale { scans, answer, memory } = Scale::chosen();
     let node = Alone::start(&format!("unread-answers-mib = {}\n", memory / MIB)).await;
     let values = answer as usize / VALUE_BYTES;
@@ -323,13 +302,11 @@ async fn write(node: &Alone, mut request: RawPutRequest, number: usize, until: I
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() {
-    let _alone = crate::common::alone().await;
-    let seconds = std::env::var(WRITING_VARIABLE).ok().map(|s| s.parse().expect("a number"));
+    let _alone = alone().await;
+    let scale = esker_testing::scale();
     // In MiB: a value, and the memory of the node.
-    let (rounds, memory) = match seconds {
-        Some(_) => ([(2_000, 1), (200, 8)], 2_048),
-        None => ([(400, 1), (100, 7)], 512),
-    };
+    let (rounds, memory) =
+        if scale > 1 { ([(2_000, 1), (200, 8)], 2_048) } else { ([(400, 1), (100, 7)], 512) };
     // The writers know the region as it is now: it is not to be cut.
     let settings = format!(
         "memory-mib = {memory}\nregion-max-mib = 1048576\nhot-region-requests = 1000000000\n"
@@ -343,7 +320,7 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
         let value_bytes = (value * MIB as usize).min(MAX_COMMAND_BYTES - (4 << 10));
         let value = Bytes::from(vec![b'v'; value_bytes]);
         let request = RawPutRequest { context: context.clone(), value, ..Default::default() };
-        let until = Instant::now() + Duration::from_secs(seconds.unwrap_or(3));
+        let until = Instant::now() + Duration::from_secs(3 * scale);
         let writing =
             join_all((0..clients).map(|number| write(&node, request.clone(), number, until)));
         // By a process of its own: this one is busy with its many clients.
@@ -391,10 +368,8 @@ async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
     const AT_ONCE_WRITTEN: usize = 10_000;
     const SCANS: usize = 8;
     const TTL_S: u64 = 3_600;
-    let _alone = crate::common::alone().await;
-    let expired =
-        std::env::var(EXPIRED_VARIABLE).ok().map(|count| count.parse().expect("a number"));
-    let expired: usize = expired.unwrap_or(200_000);
+    let _alone = alone().await;
+    let expired = esker_testing::scaled(200_000);
     let node = Alone::start("").await;
     let context = Some(node.context().await);
     let mut client = TikvClient::new(node.connect().await);

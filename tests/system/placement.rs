@@ -2,20 +2,19 @@
 //! removed. A frozen process still has its sockets, so no connection breaks, and nothing answers. Neither
 //! new clients nor those that are connected already may wait for it.
 //!
-//! `ESKER_PLACEMENT_KILLS=100` kills the leader so often in a row.
+//! `ESKER_TEST_SCALE` multiplies how often the leader is killed in a row.
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod clocks;
 
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::common::cluster::{Cluster, Nodes};
 use crate::common::load;
-use crate::common::operator::Operator;
-use crate::common::process::{self, PATIENCE, Process, free_address};
+use crate::common::process::{self, PATIENCE};
 use crate::common::{alone, eventually};
 use esker_client::{AdminClient, KvClient, PlacementClient};
 use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -35,103 +34,54 @@ const REGIONS: u64 = 4;
 /// included.
 const WITHIN: Duration = Duration::from_secs(3);
 
-/// How often the leader is killed in a row unless told otherwise, and which of these also lose their
+/// How often the leader is killed in a row at scale 1, and which of these also lose their
 /// directories and are replaced: every tenth, from the second on.
 const KILLS: usize = 3;
 const REPLACED_OF: usize = 10;
 
-/// What a member's process has in its environment.
-type Variables = Vec<(&'static str, PathBuf)>;
-
-struct Member {
-    address: String,
-    directory: PathBuf,
-    variables: Variables,
-    /// `None` once it has been killed.
-    process: Option<Process>,
+/// Describes `members` nodes that are placement members only, followed by three that are stores only.
+fn dedicated(members: usize) -> Nodes {
+    let mut nodes = Nodes::new(members + STORES, members);
+    for (number, node) in nodes.iter_mut().enumerate() {
+        node.add_args(&["--roles", if number < members { "placement" } else { "store" }]);
+    }
+    nodes
 }
 
-impl Member {
-    fn new(directory: PathBuf, address: &str, join: &[String], variables: Variables) -> Self {
-        let mut member =
-            Member { address: address.to_owned(), directory, variables, process: None };
-        member.start(join);
-        member
-    }
-
-    /// Starts it, or starts it again.
-    fn start(&mut self, join: &[String]) {
-        let roles = ["--roles", "placement"];
-        let variables = self.variables.clone();
-        self.process =
-            Some(Process::node_in(&self.directory, &self.address, join, &roles, variables));
-    }
-
-    async fn kill(&mut self) {
-        self.process.take().expect("it runs").kill().await;
-    }
-
-    async fn freeze(&self) {
-        self.process.as_ref().expect("it runs").freeze().await;
-    }
-
-    async fn thaw(&self) {
-        self.process.as_ref().expect("it runs").thaw().await;
-    }
-}
-
-/// Placement members and stores, each a process of its own.
+/// A cluster of [`dedicated`] nodes, and the checks of its placement members.
 struct Placed {
-    members: Vec<Member>,
-    _stores: Vec<Process>,
-    operator: Operator,
-    _root: tempfile::TempDir,
+    cluster: Cluster,
 }
 
 impl Placed {
     async fn start() -> Self {
-        Placed::start_with(vec![Variables::new(); MEMBERS]).await
+        Placed::of(dedicated(MEMBERS)).await
     }
 
-    /// Starts one member for each of these environments.
-    async fn start_with(environments: Vec<Variables>) -> Self {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        let join: Vec<String> = environments.iter().map(|_| free_address()).collect();
-        let directory = |kind: &str, number: usize| root.path().join(format!("{kind}-{number}"));
-        let members = environments
-            .into_iter()
-            .enumerate()
-            .map(|(number, variables)| {
-                Member::new(directory("member", number), &join[number], &join, variables)
-            })
-            .collect();
-        let stores = (0..STORES)
-            .map(|number| {
-                let directory = directory("store", number);
-                Process::node_with(&directory, &free_address(), &join, &["--roles", "store"])
-            })
-            .collect();
-        let operator = Operator::connect(&join).await;
-        operator.whole(STORES, PATIENCE).await;
-        operator.split(load::split_keys(REGIONS), STORES, PATIENCE).await;
-        Placed { members, _stores: stores, operator, _root: root }
+    async fn of(nodes: Nodes) -> Self {
+        let cluster = Cluster::of(nodes).await;
+        cluster.operator.split(load::split_keys(REGIONS), STORES, PATIENCE).await;
+        Placed { cluster }
+    }
+
+    /// The addresses of the members.
+    fn members(&self) -> &[String] {
+        &self.cluster.nodes[0].join
     }
 
     /// The member that leads, and one that follows.
     fn leader(&self) -> (usize, usize) {
-        let address = self.operator.placement().leader_address();
-        let led = self.members.iter().position(|member| address.ends_with(&member.address));
-        let leader = led.expect("a member leads");
-        (leader, (leader + 1) % self.members.len())
+        let leader = self.cluster.placement_leader();
+        (leader, (leader + 1) % self.members().len())
     }
 
     fn another(&self, than: usize) -> String {
-        self.members[(than + 1) % self.members.len()].address.clone()
+        self.cluster.nodes[(than + 1) % self.members().len()].address.clone()
     }
 
     /// The leader's address, as one member reports it.
     async fn leader_says(&self, member: usize) -> Result<String, String> {
-        let address = format!("http://{}", self.members[member].address);
+        let address = format!("http://{}", self.cluster.nodes[member].address);
         let mut client = PdClient::connect(address).await.map_err(|error| error.to_string())?;
         let answer = client
             .get_members(GetMembersRequest::default())
@@ -146,8 +96,8 @@ impl Placed {
     /// others also the victim. `what` is printed beside the figures.
     async fn everybody_gets_on(&self, what: &str, victim: usize) {
         let well = self.another(victim);
-        let endpoints = vec![self.members[victim].address.clone(), well.clone()];
-        let placement = self.operator.placement();
+        let endpoints = vec![self.cluster.nodes[victim].address.clone(), well.clone()];
+        let placement = self.cluster.operator.placement();
         let keys = load::probe_keys(REGIONS);
         let a_tikv_client = async {
             let client = RawClient::new(vec![well.as_str()]).await.map_err(said)?;
@@ -167,7 +117,7 @@ impl Placed {
         };
         let cached = async {
             let writes =
-                keys.iter().map(|key| self.operator.kv().put(key.clone(), what.to_owned()));
+                keys.iter().map(|key| self.cluster.operator.kv().put(key.clone(), what.to_owned()));
             try_join_all(writes).await.map(|_| ()).map_err(said)
         };
         let uncached = async {
@@ -203,12 +153,12 @@ impl Placed {
 
     /// A member that was killed comes back: with its directory, or replaced.
     async fn bring_back(&mut self, member: usize, is_replaced: bool) {
-        let join: Vec<String> = self.members.iter().map(|member| member.address.clone()).collect();
-        let back = &mut self.members[member];
+        let join = self.members().to_vec();
+        let back = &mut self.cluster.nodes[member];
         if is_replaced {
-            std::fs::remove_dir_all(&back.directory).expect("a directory");
+            std::fs::remove_dir_all(&back.data_dir).expect("a directory");
         }
-        back.start(&join);
+        back.start();
         let address = back.address.clone();
         if is_replaced {
             let placement = join.join(",");
@@ -227,7 +177,7 @@ impl Placed {
         let (leader, _) = self.leader();
         eventually("the member is back", PATIENCE, async || {
             let says = self.leader_says(member).await?;
-            if says == self.members[leader].address { Ok(()) } else { Err(says) }
+            if says == self.cluster.nodes[leader].address { Ok(()) } else { Err(says) }
         })
         .await;
     }
@@ -328,37 +278,37 @@ async fn timed(event: impl Future<Output = Result<(), String>>) -> (Duration, Re
 async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
     let _alone = alone().await;
     let mut placed = Placed::start().await;
-    let placement = placed.operator.placement().clone();
+    let placement = placed.cluster.operator.placement().clone();
     placed.everybody_gets_on("all are well", 0).await;
 
     let (_, follower) = placed.leader();
-    placed.members[follower].freeze().await;
+    placed.cluster.nodes[follower].process().freeze().await;
     placed.everybody_gets_on("a follower is frozen", follower).await;
-    placed.members[follower].thaw().await;
+    placed.cluster.nodes[follower].process().thaw().await;
     placed.follows(follower).await;
 
     // A member that stands still is told to lead. The leader has given up its lease for that.
     let (_, heir) = placed.leader();
-    let address = placed.members[heir].address.clone();
+    let address = placed.cluster.nodes[heir].address.clone();
     let name = name_of(&command("members", &address).await.expect("it answers"), &address);
-    placed.members[heir].freeze().await;
+    placed.cluster.nodes[heir].process().freeze().await;
     let _ = AdminClient::new(placement.clone()).transfer_placement_leader(&name).await;
     placement.tso(1).await.expect("somebody leads, and under a lease");
-    placed.members[heir].thaw().await;
+    placed.cluster.nodes[heir].process().thaw().await;
     placed.follows(heir).await;
 
     let (frozen, _) = placed.leader();
     let before = placement.tso(1).await.expect("a timestamp");
-    placed.members[frozen].freeze().await;
+    placed.cluster.nodes[frozen].process().freeze().await;
     placed.everybody_gets_on("the leader is frozen", frozen).await;
     let (leader, _) = placed.leader();
     assert_ne!(leader, frozen, "somebody else leads");
     let after = placement.tso(1).await.expect("a timestamp");
-    placed.members[frozen].thaw().await;
+    placed.cluster.nodes[frozen].process().thaw().await;
     // When it wakes, it believes that it leads. It must not answer so, and no client may return to
     // it.
     let says = placed.leader_says(frozen).await.expect("it answers");
-    assert_eq!(says, placed.members[leader].address);
+    assert_eq!(says, placed.cluster.nodes[leader].address);
     placed.everybody_gets_on("the old leader is back", frozen).await;
     assert_eq!(placed.leader().0, leader, "the clients stay where they are");
     let last = placement.tso(1).await.expect("a timestamp");
@@ -367,20 +317,19 @@ async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
     placed.follows(frozen).await;
 
     let (killed, _) = placed.leader();
-    placed.members[killed].kill().await;
+    placed.cluster.nodes[killed].kill().await;
     placed.everybody_gets_on("the leader is killed", killed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_killed_or_replaced() {
     let _alone = alone().await;
-    let asked = std::env::var("ESKER_PLACEMENT_KILLS").ok();
-    let kills = asked.and_then(|kills| kills.parse().ok()).unwrap_or(KILLS);
+    let kills = esker_testing::scaled(KILLS);
     let mut placed = Placed::start().await;
-    let draws = Draws::start(placed.operator.placement());
+    let draws = Draws::start(placed.cluster.operator.placement());
     for kill in 0..kills {
         let (leader, _) = placed.leader();
-        placed.members[leader].kill().await;
+        placed.cluster.nodes[leader].kill().await;
         placed.everybody_gets_on(&format!("kill {}", kill + 1), leader).await;
         placed.bring_back(leader, kill % REPLACED_OF == 1).await;
     }
@@ -392,17 +341,17 @@ async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_kille
 async fn five_members_go_on_without_their_leader_and_another_one() {
     const FIVE: usize = 5;
     let _alone = alone().await;
-    let mut placed = Placed::start_with(vec![Variables::new(); FIVE]).await;
+    let mut placed = Placed::of(dedicated(FIVE)).await;
     for member in 0..FIVE {
         placed.follows(member).await;
     }
-    let draws = Draws::start(placed.operator.placement());
+    let draws = Draws::start(placed.cluster.operator.placement());
     placed.everybody_gets_on("all five are well", 0).await;
     let (leader, _) = placed.leader();
     // New clients ask the member after the leader. So the one before it goes.
     let other = (leader + FIVE - 1) % FIVE;
-    placed.members[other].kill().await;
-    placed.members[leader].kill().await;
+    placed.cluster.nodes[other].kill().await;
+    placed.cluster.nodes[leader].kill().await;
     placed.everybody_gets_on("two of five are killed", leader).await;
     let longest = draws.stop().await;
     assert!(longest < WITHIN, "a timestamp took {longest:?}");
@@ -411,17 +360,15 @@ async fn five_members_go_on_without_their_leader_and_another_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() {
     let _alone = alone().await;
-    let root = tempfile::tempdir().expect("a temporary directory");
-    let addresses: Vec<String> = (0..3).map(|_| free_address()).collect();
-    let directory = |number: usize| root.path().join(format!("node-{number}"));
-    let join = &addresses[..1];
-    let _first = Process::node(&directory(0), &addresses[0], join);
-    let operator = Operator::connect(join).await;
+    let mut nodes = Nodes::new(3, 1);
+    let addresses = nodes.addresses();
+    nodes[0].start();
+    let operator = nodes.connect().await;
     operator.whole(1, PATIENCE).await;
     let draws = Draws::start(operator.placement());
-    let mut members: Vec<Member> = (1..3)
-        .map(|number| Member::new(directory(number), &addresses[number], join, Variables::new()))
-        .collect();
+    for node in &mut nodes[1..] {
+        node.start_with(&["--roles", "placement"]);
+    }
 
     let refusal =
         command("remove placement-1", &addresses[0]).await.expect_err("it is the only one");
@@ -446,7 +393,7 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     }
 
     // Two of three would be left, of which one does not answer.
-    members[0].kill().await;
+    nodes[1].kill().await;
     let refusal = command("remove placement-1", &addresses[2]).await.expect_err("it is needed");
     assert!(refusal.contains("no majority") && refusal.trim().lines().count() == 1, "{refusal}");
     // The one that does not answer may go, and then the one that leads.
@@ -469,8 +416,7 @@ async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before
     let _alone = alone().await;
     let mut placed = Placed::start().await;
     let (leader, follower) = placed.leader();
-    let urls: Vec<_> =
-        placed.members.iter().map(|member| format!("http://{}", member.address)).collect();
+    let urls: Vec<_> = placed.members().iter().map(|address| format!("http://{address}")).collect();
     let mut members = ClusterClient::connect(urls[follower].clone()).await.expect("it listens");
     let listed = members.member_list(MemberListRequest::default()).await.expect("the members");
     let listed = listed.into_inner().members;
@@ -484,7 +430,7 @@ async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before
     let put = PutRequest { key: KEY.into(), value: "42".into(), lease: 0 };
     connect(follower).await.put(put).await.expect("it is passed on");
 
-    placed.members[leader].kill().await;
+    placed.cluster.nodes[leader].kill().await;
     for member in (0..MEMBERS).filter(|member| *member != leader) {
         let mut client = connect(member).await;
         let found = eventually("another member leads", PATIENCE, async || {

@@ -1,10 +1,10 @@
 //! Replicas that a person adds, removes, moves and spreads by command, on nodes as processes of their
 //! own.
 
+use crate::common::cluster::{Cluster, REPLICAS, words};
 use crate::common::eventually;
 use crate::common::load::{self, Load};
-use crate::common::nodes::{Nodes, REPLICAS, words};
-use crate::common::process::{PATIENCE, Process};
+use crate::common::process::PATIENCE;
 use esker_model::{Region, Role};
 use serde_json::Value;
 
@@ -21,58 +21,58 @@ fn stores(region: &Value, role: &str) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_come_go_and_move_by_command_while_clients_write_and_nothing_is_lost() {
-    let nodes = Nodes::start(5).await;
-    nodes.operator.split(load::split_keys(4), REPLICAS, PATIENCE).await;
-    let client = nodes.operator.kv().clone();
+    let cluster = Cluster::start(5).await;
+    cluster.operator.split(load::split_keys(4), REPLICAS, PATIENCE).await;
+    let client = cluster.operator.kv().clone();
     let load = Load::start(&client, WRITERS);
     load.acknowledges(SOME_WRITES).await;
-    let (region, _) = nodes.region_of("load/00").await;
+    let (region, _) = cluster.region_of("load/00").await;
     let id = region.id;
-    let free = nodes.without(&region);
+    let free = cluster.without(&region);
     let [one, other] = free[..] else { panic!("two stores are free: {free:?}") };
 
     // A learner and a voter more, which stay.
     let line = format!("region add-replica {id} --store {one} --role learner");
-    assert_eq!(stores(&nodes.change(&words(line)).await, "learner"), [one]);
+    assert_eq!(stores(&cluster.nodes.change(&words(line)).await, "learner"), [one]);
     let line = format!("region add-replica {id} --store {other}");
-    assert_eq!(stores(&nodes.change(&words(line)).await, "voter").len(), REPLICAS + 1);
+    assert_eq!(stores(&cluster.nodes.change(&words(line)).await, "voter").len(), REPLICAS + 1);
     load.acknowledges(SOME_WRITES).await;
 
     // The leader's replica goes, and comes back in the place of another that led since.
-    let (_, left) = nodes.region_of("load/00").await;
+    let (_, left) = cluster.region_of("load/00").await;
     let line = format!("region remove-replica {id} --store {left}");
-    assert!(!stores(&nodes.change(&words(line)).await, "voter").contains(&left));
-    let (_, leader) = nodes.region_of("load/00").await;
+    assert!(!stores(&cluster.nodes.change(&words(line)).await, "voter").contains(&left));
+    let (_, leader) = cluster.region_of("load/00").await;
     assert_ne!(leader, left);
     let line = format!("region move-replica {id} --from {leader} --to {left}");
-    let moved = nodes.change(&words(line)).await;
+    let moved = cluster.nodes.change(&words(line)).await;
     let voters = stores(&moved, "voter");
     assert!(voters.contains(&left) && !voters.contains(&leader), "{moved}");
     assert_eq!((voters.len(), stores(&moved, "learner")), (REPLICAS, vec![one]), "{moved}");
-    let shown = nodes.run(&words(format!("region show {id}"))).await;
+    let shown = cluster.nodes.run(&words(format!("region show {id}"))).await;
     let wanted = "wanted:  3 voters, 1 learner, as somebody has chosen";
     assert!(shown.output.lines().any(|line| line == wanted), "{shown:?}");
 
     // Two at once, the leader's among them.
     let line = format!("region remove-replica {id} --store {one}");
-    nodes.change(&words(line)).await;
-    let (region, leader) = nodes.region_of("load/00").await;
-    let free = nodes.without(&region);
+    cluster.nodes.change(&words(line)).await;
+    let (region, leader) = cluster.region_of("load/00").await;
+    let free = cluster.without(&region);
     let [one, other] = free[..] else { panic!("two stores are free: {free:?}") };
     let second = region.peers.iter().find(|peer| peer.store.0 != leader).expect("three").store;
     let line =
         format!("region move-replica {id} --from {leader} --to {one} --from {second} --to {other}");
-    let voters = stores(&nodes.change(&words(line)).await, "voter");
+    let voters = stores(&cluster.nodes.change(&words(line)).await, "voter");
     assert!(voters.contains(&one) && voters.contains(&other), "{voters:?}");
     assert_eq!(voters.len(), REPLICAS);
     load.acknowledges(SOME_WRITES).await;
 
     // All regions are spread over all stores.
-    let regions = nodes.operator.regions().await;
+    let regions = cluster.operator.regions().await;
     let ids: Vec<_> = regions.iter().map(|region| region.region.id.to_string()).collect();
-    nodes.change(&words(format!("region scatter {}", ids.join(" ")))).await;
-    let spread = nodes.operator.whole(REPLICAS, PATIENCE).await;
-    for store in &nodes.stores {
+    cluster.nodes.change(&words(format!("region scatter {}", ids.join(" ")))).await;
+    let spread = cluster.operator.whole(REPLICAS, PATIENCE).await;
+    for store in &cluster.stores {
         let is_here = |region: &Region| region.peers.iter().any(|peer| peer.store.0 == *store);
         let here = spread.iter().filter(|region| is_here(&region.region)).count();
         assert!(here > 0, "store {store} has nothing: {spread:?}");
@@ -83,23 +83,23 @@ async fn replicas_come_go_and_move_by_command_while_clients_write_and_nothing_is
     assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
     println!("the longest of {} writes took {:?}", outcome.acknowledged, outcome.longest);
     outcome.assert_kept(&client).await;
-    let pairs = nodes.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
     assert!(pairs >= outcome.kept_keys(), "the replicas hold {pairs} pairs");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancelled() {
-    let nodes = Nodes::start(4).await;
-    let (region, _) = nodes.region_of("a").await;
+    let cluster = Cluster::start(4).await;
+    let (region, _) = cluster.region_of("a").await;
     let id = region.id;
     // The region leaves the last store, which has no placement member and is to be frozen.
-    let last = *nodes.stores.last().expect("there are four");
-    if let Some(free) = nodes.without(&region).into_iter().find(|free| *free != last) {
+    let last = *cluster.stores.last().expect("there are four");
+    if let Some(free) = cluster.without(&region).into_iter().find(|free| *free != last) {
         let line = format!("region move-replica {id} --from {last} --to {free}");
-        nodes.change(&words(line)).await;
+        cluster.nodes.change(&words(line)).await;
     }
-    let (region, leader) = nodes.region_of("a").await;
-    assert_eq!(nodes.without(&region), [last]);
+    let (region, leader) = cluster.region_of("a").await;
+    assert_eq!(cluster.without(&region), [last]);
     let all: Vec<String> =
         region.peers.iter().map(|peer| format!("--store {}", peer.store)).collect();
     let (all, two) = (all.join(" "), all[..2].join(" "));
@@ -150,35 +150,36 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
             "region 987654 has no operator: `esker operator list` shows those that run".to_owned(),
         ),
     ] {
-        let finished = nodes.run(&words(line.clone())).await;
+        let finished = cluster.nodes.run(&words(line.clone())).await;
         assert_eq!(finished.status.code(), Some(1), "{line}: {finished:?}");
         assert_eq!(finished.errors, format!("error: {expected}\n"), "{line}");
     }
 
     // A store that does not answer gets a replica that nobody can fill.
-    let frozen = nodes.processes.last().expect("there are four");
+    let frozen = cluster.nodes[3].process();
     frozen.freeze().await;
     let moving =
-        nodes.begin(words(format!("region move-replica {id} --from {leader} --to {last}")));
+        cluster.nodes.begin(words(format!("region move-replica {id} --from {leader} --to {last}")));
     eventually("the new replica is to be filled", PATIENCE, async || {
-        let listed = nodes.run(&words("operator list".to_owned())).await;
+        let listed = cluster.nodes.run(&words("operator list".to_owned())).await;
         match listed.output.contains(&format!("on store {last}")) {
             true => Ok(()),
             false => Err(format!("{listed:?}")),
         }
     })
     .await;
-    let busy = nodes.run(&words(format!("region remove-replica {id} --store {leader}"))).await;
+    let busy =
+        cluster.nodes.run(&words(format!("region remove-replica {id} --store {leader}"))).await;
     let advice = format!("`esker operator cancel {id}`");
     assert!(!busy.status.success() && busy.errors.contains(&advice), "{busy:?}");
-    let cancelled = nodes.run(&words(format!("operator cancel {id}"))).await;
+    let cancelled = cluster.nodes.run(&words(format!("operator cancel {id}"))).await;
     assert!(cancelled.status.success(), "{cancelled:?}");
     let moving = moving.await.expect("it does not panic");
     let said = format!("error: {refused} somebody has cancelled it\n");
     assert_eq!((moving.status.code(), moving.errors), (Some(1), said));
     frozen.thaw().await;
     // What was begun leaves nothing behind.
-    let regions = nodes.operator.whole(REPLICAS, PATIENCE).await;
+    let regions = cluster.operator.whole(REPLICAS, PATIENCE).await;
     let region = regions.iter().find(|region| region.region.id == id).expect("it is there");
     let voters = region.region.peers.iter().filter(|peer| peer.role == Role::Voter);
     assert!(voters.clone().all(|peer| peer.store.0 != last) && voters.count() == REPLICAS);
@@ -186,29 +187,37 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_its_store_is_back() {
-    let mut nodes = Nodes::start(5).await;
+    let mut cluster = Cluster::start(5).await;
     // The last store, which has no placement member, gets a replica and is killed.
-    let last = *nodes.stores.last().expect("there are five");
-    let (region, leader) = nodes.region_of("a").await;
+    let last = *cluster.stores.last().expect("there are five");
+    let (region, leader) = cluster.region_of("a").await;
     let id = region.id;
-    if nodes.without(&region).contains(&last) {
-        nodes.change(&words(format!("region move-replica {id} --from {leader} --to {last}"))).await;
+    if cluster.without(&region).contains(&last) {
+        cluster
+            .nodes
+            .change(&words(format!("region move-replica {id} --from {leader} --to {last}")))
+            .await;
     }
-    nodes.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
-    let (region, _) = nodes.region_of("a").await;
-    let (address, process) = (&nodes.addresses[4], nodes.processes.pop().expect("it runs"));
-    process.kill().await;
+    cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let (region, _) = cluster.region_of("a").await;
+    cluster.nodes[4].kill().await;
 
     let known = region.peers.iter().map(|peer| peer.store.0).filter(|store| *store != last);
-    for (from, to) in known.zip(nodes.without(&region)) {
-        nodes.change(&words(format!("region move-replica {id} --from {from} --to {to}"))).await;
+    for (from, to) in known.zip(cluster.without(&region)) {
+        cluster
+            .nodes
+            .change(&words(format!("region move-replica {id} --from {from} --to {to}")))
+            .await;
     }
-    nodes.change(&words(format!("region remove-replica {id} --store {last} --force"))).await;
+    cluster
+        .nodes
+        .change(&words(format!("region remove-replica {id} --store {last} --force")))
+        .await;
 
-    let _back = Process::node(&nodes.root.path().join("4"), address, &nodes.addresses[..1]);
-    nodes.operator.opened(last, PATIENCE).await;
+    cluster.nodes[4].start();
+    cluster.operator.opened(last, PATIENCE).await;
     eventually("the replica goes", PATIENCE, async || {
-        match nodes.operator.replica(id.0, last, false).await {
+        match cluster.operator.replica(id.0, last, false).await {
             Err(why) if why.contains("region_not_found: Some") => Ok(()),
             other => Err(format!("{other:?}")),
         }

@@ -2,7 +2,7 @@
 //! real disks and sockets. Whatever is sent, a node lives, has its data and its regions, and starts
 //! again with them.
 //!
-//! `ESKER_DOOR_CASES=n` sends more cases, `ESKER_DOOR_SEED=n` other ones.
+//! `ESKER_TEST_SCALE` multiplies the cases, and `ESKER_TEST_SEED` chooses other ones.
 
 mod tools;
 
@@ -10,9 +10,9 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::common::eventually;
 use crate::common::operator::Operator;
 use crate::common::process::PATIENCE;
+use crate::common::{eventually, in_own_process};
 use bytes::{Buf, BufMut, Bytes};
 use esker::{Cluster, ClusterOptions, Node};
 use esker_client::RegionInfo;
@@ -609,10 +609,6 @@ fn mutated(message: &Bytes, random: &mut ChaCha8Rng) -> Bytes {
     bytes.into()
 }
 
-fn number(variable: &str, otherwise: u64) -> u64 {
-    std::env::var(variable).ok().and_then(|n| n.parse().ok()).unwrap_or(otherwise)
-}
-
 fn kept(n: usize) -> String {
     format!("acknowledged-long-before-{n:04}")
 }
@@ -628,6 +624,11 @@ async fn has_its_data(node: &Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_reaches_a_service_the_node_lives_and_starts_again_with_its_data() {
+    in_own_process(send_mutated_requests()).await;
+}
+
+/// Counts every panic of the process as a failure.
+async fn send_mutated_requests() {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -683,9 +684,9 @@ async fn whatever_reaches_a_service_the_node_lives_and_starts_again_with_its_dat
         let code = answer.err().map(|status| status.code());
         assert_ne!(code, Some(Code::Unimplemented), "{path} leads nowhere");
     }
-    let mut random = ChaCha8Rng::seed_from_u64(number("ESKER_DOOR_SEED", 1));
+    let mut random = ChaCha8Rng::seed_from_u64(esker_testing::seed().unwrap_or(1));
     let mut under_way = JoinSet::new();
-    for case in 0..number("ESKER_DOOR_CASES", 1_500) {
+    for case in 0..esker_testing::scaled(1_500) {
         let (path, messages) = &talks[random.random_range(0..talks.len())];
         // Some messages are sent unchanged, so that not all are refused because of a mutation.
         let messages = match case % 16 {

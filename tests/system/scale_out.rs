@@ -1,19 +1,16 @@
 //! A cluster of processes grows, and shrinks, while the published `tikv-client` reads and writes. No client sees an
 //! error, and no write is lost.
 //!
-//! ```text
-//! ESKER_GROWTH_KEYS=8000 cargo test --test growth -- --nocapture
-//! ```
-//!
-//! has so many keys of 1 KiB in each region, and prints the operations of each second and what each store has.
+//! `ESKER_TEST_SCALE` multiplies the keys of each region. With `--nocapture`, the tests print the
+//! operations of each second and what each store has.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::nodes::{Nodes, REPLICAS, words};
-use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::cluster::{Cluster, REPLICAS, words};
+use crate::common::process::PATIENCE;
 use crate::common::{alone, eventually};
 use futures_util::future::join_all;
 use rand::{RngExt as _, SeedableRng as _};
@@ -22,7 +19,7 @@ use tikv_client::RawClient;
 use tokio::task::JoinHandle;
 
 const REGIONS: u64 = 60;
-/// Keys in each region, unless more are asked for.
+/// Keys in each region at scale 1.
 const KEYS: u64 = 256;
 const VALUE_BYTES: usize = 1 << 10;
 const CLIENTS: u64 = 8;
@@ -58,10 +55,11 @@ struct Traffic {
 
 impl Traffic {
     /// Cuts regions, fills each with so many keys, and starts the clients.
-    async fn start(nodes: &Nodes, regions: u64, keys_each: u64) -> Self {
+    async fn start(cluster: &Cluster, regions: u64, keys_each: u64) -> Self {
         let bounds = (1..regions).map(|region| key(region * keys_each).into()).collect();
-        nodes.operator.split(bounds, REPLICAS, PATIENCE).await;
-        let client = RawClient::new(vec![nodes.addresses[0].clone()]).await.expect("it connects");
+        cluster.operator.split(bounds, REPLICAS, PATIENCE).await;
+        let client =
+            RawClient::new(vec![cluster.nodes[0].address.clone()]).await.expect("it connects");
         let keys = regions * keys_each;
         for first in (0..keys).step_by(BATCH) {
             let pairs = (first..keys).take(BATCH).map(|number| (key(number), value(number, 0)));
@@ -76,7 +74,7 @@ impl Traffic {
     }
 
     /// Waits for the end of the next second, and prints a line for it. Returns what the stores have then.
-    async fn second(&mut self, nodes: &Nodes) -> Vec<Share> {
+    async fn second(&mut self, cluster: &Cluster) -> Vec<Share> {
         let (then, before) = self.last;
         tokio::time::sleep_until((then + Duration::from_secs(1)).into()).await;
         self.last = (Instant::now(), self.operations.load(Ordering::Relaxed));
@@ -84,17 +82,17 @@ impl Traffic {
         if let Some(ended) = self.clients.iter_mut().find(|client| client.is_finished()) {
             panic!("an error reached a client: {:?}", ended.await);
         }
-        let shares = shares(nodes).await;
+        let shares = shares(cluster).await;
         let has = shares.iter().map(|share| format!("{:>3}/{:<3}", share.leaders, share.replicas));
         let (second, has) = ((self.last.0 - self.began).as_secs(), has.collect::<Vec<_>>());
         println!("{second:>6}  {rate:>12.0}  {}", has.join(" "));
         shares
     }
 
-    async fn steady(&mut self, nodes: &Nodes) {
+    async fn steady(&mut self, cluster: &Cluster) {
         let before = self.operations.load(Ordering::Relaxed);
         for _ in 0..STEADY {
-            self.second(nodes).await;
+            self.second(cluster).await;
         }
         assert!(self.last.1 > before, "the clients stand still");
     }
@@ -153,8 +151,8 @@ struct Share {
     bytes: u64,
 }
 
-async fn shares(nodes: &Nodes) -> Vec<Share> {
-    let listed = nodes.json(&words("store list".to_owned())).await;
+async fn shares(cluster: &Cluster) -> Vec<Share> {
+    let listed = cluster.nodes.json(&words("store list".to_owned())).await;
     serde_json::from_value(listed).expect("a list of stores")
 }
 
@@ -167,20 +165,19 @@ fn is_even(shares: &[Share], of: fn(&Share) -> u64) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     let _alone = alone().await;
-    let keys = std::env::var("ESKER_GROWTH_KEYS").map_or(KEYS, |n| n.parse().expect("a number"));
-    let mut nodes = Nodes::start(3).await;
+    let keys = KEYS * esker_testing::scale();
+    let mut cluster = Cluster::start(3).await;
     // The usual settings leave alone what differs by twenty regions, and copy none for two minutes whose leader has
     // moved. That is for clusters with hundreds of regions on a store, and with hours of time.
     for setting in ["region-tolerance-percent 1", "region-rest-ms 1000"] {
-        nodes.json(&words(format!("config set {setting}"))).await;
+        cluster.nodes.json(&words(format!("config set {setting}"))).await;
     }
-    let mut traffic = Traffic::start(&nodes, REGIONS, keys).await;
-    traffic.steady(&nodes).await;
+    let mut traffic = Traffic::start(&cluster, REGIONS, keys).await;
+    traffic.steady(&cluster).await;
 
     println!("two more stores start");
-    for node in ["3", "4"] {
-        let directory = nodes.root.path().join(node);
-        nodes.processes.push(Process::node(&directory, &free_address(), &nodes.addresses[..1]));
+    for _ in 0..2 {
+        cluster.nodes.add().start();
     }
     let is_balanced = |shares: &[Share]| {
         shares.len() == 5
@@ -189,8 +186,8 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     };
     let within = PATIENCE * u32::try_from(keys.div_ceil(4 * KEYS)).expect("fewer keys");
     eventually("the five stores are balanced", within, async || {
-        let shares = traffic.second(&nodes).await;
-        let running = nodes.operator.placement().operators(None, 0).await;
+        let shares = traffic.second(&cluster).await;
+        let running = cluster.operator.placement().operators(None, 0).await;
         let running = running.map_err(|error| error.to_string())?.operators;
         match is_balanced(&shares) && running.is_empty() {
             true => Ok(()),
@@ -199,16 +196,16 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     })
     .await;
     println!("they are balanced");
-    traffic.steady(&nodes).await;
+    traffic.steady(&cluster).await;
 
-    let shares = shares(&nodes).await;
+    let shares = shares(&cluster).await;
     for Share { id, leaders, replicas, bytes } in &shares {
         println!("store {id}: {leaders} leaders, {replicas} replicas, {bytes} bytes");
     }
     assert!(is_balanced(&shares), "they stay balanced: {shares:?}");
     assert!(is_even(&shares, |share| share.bytes), "the data went with the replicas: {shares:?}");
     traffic.assert_kept().await;
-    let pairs = nodes.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
     assert_eq!(pairs, REGIONS * keys);
 }
 
@@ -216,26 +213,26 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
 async fn a_store_is_drained_under_a_ycsb_load_and_no_client_sees_an_error() {
     const YCSB: &str = "--workload a --records 4000 --threads 8";
     let _alone = alone().await;
-    let mut nodes = Nodes::start(4).await;
+    let mut cluster = Cluster::start(4).await;
     // YCSB's keys are `user` and a number without a pattern.
     let bounds = (1..10).map(|digit| format!("user{digit}").into()).collect();
-    nodes.operator.split(bounds, REPLICAS, PATIENCE).await;
-    nodes.json(&words(format!("ycsb load {YCSB}"))).await;
-    let mut traffic = Traffic::start(&nodes, 8, KEYS).await;
-    let run = || nodes.begin(words(format!("ycsb run {YCSB} --seconds 15 --json")));
+    cluster.operator.split(bounds, REPLICAS, PATIENCE).await;
+    cluster.nodes.json(&words(format!("ycsb load {YCSB}"))).await;
+    let mut traffic = Traffic::start(&cluster, 8, KEYS).await;
+    let run = || cluster.nodes.begin(words(format!("ycsb run {YCSB} --seconds 15 --json")));
     let mut running = run();
-    traffic.steady(&nodes).await;
+    traffic.steady(&cluster).await;
 
     // The first node has the placement member, so its process would stay.
-    let others = shares(&nodes).await.into_iter().filter(|share| share.id != nodes.stores[0]);
+    let others = shares(&cluster).await.into_iter().filter(|share| share.id != cluster.stores[0]);
     let busiest = others.max_by_key(|share| share.leaders).expect("there are others");
     assert!(busiest.leaders > 0, "{busiest:?}");
     println!("store {} is drained", busiest.id);
-    let drain = nodes.begin(words(format!("store drain {} --wait", busiest.id)));
+    let drain = cluster.nodes.begin(words(format!("store drain {} --wait", busiest.id)));
     // The load goes on for as long as the store is there.
     loop {
         while !running.is_finished() {
-            traffic.second(&nodes).await;
+            traffic.second(&cluster).await;
         }
         let finished = running.await.expect("the command ends");
         assert!(finished.status.success(), "{finished:?}");
@@ -250,9 +247,9 @@ async fn a_store_is_drained_under_a_ycsb_load_and_no_client_sees_an_error() {
     }
     let drained = drain.await.expect("the command ends");
     assert!(drained.status.success(), "{drained:?}");
-    let node = nodes.stores.iter().position(|store| *store == busiest.id).expect("one of them");
-    let (status, log) = nodes.processes.remove(node).ended().await;
+    let node = cluster.stores.iter().position(|store| *store == busiest.id).expect("one of them");
+    let (status, log) = cluster.nodes[node].take_process().ended().await;
     assert!(status.success(), "{log}");
     traffic.assert_kept().await;
-    nodes.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
 }

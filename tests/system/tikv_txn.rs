@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use crate::common::operator::Operator;
 use crate::common::process::PATIENCE;
-use crate::common::{alone, eventually, moves};
+use crate::common::{Exclusive, alone, eventually, moves};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use esker_model::{KeyRange, memcomparable};
@@ -120,7 +120,7 @@ struct Setting {
     operator: Operator,
     /// The keys of the test have numbers below this.
     keys: usize,
-    _alone: tokio::sync::MutexGuard<'static, ()>,
+    _alone: Exclusive,
 }
 
 impl Setting {

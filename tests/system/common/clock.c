@@ -1,6 +1,6 @@
 /* A wall clock that a test can set. A node is started with this library before the C library.
  *
- * ESKER_TEST_CLOCK names a file of two numbers of eight bytes, which the test and the node share. The
+ * FAKE_CLOCK_FILE names a file of two numbers of eight bytes, which the test and the node share. The
  * first is how many seconds the clock is ahead. The node copies it into the second whenever it looks
  * at the clock. Other clocks are left alone, as when an operator sets the time. */
 
@@ -19,7 +19,7 @@ static int (*right)(clockid_t, struct timespec *);
 
 __attribute__((constructor)) static void share(void) {
     right = dlsym(RTLD_NEXT, "clock_gettime");
-    const char *path = getenv("ESKER_TEST_CLOCK");
+    const char *path = getenv("FAKE_CLOCK_FILE");
     int file = path ? open(path, O_RDWR | O_CLOEXEC) : -1;
     if (file < 0) return;
     void *mapped = mmap(NULL, 2 * sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);

@@ -2,30 +2,30 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use super::cluster::Nodes;
 use super::eventually;
 use super::process::{self, PATIENCE};
 
-/// Compiles the library into `directory`.
-pub async fn library(directory: &Path) -> PathBuf {
-    process::library("common/clock.c", directory).await
+/// Gives each of the first `count` nodes a clock of its own, from its next start on.
+pub async fn install(nodes: &mut Nodes, count: usize) -> Vec<Clock> {
+    let root = nodes.root().to_owned();
+    let library = process::library("common/clock.c", &root).await;
+    let mut clocks = Vec::new();
+    for (number, node) in nodes[..count].iter_mut().enumerate() {
+        let file = root.join(format!("clock-{number}"));
+        fs::write(&file, [0; 16]).expect("it is written");
+        node.env.extend([("LD_PRELOAD", library.clone()), ("FAKE_CLOCK_FILE", file.clone())]);
+        clocks.push(Clock(file));
+    }
+    clocks
 }
 
+/// It shows the right time until it is set.
 pub struct Clock(PathBuf);
 
 impl Clock {
-    /// One that is right, in this file.
-    pub fn new(file: PathBuf) -> Clock {
-        fs::write(&file, [0; 16]).expect("it is written");
-        Clock(file)
-    }
-
-    /// What a node's process needs in its environment.
-    pub fn environment(&self, library: &Path) -> [(&'static str, PathBuf); 2] {
-        [("LD_PRELOAD", library.to_owned()), ("ESKER_TEST_CLOCK", self.0.clone())]
-    }
-
     /// Sets it to so many seconds after the right time.
     pub fn set(&self, seconds: i64) {
         let mut file = fs::File::options().write(true).open(&self.0).expect("it is there");

@@ -1,7 +1,8 @@
 //! `esker` as a process of its own: killed when the test ends, however it ends.
 
+use std::collections::VecDeque;
 use std::ffi::OsStr;
-use std::net::TcpListener;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader, Lines};
+use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -22,11 +24,27 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// The bytes of a server's log that are kept in memory. The rest is read and dropped.
 const MAX_LOG_BYTES: usize = 1 << 20;
 
-/// A loopback address that no process listens on. Another process could take it before it is used.
-/// But the system hands out ports in turn, so that does not happen soon.
+/// How many of the latest addresses stay reserved. Each takes a file descriptor.
+const MAX_RESERVED_ADDRESSES: usize = 256;
+
+/// A loopback address that no process listens on.
+///
+/// On Linux the port stays bound here without listening. The kernel then assigns it to no other
+/// test, even while its node is down, and still lets a node bind it with `SO_REUSEADDR`.
 pub fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
-    listener.local_addr().expect("it is bound").to_string()
+    static RESERVED: Mutex<VecDeque<TcpSocket>> = Mutex::new(VecDeque::new());
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("the option exists");
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).expect("loopback has a free port");
+    let address = socket.local_addr().expect("it is bound").to_string();
+    if cfg!(target_os = "linux") {
+        let mut reserved = RESERVED.lock();
+        if reserved.len() == MAX_RESERVED_ADDRESSES {
+            reserved.pop_front();
+        }
+        reserved.push_back(socket);
+    }
+    address
 }
 
 fn command(arguments: &[&str]) -> Command {
@@ -66,15 +84,7 @@ impl Process {
         Process::started(&mut command(arguments))
     }
 
-    /// Like `spawn`, with environment variables.
-    pub fn spawn_with(
-        arguments: &[&str],
-        variables: impl IntoIterator<Item = (&'static str, PathBuf)>,
-    ) -> Self {
-        Process::spawn_binary(Path::new(ESKER), arguments, variables)
-    }
-
-    /// Like `spawn_with`, for another binary, such as that of an earlier release.
+    /// Like `spawn`, for any binary and with environment variables.
     pub fn spawn_binary(
         binary: &Path,
         arguments: &[&str],
@@ -105,28 +115,9 @@ impl Process {
 
     /// `esker start`, as one of the members in `join` or as another node.
     pub fn node(data_dir: &Path, listen: &str, join: &[String]) -> Self {
-        Process::node_with(data_dir, listen, join, &[])
-    }
-
-    /// Like `node`, with more arguments.
-    pub fn node_with(data_dir: &Path, listen: &str, join: &[String], more: &[&str]) -> Self {
-        Process::node_in(data_dir, listen, join, more, [])
-    }
-
-    /// Like `node_with`, with environment variables.
-    pub fn node_in(
-        data_dir: &Path,
-        listen: &str,
-        join: &[String],
-        more: &[&str],
-        variables: impl IntoIterator<Item = (&'static str, PathBuf)>,
-    ) -> Self {
         let data_dir = data_dir.to_str().expect("a temporary directory has a plain name");
         let join = join.join(",");
-        let mut arguments =
-            vec!["start", "--data-dir", data_dir, "--listen", listen, "--join", &join];
-        arguments.extend(more);
-        Process::spawn_with(&arguments, variables)
+        Process::spawn(&["start", "--data-dir", data_dir, "--listen", listen, "--join", &join])
     }
 
     /// Starts `esker playground` and waits until it is ready. Returns the process and the address

@@ -4,14 +4,12 @@ use esker::model::{NewReplica, RegionId, ReplicaChanges, ReplicaKind, StoreId};
 use esker::{AdminClient, Cluster, ClusterOptions, Node};
 use esker_rpc::proto::esker::Retirement;
 
-use super::{METRICS, PATIENCE, SOCKETS};
+use super::PATIENCE;
 use crate::common::eventually;
 
 /// Starts a cluster of four stores, lets `change` change it, and returns how many stores it has when it is
 /// started again.
 async fn stores_after(placements: u32, change: impl AsyncFnOnce(&Cluster, &AdminClient)) -> usize {
-    let _metrics = &*METRICS;
-    let _sockets = SOCKETS.read().await;
     let folder = tempfile::tempdir().expect("a folder");
     let data_dir = Some(folder.path().to_owned());
     let options = ClusterOptions { stores: 4, placements, data_dir, ..ClusterOptions::default() };
@@ -95,8 +93,6 @@ async fn a_cluster_starts_again_without_its_drained_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removed_store_that_is_damaged_keeps_no_cluster_from_starting() {
-    let _metrics = &*METRICS;
-    let _sockets = SOCKETS.read().await;
     let folder = tempfile::tempdir().expect("a folder");
     let data_dir = Some(folder.path().to_owned());
     let options = ClusterOptions { stores: 4, data_dir, ..ClusterOptions::default() };

@@ -1,7 +1,7 @@
 /* A disk that a test can hold up. A node is started with this library before the C library, and its
  * calls that make files durable come here first.
  *
- * ESKER_TEST_DISK names a file. While there is none, calls go on at once. The file holds a number of
+ * SLOW_DISK_FILE names a file. While there is none, calls go on at once. The file holds a number of
  * milliseconds, which each call then takes longer; 0 stands for as long as the file is there. What
  * follows the number, if anything, is the name of the only threads that are held up. The first call
  * that is held up makes another file, whose name ends in `.felt`. */
@@ -22,7 +22,7 @@ static void rest(long ms) {
 }
 
 static void be_held_up(void) {
-    const char *path = getenv("ESKER_TEST_DISK");
+    const char *path = getenv("SLOW_DISK_FILE");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (file < 0) return;
     char order[64] = {0}, only[17] = {0}, thread[17] = {0}, felt[4096];

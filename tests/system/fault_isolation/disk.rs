@@ -27,7 +27,7 @@ impl Disk {
 
     /// What a node's process needs in its environment.
     pub fn environment(&self, library: &Path) -> [(&'static str, PathBuf); 2] {
-        [("LD_PRELOAD", library.to_owned()), ("ESKER_TEST_DISK", self.order.clone())]
+        [("LD_PRELOAD", library.to_owned()), ("SLOW_DISK_FILE", self.order.clone())]
     }
 
     /// Syncs do not return any more. Waits until the node feels it.

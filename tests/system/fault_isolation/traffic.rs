@@ -8,7 +8,7 @@ use esker_client::KvClient;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::cluster::{REGIONS, prefix};
+use super::leaders::{REGIONS, prefix};
 use crate::common::eventually;
 use crate::common::process::PATIENCE;
 

@@ -17,18 +17,14 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// `None` where this process may mount nothing. Then there is nothing to test, and it says so.
-    pub fn mount() -> Option<SmallDisk> {
+    /// Fails the test where this process may not mount.
+    pub fn mount() -> SmallDisk {
         let folder = tempfile::tempdir().expect("a temporary directory");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", SIZE, "tmpfs"]).arg(folder.path());
-        match mount.output() {
-            Ok(mounted) if mounted.status.success() => Some(SmallDisk { folder }),
-            refused => {
-                println!("not tested, because no file system can be mounted here: {refused:?}");
-                None
-            }
-        }
+        let mounted = mount.output().expect("`mount` is installed");
+        assert!(mounted.status.success(), "no tmpfs can be mounted here: {mounted:?}");
+        SmallDisk { folder }
     }
 
     pub fn path(&self) -> &Path {

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::{Draws, MEMBERS, Placed, WITHIN, command, name_of};
+use super::{Draws, MEMBERS, Placed, WITHIN, command, dedicated, name_of};
 use crate::common::clock::{self, Clock};
 use crate::common::process::PATIENCE;
 use crate::common::{alone, eventually};
@@ -22,24 +22,20 @@ struct Clocked {
     draws: Draws,
     /// The last timestamp that the test itself has drawn.
     last: u64,
-    _root: tempfile::TempDir,
 }
 
 impl Clocked {
     async fn start() -> Self {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        let library = clock::library(root.path()).await;
-        let file = |number: usize| root.path().join(format!("clock-{number}"));
-        let clocks: Vec<Clock> = (0..MEMBERS).map(file).map(Clock::new).collect();
-        let environments = clocks.iter().map(|clock| clock.environment(&library).to_vec());
-        let placed = Placed::start_with(environments.collect()).await;
-        let draws = Draws::start(placed.operator.placement());
-        Clocked { placed, clocks, draws, last: 0, _root: root }
+        let mut nodes = dedicated(MEMBERS);
+        let clocks = clock::install(&mut nodes, MEMBERS).await;
+        let placed = Placed::of(nodes).await;
+        let draws = Draws::start(placed.cluster.operator.placement());
+        Clocked { placed, clocks, draws, last: 0 }
     }
 
     /// Draws a timestamp, which must be later than the one before. Returns how far it is ahead of the right time.
     async fn ahead(&mut self) -> i64 {
-        let drawn = self.placed.operator.placement().tso(1).await.expect("a timestamp");
+        let drawn = self.placed.cluster.operator.placement().tso(1).await.expect("a timestamp");
         assert!(drawn.0 > self.last, "{} after {}", drawn.0, self.last);
         self.last = drawn.0;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970");
@@ -60,7 +56,7 @@ impl Clocked {
     }
 
     async fn hand_over(&self, to: usize) {
-        let address = &self.placed.members[to].address;
+        let address = &self.placed.cluster.nodes[to].address;
         eventually("the member leads", PATIENCE, async || {
             let name = name_of(&command("members", address).await?, address);
             command(&format!("transfer-leader {name}"), address).await
@@ -70,7 +66,7 @@ impl Clocked {
 
     /// How often a member has logged that its clock is not followed.
     fn refusals(&self, member: usize) -> usize {
-        let process = self.placed.members[member].process.as_ref().expect("it runs");
+        let process = self.placed.cluster.nodes[member].process();
         process.log().matches(REFUSAL).count()
     }
 
@@ -105,7 +101,7 @@ async fn timestamps_never_come_twice_or_go_back_while_clocks_step_by_an_hour_and
     .await;
 
     clocked.set_others(first, -HOUR);
-    clocked.placed.members[first].kill().await;
+    clocked.placed.cluster.nodes[first].kill().await;
     clocked.stays_at(HOUR, "the next leader's clock is two hours behind").await;
     let (second, _) = clocked.placed.leader();
     clocked.clocks[second].set_ahead(0).await;
@@ -138,7 +134,7 @@ async fn a_clock_that_leaps_by_years_is_refused_and_no_later_leader_inherits_its
     clocked.refuses(wild, before).await;
     clocked.stays_at(0, "a member has begun to lead with such a clock").await;
 
-    clocked.placed.members[wild].kill().await;
+    clocked.placed.cluster.nodes[wild].kill().await;
     clocked.stays_at(0, "that member is killed").await;
     clocked.stop().await;
 }

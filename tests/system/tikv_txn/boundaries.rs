@@ -13,13 +13,13 @@ use tonic::transport::{Channel, Endpoint};
 use super::{Layout, Mode, now, pairs, snapshot};
 use crate::common::operator::Operator;
 use crate::common::process::{PATIENCE, run};
-use crate::common::{alone, eventually};
+use crate::common::{Exclusive, alone, eventually};
 
 /// A cluster of one store that a test has for itself.
 struct Small {
     cluster: Cluster,
     operator: Operator,
-    _alone: tokio::sync::MutexGuard<'static, ()>,
+    _alone: Exclusive,
 }
 
 impl Small {

@@ -8,7 +8,7 @@ import org.tikv.common.TiConfiguration.ApiVersion;
  *
  * <p>Four clients share the cluster: raw and transactional, each with API v1 and v2. They stay open
  * while regions split, leaders move and nodes are killed. The argument is {@code short} or {@code
- * full}. {@code ESKER_SEED} replays the operations of an earlier run.
+ * full}. {@code ESKER_TEST_SEED} replays the operations of an earlier run.
  */
 public final class Main {
   private interface Event {
@@ -27,9 +27,9 @@ public final class Main {
     String level = "org.slf4j.simpleLogger.defaultLogLevel";
     System.setProperty(level, System.getProperty(level, "error"));
     boolean full = List.of(arguments).contains("full");
-    String given = System.getenv("ESKER_SEED");
+    String given = System.getenv("ESKER_TEST_SEED");
     long seed = given == null ? new Random().nextInt(1_000_000) : Long.parseLong(given);
-    System.out.println("ESKER_SEED=" + seed);
+    System.out.println("ESKER_TEST_SEED=" + seed);
     // The client's threads would keep the process alive.
     try {
       new Main(full ? 100 : 30).run(new Random(seed), full);

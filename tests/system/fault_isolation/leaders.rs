@@ -1,7 +1,6 @@
-//! Three nodes, each a process with a disk of its own, and who leads their regions.
+//! A cluster whose nodes have disks that can be held up, and the leaders of its regions.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,12 +10,13 @@ use futures_util::future::join_all;
 use tonic::transport::{Channel, Endpoint};
 
 use super::disk::{self, Disk};
+use crate::common::cluster::{Cluster, Nodes};
 use crate::common::eventually;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address, library};
+use crate::common::process::{PATIENCE, Process, library};
 
-pub const NODES: usize = 3;
+const NODES: usize = 3;
 
 /// Regions with keys. One more, behind all keys, comes with every cluster.
 pub const REGIONS: usize = 6;
@@ -40,6 +40,7 @@ pub struct Reign {
 /// Of every region, by its id.
 pub type Reigns = BTreeMap<u64, Reign>;
 
+/// A running node, with its disk.
 pub struct Node {
     pub address: String,
     pub store: u64,
@@ -81,50 +82,41 @@ impl Node {
     }
 }
 
-pub struct Cluster {
+/// The cluster fixture, with the means to see who leads.
+pub struct Observed {
     pub nodes: Vec<Node>,
     pub operator: Operator,
     /// The ids of all regions, in the order of their keys. The last one has none.
     pub regions: Vec<u64>,
-    _root: tempfile::TempDir,
+    /// Keeps the directories, which must outlive the processes.
+    _stopped: Nodes,
 }
 
-impl Cluster {
+impl Observed {
     /// Starts the nodes with these settings, and waits until each of them leads its share.
     pub async fn start(settings: &str) -> Self {
-        let root = tempfile::tempdir().expect("a temporary directory");
-        let config = root.path().join("settings");
-        fs::write(&config, settings).expect("they are written");
-        let library = match disk::CAN_BE_HELD_UP {
-            true => Some(library("fault_isolation/disk.c", root.path()).await),
-            false => None,
-        };
-        let addresses: Vec<String> = (0..NODES).map(|_| free_address()).collect();
-        let join = addresses.join(",");
-        let mut started = Vec::new();
-        for (number, address) in addresses.iter().enumerate() {
-            let data_dir = root.path().join(format!("node-{number}"));
-            let disk = Disk::new(root.path().join(format!("disk-{number}")));
-            let mut arguments = vec!["start", "--listen", address, "--join", &join];
-            for (name, path) in [("--data-dir", &data_dir), ("--config", &config)] {
-                arguments.extend([name, path.to_str().expect("a plain name")]);
+        let mut nodes = Nodes::new(NODES, NODES).with_settings(settings);
+        let disk = |number| Disk::new(nodes.root().join(format!("disk-{number}")));
+        let disks: Vec<Disk> = (0..NODES).map(disk).collect();
+        if disk::CAN_BE_HELD_UP {
+            let library = library("fault_isolation/disk.c", nodes.root()).await;
+            for (node, disk) in nodes.iter_mut().zip(&disks) {
+                node.env.extend(disk.environment(&library));
             }
-            let environment = library.iter().flat_map(|library| disk.environment(library));
-            started.push((Process::spawn_with(&arguments, environment), data_dir, disk));
         }
-        let operator = Operator::connect(&addresses).await;
-        operator.whole(NODES, PATIENCE).await;
+        let Cluster { nodes: mut started, operator, stores } = Cluster::of(nodes).await;
         let bounds = (1..REGIONS).map(|region| prefix(region).into()).collect();
         let known = operator.split(bounds, NODES, PATIENCE).await;
         let regions = known.iter().map(|region| region.region.id.0).collect();
         let mut nodes = Vec::new();
-        for (address, (process, data_dir, disk)) in addresses.into_iter().zip(started) {
-            let store = operator.store_at(&address).await;
+        for ((node, disk), store) in started.iter_mut().zip(disks).zip(stores) {
+            let (address, data_dir) = (node.address.clone(), node.data_dir.clone());
+            let process = node.take_process();
             let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
             let admin = AdminClient::new(endpoint.timeout(ANSWERS_WITHIN).connect_lazy());
             nodes.push(Node { address, store, disk, process, data_dir, admin });
         }
-        let cluster = Cluster { nodes, operator, regions, _root: root };
+        let cluster = Observed { nodes, operator, regions, _stopped: started };
         cluster.is_balanced().await;
         cluster
     }
