@@ -1,7 +1,7 @@
 //! Whole clusters, as recorded stories.
 //!
 //! Each file in `tests/traces` is a script of commands and, below `---`, their effects.
-//! `UPDATE_GOLDENFILES=1 cargo test -p esker-raft --test traces` records them anew; read the
+//! `UPDATE_GOLDENFILES=1 cargo test -p esker-raft traces` records them anew; read the
 //! difference before you accept it. `Story::command` in `raft/simulator/src/story` documents the
 //! commands.
 
