@@ -97,9 +97,10 @@ mod tests {
     /// such a namespace, the clocks that count sleep are ahead of the others.
     #[cfg(target_os = "linux")]
     #[test]
+    #[ignore = "needs namespaces: shifts the boot time"]
     fn the_clock_of_leases_counts_the_time_that_a_machine_slept() {
         const SLEPT: u64 = 1_000_000;
-        const INSIDE: &str = "ESKER_TEST_SLEPT";
+        const INSIDE: &str = "IN_TIME_NAMESPACE";
         let name = "the_clock_of_leases_counts_the_time_that_a_machine_slept";
         if std::env::var_os(INSIDE).is_some() {
             let awake = clock_gettime(ClockId::Monotonic).tv_sec as u64;
@@ -113,16 +114,11 @@ mod tests {
         let inside = std::process::Command::new("unshare")
             .args(["--time", "--boottime", &SLEPT.to_string()])
             .arg(me)
-            .args(["--nocapture", name])
+            .args(["--ignored", "--nocapture", name])
             .env(INSIDE, "1")
-            .output();
-        let Ok(inside) = inside else { return };
+            .output()
+            .expect("`unshare` is installed");
         let said = String::from_utf8_lossy(&inside.stdout);
-        if !said.contains("running 1 test") {
-            // Only root may make a time namespace.
-            eprintln!("not shown here: {}", String::from_utf8_lossy(&inside.stderr));
-            return;
-        }
-        assert!(inside.status.success() && said.contains("it counts"), "{said}");
+        assert!(inside.status.success() && said.contains("it counts"), "{inside:?}");
     }
 }

@@ -22,20 +22,16 @@ const PATIENCE: Duration = Duration::from_secs(60);
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    /// `None` where this process may mount nothing: then there is nothing to test.
-    fn mount() -> Option<SmallDisk> {
+    /// Fails the test where this process may not mount.
+    fn mount() -> SmallDisk {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let mount = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={DISK_MIB}m"), "tmpfs"])
             .arg(folder.path())
-            .output();
-        match mount {
-            Ok(mounted) if mounted.status.success() => Some(SmallDisk(folder)),
-            refused => {
-                println!("not tested, because no file system can be mounted here: {refused:?}");
-                None
-            }
-        }
+            .output()
+            .expect("`mount` is installed");
+        assert!(mount.status.success(), "no tmpfs can be mounted here: {mount:?}");
+        SmallDisk(folder)
     }
 
     /// Takes all that is free.
@@ -102,8 +98,9 @@ fn open_log(folder: &Path) -> LogEngine {
 }
 
 #[test]
+#[ignore = "needs namespaces: mounts a tmpfs"]
 fn a_log_whose_disk_is_full_acknowledges_nothing_until_there_is_room_and_loses_nothing() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount();
     let log = open_log(disk.0.path());
     log.room().await_space(true);
     let entry = vec![7; 16 << 10];
@@ -119,8 +116,9 @@ fn a_log_whose_disk_is_full_acknowledges_nothing_until_there_is_room_and_loses_n
 }
 
 #[test]
+#[ignore = "needs namespaces: mounts a tmpfs"]
 fn a_data_engine_whose_disk_is_full_goes_on_when_there_is_room() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount();
     let kv = KvEngine::open(&disk.0.path().join("kv"), &options()).expect("the engine opens");
     kv.room().await_space(true);
     let value = vec![7; 256 << 10];
@@ -137,8 +135,9 @@ fn a_data_engine_whose_disk_is_full_goes_on_when_there_is_room() {
 }
 
 #[test]
+#[ignore = "needs namespaces: mounts a tmpfs"]
 fn a_write_that_waits_for_room_fails_when_the_store_stops() {
-    let Some(disk) = SmallDisk::mount() else { return };
+    let disk = SmallDisk::mount();
     let log = open_log(disk.0.path());
     log.room().await_space(true);
     disk.fill();
