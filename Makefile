@@ -85,8 +85,9 @@ APPS ?= juicefs surreal
 test-apps: build ## runs JuiceFS and SurrealDB on a cluster; APPS=juicefs for one
 	@tests/apps/run "$(TARGET_DIR)" $(APPS)
 
-test-connections: prerequisites ## holds 20,000 idle connections on one node under load
-	ESKER_NEIGHBOURS=$${NEIGHBOURS:-20000} $(CARGO) test --workspace --test port thousands -- --nocapture
+test-connections: prerequisites ## holds 21,000 idle connections on one node under load
+	ESKER_TEST_SCALE=$$(( ($${NEIGHBOURS:-20000} + 2999) / 3000 )) \
+	    $(CARGO) test --workspace --test system connection_limits::thousands -- --nocapture
 
 test-mutants: prerequisites ## plants each deliberate bug in turn, and demands that a seed finds it
 	$(CARGO) test --workspace --features $(MUTANTS) --test mutants --no-fail-fast -- --nocapture

@@ -2,7 +2,7 @@
 //! holds up look-ups. The memory is checked in every run, with few regions. For a large cluster:
 //!
 //! ```text
-//! ESKER_MAP_REGIONS=1000000 cargo test --release -p esker-placement --test map -- --nocapture
+//! ESKER_TEST_SCALE=50 cargo test --release -p esker-placement --test map -- --nocapture
 //! ```
 //!
 //! prints all figures, on one core, and checks them.
@@ -22,8 +22,7 @@ use esker_placement::schedule::ScheduleConfig;
 use esker_rpc::proto::pdpb::RegionHeartbeatRequest;
 use prost::Message;
 
-const VARIABLE: &str = "ESKER_MAP_REGIONS";
-/// Regions, unless told otherwise, and regions for each store.
+/// Regions at scale 1, and regions for each store.
 const REGIONS: u64 = 20_000;
 const REGIONS_PER_STORE: u64 = 1_000;
 const REPLICAS: u64 = 3;
@@ -167,8 +166,7 @@ impl Scene {
 
 #[test]
 fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
-    let asked = std::env::var(VARIABLE).ok().map(|count| count.parse().expect("a number"));
-    let mut scene = Scene::new(asked.unwrap_or(REGIONS));
+    let mut scene = Scene::new(REGIONS * esker_testing::scale());
     let before = IN_USE.load(Ordering::Relaxed);
     let first = scene.hear_all(false);
     assert!(scene.cluster.regions.covers_all_keys());
@@ -187,7 +185,7 @@ fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
     println!("{:.0} heartbeats a second of regions that are known", a_second(again));
     println!("{at_rest:?} for the longest round at rest, {busy:?} where leaders are to move");
     assert!(bytes <= MOST_BYTES, "{bytes} bytes for each region");
-    if asked.is_some() {
+    if esker_testing::scale() > 1 {
         assert!(a_second(again) >= LEAST_HEARTBEATS, "{:.0} heartbeats a second", a_second(again));
         assert!(at_rest <= LONGEST_ROUND, "a round takes {at_rest:?}");
     }

@@ -1,13 +1,13 @@
 //! Simulated clusters, each with faults of its own, keep their promises; and a seed replays.
 //!
-//! `ESKER_SIMULATOR_SEEDS=2000` runs more of them.
+//! `ESKER_TEST_SEED` replays one seed, and `ESKER_TEST_SCALE` multiplies the seeds.
 
 use std::path::PathBuf;
 
 use esker_simulator::fleet::{Fleet, Job};
 
-/// How many seeds are run unless told otherwise.
-const SEEDS: u64 = 100;
+/// Seeds of the short test.
+const SEEDS: u64 = 10;
 /// How often something takes effect at least, in a hundred seeds. A simulation in which it does not
 /// happen would find nothing wrong with it.
 const IN_A_HUNDRED: [(&str, u64); 39] = [
@@ -58,9 +58,24 @@ fn program() -> PathBuf {
 
 #[test]
 fn clusters_under_everything_at_once_keep_their_promises() {
-    let asked = std::env::var("ESKER_SIMULATOR_SEEDS").ok();
-    let seeds = asked.and_then(|seeds| seeds.parse().ok()).unwrap_or(SEEDS);
-    let jobs: Vec<Job> = (0..seeds).map(Job::of).collect();
+    run_seeds(SEEDS);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_hundred_clusters_keep_their_promises_and_meet_every_fault() {
+    run_seeds(100);
+}
+
+#[test]
+#[ignore = "long"]
+fn two_thousand_clusters_keep_their_promises() {
+    run_seeds(2_000);
+}
+
+fn run_seeds(count: u64) {
+    let jobs: Vec<Job> = esker_testing::seeds(count).map(Job::of).collect();
+    let seeds = jobs.len() as u64;
     match Fleet::new(program()).run(&jobs, |_| {}) {
         Ok(summary) => {
             println!("{summary:?}");

@@ -161,6 +161,7 @@ async fn a_disk_whose_every_sync_is_slow_moves_the_regions_of_its_store_once_and
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_process_that_stands_still_loses_its_regions_for_a_while_and_shows_nothing_old() {
     let _alone = alone().await;
     let cluster = Observed::start("").await;
@@ -293,6 +294,7 @@ async fn scan(address: String, context: Context, region: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() {
     let _alone = alone().await;
     let cluster = Observed::start("").await;
@@ -331,6 +333,7 @@ async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn twenty_thousand_requests_at_once_move_no_leader_and_are_all_answered() {
     let _alone = alone().await;
     let cluster = Observed::start("").await;

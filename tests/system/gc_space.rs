@@ -72,6 +72,7 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
     let _alone = alone().await;
     let scale = esker_testing::scale();

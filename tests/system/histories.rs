@@ -108,6 +108,7 @@ impl Clients {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
     let _alone = alone().await;
     let rounds = esker_testing::scaled(ROUNDS);

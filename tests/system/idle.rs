@@ -216,6 +216,7 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_after_a_loss() {
     in_own_process(async {
     let _alone = alone().await;

@@ -194,6 +194,7 @@ async fn filled(operator: &Operator, store: u64, within: Duration) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_its_room() {
     let _alone = alone().await;
     let scale = Scale::chosen();

@@ -301,6 +301,7 @@ async fn write(node: &Alone, mut request: RawPutRequest, number: usize, until: I
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() {
     let _alone = alone().await;
     let scale = esker_testing::scale();
@@ -364,6 +365,7 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
     const AT_ONCE_WRITTEN: usize = 10_000;
     const SCANS: usize = 8;

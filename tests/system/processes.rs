@@ -118,7 +118,7 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
     }
 }
 
-/// `ESKER_TEST_SCALE=10` kills 20 times, for the figures in docs/performance.md.
+/// `ESKER_TEST_SCALE=10` kills 20 times, for the figures in docs/reference/benchmarks.md.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_wait_for_one_election_when_the_busiest_node_is_killed() {
     let kills = esker_testing::scaled(2);

@@ -163,6 +163,7 @@ fn is_even(shares: &[Share], of: fn(&Share) -> u64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     let _alone = alone().await;
     let keys = KEYS * esker_testing::scale();
@@ -210,6 +211,7 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_store_is_drained_under_a_ycsb_load_and_no_client_sees_an_error() {
     const YCSB: &str = "--workload a --records 4000 --threads 8";
     let _alone = alone().await;

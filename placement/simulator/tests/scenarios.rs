@@ -1,7 +1,7 @@
 //! Every scenario ends as it must, and a seed gives the same run again.
 //!
 //! ```text
-//! ESKER_PLACEMENT_FULL=1 cargo test --test scenarios a_large -- --nocapture
+//! cargo test --release -p esker-placement-simulator a_large -- --ignored --nocapture
 //! ```
 //!
 //! runs a quarter of an hour of a thousand stores and a million regions, and also checks what placement itself costs then.
@@ -137,11 +137,9 @@ fn a_seed_gives_the_same_run_every_time() {
 }
 
 #[test]
+#[ignore = "needs a release build: `scripts/test.sh --long` runs it"]
 fn a_large_cluster_costs_placement_little() {
     const LONGEST_ROUND_MS: f64 = 50.0;
-    if std::env::var_os("ESKER_PLACEMENT_FULL").is_none() {
-        return;
-    }
     let scenario = Scenario::large();
     let promises = scenario.promises;
     let mut outcome = World::new(scenario, Size::FULL, 1).run();

@@ -7,7 +7,9 @@ const SEEDS: u64 = 1_000;
 const STEPS: u64 = 10_000;
 
 fn run(theme: Option<Theme>, seeds: u64) -> Summary {
-    let fleet = Fleet { from: 0, seeds, steps: STEPS, theme, threads: Fleet::cores() };
+    let seeds = esker_testing::seeds(seeds);
+    let (from, seeds) = (seeds.start, seeds.end - seeds.start);
+    let fleet = Fleet { from, seeds, steps: STEPS, theme, threads: Fleet::cores() };
     let summary = fleet.run(|| {}, |_| {}).unwrap_or_else(|(run, violation)| {
         let theme = run.theme.map(|theme| format!(" --profile {}", theme.name()));
         panic!(
@@ -25,7 +27,8 @@ fn run(theme: Option<Theme>, seeds: u64) -> Summary {
 #[test]
 fn no_fault_breaks_a_promise_and_every_kind_of_thing_happens() {
     let summary = run(None, SEEDS);
-    assert_eq!((summary.runs, summary.steps), (SEEDS, SEEDS * STEPS));
+    let runs = esker_testing::seeds(SEEDS).count() as u64;
+    assert_eq!((summary.runs, summary.steps), (runs, runs * STEPS));
     // A simulation without events proves nothing.
     let least = [
         ("leaders", summary.leaders, 10_000),
@@ -45,16 +48,21 @@ fn no_fault_breaks_a_promise_and_every_kind_of_thing_happens() {
         ("doubled messages", summary.doubled, 25_000),
         ("reordered messages", summary.reordered, 250_000),
     ];
-    for (what, count, least) in least {
+    // One replayed seed need not contain every kind of event.
+    for (what, count, least) in least.into_iter().filter(|_| runs >= SEEDS) {
         assert!(count >= least, "only {count} {what}, and {least} are the least");
     }
-    assert!(summary.hopeless * 20 <= SEEDS, "{} groups were beyond help", summary.hopeless);
+    assert!(
+        summary.hopeless * 20 <= runs.max(SEEDS),
+        "{} groups were beyond help",
+        summary.hopeless
+    );
 }
 
 #[test]
 fn a_calm_network_keeps_its_leader() {
     let summary = run(Some(Theme::Calm), 20);
-    assert!(summary.leaders <= 20 * 30, "{} leaders came and went", summary.leaders);
+    assert!(summary.leaders <= summary.runs * 30, "{} leaders came and went", summary.leaders);
     assert_eq!(summary.crashes, 0);
 }
 

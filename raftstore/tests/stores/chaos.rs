@@ -15,7 +15,7 @@
 //! In half of the histories regions have witnesses, which come and go like other members. At the end they
 //! must hold nothing.
 //!
-//! `ESKER_STORE_SEED=n` replays one seed, `ESKER_STORE_SEEDS=n` runs that many.
+//! `ESKER_TEST_SEED` replays one seed, and `ESKER_TEST_SCALE` multiplies the seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,13 +27,16 @@ use esker_raftstore::{
     Admin, AdminResult, Answer, Finding, RegionSnapshot, RequestContext, RequestError, StoreConfig,
     WriteResult, WriteTag, remembered_records,
 };
+use esker_testing::seeds;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::cluster::{Cluster, bytes, config, peer, value};
 
+/// Seeds of each kind of history in the long tests, and in the short ones.
 const SEEDS: u64 = 60;
+const FEW_SEEDS: u64 = 8;
 const ACTIONS: usize = 400;
 const KEYS: usize = 12;
 const STORES: u64 = 4;
@@ -603,15 +606,6 @@ impl Chaos {
     }
 }
 
-/// The seeds to run: those that were asked for, or so many.
-fn seeds(usual: u64) -> std::ops::Range<u64> {
-    let number = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    match number("ESKER_STORE_SEED") {
-        Some(seed) => seed..seed + 1,
-        None => 0..number("ESKER_STORE_SEEDS").unwrap_or(usual),
-    }
-}
-
 fn history(seed: u64, writers: Writers) -> Result<BTreeMap<&'static str, usize>, String> {
     live(Chaos::new(seed, writers))
 }
@@ -626,9 +620,9 @@ fn live(mut chaos: Chaos) -> Result<BTreeMap<&'static str, usize>, String> {
     chaos.conclude()
 }
 
-fn histories(writers: Writers) -> BTreeMap<&'static str, usize> {
+fn histories(writers: Writers, count: u64) -> BTreeMap<&'static str, usize> {
     let mut totals = BTreeMap::<&str, usize>::new();
-    for seed in seeds(SEEDS) {
+    for seed in seeds(count) {
         for (what, count) in
             history(seed, writers).unwrap_or_else(|violation| panic!("{violation}"))
         {
@@ -641,17 +635,37 @@ fn histories(writers: Writers) -> BTreeMap<&'static str, usize> {
 
 #[test]
 fn histories_under_everything_at_once_are_linearizable_and_lose_nothing() {
-    let totals = histories(Writers::Hasty);
+    hasty_histories(FEW_SEEDS);
+}
+
+#[test]
+#[ignore = "long"]
+fn many_histories_are_linearizable() {
+    hasty_histories(SEEDS);
+}
+
+fn hasty_histories(count: u64) {
+    let totals = histories(Writers::Hasty, count);
     assert!(totals["acknowledged"] * 4 > totals["writes"], "most writes failed: {totals:?}");
-    let whole = seeds(SEEDS).count() as u64 >= SEEDS;
+    let whole = seeds(count).count() as u64 >= SEEDS;
     assert!(!whole || totals.contains_key("witnesses at the end"), "none stayed: {totals:?}");
 }
 
 #[test]
 fn histories_whose_writes_are_sent_again_and_arrive_late_are_so_too() {
-    let totals = histories(Writers::Patient);
+    patient_histories(FEW_SEEDS);
+}
+
+#[test]
+#[ignore = "long"]
+fn many_histories_with_retried_writes_are_linearizable() {
+    patient_histories(SEEDS);
+}
+
+fn patient_histories(count: u64) {
+    let totals = histories(Writers::Patient, count);
     assert!(totals["acknowledged"] * 2 > totals["writes"], "most writes failed: {totals:?}");
-    let whole = seeds(SEEDS).count() as u64 >= SEEDS;
+    let whole = seeds(count).count() as u64 >= SEEDS;
     for fault in ["held back", "doubled", "late arrivals", "forgotten", "abandoned"] {
         assert!(!whole || totals.contains_key(fault), "{fault} never happened: {totals:?}");
     }
@@ -659,8 +673,18 @@ fn histories_whose_writes_are_sent_again_and_arrive_late_are_so_too() {
 
 #[test]
 fn histories_in_which_regions_are_merged_and_split_are_linearizable_and_lose_nothing() {
+    merging_histories(FEW_SEEDS);
+}
+
+#[test]
+#[ignore = "long"]
+fn many_histories_with_merges_are_linearizable() {
+    merging_histories(SEEDS);
+}
+
+fn merging_histories(count: u64) {
     let mut totals = BTreeMap::<&str, usize>::new();
-    for seed in seeds(SEEDS) {
+    for seed in seeds(count) {
         let chaos = Chaos { merges: true, ..Chaos::new(seed, Writers::Hasty) };
         let counts = live(chaos).unwrap_or_else(|violation| panic!("{violation}"));
         for (what, count) in counts {
@@ -669,13 +693,23 @@ fn histories_in_which_regions_are_merged_and_split_are_linearizable_and_lose_not
     }
     println!("{totals:?}");
     let merged = totals.get("regions merged").copied().unwrap_or(0);
-    assert!(merged > 0 || seeds(SEEDS).count() == 1, "no merge came to its end: {totals:?}");
+    assert!(merged > 0 || seeds(count).count() == 1, "no merge came to its end: {totals:?}");
 }
 
 #[test]
 fn no_history_makes_a_replica_look_damaged() {
+    checked_histories(FEW_SEEDS / 2);
+}
+
+#[test]
+#[ignore = "long"]
+fn none_of_many_histories_makes_a_replica_look_damaged() {
+    checked_histories(20);
+}
+
+fn checked_histories(count: u64) {
     let mut compared = 0;
-    for seed in seeds(20) {
+    for seed in seeds(count) {
         let mut chaos = Chaos::new(seed, Writers::Patient);
         let mut checks = Vec::new();
         for action in 0..ACTIONS {

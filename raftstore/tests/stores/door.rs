@@ -755,11 +755,9 @@ fn mutated(message: &RaftMessage, random: &mut ChaCha8Rng) -> Option<RaftMessage
     Some(message)
 }
 
-/// `ESKER_DOOR_SEEDS=n` tries more of them.
 #[test]
 fn whatever_becomes_of_messages_on_their_way_the_stores_live_and_have_their_data() {
-    let seeds = std::env::var("ESKER_DOOR_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(3);
-    for seed in 0..seeds {
+    for seed in esker_testing::seeds(3) {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut cluster = quiet();
         cluster.carried = Some(Vec::new());

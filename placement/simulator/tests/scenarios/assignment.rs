@@ -223,12 +223,11 @@ fn run(seed: u64) -> Option<bool> {
     Some(can_be_met)
 }
 
-/// `ESKER_RULE_SEEDS` runs more seeds.
 #[test]
 fn every_rule_that_some_assignment_meets_is_met_and_the_check_agrees() {
-    let seeds = std::env::var("ESKER_RULE_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap());
+    let seeds = esker_testing::seeds(SEEDS);
     let (mut can_be_met, mut failed) = (Vec::new(), Vec::new());
-    for seed in 0..seeds {
+    for seed in seeds.clone() {
         match std::panic::catch_unwind(|| run(seed)) {
             Ok(found) => can_be_met.extend(found),
             Err(_) => failed.push(seed),
@@ -236,5 +235,8 @@ fn every_rule_that_some_assignment_meets_is_met_and_the_check_agrees() {
     }
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     let count = |wanted| can_be_met.iter().filter(|found| **found == wanted).count() as u64;
-    assert!(count(true) > seeds / 8 && count(false) > seeds / 8, "both kinds of rules were tried");
+    if esker_testing::seed().is_none() {
+        let least = seeds.end / 8;
+        assert!(count(true) > least && count(false) > least, "both kinds of rules were tried");
+    }
 }
