@@ -133,6 +133,10 @@ pub const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// A region that rests is reported once in this time, because nothing changes. Much longer than the others'
 /// interval: there may be many thousands of them.
 pub const REST_ROUND: Duration = Duration::from_secs(300);
+/// How often a replica that applies a removal tells the removed replica, one election timeout apart.
+pub const REMOVAL_NOTICE_REPEATS: u8 = 3;
+/// Removed replicas that one worker is still to tell. Further ones find out by their own membership questions.
+pub const MAX_REMOVAL_NOTICES: usize = 4096;
 
 /// Messages of other stores up to this size do not count in the budget for messages. They are
 /// bounded by [`WORKER_INBOX`]. Those that keep leases and elect leaders are smaller.

@@ -16,6 +16,7 @@ mod giving_way;
 mod lifecycle;
 mod merging;
 mod peers;
+mod removal_notices;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -54,6 +55,7 @@ use crate::space::Space;
 use self::departed::Departed;
 pub(crate) use self::departed::{Tombstone, recall};
 use self::peers::Peers;
+use self::removal_notices::RemovalNotices;
 
 /// What a store's workers have in common.
 pub(crate) struct Shared {
@@ -142,6 +144,7 @@ pub struct Worker {
     silent_at: Time,
     stalls: stalls::Stalls,
     campaigns: campaigns::Campaigns,
+    removal_notices: RemovalNotices,
     /// Logs of regions that were merged, and the points that must be durable before they go. In the order
     /// of the points.
     absorbed_logs: VecDeque<(u64, RegionId)>,
@@ -176,6 +179,7 @@ impl Worker {
         queues: Queues,
     ) -> Self {
         Worker {
+            removal_notices: RemovalNotices::new(shared.config.election_timeout),
             shared,
             appliers,
             number,
@@ -221,7 +225,8 @@ impl Worker {
         let regions = self.deadlines.first().map(|(time, _)| *time);
         let giving_way = self.giving_way.as_ref().map(|giving| giving.look_at);
         let beat = self.begins_beats().then_some(self.beat_at.min(self.silent_at));
-        regions.into_iter().chain(giving_way).chain(beat).chain(self.campaigns.deadline()).min()
+        let (campaigns, notices) = (self.campaigns.deadline(), self.removal_notices.deadline());
+        [regions, giving_way, beat, campaigns, notices].into_iter().flatten().min()
     }
 
     /// Takes what waits, and lets go of what follows; tells whether there was anything.
@@ -274,6 +279,7 @@ impl Worker {
         self.watch_disk(now);
         self.beat(now);
         self.pace_campaigns(now);
+        self.removal_notices.send_due(now, &mut self.out.messages);
         self.drop_absorbed_logs();
         self.collect(now)?;
         self.balance(now);
@@ -563,6 +569,14 @@ impl Worker {
                 }
                 Effect::Changed { change, descriptor } => {
                     peer.say_farewell(descriptor, notice.applied.index, &mut self.out);
+                    if self.shared.config.idle_regions_rest {
+                        self.removal_notices.schedule(
+                            now,
+                            peer.me(),
+                            peer.descriptor(),
+                            descriptor,
+                        );
+                    }
                     removed |= !peer.on_changed(now, change, descriptor.clone())?;
                 }
                 Effect::ChangeRefused { .. } => peer.on_change_refused(),

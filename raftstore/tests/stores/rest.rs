@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use esker_model::{Region, RegionId, StoreId};
-use esker_raftstore::StoreConfig;
+use esker_model::{PeerChange, Region, RegionId, StoreId};
 use esker_raftstore::envelope::Content;
+use esker_raftstore::{Admin, StoreConfig};
 
 use super::cluster::{Cluster, config};
 
@@ -62,6 +62,24 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
     cluster.run(Duration::from_secs(3));
     assert_ne!(cluster.await_leader(1), leader);
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
+}
+
+#[test]
+fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seconds() {
+    let (mut cluster, leader) = at_rest();
+    let follower = (1..=3).find(|store| *store != leader).unwrap();
+    let removed = *cluster.region_on(leader, 1).unwrap().peer_on(StoreId(follower)).unwrap();
+    cluster.isolate(follower);
+    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::Remove(removed.into())]));
+    cluster.run(cluster.config.election_timeout / 4);
+    cluster.heal();
+    cluster.run(cluster.config.election_timeout / 4);
+    assert_eq!(cluster.store(follower).handle.rests().resting(), 1, "it has noticed nothing");
+
+    cluster.run(Duration::from_secs(5));
+    assert_eq!(cluster.region_on(follower, 1), None);
+    assert!(cluster.contents(follower).is_empty());
+    assert_eq!(carried(&mut cluster), 0, "the notices have ended");
 }
 
 #[test]

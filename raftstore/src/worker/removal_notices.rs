@@ -1,0 +1,66 @@
+//! Repeated notices to replicas that were removed from their regions.
+//!
+//! A quiescent follower does not campaign while its leader's store sends beats. If a network outage is shorter
+//! than an election timeout and the follower is removed during it, the follower loses the leader's only notice and
+//! stays quiescent. It would keep its data until its next membership question, minutes later.
+//!
+//! So every replica that applies a removal repeats the notice, one election timeout apart. The worker keeps the
+//! notices, because the replica may lose its leadership or leave in between. A longer outage ends the follower's
+//! quiescence: it campaigns, and the voters tell it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use esker_model::{Peer as PeerMeta, Region};
+use esker_raft::Time;
+
+use crate::config::{MAX_REMOVAL_NOTICES, REMOVAL_NOTICE_REPEATS};
+use crate::envelope::{Address, Content, Envelope};
+
+struct RemovalNotice {
+    due: Time,
+    address: Address,
+    repeats_left: u8,
+}
+
+pub(super) struct RemovalNotices {
+    interval: Duration,
+    /// In the order of their times. At most [`MAX_REMOVAL_NOTICES`].
+    queue: VecDeque<RemovalNotice>,
+}
+
+impl RemovalNotices {
+    pub fn new(interval: Duration) -> Self {
+        RemovalNotices { interval, queue: VecDeque::new() }
+    }
+
+    /// Schedules notices from the replica `from` to the other members of `before` that `after` lacks.
+    pub fn schedule(&mut self, now: Time, from: PeerMeta, before: &Region, after: &Region) {
+        let is_removed = |peer: &&PeerMeta| peer.id != from.id && after.peer(peer.id).is_none();
+        let free = MAX_REMOVAL_NOTICES - self.queue.len();
+        for &to in before.peers.iter().filter(is_removed).take(free) {
+            self.queue.push_back(RemovalNotice {
+                due: now + self.interval,
+                address: Address { region: after.id, from, to, epoch: after.epoch },
+                repeats_left: REMOVAL_NOTICE_REPEATS,
+            });
+        }
+    }
+
+    pub fn deadline(&self) -> Option<Time> {
+        self.queue.front().map(|notice| notice.due)
+    }
+
+    /// Appends the notices that are due to `messages`.
+    pub fn send_due(&mut self, now: Time, messages: &mut Vec<Envelope>) {
+        while self.deadline().is_some_and(|due| due <= now)
+            && let Some(mut notice) = self.queue.pop_front()
+        {
+            messages.push(Envelope { address: notice.address, content: Content::Gone });
+            notice.repeats_left -= 1;
+            if notice.repeats_left > 0 {
+                self.queue.push_back(RemovalNotice { due: now + self.interval, ..notice });
+            }
+        }
+    }
+}
