@@ -30,6 +30,8 @@ const LOOK: Duration = Duration::from_millis(500);
 const SERVED_WITHIN: Duration = Duration::from_secs(10);
 /// How often it is looked whether what was removed has gone.
 const CLEANED: Duration = Duration::from_secs(5);
+/// The stack of a simulation's thread. Unoptimised builds poll futures with frames that overflow the default 2 MiB.
+const STACK_BYTES: usize = 32 << 20;
 
 /// What became of a run.
 #[derive(Clone, Debug)]
@@ -52,6 +54,7 @@ pub fn run(plan: &Plan, tells: bool) -> Outcome {
     let plan = plan.clone();
     let simulating = std::thread::Builder::new()
         .name(format!("seed {}", plan.seed))
+        .stack_size(STACK_BYTES)
         .spawn(move || simulate(&plan, tells));
     match simulating.map(std::thread::JoinHandle::join) {
         Ok(Ok(outcome)) => outcome,
