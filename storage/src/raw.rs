@@ -149,7 +149,9 @@ async fn put_pairs(
             Ok(Mutation::Put { cf, key, value })
         })
         .collect::<Result<_, RequestError>>()?;
-    storage.check_raw_keys(target.layout, pairs.iter().map(|(key, ..)| key))?;
+    let keys: Vec<&Bytes> = pairs.iter().map(|(key, ..)| key).collect();
+    let _in_flight = storage.begin_raw_write(target, &keys).await?;
+    drop(keys);
     let first_expiry = pairs.iter().filter_map(|(.., ttl)| expires_at(now_s, *ttl)).min();
     // The write has copies, and the message that they came in need not wait with it.
     drop(pairs);
@@ -266,7 +268,7 @@ pub(crate) async fn compare_and_swap(
     if !claim.reach(size) {
         claim.wait_for(size, size).await?;
     }
-    storage.check_raw_keys(target.layout, [&request.key].into_iter())?;
+    let _in_flight = storage.begin_raw_write(target, &[&request.key]).await?;
     let now_s = storage.now_s();
     let expires_at = expires_at(now_s, request.ttl);
     let swap = CompareAndSwap {

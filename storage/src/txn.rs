@@ -19,6 +19,8 @@
 //! | `closed` | up to which timestamp a replica can be read without its leader |
 //! | `gc` | the removal of versions that nobody can read |
 //! | `apart` | that no key is both raw and transactional |
+//! | `raw_writes` | raw writes in flight, which commands on the same key wait for |
+//! | `divided` | rollbacks on a key whose versions a region boundary divides |
 //! | `key_error` | why a request was not carried out for a key |
 
 pub(crate) mod apart;
@@ -27,12 +29,14 @@ mod clock;
 pub(crate) mod closed;
 pub(crate) mod commands;
 pub(crate) mod deadlock;
+mod divided;
 pub(crate) mod gc;
 mod key;
 pub(crate) mod key_error;
 mod latches;
 mod memory;
 mod oracle;
+mod raw_writes;
 mod reader;
 pub(crate) mod reads;
 mod recent;
@@ -57,6 +61,7 @@ pub(crate) struct Transactions {
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
     written: recent::Written,
+    raw_writes: raw_writes::RawWrites,
     waits: Arc<waits::Waits>,
     closed: closed::Closed,
     /// Until a store has met a transaction, it does nothing for them in the background.

@@ -5,21 +5,27 @@
 //!
 //! In API version 2 the first byte of a key says which kind it is. In version 1 only the data does, and a
 //! store looks at what it holds itself. The two forms of a key lie in the same region as a rule.
+//! There, writes of the two kinds that arrive together exclude each other: see `raw_writes`.
 //!
-//! So a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
+//! Elsewhere a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
 //! a key could never be removed.
 
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{Timestamp, memcomparable};
+use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::raw_value::StoredValue;
+use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::key::Key;
 use super::latches;
+use super::raw_writes::RawWrite;
 use super::reader::{Outcome, Reader};
 use crate::keys::KeyLayout;
+use crate::target::Target;
 use crate::{Storage, StorageError};
 
 /// The first byte of keys in API version 2.
@@ -98,6 +104,55 @@ impl Storage {
             let _ = released.await;
         });
         is_acquired.await.ok().map(|()| release)
+    }
+
+    /// Checks the keys of a raw write as [`check_raw_keys`](Self::check_raw_keys) does, and keeps transactions from
+    /// locking them until the result is dropped.
+    pub(crate) async fn begin_raw_write(
+        &self,
+        target: Target,
+        keys: &[&Bytes],
+    ) -> Result<Option<RawWrite<'_>>, StorageError> {
+        let txn = self.txn();
+        if target.layout == KeyLayout::Memcomparable {
+            return self.check_raw_keys(target.layout, keys.iter().copied()).map(|()| None);
+        }
+        let keys = &keys[..keys.len().min(MAX_KEYS_LOOKED_UP)];
+        let write = txn.raw_writes.register(keys.iter().copied());
+        // After the registration: a store's first command marks it as used before it looks for raw writes.
+        if !txn.is_used() {
+            return Ok(Some(write));
+        }
+        let stored: Vec<Bytes> = keys.iter().map(|key| memcomparable::encode(key)).collect();
+        let is_latched = stored.iter().any(|key| txn.scheduler.latches.is_held(latches::hash(key)));
+        let (write, _latches) = if is_latched {
+            // The holder of a latch may be waiting for this registration to end.
+            drop(write);
+            let latches = Box::pin(self.hold_latches(&stored)).await;
+            (txn.raw_writes.register(keys.iter().copied()), latches)
+        } else {
+            (write, None)
+        };
+        if !self.store().holds_lease(target.region) {
+            // After a linearizable read, the engine has the writes of earlier leaders.
+            let context = RequestContext { replica_read: false, tag: None, ..target.context };
+            Box::pin(self.view(Target { context, ..target })).await?;
+        }
+        self.check_raw_keys(target.layout, keys.iter().copied())?;
+        Ok(Some(write))
+    }
+
+    /// Waits for the raw writes of these keys that are in flight. The caller holds the keys' latches.
+    pub(super) async fn await_raw_writes(&self, keys: &[Key]) -> Result<(), RequestError> {
+        for key in keys {
+            if let Some(drained) = self.txn().raw_writes.drained(&key.plain)
+                && Box::pin(timeout(HOLD_PATIENCE, drained)).await.is_err()
+            {
+                let reason = format!("a raw write of key {} is in flight", display_key(&key.plain));
+                return Err(RequestError::ServerIsBusy { reason });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that no transaction has locked these keys of a raw request, or given them a value.

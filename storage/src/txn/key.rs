@@ -69,7 +69,8 @@ impl Key {
         at(&self.stored, ts)
     }
 
-    /// Whether the region ends among the places of this key's records. Such a key has none, and gets none.
+    /// Whether the region ends among the places of this key's records. Such a key has none, and gets none: see
+    /// `divided`.
     pub fn is_divided_in(&self, region: &Region) -> bool {
         region.range.end().is_some_and(|end| end.starts_with(&self.stored))
     }

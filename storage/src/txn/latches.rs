@@ -36,6 +36,10 @@ impl Latches {
         &self.0[hash as usize % SHARDS]
     }
 
+    pub fn is_held(&self, hash: u64) -> bool {
+        self.shard(hash).lock().contains_key(&hash)
+    }
+
     /// Waits for the latches of these hashes. All commands take theirs in the same order, so none waits
     /// in a circle. The future must be run to its end: a latch may have been passed to it already.
     pub async fn acquire(&self, mut hashes: Vec<u64>) -> Held<'_> {

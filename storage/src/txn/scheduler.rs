@@ -11,12 +11,13 @@ use std::time::Duration;
 use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::config::HOLD_PATIENCE;
-use esker_raftstore::{Mutation, ReadDelegate, RequestContext, RequestError};
+use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::Transactions;
 use super::changes::Changes;
+use super::divided::fence_rollbacks;
 use super::key::Key;
 use super::latches::{self, Latches};
 use super::reader::Reader;
@@ -148,6 +149,9 @@ impl Storage {
         if caller.is_closed() {
             return Err(RequestError::StaleCommand(region).into());
         }
+        if needs.safe_point {
+            self.await_raw_writes(&keys).await?;
+        }
         let view = self.view(target).await?;
         let term = view.term().ok_or(RequestError::NotLeader { region, leader: None })?;
         if target.context.term.is_some_and(|asked| asked != term) {
@@ -160,7 +164,7 @@ impl Storage {
             if needs.safe_point {
                 key.check_in(view.descriptor())?;
             } else if key.is_divided_in(view.descriptor()) {
-                divided = Some(key.stored.clone());
+                divided = Some(key.clone());
             }
         }
         let inherited = self.inherited(view.descriptor(), term);
@@ -184,13 +188,8 @@ impl Storage {
                 safe_point,
                 now_s,
             })?;
-            if let Some(divided) = divided {
-                changes.mutations.retain(|mutation| match mutation {
-                    Mutation::Put { key, .. } | Mutation::Delete { key, .. } => {
-                        !key.starts_with(&divided)
-                    }
-                    _ => true,
-                });
+            if let Some(key) = divided {
+                fence_rollbacks(Reader(view.uncounted()), &key, &mut changes.mutations)?;
             }
             shared.written.note(&changes.mutations)?;
             Ok((answer, changes))

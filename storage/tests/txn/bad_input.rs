@@ -37,6 +37,42 @@ fn a_raw_key_is_refused_to_transactions_and_the_reverse() {
     v2.ok(c.begin("x\0\0\0k").prewrite(&[put("x\0\0\0k", "1")]));
 }
 
+#[test]
+fn a_transaction_waits_for_a_raw_write_in_flight_and_is_refused() {
+    let (c, s) = Stores::three();
+    c.world.hold(1);
+    let swap = RawCasRequest { key: bytes("b"), previous_not_exist: true, ..Default::default() };
+    let (raw, swap) = (s.propose(raw_put("a", 0)), s.propose(swap));
+    let commit = s.start(c.begin("a").one_phase(&[put("a", "1")]));
+    let lock = s.start(c.pessimistic("b").lock(&["b"]));
+    // A transaction on another key does not wait, and raw writes do not wait for each other.
+    let other = s.propose(c.begin("c").one_phase(&[put("c", "1")]));
+    let (first, second) = (s.propose(raw_put("d", 0)), s.propose(raw_put("d", 0)));
+    c.world.release();
+    assert!(swap.ok().succeed);
+    other.ok();
+    for put in [raw, first, second] {
+        put.ok();
+    }
+    for refusal in [commit.fails("abort"), lock.fails("abort")] {
+        assert!(refusal.abort.contains("use a raw client"), "{refusal:?}");
+    }
+}
+
+#[test]
+fn a_raw_write_waits_for_a_transaction_in_flight_and_is_refused() {
+    let (c, s) = Stores::three();
+    c.world.hold(1);
+    let commit = s.propose(c.begin("k").one_phase(&[put("k", "1")]));
+    let raw = s.start(raw_put("k", 0));
+    let other = s.propose(raw_put("other", 0));
+    c.world.release();
+    commit.ok();
+    other.ok();
+    assert!(raw.fails("abort").abort.contains("use a transaction"));
+    assert_eq!(c.stored(1, Cf::Default), ["other"]);
+}
+
 fn raw_delete(key: &str) -> RawDeleteRequest {
     RawDeleteRequest { key: bytes(key), ..Default::default() }
 }

@@ -62,18 +62,52 @@ fn raw_keys_that_extend_an_encoded_key_are_split_unless_that_key_has_records() {
     assert_eq!(c.at("users").value("users", c.ts()), "1");
 }
 
+/// Splits the only region at a raw key that is the encoded `orders` and then `tail`. Returns the left part.
+fn divide_orders(c: &Stores, whole: &At, tail: &[u8]) -> At {
+    let key = Bytes::from([&memcomparable::encode(b"orders")[..], tail].concat());
+    whole.ok(RawPutRequest { key: key.clone(), ..raw_put("", 0) });
+    c.run(c.storage(1).split_at(whole.region.id, whole.region.epoch, vec![key])).unwrap();
+    c.until("both parts are there", || c.storage(1).store().delegates().count() == 2);
+    c.at("orders")
+}
+
 #[test]
 fn a_transaction_ends_although_a_boundary_among_raw_keys_divides_its_primary() {
     let (c, s) = Stores::one();
-    let (storage, encoded) = (c.storage(1), memcomparable::encode(b"orders"));
-    let key = Bytes::from([&encoded[..], b"2"].concat());
-    s.ok(RawPutRequest { key: key.clone(), ..raw_put("", 0) });
-    c.run(storage.split_at(s.region.id, s.region.epoch, vec![key])).unwrap();
-    let (left, t) = (c.at("orders"), c.begin("orders"));
+    let (left, t) = (divide_orders(&c, &s, b"2"), c.begin("orders"));
     left.aborts(t.prewrite(&[put("orders", "1")]), "in the middle of key");
-    assert_eq!(left.idle(t.status(c.ts())).action(), Action::LockNotExistRollback);
+    assert_eq!(left.ok(t.status(c.ts())).action(), Action::LockNotExistRollback);
     assert!(left.idle(t.secondaries(&["orders"])).locks.is_empty());
     left.idle(t.rollback(&["orders"]));
+    assert!(c.stored(1, Cf::Write).is_empty());
+}
+
+#[test]
+fn a_rollback_on_a_divided_key_refuses_a_prewrite_that_arrives_after_a_merge() {
+    let endings: [fn(&At, &Txn); 3] = [
+        |left, t| drop(left.ok(t.status(MAX))),
+        |left, t| drop(left.ok(t.secondaries(&["orders"]))),
+        |left, t| drop(left.ok(t.rollback(&["orders"]))),
+    ];
+    // The boundary lies before the places of all versions, and after them.
+    for (tail, end) in [b"\0", b"\xff"].into_iter().flat_map(|tail| endings.map(|end| (tail, end)))
+    {
+        let (c, s) = Stores::one();
+        let left = divide_orders(&c, &s, tail);
+        let (older, t) = (c.begin("orders"), c.begin("orders"));
+        end(&left, &t);
+        end(&left, &older);
+        let (whole, write) = (c.merge("orders", "z"), [put("orders", "late")]);
+        for t in [t, older] {
+            whole.aborts(t.prewrite(&write), "is rolled back");
+            whole.aborts(t.prewrite_async(&write, &[]), "is rolled back");
+            whole.aborts(t.one_phase(&write), "is rolled back");
+            whole.aborts(t.at(c.ts()).lock(&["orders"]), "is rolled back");
+        }
+        c.put("orders", "new");
+        assert_eq!(whole.value("orders", c.ts()), "new");
+        assert!(whole.show("orders").values.is_empty());
+    }
 }
 
 #[test]

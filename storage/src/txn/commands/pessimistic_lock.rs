@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use crate::reads::check_answer_size;
 use crate::target::Target;
 use crate::txn::apart;
+use crate::txn::divided::check_fence;
 use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
 use crate::txn::reader::Outcome;
@@ -282,6 +283,9 @@ impl Locking {
         let Lock { start_ts, for_update_ts, ref primary, .. } = self.lock;
         if own.is_none() && work.reader.is_rolled_back(key, start_ts)? {
             return Err(aborted(start_ts, key, "is rolled back").into());
+        }
+        if own.is_none() && work.recent.may_have(work.reader, key, start_ts) {
+            check_fence(work.reader, key, start_ts)?;
         }
         if self.read_ts > for_update_ts && work.reader.outcome(key, start_ts)? != Outcome::Open {
             return Err(aborted(start_ts, key, "has ended").into());

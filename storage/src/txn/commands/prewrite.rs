@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 
 use crate::target::Target;
 use crate::txn::apart;
+use crate::txn::divided::check_fence;
 use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
 use crate::txn::reader::{Outcome, Versions};
@@ -330,6 +331,9 @@ impl Prewrite {
             && (self.assertions == AssertionLevel::Strict
                 || self.assertions == AssertionLevel::Fast && !is_safe);
         let may_conflict = !is_safe && work.recent.may_have(work.reader, key, start_ts);
+        if may_conflict {
+            check_fence(work.reader, key, start_ts)?;
+        }
         if !may_conflict && !change.must_be_new && !is_asserted {
             return Ok(Found::Ready(own));
         }

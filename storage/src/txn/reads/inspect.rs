@@ -54,7 +54,7 @@ impl Read for Look {
             versions.advance();
         }
         let (mut values, mut bytes) =
-            (reader.0.iter(Cf::Value, &key.stored, Some(&key.at(Timestamp::ZERO))), 0);
+            (reader.0.iter(Cf::Value, &key.at(Timestamp::MAX), Some(&key.at(Timestamp::ZERO))), 0);
         values.seek_to_first();
         while bytes < MAX_VALUE_BYTES_SHOWN && values.valid()? {
             let value = Bytes::copy_from_slice(values.value());
