@@ -6,7 +6,7 @@
 //!
 //! Placement can only infer from a lookup's key which kind of client asks, so a raw client may get a rounded
 //! region too. Rounding does move raw keys. So a rounded region is marked in a field that every client sends
-//! back, the role of its peers, and the store recognizes the request by it: see [`Route`].
+//! back, the peer, and the store recognizes the request by it: see [`Route`].
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -30,9 +30,9 @@ pub fn is_decodable(range: &KeyRange) -> bool {
 
 /// A region as clients that decode boundaries see it; `None` if it can hold no encoded key.
 ///
-/// With `mark_only`, the peers on other stores keep their roles. client-java reads from followers only if their
-/// role is `Voter`.
-pub fn rounded(region: &Region, mark_only: Option<StoreId>) -> Option<Cow<'_, Region>> {
+/// For client-java, `java_leader` is the leader's store. That client finds followers and learners by their roles,
+/// so the peers on other stores keep theirs. Their mark is the witness flag, which it does not know and sends back.
+pub fn rounded(region: &Region, java_leader: Option<StoreId>) -> Option<Cow<'_, Region>> {
     let stored = &region.range;
     let range =
         KeyRange::new(ceiling(stored.start()), stored.end().map(|end| ceiling(end))).ok()?;
@@ -40,9 +40,11 @@ pub fn rounded(region: &Region, mark_only: Option<StoreId>) -> Option<Cow<'_, Re
         return Some(Cow::Borrowed(region));
     }
     let range = if stored.start().is_empty() { range.spanning(stored) } else { range };
-    let is_marked = |peer: &Peer| mark_only.is_none_or(|store| store == peer.store);
-    let peers = region.peers.iter().map(|peer| if is_marked(peer) { marked(*peer) } else { *peer });
-    let peers = peers.collect();
+    let mark = |peer: &Peer| match java_leader {
+        Some(leader) if leader != peer.store => Peer { witness: true, ..*peer },
+        _ => marked(*peer),
+    };
+    let peers = region.peers.iter().map(mark).collect();
     Some(Cow::Owned(Region { range, peers, ..region.clone() }))
 }
 
@@ -66,12 +68,14 @@ pub enum Route {
     Rounded,
     /// Either: the request names another epoch, in which its peer may really have had the marked role.
     Unknown,
+    /// Either: the request names a learner or a witness, which has no mark. Such a peer serves no leader's requests.
+    Unmarked,
 }
 
 impl Route {
     /// Whether a request's route can be anything but [`Route::Stored`]. It takes no look at the region.
     pub fn may_be_rounded(context: &Context) -> bool {
-        context.peer.is_some_and(|peer| Role::from(peer.role()).is_joint())
+        context.peer.is_some_and(|peer| peer.role() != metapb::PeerRole::Voter || peer.is_witness)
     }
 
     /// The route of a request to a region, as the store has the region now.
@@ -88,6 +92,8 @@ impl Route {
         }
         match region.peers.iter().find(|peer| peer.id.0 == asked.id) {
             Some(peer) if peer.role != asked.role().into() => Route::Rounded,
+            Some(peer) if asked.is_witness && !peer.witness => Route::Rounded,
+            Some(peer) if peer.role == Role::Learner || peer.witness => Route::Unmarked,
             _ => Route::Stored,
         }
     }
@@ -101,7 +107,7 @@ impl Route {
             Route::Rounded if !is_raw => {
                 *leader = leader.and_then(|peer| Some(marked(peer.try_into().ok()?).into()));
             }
-            Route::Rounded | Route::Unknown => *leader = None,
+            Route::Rounded | Route::Unknown | Route::Unmarked => *leader = None,
         }
     }
 }

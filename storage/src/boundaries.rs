@@ -28,23 +28,34 @@ impl Storage {
         let mut route = Route::Stored;
         if let Some(context) = boundaries::context(&request).filter(|of| Route::may_be_rounded(of))
             && self.target(Some(context)).is_ok()
-            && let Some(replica) = self.store().delegates().get(RegionId(context.region_id))
         {
-            let region = replica.descriptor();
-            route = Route::of(context, &region);
-            if route != Route::Stored && !decodes && depends_on_boundaries(&request) {
-                let (Route::Rounded, Some(rounded)) = (route, boundaries::rounded(&region, None))
-                else {
-                    return outdated(&request, &region, &caller);
-                };
-                let (stored, rounded) = (Region::clone(&region), rounded.range.clone());
-                let relay = Relay::new(self.clone(), stored, rounded, caller.clone());
-                if relay.is_needed(&request) {
-                    // Only the region itself can recognize a repeated write.
-                    if context.write_tag.is_some() {
+            let replica = self.store().delegates().get(RegionId(context.region_id));
+            let region = replica.map(|replica| replica.descriptor());
+            // A replica that waits for its data may still name its leader.
+            route = region.as_ref().map_or(Route::Unknown, |region| Route::of(context, region));
+            if let Some(region) = region.filter(|_| !decodes && depends_on_boundaries(&request)) {
+                match (route, boundaries::rounded(&region, None)) {
+                    (Route::Stored, _) => {}
+                    // Only client-java sends these to a learner, and its learners are marked.
+                    (Route::Unmarked, _) if context.replica_read => {}
+                    (Route::Unmarked, _) => {
+                        let error = RequestError::NotLeader { region: region.id, leader: None };
+                        return refuse(&request, &error, &caller);
+                    }
+                    (Route::Rounded, Some(rounded)) => {
+                        let (stored, rounded) = (Region::clone(&region), rounded.range.clone());
+                        let relay = Relay::new(self.clone(), stored, rounded, caller.clone());
+                        if relay.is_needed(&request) {
+                            // Only the region itself can recognize a repeated write.
+                            if context.write_tag.is_some() {
+                                return outdated(&request, &region, &caller);
+                            }
+                            return Box::pin(relay.run(request));
+                        }
+                    }
+                    (Route::Rounded | Route::Unknown, _) => {
                         return outdated(&request, &region, &caller);
                     }
-                    return Box::pin(relay.run(request));
                 }
             }
         }
@@ -69,6 +80,10 @@ impl Storage {
 /// Tells a raw client the region as it is stored.
 fn outdated(request: &Request, region: &Region, caller: &Caller) -> Answer {
     let error = RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] };
+    refuse(request, &error, caller)
+}
+
+fn refuse(request: &Request, error: &RequestError, caller: &Caller) -> Answer {
     let reply = match boundaries::refusal(request, error.to_proto()) {
         Reply::RawScan(scan) => for_habit(Ok(scan), caller.scans).map(Reply::RawScan),
         reply => Ok(reply),

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 pub use bytes::Bytes;
 pub use esker_engine::Cf;
 use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
-use esker_model::{Epoch, Peer, PeerId, Region, RegionId, StoreId, memcomparable};
+use esker_model::{Epoch, Peer, PeerChange, PeerId, Region, RegionId, StoreId, memcomparable};
 use esker_raftstore::state::{bootstrap_region, bounds};
 use esker_raftstore::{
     Admin, Parts, RegionStatus, RequestContext, RunningStore, Store, StoreConfig,
@@ -304,6 +304,15 @@ impl Stores {
             self.until("it leads", || self.replica(to, key).is_some_and(|at| at.has_lease()));
         }
         self.on(to, key)
+    }
+
+    /// Makes the follower on this store a learner of the region of this key, and returns the leader.
+    pub fn demote(&self, key: &str, store: u64) -> At {
+        let leader = self.at(key);
+        let peer = *leader.region.peer_on(StoreId(store)).unwrap();
+        self.admin(&leader, Admin::ChangePeers(vec![PeerChange::AddLearner(peer.into())]));
+        self.until("it is a learner", || self.at(key).region.epoch != leader.region.epoch);
+        self.at(key)
     }
 
     /// Cuts the region before this key, and returns both parts.

@@ -14,6 +14,7 @@ mod locking;
 mod model;
 mod prewrites;
 mod ranges;
+mod rounded;
 mod scans;
 mod stale;
 mod statuses;

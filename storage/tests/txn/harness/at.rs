@@ -54,7 +54,7 @@ told! {
     RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
     RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
     MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| said(&it.error);
-    ReadIndexResponse StoreSafeTsResponse => |_it| Vec::new();
+    ReadIndexResponse StoreSafeTsResponse RawScanResponse => |_it| Vec::new();
 }
 
 fn said(text: &str) -> Vec<KeyError> {

@@ -151,6 +151,16 @@ impl World {
         self.storages.read().keys().copied().filter(|store| !is_alone(*store)).collect()
     }
 
+    /// The reachable store that leads a region, and the region as that store has it.
+    fn leader(&self, is_wanted: impl Fn(&Region) -> bool) -> Option<(StoreId, Arc<Region>)> {
+        self.reachable().into_iter().find_map(|store| {
+            let storage = self.storage(store)?;
+            let regions = storage.store().delegates().descriptors();
+            let region = regions.into_iter().find(|region| is_wanted(region))?;
+            storage.store().holds_lease(region.id).then_some((StoreId(store), region))
+        })
+    }
+
     fn fate(&self, from: u64, to: u64) -> Option<Fate> {
         self.network.lock().fates.get(&(from, to)).copied()
     }
@@ -230,8 +240,12 @@ impl Cluster for Link {
         Box::pin(ready(Ok((0..count).map(new).collect())))
     }
 
-    fn locate(&self, _: bytes::Bytes, _: bool) -> Asked<'_, (Region, StoreId)> {
-        Box::pin(ready(Err("this placement keeps no map of the regions".into())))
+    fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)> {
+        let leader = self.world.leader(|region| {
+            if below { region.range.contains_below(Some(&key)) } else { region.contains(&key) }
+        });
+        let found = leader.map(|(store, region)| (Region::clone(&region), store));
+        Box::pin(ready(found.ok_or_else(|| "the key has no leader".to_owned())))
     }
 
     fn check_txn_status(
@@ -239,12 +253,7 @@ impl Cluster for Link {
         request: CheckTxnStatusRequest,
     ) -> Asked<'_, CheckTxnStatusResponse> {
         let key = memcomparable::encode(&request.primary_key);
-        let leader = self.world.reachable().into_iter().find_map(|store| {
-            let storage = self.world.storage(store)?;
-            let regions = storage.store().delegates().descriptors();
-            let region = regions.into_iter().find(|region| region.contains(&key))?;
-            storage.store().holds_lease(region.id).then_some((StoreId(store), region))
-        });
+        let leader = self.world.leader(|region| region.contains(&key));
         Box::pin(async move {
             let (store, region) = leader.ok_or("the primary has no leader")?;
             let (region_id, region_epoch) = (region.id.0, Some(region.epoch.into()));
