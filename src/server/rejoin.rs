@@ -156,14 +156,19 @@ async fn try_remove(
         _ => return Err(Obstacle::Final(Refusal::NotInService)),
     }
     confirm_redundancy(admin, store).await?;
-    // Placement refuses until the store has been silent for ten seconds.
-    admin.placement().remove_stores(&[store]).await.map_err(|error| {
-        *in_doubt |= !matches!(
-            error,
-            ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. }
-        );
-        error.into()
-    })
+    match admin.placement().remove_stores(&[store]).await {
+        Ok(()) => Ok(()),
+        // Placement's own words would tell the operator to stop the store, which is this process.
+        Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. }) => {
+            let reason = "placement removes a store after 10 s without its heartbeats; leave this \
+                          node running";
+            Err(Obstacle::Temporary(reason.to_owned()))
+        }
+        Err(error) => {
+            *in_doubt = true;
+            Err(error.into())
+        }
+    }
 }
 
 /// Confirms that every region with a peer on `store` has all that it committed on a quorum of others.
@@ -205,16 +210,21 @@ async fn confirm_region(
             peer.store != store && progress.is_some_and(|it| it.match_index >= detail.commit_index)
         };
         let known = detail.region.clone().and_then(|known| Region::try_from(known).ok());
-        if detail.role() == wire::Role::Leader
-            && known.is_some_and(|known| known.epoch == region.epoch)
-            && is_quorum(&region, has_all)
-        {
-            return Ok(());
+        if detail.role() == wire::Role::Leader {
+            if known.is_some_and(|known| known.epoch == region.epoch) && is_quorum(&region, has_all)
+            {
+                return Ok(());
+            }
+            // A region with a leader needs no unsafe recovery.
+            return Err(Obstacle::Temporary(format!(
+                "the other replicas of region {} are still catching up with its leader on store {}",
+                region.id, leader.store
+            )));
         }
     }
     Err(Obstacle::Temporary(format!(
-        "region {} has no leader and quorum without it; start the other stores, or, if they are lost \
-         for good, see `esker region recover --help`",
+        "region {} has no leader without it yet; check with `esker store list` that the other stores \
+         run, and only if they are lost for good, see `esker region recover --help`",
         region.id
     )))
 }
