@@ -19,6 +19,7 @@ mod histories;
 mod http;
 mod idle;
 mod large_region;
+mod manual;
 mod memory;
 mod packaging;
 mod placement;
