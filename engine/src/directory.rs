@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! LOCK       held by the process that uses the directory
-//! IDENT      which store of which cluster it belongs to, once it was started
+//! IDENT      its format, and which store of which cluster it belongs to, once it was started
 //! WATERMARK  how far the log is known to be synced
 //! DAMAGED    what was found damaged, if anything ever was
-//! DISCARD    there while the directory is being emptied
+//! DISCARD    names the owner whose data is being deleted
 //! kv/        the key-value engine
 //! log/       the raft log
 //! snap/      snapshots under way
@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 
 use crate::error::EngineError;
+use crate::ident::{self, IdentFile};
 use crate::mark::{Fault, Mark, Part};
 use crate::watermark::WATERMARK;
 
@@ -38,11 +39,6 @@ const CURRENT: &str = "CURRENT";
 const KV: &str = "kv";
 const LOG: &str = "log";
 const SNAP: &str = "snap";
-
-/// The version of the directory's layout that this program reads and writes.
-const FORMAT: u64 = 2;
-/// No version of this program writes a longer `IDENT`.
-const MAX_IDENT_BYTES: u64 = 4 << 10;
 
 /// Which store of which cluster a directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,8 +169,8 @@ pub enum DirError {
     },
     /// Another version of Esker wrote the directory. Use that version.
     #[error(
-        "the data directory {} has format {found}, but this version of Esker reads only format {FORMAT}",
-        path.display()
+        "the data directory {} has format {found}, {}",
+        path.display(), ident::explain_format(path, *found)
     )]
     UnknownFormat {
         /// The directory.
@@ -260,10 +256,10 @@ impl DataDir {
     ) -> Result<Option<Mark>, DirError> {
         create_dirs(path, created).map_err(|source| make_error(path, source))?;
         lock(path, created)?;
-        if path.join(DISCARD).exists() {
-            finish_discard(path)?;
+        let mut mark = IdentFile::read(path)?.map(|file| file.mark()).transpose()?;
+        if resume_discard(path, mark)? {
+            mark = None;
         }
-        let mark = read_mark(path)?;
         if let Some(mark) = mark {
             require_parts(path, kind, mark.owner)?;
         }
@@ -312,7 +308,9 @@ impl DataDir {
     /// # Errors
     /// When the disk fails.
     pub fn discard(&mut self) -> Result<(), DirError> {
-        self.write_file(DISCARD, b"", "writing DISCARD")?;
+        if let Some(mark) = &self.mark {
+            self.write_file(DISCARD, ident::identity(mark).as_bytes(), "writing DISCARD")?;
+        }
         self.mark = None;
         finish_discard(&self.path)
     }
@@ -368,7 +366,7 @@ impl DataDir {
             let (path, wanted) = (self.path.clone(), mark.owner);
             return Err(DirError::OtherOwner { path, found, wanted });
         }
-        self.write_file(IDENT, to_text(&mark).as_bytes(), "writing IDENT")?;
+        ident::write_mark(&self.path, &mark)?;
         self.mark = Some(mark);
         Ok(())
     }
@@ -446,14 +444,6 @@ fn ordinal(number: u64) -> String {
     format!("{number}{ending}")
 }
 
-fn to_text(mark: &Mark) -> String {
-    let Mark { owner: Ident { cluster_id, store_id }, lineage, generation, log_sequence } = mark;
-    format!(
-        "format = {FORMAT}\ncluster = {cluster_id}\nstore = {store_id}\nlineage = {lineage}\n\
-         generation = {generation}\nlog-sequence = {log_sequence}\n"
-    )
-}
-
 /// Writes a file, which is durable when this returns. A crash leaves the old file or the whole new
 /// one, because the new name is made durable only after the content.
 ///
@@ -466,6 +456,23 @@ pub fn replace_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()>
     file.sync_all()?;
     fs::rename(&new, folder.join(name))?;
     File::open(folder)?.sync_all()
+}
+
+/// Finishes an interrupted [`DataDir::discard`], and returns whether there was one. A `DISCARD` that
+/// names another owner is only removed: a release that ignores the file may have started a new store
+/// beside it.
+fn resume_discard(path: &Path, mark: Option<Mark>) -> Result<bool, DirError> {
+    let failed = |what| move |source| DirError::Io { path: path.to_owned(), what, source };
+    let named = match fs::read(path.join(DISCARD)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        named => named.map_err(failed("reading DISCARD"))?,
+    };
+    // `IDENT` goes after the data, so without it nothing of the named owner is left.
+    if mark.is_some_and(|mark| named == ident::identity(&mark).as_bytes()) {
+        return finish_discard(path).map(|()| true);
+    }
+    fs::remove_file(path.join(DISCARD)).map_err(failed("removing DISCARD"))?;
+    Ok(false)
 }
 
 fn finish_discard(path: &Path) -> Result<(), DirError> {
@@ -629,44 +636,4 @@ fn empty(folder: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-fn read_mark(path: &Path) -> Result<Option<Mark>, DirError> {
-    let name = path.join(IDENT);
-    let failed = |source| DirError::Io { path: path.to_path_buf(), what: "reading IDENT", source };
-    let bad = |reason: String| DirError::BadIdent { path: name.clone(), reason };
-    match fs::metadata(&name) {
-        Ok(metadata) if metadata.len() > MAX_IDENT_BYTES => {
-            return Err(bad(format!("{} bytes are too many", metadata.len())));
-        }
-        Ok(_) => {}
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(error)),
-    }
-    let text = fs::read(&name).map_err(failed)?;
-    let text = String::from_utf8(text).map_err(|_| bad("it is not text".to_owned()))?;
-    // The format comes first, because another format may have other fields.
-    let found = field(&text, "format").map_err(bad)?;
-    if found != FORMAT {
-        return Err(DirError::UnknownFormat { path: path.to_path_buf(), found });
-    }
-    let field = |name| field(&text, name).map_err(bad);
-    Ok(Some(Mark {
-        owner: Ident { cluster_id: field("cluster")?, store_id: field("store")? },
-        lineage: field("lineage")?,
-        generation: field("generation")?,
-        log_sequence: field("log-sequence")?,
-    }))
-}
-
-/// The number in the line `name = number`.
-fn field(text: &str, name: &str) -> Result<u64, String> {
-    text.lines()
-        .filter_map(|line| line.split_once('='))
-        .find(|(key, _)| key.trim() == name)
-        .ok_or_else(|| format!("it says no {name}"))?
-        .1
-        .trim()
-        .parse()
-        .map_err(|_| format!("its {name} is not a number"))
 }

@@ -1,7 +1,10 @@
 use std::fs;
 use std::path::Path;
 
-use esker_engine::{Cf, DataDir, DirError, EngineOptions, Engines, Ident, Kind, KvBatch, LogBatch};
+use esker_engine::{
+    Cf, DataDir, DirError, EngineOptions, Engines, Ident, Kind, KvBatch, LogBatch, forbid_rollback,
+    is_rollback_forbidden,
+};
 
 const OURS: Ident = Ident { cluster_id: 7_000_000_000_000_000_001, store_id: 4 };
 
@@ -304,8 +307,8 @@ fn an_ident_of_another_format_or_a_damaged_one_is_refused() {
         error
     };
     assert!(matches!(
-        with(b"format = 3\nowner = someone\n"),
-        DirError::UnknownFormat { found: 3, .. }
+        with(b"format = 4\nowner = someone\n"),
+        DirError::UnknownFormat { found: 4, .. }
     ));
     for damaged in [
         b"".as_slice(),
@@ -333,4 +336,73 @@ fn a_crash_while_the_ident_is_written_leaves_a_directory_without_one() {
     used(folder.path(), 1);
     let directory = open(folder.path()).expect("the directory");
     assert_eq!(directory.ident(), Some(OURS));
+}
+
+#[test]
+fn a_directory_keeps_format_2_until_a_rollback_is_forbidden() {
+    let folder = folder();
+    let (path, ident) = (folder.path(), folder.path().join("IDENT"));
+    used(path, 2);
+    let text = fs::read_to_string(&ident).expect("the ident");
+    assert!(text.starts_with("format = 2\n"), "{text}");
+    assert!(text.contains(concat!("version = ", env!("CARGO_PKG_VERSION"))), "{text}");
+    assert!(!is_rollback_forbidden(path).expect("the ident"));
+
+    let running = started(path).expect("a start");
+    forbid_rollback(path).expect("a write");
+    drop(running);
+    used(path, 1);
+    assert!(fs::read_to_string(&ident).expect("the ident").starts_with("format = 3\n"));
+    assert!(is_rollback_forbidden(path).expect("the ident"));
+}
+
+#[test]
+fn a_newer_format_is_refused_with_the_version_that_wrote_it() {
+    let folder = folder();
+    used(folder.path(), 1);
+    for format in [4, 5] {
+        let text = format!("format = {format}\nversion = 0.9.1\n");
+        fs::write(folder.path().join("IDENT"), text).expect("an ident");
+        fs::write(folder.path().join("DISCARD"), "").expect("a file");
+        let line = refused(folder.path()).to_string();
+        assert!(line.contains(&format!("format {format}, written by Esker 0.9.1")), "{line}");
+        assert!(
+            folder.path().join("DISCARD").exists() && folder.path().join("kv/CURRENT").exists()
+        );
+    }
+}
+
+#[test]
+fn an_ident_that_an_editor_has_saved_is_read() {
+    let folder = folder();
+    used(folder.path(), 1);
+    let ident = folder.path().join("IDENT");
+    let text = fs::read_to_string(&ident).expect("the ident");
+    for saved in [format!("\u{feff}{text}"), text.replace('\n', "\r\n"), text.replace('\n', "\r")] {
+        fs::write(&ident, saved).expect("an ident");
+        assert_eq!(open(folder.path()).expect("the directory").ident(), Some(OURS));
+    }
+}
+
+#[test]
+fn a_discard_file_of_an_earlier_owner_deletes_nothing() {
+    let folder = folder();
+    let (path, discard) = (folder.path(), folder.path().join("DISCARD"));
+    used(path, 1);
+    let cluster = OURS.cluster_id;
+    for named in [
+        String::new(),
+        format!("cluster = {cluster}\nstore = 3\nlineage = 8\n"),
+        format!("cluster = {cluster}\nstore = 4\nlineage = 8\n"),
+    ] {
+        fs::write(&discard, named).expect("a file");
+        let (directory, engines) = started(path).expect("a start");
+        assert_eq!(directory.ident(), Some(OURS));
+        assert!(engines.kv.get(Cf::Default, b"key").expect("a read").is_some());
+        assert!(!discard.exists());
+    }
+    // Nor is a live store that has lost its `IDENT` taken for the earlier owner.
+    fs::write(&discard, format!("cluster = {cluster}\nstore = 3\nlineage = 8\n")).expect("a file");
+    fs::remove_file(path.join("IDENT")).expect("the ident");
+    assert!(open(path).expect("the directory").holds_engines());
 }

@@ -278,7 +278,11 @@ fn an_interrupted_discard_is_finished_by_the_next_start() {
     let mut store = Stopped::new();
     store.run(&[10]);
     let path = store.folder.path();
-    fs::write(path.join("DISCARD"), b"").expect("a file");
+    let ident = fs::read_to_string(path.join("IDENT")).expect("the ident");
+    let is_identity =
+        |line: &&str| ["cluster", "store", "lineage"].iter().any(|name| line.starts_with(name));
+    let named: String = ident.split_inclusive('\n').filter(is_identity).collect();
+    fs::write(path.join("DISCARD"), named).expect("a file");
     fs::remove_file(path.join("kv/CURRENT")).expect("a file");
     let directory = DataDir::open(path, Kind::Store).expect("an empty directory");
     assert!(directory.ident().is_none() && !directory.holds_engines());
