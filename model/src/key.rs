@@ -4,6 +4,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::compat::RegionFields;
+
 /// The keys from `start` (included) to `end` (excluded), in the order of their bytes. Without an
 /// end, every key from `start` on. Never empty.
 ///
@@ -16,11 +18,10 @@ use bytes::Bytes;
 /// # Ok::<(), esker_model::EmptyRange>(())
 /// ```
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct KeyRange {
-    start: Bytes,
-    /// Greater than `start`.
-    end: Option<Bytes>,
-}
+pub struct KeyRange(
+    /// The end is greater than the start, or empty if there is none.
+    pub(crate) RegionFields,
+);
 
 /// A range that would hold no key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,7 +31,7 @@ pub struct EmptyRange;
 impl KeyRange {
     /// All keys.
     pub const fn all() -> KeyRange {
-        KeyRange { start: Bytes::new(), end: None }
+        KeyRange::from(Bytes::new())
     }
 
     /// The keys from `start` up to `end`, or all from `start` on where `end` is `None`.
@@ -41,13 +42,18 @@ impl KeyRange {
     pub fn new(start: Bytes, end: Option<Bytes>) -> Result<KeyRange, EmptyRange> {
         match &end {
             Some(end) if *end <= start => Err(EmptyRange),
-            _ => Ok(KeyRange { start, end }),
+            _ => Ok(KeyRange::between(start, end)),
         }
     }
 
     /// The keys from `start` on.
     pub const fn from(start: Bytes) -> KeyRange {
-        KeyRange { start, end: None }
+        KeyRange(RegionFields::new(start, Bytes::new()))
+    }
+
+    /// As [`new`](Self::new), for an end that is known to be above the start.
+    fn between(start: Bytes, end: Option<Bytes>) -> KeyRange {
+        KeyRange(RegionFields::new(start, end.unwrap_or_default()))
     }
 
     /// The same range with copies of its bounds. A bound may be a slice of a message, and holds all of
@@ -55,43 +61,43 @@ impl KeyRange {
     #[must_use]
     pub fn detached(&self) -> KeyRange {
         let own = |bound: &Bytes| Bytes::copy_from_slice(bound);
-        KeyRange { start: own(&self.start), end: self.end.as_ref().map(own) }
+        KeyRange::between(own(self.start()), self.end().map(own))
     }
 
     /// The first key that may be in the range. Empty where the range begins at the lowest key.
     pub fn start(&self) -> &Bytes {
-        &self.start
+        self.0.start()
     }
 
     /// The first key above the range; `None` where every higher key is in it.
     pub fn end(&self) -> Option<&Bytes> {
-        self.end.as_ref()
+        self.0.end()
     }
 
     /// Whether `key` is neither below the start, nor at or above the end.
     pub fn contains(&self, key: &[u8]) -> bool {
-        *key >= *self.start && self.is_above(key)
+        *key >= **self.start() && self.is_above(key)
     }
 
     /// Whether the range's end lies above `key`.
     pub fn is_above(&self, key: &[u8]) -> bool {
-        self.end.as_ref().is_none_or(|end| *key < **end)
+        self.end().is_none_or(|end| *key < **end)
     }
 
     /// Whether the keys just below `bound` are in the range. `None` as a bound stands for the
     /// highest keys of all.
     pub fn contains_below(&self, bound: Option<&[u8]>) -> bool {
-        match (bound, &self.end) {
+        match (bound, self.end()) {
             (None, end) => end.is_none(),
-            (Some(bound), None) => *bound > *self.start,
-            (Some(bound), Some(end)) => *bound > *self.start && *bound <= **end,
+            (Some(bound), None) => *bound > **self.start(),
+            (Some(bound), Some(end)) => *bound > **self.start() && *bound <= **end,
         }
     }
 
     /// Whether all of `other` lies in this range.
     pub fn contains_range(&self, other: &KeyRange) -> bool {
-        other.start >= self.start
-            && match (&self.end, &other.end) {
+        other.start() >= self.start()
+            && match (self.end(), other.end()) {
                 (None, _) => true,
                 (Some(_), None) => false,
                 (Some(end), Some(other)) => other <= end,
@@ -100,14 +106,14 @@ impl KeyRange {
 
     /// Whether some key is in both ranges.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
-        self.is_above(&other.start) && other.is_above(&self.start)
+        self.is_above(other.start()) && other.is_above(self.start())
     }
 
     /// The keys that are in both ranges; `None` where there are none.
     pub fn intersection(&self, other: &KeyRange) -> Option<KeyRange> {
-        let start = self.start.clone().max(other.start.clone());
-        let end = match (&self.end, &other.end) {
-            (None, end) | (end, None) => end.clone(),
+        let start = self.start().max(other.start()).clone();
+        let end = match (self.end(), other.end()) {
+            (None, end) | (end, None) => end.cloned(),
             (Some(a), Some(b)) => Some(a.min(b).clone()),
         };
         KeyRange::new(start, end).ok()
@@ -115,35 +121,35 @@ impl KeyRange {
 
     /// The smallest range that holds both.
     pub fn spanning(&self, other: &KeyRange) -> KeyRange {
-        let end = match (&self.end, &other.end) {
+        let end = match (self.end(), other.end()) {
             (Some(a), Some(b)) => Some(a.max(b).clone()),
             _ => None,
         };
-        KeyRange { start: self.start.clone().min(other.start.clone()), end }
+        KeyRange::between(self.start().min(other.start()).clone(), end)
     }
 
     /// The parts into which `keys` cut the range, in key order: one more than there are keys.
     /// `None` where a key does not lie inside the range, or the keys are not in ascending order.
     pub fn split_at(&self, keys: &[Bytes]) -> Option<Vec<KeyRange>> {
         let mut parts = Vec::with_capacity(keys.len() + 1);
-        let mut start = self.start.clone();
+        let mut start = self.start().clone();
         for key in keys {
             if *key <= start || !self.is_above(key) {
                 return None;
             }
-            parts.push(KeyRange { start, end: Some(key.clone()) });
+            parts.push(KeyRange::between(start, Some(key.clone())));
             start = key.clone();
         }
-        parts.push(KeyRange { start, end: self.end.clone() });
+        parts.push(KeyRange::between(start, self.end().cloned()));
         Some(parts)
     }
 }
 
 impl fmt::Debug for KeyRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.end {
-            Some(end) => write!(f, "[{:?}, {end:?})", self.start),
-            None => write!(f, "[{:?}, ∞)", self.start),
+        match self.end() {
+            Some(end) => write!(f, "[{:?}, {end:?})", self.start()),
+            None => write!(f, "[{:?}, ∞)", self.start()),
         }
     }
 }

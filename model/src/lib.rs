@@ -25,6 +25,7 @@
 #![warn(missing_docs)]
 
 pub mod clock;
+mod compat;
 pub mod id;
 pub mod key;
 pub mod labels;
@@ -38,6 +39,7 @@ pub mod timestamp;
 pub mod version;
 
 pub use clock::{Clock, SystemClock};
+pub use compat::{PeerFields, RegionFields};
 pub use esker_raft::{LogIndex, PeerId, Term, Time};
 pub use id::{MemberId, RegionId, StoreId};
 pub use key::{EmptyRange, KeyRange};
