@@ -1,9 +1,11 @@
 //! What keeps a node or a cluster from starting, in one line each.
 
+mod kind;
+
 use std::path::PathBuf;
 
 #[doc(inline)]
-pub use esker_client::ClientError;
+pub use esker_client::error::{Cause, ClientError, ErrorKind};
 #[doc(inline)]
 pub use esker_engine::{DirError, EngineError};
 #[doc(inline)]

@@ -3,14 +3,14 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | run a node in this process, alone or as one of many | [`Node`], with [`NodeConfig`] and [`Roles`] |
+//! | run a node in this process, alone or as one of many | [`Node`], with [`NodeSettings`] and [`Roles`] |
 //! | run a whole cluster in this process, for tests and for a first look | [`Cluster`] |
 //! | read and write keys | [`KvClient`], from [`Node::client`] or [`Cluster::client`] |
 //! | read and write keys in transactions | [`TxnClient`], from [`Node::txn_client`] or [`Cluster::txn_client`] |
 //! | look up regions and stores, take ids and timestamps | [`PlacementClient`], from [`Node::placement`] |
 //! | split regions, move their leaders, change the placement members | [`AdminClient`] |
 //! | reach a cluster that runs elsewhere | [`PlacementClient::connect`], and a client made of it |
-//! | know what an error asks for | [`Error`] of a start, [`ClientError`] of a client |
+//! | know what an error asks for | [`Error`] of a start, [`ClientError`] of a client, and the [`ErrorKind`] of both |
 //!
 //! A node's own client makes requests to regions that are led on that node by function calls, not
 //! RPCs. A whole program:
@@ -78,7 +78,7 @@ pub mod parts {
 /// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.
 pub use bytes::Bytes;
 pub use cluster::{Cluster, ClusterOptions, MAX_STORES};
-pub use error::Error;
+pub use error::{Error, ErrorKind};
 /// The clients of a cluster: everything that [`KvClient`], [`PlacementClient`] and [`AdminClient`]
 /// take and return. It is the crate `esker_client`.
 #[doc(inline)]
@@ -92,4 +92,4 @@ pub use esker_client::{
 /// `esker_model`.
 #[doc(inline)]
 pub use esker_model as model;
-pub use node::{Node, NodeBuilder, NodeConfig, Roles};
+pub use node::{Node, NodeBuilder, NodeConfig, NodeSettings, Roles};

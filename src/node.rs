@@ -32,7 +32,7 @@ use crate::server::neighbours::Neighbours;
 use crate::server::traffic::Traffic;
 
 pub use address::{Address, AddressError, AddressesError};
-pub use config::{ConfigError, NodeConfig, SETTINGS, Setting, SettingError};
+pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};
 
 /// The folders of the store and of the placement member in a node's data directory.
 pub(crate) const STORE_FOLDER: &str = "store";
@@ -86,6 +86,10 @@ pub struct NodeBuilder {
     replace: bool,
     neighbours: Neighbours,
 }
+
+// Release 1db0ae6 had these. Nothing that a builder shares is changed before it is consumed.
+impl std::panic::UnwindSafe for NodeBuilder {}
+impl std::panic::RefUnwindSafe for NodeBuilder {}
 
 /// A node that runs in this process. Stop it with [`Node::stop`]. A node that is dropped without
 /// that stops, too, but without waiting for the last flush. That loses no write that was
@@ -366,7 +370,15 @@ impl NodeBuilder {
         self
     }
 
-    /// The settings; all at their defaults without this.
+    /// All settings, as a configuration file has them. Replaces what [`config`](Self::config) has set.
+    pub fn settings(self, settings: NodeSettings) -> Self {
+        let NodeSettings { config, max_descriptors } = settings;
+        let max_descriptors =
+            max_descriptors.map(|most| most.min(descriptors::current())).or(self.max_descriptors);
+        NodeBuilder { config, max_descriptors, ..self }
+    }
+
+    /// The settings of [`SETTINGS`]; all at their defaults without this.
     pub fn config(mut self, config: NodeConfig) -> Self {
         self.config = config;
         self

@@ -1,5 +1,7 @@
 //! The errors of a client of a cluster.
 
+mod kind;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,11 +11,15 @@ use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
 use tokio::time::Instant;
 
+pub use kind::{Cause, ErrorKind};
+
 /// Why a request did not succeed. Each message is one line that names what to look at.
 ///
 /// A write of keys that ends with any variant but [`OutcomeUnknown`](ClientError::OutcomeUnknown)
 /// has not happened and never will. So a caller may repeat it whenever it likes. The clients have
 /// repeated by themselves what can be repeated, until the deadline of the call.
+///
+/// [`kind`](Self::kind) classifies an error, and also tells apart causes that have no variant.
 ///
 /// | what to do | variants |
 /// |---|---|

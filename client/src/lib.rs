@@ -49,14 +49,20 @@ pub mod placement;
 pub mod txn;
 
 pub use admin::AdminClient;
-pub use error::ClientError;
+pub use error::{ClientError, ErrorKind};
 /// What [`ClientError::Address`] says of a text.
 pub use esker_rpc::channel::AddressError;
 /// How a client opens its connections: over TCP by default, and in a simulation in another way.
 pub use esker_rpc::channel::Dialer;
 /// The messages of the protocol, TiKV's and Esker's own, where methods take or return them as they
 /// are.
-pub use esker_rpc::proto;
+pub mod proto {
+    // Every message here is a promise to callers. Later packages stay internal, and can grow.
+    pub use esker_rpc::proto::{
+        deadlock, eraftpb, errorpb, esker, etcdserverpb, grpc, keyspacepb, kvrpcpb, metapb, mvccpb,
+        pdpb, tikvpb,
+    };
+}
 /// A store in this process, which [`KvClient::new`] takes to send it requests by function calls.
 /// `esker::Node::client` does that for the node's own store.
 pub use esker_rpc::service::StoreService;

@@ -3,8 +3,11 @@
 //! [`SETTINGS`] is the one table of them. [`NodeConfig`] has a field for each, the configuration
 //! file is read by the table, and `docs/reference/configuration.md` is checked against it. A value that is out
 //! of range is refused before a node makes anything, with the setting's name and range.
+//!
+//! The table is closed, because a new field would break callers. [`NodeSettings`] has later settings.
 
 mod memory;
+mod settings;
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -19,6 +22,8 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use memory::Memory;
+pub use settings::NodeSettings;
+use settings::names;
 
 /// One setting: its name in a file, its default, and its range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,7 +60,11 @@ macro_rules! settings {
         /// block-cache-mib = 1024
         /// election-timeout-ms = 1000
         /// ```
-        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        ///
+        /// With serde it is deserialised from the same names, as a part of a program's own
+        /// configuration. [`check`](Self::check) then checks the ranges.
+        #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+        #[serde(deny_unknown_fields, rename_all = "kebab-case")]
         pub struct NodeConfig {
             $(
                 #[doc = concat!(
@@ -226,7 +235,7 @@ pub enum ConfigError {
         /// The system's reason.
         source: std::io::Error,
     },
-    /// The file is not TOML.
+    /// The file is not TOML, or a setting that only [`NodeSettings`] has is refused.
     #[error("cannot read the configuration {}: line {line}: {reason}", path.display())]
     Malformed {
         /// The file.
@@ -269,10 +278,6 @@ pub enum ConfigError {
     },
 }
 
-fn names() -> String {
-    SETTINGS.iter().map(|setting| setting.name).collect::<Vec<_>>().join(", ")
-}
-
 impl Setting {
     fn accept(&self, value: Option<u64>, typed: impl ToString) -> Result<u64, SettingError> {
         value.filter(|value| self.range.contains(value)).ok_or_else(|| SettingError::OutOfRange {
@@ -285,7 +290,8 @@ impl Setting {
 }
 
 impl NodeConfig {
-    /// Reads a configuration file. A setting that it does not name is `None`.
+    /// Reads a configuration file. A setting that it does not name is `None`. One that this type has
+    /// no field for is refused, not ignored: [`NodeSettings::read`] reads every file.
     ///
     /// # Errors
     /// When the file cannot be read, or contains an unknown setting or a value out of its range.
@@ -299,6 +305,17 @@ impl NodeConfig {
     }
 
     fn parse(text: &str, path: PathBuf) -> Result<Self, ConfigError> {
+        NodeConfig::parse_with(text, path, |name, _| {
+            settings::setter(name).map(|_| Err(format!("`{name}` needs `NodeSettings::read`")))
+        })
+    }
+
+    /// `other` gets the keys that are not in [`SETTINGS`], and returns `None` for an unknown one.
+    fn parse_with(
+        text: &str,
+        path: PathBuf,
+        mut other: impl FnMut(&str, &Spanned<DeValue<'_>>) -> Option<Result<(), String>>,
+    ) -> Result<Self, ConfigError> {
         let line = |at: usize| text[..at].matches('\n').count() + 1;
         let table = DeTable::parse(text).map_err(|error| ConfigError::Malformed {
             path: path.clone(),
@@ -310,8 +327,11 @@ impl NodeConfig {
             let (name, line) = (key.get_ref().as_ref(), line(key.span().start));
             let setting = SETTINGS.iter().find(|setting| setting.name == name);
             let (Some(setting), Some(slot)) = (setting, config.slot(name)) else {
-                let name = name.to_owned();
-                return Err(ConfigError::Unknown { path, line, name });
+                match other(name, value) {
+                    Some(Ok(())) => continue,
+                    Some(Err(reason)) => return Err(ConfigError::Malformed { path, line, reason }),
+                    None => return Err(ConfigError::Unknown { path, line, name: name.to_owned() }),
+                }
             };
             match setting.accept(whole_number(value), &text[value.span()]) {
                 Ok(value) => *slot = Some(value),

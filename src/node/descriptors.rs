@@ -27,7 +27,6 @@ const OUTGOING: std::ops::RangeInclusive<u64> = 16..=1024;
 const ACCEPTED: std::ops::RangeInclusive<u64> = 32..=16_384;
 
 /// With fewer, a node could not even have the minimum of each of the above.
-#[cfg(any(test, feature = "cli"))]
 pub(crate) const LEAST: u64 =
     OWN + ENGINES * *ENGINE_FILES.start() + *OUTGOING.start() + *ACCEPTED.start();
 

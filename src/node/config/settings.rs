@@ -1,0 +1,100 @@
+//! How a node's settings grow. [`NodeConfig`] is exhaustive, so later settings are fields of
+//! [`NodeSettings`], each with a row in [`ADDED`]. The row makes it a key of the configuration file
+//! and a name for `esker start --set`.
+
+use std::path::{Path, PathBuf};
+
+use toml::Spanned;
+use toml::de::DeValue;
+
+use super::{ConfigError, NodeConfig, SETTINGS, SettingError, whole_number};
+use crate::error::{Cause, ErrorKind};
+use crate::node::descriptors;
+
+/// All settings of a node: those of [`NodeConfig`], and those that came later. `None` stands for
+/// the default. [`NodeBuilder::settings`](crate::NodeBuilder::settings) takes them.
+///
+/// ```
+/// let mut settings = esker::NodeSettings::default();
+/// settings.max_descriptors = Some(4_096);
+/// settings.set("block-cache-mib", "1024")?;
+/// assert_eq!(settings.config.block_cache_mib, Some(1_024));
+/// # Ok::<(), esker::Error>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeSettings {
+    /// The settings of [`SETTINGS`].
+    pub config: NodeConfig,
+    /// `max-descriptors`: see [`NodeBuilder::max_descriptors`](crate::NodeBuilder::max_descriptors).
+    /// A node takes no more than the limit of its process.
+    pub max_descriptors: Option<u64>,
+}
+
+/// Stores a value of any TOML type, or says in one line why it is refused. The text is the value as
+/// it was typed.
+type Setter = fn(&mut NodeSettings, &Spanned<DeValue<'_>>, &str) -> Result<(), String>;
+
+/// The settings that [`NodeConfig`] has no field for.
+const ADDED: &[(&str, Setter)] = &[("max-descriptors", |settings, value, typed| {
+    let (low, high) = (descriptors::LEAST, descriptors::MOST);
+    let Some(number) = whole_number(value).filter(|number| (low..=high).contains(number)) else {
+        let (name, value) = ("max-descriptors", typed.to_owned());
+        return Err(SettingError::OutOfRange { name, value, low, high }.to_string());
+    };
+    settings.max_descriptors = Some(number);
+    Ok(())
+})];
+
+pub(super) fn setter(name: &str) -> Option<Setter> {
+    ADDED.iter().find(|(added, _)| *added == name).map(|(_, setter)| *setter)
+}
+
+/// The names of all settings, for an error message.
+pub(super) fn names() -> String {
+    let names = SETTINGS.iter().map(|setting| setting.name);
+    names.chain(ADDED.iter().map(|(name, _)| *name)).collect::<Vec<_>>().join(", ")
+}
+
+impl NodeSettings {
+    /// Reads a configuration file.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or contains an unknown setting or a value that is refused.
+    /// Each error names the file, and the line where there is one.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        let path = path.to_owned();
+        match std::fs::read_to_string(&path) {
+            Ok(text) => NodeSettings::parse(&text, path),
+            Err(source) => Err(ConfigError::Unreadable { path, source }),
+        }
+    }
+
+    fn parse(text: &str, path: PathBuf) -> Result<Self, ConfigError> {
+        let mut settings = NodeSettings::default();
+        let config = NodeConfig::parse_with(text, path, |name, value| {
+            setter(name).map(|set| set(&mut settings, value, &text[value.span()]))
+        })?;
+        Ok(NodeSettings { config, ..settings })
+    }
+
+    /// Sets one setting by its name in a file. `value` is a TOML value, and text needs no quotes.
+    /// Whether the settings fit each other is checked when the node starts.
+    ///
+    /// # Errors
+    /// When there is no such setting, or the value is refused. Nothing has changed then.
+    pub fn set(&mut self, name: &str, value: &str) -> Result<(), Cause> {
+        let parsed = DeValue::parse(value)
+            .unwrap_or_else(|_| Spanned::new(0..value.len(), DeValue::String(value.into())));
+        let setting = SETTINGS.iter().find(|setting| setting.name == name);
+        let outcome = match (setting.zip(self.config.slot(name)), setter(name)) {
+            (Some((setting, slot)), _) => setting
+                .accept(whole_number(&parsed), value)
+                .map(|accepted| *slot = Some(accepted))
+                .map_err(|error| error.to_string()),
+            (None, Some(set)) => set(self, &parsed, value),
+            (None, None) => Err(format!("there is no setting `{name}`; there are {}", names())),
+        };
+        outcome.map_err(|reason| Cause::new(ErrorKind::InvalidInput, reason))
+    }
+}
