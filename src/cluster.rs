@@ -5,12 +5,11 @@ mod size;
 
 use std::path::{Path, PathBuf};
 
-use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
+use esker_client::{ErrorKind, KvClient, PlacementClient, TxnClient};
 use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
 use esker_rpc::proto::metapb::Store;
-use esker_rpc::proto::pdpb::ErrorType;
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -20,7 +19,7 @@ pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
 use crate::Error;
 use crate::node::address::PLACEMENT_MEMBERS;
-use crate::node::{Node, NodeConfig, Roles, descriptors, tag_of};
+use crate::node::{Node, NodeBuilder, NodeConfig, Roles, descriptors, tag_of};
 use crate::server::book::Members;
 use crate::server::neighbours::Neighbours;
 
@@ -120,14 +119,31 @@ impl Cluster {
     /// it, [`Error::Slow`] if the cluster does not get ready, and those of
     /// [`NodeBuilder::start`](crate::NodeBuilder::start). After an error nothing keeps running.
     pub async fn start(options: ClusterOptions) -> Result<Cluster, Error> {
+        Cluster::start_with(options, |_, node| node).await
+    }
+
+    /// As [`start`](Self::start), with what [`ClusterOptions`] has no field for. `customize` gets
+    /// each node's number, from 0, and its builder, and may add labels or settings. It must leave
+    /// the node's directory, addresses and roles as they are.
+    ///
+    /// # Errors
+    /// Those of [`start`](Self::start).
+    pub async fn start_with(
+        options: ClusterOptions,
+        customize: impl Fn(usize, NodeBuilder) -> NodeBuilder,
+    ) -> Result<Cluster, Error> {
         let size = options.check()?;
         let has_run = options.data_dir.as_ref().is_some_and(|path| path.join(SIZE_FILE).is_file());
-        let cluster = Cluster::launch(options, size).await?;
+        let cluster = Cluster::launch(options, size, customize).await?;
         cluster.wait_for(if has_run { Goal::Available } else { Goal::Replicated }).await?;
         Ok(cluster)
     }
 
-    async fn launch(options: ClusterOptions, size: Size) -> Result<Cluster, Error> {
+    async fn launch(
+        options: ClusterOptions,
+        size: Size,
+        customize: impl Fn(usize, NodeBuilder) -> NodeBuilder,
+    ) -> Result<Cluster, Error> {
         let (directory, temporary) = match &options.data_dir {
             Some(directory) => (directory.clone(), None),
             None => {
@@ -187,6 +203,7 @@ impl Cluster {
                 ),
                 false => builder.join(join).roles(Roles { placement: false, store: true }),
             };
+            let builder = customize(number, builder);
             let join = &addresses[..placements];
             async move {
                 match builder.start().await {
@@ -314,9 +331,7 @@ impl Cluster {
 /// Whether a store that did not start has left the cluster anyway. `join` lists placement's members.
 async fn is_removed_store(error: &Error, join: &[String]) -> bool {
     match error {
-        Error::Client(ClientError::PlacementRefused { kind, .. }) => {
-            *kind == ErrorType::StoreTombstone
-        }
+        Error::Client(error) => error.kind() == ErrorKind::Removed,
         // A damaged store is refused before it has asked placement, and may have been given up.
         Error::Directory(DirError::NotWhole { owner, .. }) => {
             let Ok(placement) = PlacementClient::connect(join.to_vec()).await else { return false };

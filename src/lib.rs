@@ -44,6 +44,8 @@
 #[cfg(feature = "cli")]
 pub mod cli;
 mod cluster;
+#[cfg(feature = "cli")]
+mod compat;
 pub mod error;
 pub mod node;
 #[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
@@ -51,6 +53,13 @@ mod server;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod ycsb;
+
+/// What `esker playground` does, as a function. Its successor is [`Cluster`].
+#[cfg(feature = "cli")]
+pub mod playground {
+    #[allow(deprecated)]
+    pub use crate::compat::playground::{PlaygroundOptions, run};
+}
 
 /// What a node is put together from, for the simulator, which puts it together in another way. No
 /// promise is made about anything in it.

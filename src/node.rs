@@ -34,6 +34,10 @@ use crate::server::traffic::Traffic;
 pub use address::{Address, AddressError, AddressesError};
 pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};
 
+#[cfg(feature = "cli")]
+#[allow(deprecated)]
+pub use crate::compat::node::{NodeOptions, run};
+
 /// The folders of the store and of the placement member in a node's data directory.
 pub(crate) const STORE_FOLDER: &str = "store";
 pub(crate) const PLACEMENT_FOLDER: &str = "placement";

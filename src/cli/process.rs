@@ -10,11 +10,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use super::interrupt::Interrupt;
 use crate::Error;
 use crate::node::descriptors::{self, LEAST, MOST, Share};
-use crate::node::{Node, NodeConfig, Roles};
+use crate::node::{Node, NodeSettings, Roles};
 use crate::server::pages;
 
 /// The options of `esker start`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct NodeOptions {
     pub data_dir: PathBuf,
     pub listen: String,
@@ -24,6 +24,8 @@ pub struct NodeOptions {
     pub roles: Option<Roles>,
     pub labels: Vec<(String, String)>,
     pub config: Option<PathBuf>,
+    /// Settings by name, which win over those of the file.
+    pub set: Vec<(String, String)>,
     /// The store at this address lost its memory for good, and this store takes its place.
     pub replace: bool,
 }
@@ -36,13 +38,16 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
     raise_descriptors(1)?;
     block_on(async {
         let mut stop = Interrupt::listen()?;
-        let config = match &options.config {
-            Some(path) => NodeConfig::read(path)?,
-            None => NodeConfig::default(),
+        let mut settings = match &options.config {
+            Some(path) => NodeSettings::read(path)?,
+            None => NodeSettings::default(),
         };
+        for (name, value) in &options.set {
+            settings.set(name, value)?;
+        }
         loop {
             let node = tokio::select! {
-                node = start(&options, &config) => node?,
+                node = start(&options, &settings) => node?,
                 () = stop.comes() => return Ok(()),
             };
             let store = node.store_id().map_or_else(String::new, |id| format!(" store {id}"));
@@ -82,7 +87,7 @@ async fn room_to_start(directory: &Path) {
 
 /// Starts the node. If its disk has no room for that, waits until it has: whatever starts a node again
 /// when it ends would do so for nothing.
-async fn start(options: &NodeOptions, config: &NodeConfig) -> Result<Node, Error> {
+async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, Error> {
     const LOOK_AGAIN: Duration = Duration::from_secs(5);
     let mut waiting = Repeated::new();
     loop {
@@ -92,7 +97,7 @@ async fn start(options: &NodeOptions, config: &NodeConfig) -> Result<Node, Error
             .join(options.join.clone())
             .labels(options.labels.clone())
             .replace(options.replace)
-            .config(config.clone());
+            .settings(settings.clone());
         if let Some(roles) = options.roles {
             builder = builder.roles(roles);
         }

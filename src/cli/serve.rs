@@ -14,7 +14,7 @@ use super::number::whole;
 use super::playground::{self, PlaygroundOptions};
 use super::process::{self, NodeOptions};
 use crate::cluster::MAX_STORES;
-use crate::node::{Address, Roles};
+use crate::node::{Address, NodeSettings, Roles};
 
 /// Set to something like `info` or `warn,esker_raft=debug` to choose what is logged.
 const LOG_VARIABLE: &str = "ESKER_LOG";
@@ -96,6 +96,9 @@ pub struct StartArguments {
     /// A file with settings
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// A setting, which wins over the file's; may be given several times
+    #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
+    set: Vec<(String, String)>,
     /// This store takes the place of the one that had its address and lost its data for good; this
     /// store's directory must be empty
     #[arg(long)]
@@ -121,9 +124,17 @@ impl From<StartArguments> for NodeOptions {
             roles: (!arguments.roles.is_empty()).then_some(roles),
             labels: arguments.labels.unwrap_or_default().0,
             config: arguments.config,
+            set: arguments.set,
             replace: arguments.replace,
         }
     }
+}
+
+/// The name and the value of a setting that a node accepts.
+fn setting(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, such as workers=4")?;
+    NodeSettings::default().set(name, value).map_err(|cause| cause.message)?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
