@@ -382,8 +382,8 @@ mod tests {
         let ranges = vec![wire::ChosenRange { keys: Some(Default::default()), counts }];
         let chosen_replicas = wire::ChosenReplicas { ranges };
         let set = wire::SettingValue { name: "merge-below-mib".to_owned(), value: 0 };
-        let tuning = wire::StoredTuning { settings: vec![set], ..Default::default() };
-        let settings = wire::StoredStoreSettings { successor_store_id: 5, ..Default::default() };
+        let tuning = esker_rpc::message!(wire::StoredTuning { settings: vec![set] });
+        let settings = esker_rpc::message!(wire::StoredStoreSettings { successor_store_id: 5 });
         let rules = wire::PlacementRules { site: Some(Default::default()), ..Default::default() };
         let keyspace = keyspacepb::KeyspaceMeta { id: Some(3), ..Default::default() };
         let (setting, value) = ("/global/config/a".to_owned(), Bytes::from_static(b"1"));

@@ -87,7 +87,7 @@ answered!(
 macro_rules! call {
     ($client:expr, $service:ident :: $method:ident, $request:ident { $($field:ident : $value:expr),* $(,)? }) => {
         $client.shared.call(stringify!($method), |channel, header| {
-            let request = $request { header: Some(header), $($field: $value.clone(),)* ..Default::default() };
+            let request = esker_rpc::message!($request { header: Some(header), $($field: $value.clone(),)* });
             async move {
                 $service::new(channel)
                     .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -109,8 +109,6 @@ mod stores;
 
 pub use gc::GcStatus;
 
-// Where a call sets every field of its request, the update syntax is superfluous.
-#[allow(clippy::needless_update)]
 impl PlacementClient {
     /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
     /// also asks each for its state.

@@ -127,7 +127,7 @@ pub async fn hold_snapshots(
     // Under the lock, so that no point is published between this answer and the hold.
     let facts = lead.facts.lock().await;
     lead.gc.automatic.lock().hold(request.client_id, request.oldest_ts.map(Timestamp));
-    Ok(wire::HoldSnapshotsResponse { safe_point: facts.gc_safe_point, ..Default::default() })
+    Ok(esker_rpc::message!(wire::HoldSnapshotsResponse { safe_point: facts.gc_safe_point }))
 }
 
 /// Where collection stands, for operators.
@@ -137,12 +137,11 @@ pub async fn gc_status(
 ) -> Result<wire::GcStatusResponse, Refusal> {
     let facts = lead.facts.lock().await;
     let obstacle = lead.gc.obstacle.lock().clone();
-    Ok(wire::GcStatusResponse {
+    Ok(esker_rpc::message!(wire::GcStatusResponse {
         life_time_ms: worker::life_time_ms(&lead),
         safe_point: facts.gc_safe_point,
         held_by: obstacle.or_else(|| worker::target(&lead, &facts).1).unwrap_or_default(),
-        ..Default::default()
-    })
+    }))
 }
 
 fn barrier_message(id: &[u8], point: &ServiceSafePoint, now_s: i64) -> pdpb::GcBarrierInfo {

@@ -27,10 +27,17 @@ fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
         ..Default::default()
     };
     vec![
-        one("/esker.PlacementAdmin/GcStatus", wire::GcStatusRequest { header: header() }),
+        one(
+            "/esker.PlacementAdmin/GcStatus",
+            esker_rpc::message!(wire::GcStatusRequest { header: header() }),
+        ),
         one(
             "/esker.PlacementAdmin/HoldSnapshots",
-            wire::HoldSnapshotsRequest { header: header(), client_id: 1, oldest_ts: Some(7) },
+            esker_rpc::message!(wire::HoldSnapshotsRequest {
+                header: header(),
+                client_id: 1,
+                oldest_ts: Some(7)
+            }),
         ),
         one("/esker.PlacementAdmin/MapFaults", wire::MapFaultsRequest { header: header() }),
         one(

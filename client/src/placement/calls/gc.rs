@@ -38,8 +38,6 @@ pub struct GcStatus {
     pub held_by: Option<String>,
 }
 
-// Where a call sets every field of its request, the update syntax is superfluous.
-#[allow(clippy::needless_update)]
 impl PlacementClient {
     /// Where garbage collection stands. Only Esker's placement driver answers this.
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {

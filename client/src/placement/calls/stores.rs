@@ -23,8 +23,6 @@ answered!(
     SetStoreResponse,
 );
 
-// Where a call sets every field of its request, the update syntax is superfluous.
-#[allow(clippy::needless_update)]
 impl PlacementClient {
     /// Has a store leave the cluster, or stay after all, and returns when that is noted, or why it is not.
     /// `successor` is the store that gets what this one has, where another takes its place.

@@ -181,7 +181,11 @@ pub fn settings_message(settings: &StoreSettings) -> wire::StoreSettings {
 
 pub fn stored_settings(settings: &StoreSettings) -> wire::StoredStoreSettings {
     let wire::StoreSettings { labels, successor_store_id } = settings_message(settings);
-    wire::StoredStoreSettings { labels, successor_store_id, is_pruned: settings.is_pruned }
+    esker_rpc::message!(wire::StoredStoreSettings {
+        labels: labels,
+        successor_store_id: successor_store_id,
+        is_pruned: settings.is_pruned
+    })
 }
 
 pub fn label_messages(labels: &[Label]) -> Vec<metapb::StoreLabel> {
