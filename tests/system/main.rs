@@ -6,6 +6,7 @@
 
 mod common;
 
+mod api;
 mod bad_input;
 mod cli;
 mod connection_limits;
