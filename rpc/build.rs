@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-const SCHEMAS: [&str; 14] = [
+const SCHEMAS: [&str; 15] = [
     "proto/command.proto",
     "proto/deadlock.proto",
     "proto/eraftpb.proto",
@@ -17,6 +17,7 @@ const SCHEMAS: [&str; 14] = [
     "proto/mvccpb.proto",
     "proto/pdpb.proto",
     "proto/tikvpb.proto",
+    "proto/upgradepb.proto",
 ];
 
 /// Fields of answers that are large and rarely there, such as the errors of keys with the locks in

@@ -10,6 +10,7 @@
 //! drawn on a terminal only; who waits for a store to leave without one gets a line every few seconds.
 
 mod cluster;
+mod cluster_version;
 mod completions;
 mod config;
 mod error;
@@ -49,12 +50,15 @@ use output::one_line;
 /// The exit status of a command that makes no sense.
 const WRONG_USAGE: u8 = 2;
 
+/// The release and its commit.
+const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("ESKER_BUILD_COMMIT"), ")");
+
 /// A sharded, replicated key-value store
 #[derive(Debug, Parser)]
 #[command(
     name = "esker",
     bin_name = "esker",
-    version,
+    version = BUILD,
     disable_help_subcommand = true,
     after_help = "Example:\n  esker playground"
 )]
@@ -74,6 +78,7 @@ enum Command {
     Store(store::StoreArguments),
     Rule(rule::RuleArguments),
     Placement(placement::PlacementArguments),
+    ClusterVersion(cluster_version::ClusterVersionArguments),
     Kv(kv::KvArguments),
     Txn(txn::TxnArguments),
     Gc(gc::GcArguments),
@@ -123,6 +128,7 @@ fn execute(arguments: Arguments) -> Result<(), CliError> {
         Command::Store(arguments) => wait_for(arguments.execute()),
         Command::Rule(arguments) => wait_for(arguments.execute()),
         Command::Placement(arguments) => wait_for(arguments.execute()),
+        Command::ClusterVersion(arguments) => wait_for(arguments.execute()),
         Command::Kv(arguments) => wait_for(arguments.execute()),
         Command::Txn(arguments) => wait_for(arguments.execute()),
         Command::Gc(arguments) => wait_for(arguments.execute()),

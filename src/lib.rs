@@ -50,6 +50,7 @@ pub mod error;
 pub mod node;
 #[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
 mod server;
+mod version;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod ycsb;
@@ -82,6 +83,7 @@ pub mod parts {
     pub use crate::server::pages::DiskSpace;
     pub use crate::server::rejoin::introduce_or_rejoin;
     pub use crate::server::space;
+    pub use crate::server::upgrade::VersionFollower;
 }
 
 /// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.
@@ -102,3 +104,4 @@ pub use esker_client::{
 #[doc(inline)]
 pub use esker_model as model;
 pub use node::{Node, NodeBuilder, NodeConfig, NodeSettings, Roles};
+pub use version::{COMMIT, VERSION};

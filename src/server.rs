@@ -28,4 +28,5 @@ pub mod rejoin;
 pub mod space;
 mod strays;
 pub mod traffic;
+pub mod upgrade;
 mod votes;

@@ -21,7 +21,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{Action, Clock, Order, PeerId, RegionReport, StoreId, Timestamp};
+use esker_model::{Action, Clock, FeatureGate, Order, PeerId, RegionReport, StoreId, Timestamp};
 use esker_rpc::proto::pdpb;
 use metrics::Counter;
 use parking_lot::{Mutex, RwLock};
@@ -42,6 +42,7 @@ use crate::rules::layers::Layers;
 use crate::schedule::tuning::Tuning;
 use crate::server::convert;
 use crate::server::gc::worker::Collector;
+use crate::server::upgrade::Progress;
 use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::timestamp::{TimestampError, TimestampOracle};
 
@@ -132,6 +133,9 @@ pub struct Lead {
     /// Held by the task that has key spaces cut, because others would ask for the same cuts.
     pub cutting: tokio::sync::Mutex<()>,
     pub(crate) gc: Collector,
+    /// What the cluster version allows.
+    pub features: FeatureGate,
+    pub(crate) upgrade: Progress,
     streams: Mutex<HashMap<StoreId, OrderStream>>,
     /// When the stream of a store closed, until it opens another.
     disconnected: Mutex<HashMap<StoreId, tokio::time::Instant>>,
@@ -487,6 +491,8 @@ mod tests {
             etcd: Arc::new(EtcdPairs::resume(Vec::new()).into()),
             cutting: tokio::sync::Mutex::default(),
             gc: Collector::default(),
+            features: FeatureGate::new(esker_model::ClusterVersion::LATEST),
+            upgrade: Progress::new(esker_model::ClusterVersion::LATEST),
             streams: Mutex::default(),
             disconnected: Mutex::default(),
             ended: watch::Sender::new(false),

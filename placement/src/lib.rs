@@ -12,6 +12,7 @@
 //!   [`ids`], [`timestamp`]. One clock that leaps ahead does not take them along: [`pace`].
 //! - A deposed leader answers nothing. Every answer is given under a lease of the very term whose
 //!   state it comes from ([`lead`]).
+//! - The cluster version never goes back, and advances only when every node supports it: `server/upgrade.rs`.
 //! - A region is never left with fewer live voters than before: [`schedule`].
 //!
 //! **What it does not rely on.** The map from keys to regions is made of what the regions' leaders report. The
@@ -57,6 +58,6 @@ pub use operator::OperatorLimits;
 pub use schedule::ScheduleConfig;
 pub use server::{LocalTimestamps, LockResolver, PlacementConfig, PlacementServer};
 pub use state::{
-    DamagedState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
+    DamagedState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite, Versions,
     behind_lost_windows,
 };

@@ -34,6 +34,7 @@ mod stores;
 mod streams;
 mod tikv_client;
 mod timestamps;
+pub(crate) mod upgrade;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -51,6 +52,7 @@ use esker_rpc::proto::keyspacepb::keyspace_server::KeyspaceServer;
 use esker_rpc::proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use esker_rpc::proto::pdpb;
 use esker_rpc::proto::pdpb::pd_server::PdServer;
+use esker_rpc::proto::upgradepb::upgrade_server::UpgradeServer;
 use tokio::sync::watch;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Response, Status};
@@ -71,6 +73,7 @@ pub use keyspace::KeyspaceService;
 pub use pd::PdService;
 pub use roll::MembersService;
 pub use timestamps::LocalTimestamps;
+pub use upgrade::UpgradeService;
 
 /// How long a member that does not lead waits for a leader before it refuses. Clients try up to ten
 /// times in a row. Ten refusals last longer than the second for which clients do not look up the
@@ -352,6 +355,11 @@ impl PlacementServer {
     /// The service `esker.PlacementAdmin`, for operators at the same address.
     pub fn admin_service(&self) -> PlacementAdminServer<AdminService> {
         PlacementAdminServer::new(AdminService::new(Arc::clone(&self.shared)))
+    }
+
+    /// The service `upgradepb.Upgrade`. The cluster version advances only if every member serves it.
+    pub fn upgrade_service(&self) -> UpgradeServer<UpgradeService> {
+        UpgradeServer::new(UpgradeService(Arc::clone(&self.shared)))
     }
 
     /// Timestamps without a socket.

@@ -1,7 +1,7 @@
 //! The durable state of the placement driver: a few plain keys in a replicated key space, and the
 //! values under them.
 //!
-//! Durable are the cluster's id, whether it is bootstrapped, the stores, the bounds of the windows
+//! Durable are the cluster's id and version, whether it is bootstrapped, the stores, the bounds of the windows
 //! of ids and timestamps, the GC safe points, the rules for replicas, how many replicas operators have
 //! chosen for some regions, what persons have decided of the schedulers, the key spaces, and the settings
 //! and pairs that clients share. Heartbeats are not durable. Of the regions there are [`records`], on which nothing
@@ -10,7 +10,7 @@
 pub mod records;
 
 use bytes::Bytes;
-use esker_model::MemberId;
+use esker_model::{ClusterVersion, MemberId};
 use esker_rpc::proto::{esker as wire, keyspacepb, metapb, mvccpb};
 use futures_util::future::BoxFuture;
 use prost::Message;
@@ -103,14 +103,24 @@ pub trait ReplicatedState: Send + Sync + 'static {
     /// Asks another member to lead. Called when this one leads and has had no lease for long. A leader that
     /// has ordered another member to take over gets no lease any more, also if that order was lost.
     fn hand_over(&self) -> BoxFuture<'static, ()>;
+
+    /// Makes releases below the floor of the cluster version refuse this member's directory. Returns whether
+    /// that is durable. A state without a directory has nothing to seal.
+    fn seal(&self) -> bool {
+        true
+    }
 }
 
 /// The first byte of every value.
 const FORMAT: u8 = 1;
+/// The first byte of [`Versions`]. Release 0.1.0 ignores keys that it does not know, but stops at a format that it
+/// does not know. So it never leads placement once the floor has risen.
+const VERSIONS_FORMAT: u8 = 2;
 
 /// All keys begin with this, so that the key space has room for other uses.
 pub const PREFIX: &[u8] = b"pd/";
 const CLUSTER_ID: &[u8] = b"pd/cluster_id";
+const VERSIONS: &[u8] = b"pd/cluster_version";
 const BOOTSTRAPPED: &[u8] = b"pd/bootstrapped";
 const ID_BOUND: &[u8] = b"pd/id_bound";
 const TIMESTAMP_BOUND: &[u8] = b"pd/timestamp_bound";
@@ -156,10 +166,51 @@ pub struct ServiceSafePoint {
     pub expires_at_s: i64,
 }
 
+/// The cluster version. Neither part ever goes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Versions {
+    /// The version whose features may be used.
+    pub current: ClusterVersion,
+    /// The oldest release that may run. Never below `current`.
+    pub floor: ClusterVersion,
+}
+
+impl Default for Versions {
+    fn default() -> Self {
+        Versions { current: ClusterVersion::V0_1, floor: ClusterVersion::V0_1 }
+    }
+}
+
+impl Versions {
+    /// As this member has applied them, which may be behind the leader.
+    pub async fn applied(state: &dyn ReplicatedState) -> Versions {
+        let pairs = state.scan_stale(VERSIONS.to_vec()).await.unwrap_or_default();
+        pairs.first().and_then(|(_, value)| Versions::decode(value).ok()).unwrap_or_default()
+    }
+
+    fn encode(self) -> Vec<u8> {
+        let parts = [self.current, self.floor].map(|part| part.to_bits().to_be_bytes());
+        [&[VERSIONS_FORMAT][..], parts.as_flattened()].concat()
+    }
+
+    fn decode(value: &[u8]) -> Result<Versions, String> {
+        let Some((&VERSIONS_FORMAT, payload)) = value.split_first() else {
+            return Err(format!("this release reads only format {VERSIONS_FORMAT}"));
+        };
+        let both = number(payload)?;
+        let [current, floor] = [(both >> 32) as u32, both as u32].map(ClusterVersion::from_bits);
+        if floor > ClusterVersion::LATEST {
+            return Err(format!("the cluster version is {floor}: run Esker {floor} or later"));
+        }
+        Ok(Versions { current, floor })
+    }
+}
+
 /// Everything durable, as it is loaded by a new leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DurableState {
     pub cluster_id: Option<u64>,
+    pub versions: Versions,
     pub bootstrapped: bool,
     pub id_bound: Option<u64>,
     pub timestamp_bound: Option<u64>,
@@ -187,6 +238,7 @@ pub struct DurableState {
 #[derive(Clone, Debug)]
 pub enum Fact {
     ClusterId(u64),
+    Versions(Versions),
     Bootstrapped,
     IdBound(u64),
     /// Milliseconds.
@@ -215,6 +267,9 @@ impl Fact {
     pub fn into_write(self) -> StateWrite {
         match self {
             Self::ClusterId(id) => put(CLUSTER_ID, &id.to_be_bytes()),
+            Self::Versions(versions) => {
+                StateWrite::Put { key: VERSIONS.to_vec(), value: versions.encode() }
+            }
             Self::Bootstrapped => put(BOOTSTRAPPED, &[]),
             Self::IdBound(bound) => put(ID_BOUND, &bound.to_be_bytes()),
             Self::TimestampBound(bound) => put(TIMESTAMP_BOUND, &bound.to_be_bytes()),
@@ -277,6 +332,10 @@ impl DurableState {
     }
 
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+        if key == VERSIONS {
+            self.versions = Versions::decode(value)?;
+            return Ok(());
+        }
         let payload = match value.split_first() {
             Some((&FORMAT, payload)) => payload,
             Some((format, _)) => {
@@ -388,8 +447,10 @@ mod tests {
         let keyspace = keyspacepb::KeyspaceMeta { id: Some(3), ..Default::default() };
         let (setting, value) = ("/global/config/a".to_owned(), Bytes::from_static(b"1"));
         let pair = mvccpb::KeyValue { key: "k".into(), mod_revision: 2, ..Default::default() };
+        let versions = Versions { current: ClusterVersion::V0_1, floor: ClusterVersion::V0_2 };
         let facts = [
             Fact::ClusterId(7),
+            Fact::Versions(versions),
             Fact::Bootstrapped,
             Fact::IdBound(1_001),
             Fact::TimestampBound(99),
@@ -418,6 +479,7 @@ mod tests {
             .collect();
         let expected = DurableState {
             cluster_id: Some(7),
+            versions,
             bootstrapped: true,
             id_bound: Some(1_001),
             timestamp_bound: Some(99),
@@ -453,6 +515,15 @@ mod tests {
         let next = DurableState::decode(written.into_iter().map(pair).collect()).unwrap();
         assert!(next.id_bound > Some(ids + 1_000_000), "{next:?}");
         assert!(next.timestamp_bound > Some(ms + 30_000), "{next:?}");
+    }
+
+    #[test]
+    fn a_member_below_the_floor_cannot_load_the_state() {
+        let later = ClusterVersion::of_release("9.1.0").unwrap();
+        let value = Versions { current: ClusterVersion::LATEST, floor: later }.encode();
+        assert_ne!(value[0], FORMAT, "release 0.1.0 would ignore it");
+        let refusal = DurableState::decode(vec![(VERSIONS.to_vec(), value)]).unwrap_err();
+        assert!(refusal.to_string().ends_with("run Esker 9.1.0 or later"), "{refusal}");
     }
 
     #[test]

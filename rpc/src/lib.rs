@@ -15,7 +15,7 @@
 //! | [`backoff`] | failures in a row | how long to wait after each |
 //! | [`repeat`] | failures of one kind | those that deserve a line in the log |
 //! | [`text`] | bytes | text that people can read, and that reads back as the same bytes |
-//! | [`version`] | a store's release of Esker | the version of TiKV that clients are told |
+//! | [`version`] | a node's release of Esker | the version of TiKV that clients are told; the cluster version that a member supports |
 //!
 //! The crate promises that no client or store can make it hold more than the bounds that its
 //! modules name, that every wait ends, and that work whose client has gone is dropped. It knows

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use esker::parts::{
     self, AdminService, Audience, ClusterLink, Cutter, Introduced, KnownStores, LateStore,
-    MAX_WAITING_REPORTS, Newcomer, heartbeats,
+    MAX_WAITING_REPORTS, Newcomer, VersionFollower, heartbeats,
 };
 use esker_client::PlacementClient;
 use esker_engine::{DataDir, EngineOptions, Engines, Kind};
@@ -103,6 +103,7 @@ struct Started {
     data: DataDir,
     introduced: Introduced,
     placement: PlacementClient,
+    versions: VersionFollower,
 }
 
 /// How the engines of a simulated machine are opened.
@@ -373,7 +374,9 @@ impl Machine {
                     parts::introduce_or_rejoin(&mut data, &placement, &options(), newcomer)
                         .await
                         .map_err(|error| Refusal::of(&error))?;
-                Ok(Box::new(Started { data, introduced, placement }))
+                let id = StoreId(introduced.ident.store_id);
+                let versions = VersionFollower::start(id, placement.clone(), path.clone()).await;
+                Ok(Box::new(Started { data, introduced, placement, versions }))
             };
             let _ = tell.send(starting.await);
         });
@@ -381,13 +384,14 @@ impl Machine {
     }
 
     fn open(&mut self, around: &Surroundings, started: Started) -> Result<(), StoreError> {
-        let Started { data, introduced, placement } = started;
+        let Started { data, introduced, placement, versions } = started;
         let Introduced { ident, engines, memory } = introduced;
         self.replaces = false;
         let (reports, waiting) = mpsc::channel(MAX_WAITING_REPORTS);
         let audience = Audience::Placement(reports, KnownStores::of(placement.clone()));
         let id = StoreId(ident.store_id);
         let config = StoreConfig {
+            features: versions.gate(),
             // On some stores regions go from worker to worker all the time.
             worker_excess: if id.0.is_multiple_of(2) { 1 } else { usize::MAX },
             // On some, workers apply small entries themselves.
@@ -411,6 +415,7 @@ impl Machine {
             ..StoreConfig::default()
         };
         let on = self.open_parts(around, id, data, engines, audience, config)?;
+        self.tasks.spawn(versions.run());
         let handle = on.store.handle.clone();
         let link = Arc::new(ClusterLink::new(placement.clone()));
         let limits = ReadLimits::default();

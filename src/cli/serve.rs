@@ -189,6 +189,7 @@ fn log_to_standard_error(default: &str) -> Result<(), CliError> {
         .with_writer(std::io::stderr);
     // A program that embeds the command line may have set up its own log, which is left alone.
     let _ = log.try_init();
+    tracing::info!("esker {}", super::BUILD);
     Ok(())
 }
 

@@ -317,6 +317,7 @@ fn text(store: &StoreView) -> String {
         format!("data:      {} (approximate)", HumanBytes(store.bytes)),
         format!("heartbeat: {}", store.heartbeat()),
         format!("version:   {}", Printable(store.version.as_bytes())),
+        format!("commit:    {}", Printable(store.commit.as_deref().unwrap_or("-").as_bytes())),
         format!("labels:    {}", labels_text(&store.labels)),
     ];
     if !store.set_labels.is_empty() {

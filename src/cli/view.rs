@@ -186,6 +186,8 @@ pub struct StoreView {
     pub labels: Vec<LabelView>,
     pub set_labels: Vec<LabelView>,
     pub version: String,
+    /// None for a store of release 0.1.0, which reports none.
+    pub commit: Option<String>,
     /// Replicas on this store, those of them that lead their region, and the bytes of all (approximate).
     pub regions: u64,
     pub leaders: u64,
@@ -312,6 +314,7 @@ impl StoreView {
             labels: label_views(store.labels),
             set_labels: label_views(settings.labels),
             version: store.version,
+            commit: Some(store.git_hash).filter(|commit| !commit.is_empty()),
             regions: replicas,
             leaders,
             bytes: known.bytes,
@@ -378,6 +381,7 @@ pub fn store_table(stores: &[StoreView]) -> String {
         ("HEARTBEAT", Align::Right),
         ("LABELS", Align::Left),
         ("VERSION", Align::Left),
+        ("COMMIT", Align::Left),
     ];
     // A store's report may be any text.
     let plain = |text: &str| Printable(text.as_bytes()).to_string();
@@ -393,6 +397,7 @@ pub fn store_table(stores: &[StoreView]) -> String {
                 store.heartbeat(),
                 labels_text(&store.labels),
                 plain(&store.version),
+                plain(store.commit.as_deref().unwrap_or_default()),
             ]
         }),
     );

@@ -253,6 +253,11 @@ async fn measure<D: Database>(
     plan: &Plan,
     json: bool,
 ) -> Result<Vec<PhaseReport>, CliError> {
+    if env!("ESKER_BUILD_PROFILE") != "release" {
+        super::output::note(
+            "warning: this is not a release build, so its figures are too low: measure with `cargo build --release`",
+        );
+    }
     let show = |report: &PhaseReport| if json { Ok(()) } else { print(&text(report, plan.mode)) };
     let options = &plan.options;
     let mut phases = Vec::new();

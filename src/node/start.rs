@@ -12,6 +12,7 @@ use esker_model::{StoreId, SystemClock};
 use esker_placement::{
     Leadership, LocalTimestamps, PlacementConfig, PlacementServer, ReplicatedState,
 };
+use esker_raftstore::StoreConfig;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::GroupMember;
 use esker_rpc::proto::esker::admin_server::AdminServer;
@@ -47,6 +48,7 @@ use crate::server::newcomer::{FoundingService, Known, LateMember};
 use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
 use crate::server::recall::{self, Recall};
 use crate::server::traffic::Traffic;
+use crate::server::upgrade::VersionFollower;
 use crate::server::{bootstrap, heartbeats, pages, rejoin, space};
 
 /// How long one search for placement lasts before it is logged and repeated.
@@ -339,7 +341,8 @@ fn serve(
         .add_service(AdminServer::new(admin))
         .add_service(FoundingServer::new(FoundingService(member.clone())))
         .add_service(starting.health.clone().into_server());
-    let mut http = pages::router(starting.address.clone(), store, pages::collected_metrics());
+    let mut http =
+        pages::router(starting.address.clone(), store, member.clone(), pages::collected_metrics());
     if let Some(state) = member {
         let mut placement = PlacementConfig::new(state.name());
         placement.schedule = config.schedule();
@@ -354,6 +357,7 @@ fn serve(
             .add_service(placement.etcd_cluster_service())
             .add_service(placement.meta_storage_service())
             .add_service(placement.members_service())
+            .add_service(placement.upgrade_service())
             .add_service(placement.admin_service());
         http = http.merge(placement.http());
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
@@ -456,16 +460,19 @@ async fn open_store(
     let Introduced { ident, engines, memory } =
         rejoin::introduce_or_rejoin(&mut data, &placement, &options, newcomer).await?;
     let (reports, waiting_reports) = mpsc::channel(MAX_WAITING_REPORTS);
+    let (id, folder) = (StoreId(ident.store_id), data.path().to_owned());
+    let versions = VersionFollower::start(id, placement.clone(), folder).await;
     let plan = Plan {
         store: StoreId(ident.store_id),
         cluster: ident.cluster_id,
-        config: builder.config.store(),
+        config: StoreConfig { features: versions.gate(), ..builder.config.store() },
         snapshot_rate: builder.config.snapshot_rate(),
         addresses: Arc::new(PlacementAddresses(placement.clone())),
         audience: Audience::Placement(reports, KnownStores::of(placement.clone())),
         neighbours: builder.neighbours.clone(),
     };
     let store = OpenStore::open(plan, &data, engines, &node.traffic)?;
+    node.tasks.push(vital::spawn("following the cluster version", versions.run()));
     let handle = store.handle().clone();
     let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();

@@ -73,7 +73,8 @@ pub async fn introduce(
             .iter()
             .map(|(key, value)| metapb::StoreLabel { key: key.clone(), value: value.clone() })
             .collect(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: crate::VERSION.to_owned(),
+        git_hash: crate::COMMIT.to_owned(),
         esker_memory: Some(memory),
         ..Store::default()
     };

@@ -10,7 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use esker_engine::{Cf, DataDir, EngineOptions, Engines, Ident, Kind, Mark};
-use esker_model::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
+use esker_model::{
+    ClusterVersion, Epoch, FeatureGate, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId,
+    Term,
+};
 use esker_placement::{
     Leadership, MemberId, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
 };
@@ -54,6 +57,8 @@ pub fn member_of(store: StoreId) -> MemberId {
 /// How a member's store runs.
 pub fn store_config() -> StoreConfig {
     StoreConfig {
+        // Nothing raises it: placement's own Raft group uses no gated feature.
+        features: FeatureGate::new(ClusterVersion::V0_1),
         workers: 1,
         apply_workers: 1,
         election_timeout: ELECTION_TIMEOUT,
@@ -245,7 +250,8 @@ impl MemberDirectory {
         tasks.spawn(recall::keep_telling(book.clone(), move || {
             Some(memory(group, &mark, told.store()?.log_sequence()))
         }));
-        let state = MemberState::new(handle, book.clone(), leader);
+        let directory = Some(self.data.path().to_owned());
+        let state = MemberState { directory, ..MemberState::new(handle, book.clone(), leader) };
         let store = MemberStore { store, _directory: self.data, book, _tasks: tasks };
         Ok((store, Arc::new(state)))
     }
@@ -333,6 +339,8 @@ pub struct MemberState {
     leadership: watch::Receiver<Leadership>,
     /// Whether it waits for the disk on the thread of its caller.
     on_one_thread: bool,
+    /// The directory to seal. A simulated member has none.
+    directory: Option<PathBuf>,
 }
 
 impl MemberState {
@@ -353,7 +361,7 @@ impl MemberState {
                 sender.send_replace(translate(&leaders.borrow_and_update()));
             }
         });
-        MemberState { store, book, leadership, on_one_thread: false }
+        MemberState { store, book, leadership, on_one_thread: false, directory: None }
     }
 
     /// Waits for the disk on the calling thread, for a simulator that has only one.
@@ -475,6 +483,10 @@ impl ReplicatedState for MemberState {
 
     fn lease(&self) -> Option<u64> {
         self.store.lease_term(REGION).map(|term| term.0)
+    }
+
+    fn seal(&self) -> bool {
+        self.directory.as_deref().is_none_or(super::upgrade::seal)
     }
 
     fn hand_over(&self) -> BoxFuture<'static, ()> {

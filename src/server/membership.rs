@@ -15,12 +15,13 @@
 
 use std::time::Duration;
 
-use esker_model::{PeerChange, PeerId, Role, Seat};
-use esker_placement::{MemberId, ReplicatedState, StateWrite};
+use esker_model::{ClusterVersion, PeerChange, PeerId, Role, Seat};
+use esker_placement::{MemberId, ReplicatedState, StateWrite, Versions};
 use esker_raftstore::region::ChangeError;
 use esker_raftstore::{Admin, RegionStatus, ReplicaRole, RequestError};
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::{GroupMember, MemberStage};
+use esker_rpc::version::sync_member;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -308,6 +309,7 @@ async fn stage(
             )));
         }
         if stage.group.is_some() || stage.nonce != 0 {
+            check_release(state, dialer, address).await?;
             return Ok(stage);
         }
         if Instant::now() >= deadline {
@@ -315,6 +317,20 @@ async fn stage(
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
+}
+
+/// Refuses a node whose release is below the floor of the cluster version.
+async fn check_release(state: &MemberState, dialer: &Dialer, address: &str) -> Result<(), Refusal> {
+    let floor = Versions::applied(state).await.floor;
+    let response = sync_member(dialer, address).await;
+    let response = response.map_err(|error| refused(format!("{error}; try again")))?;
+    if ClusterVersion::from_bits(response.latest) >= floor {
+        return Ok(());
+    }
+    Err(refused(format!(
+        "the node at {address} runs a release older than the cluster version: start it with Esker \
+         {floor} or later"
+    )))
 }
 
 async fn write(

@@ -252,6 +252,10 @@ impl ReplicatedState for LateMember {
         }
     }
 
+    fn seal(&self) -> bool {
+        self.state.get().is_some_and(|state| state.seal())
+    }
+
     fn heard_of_cluster(&self, cluster: u64) {
         if self.state.get().is_none() {
             self.asked_for.store(cluster, Ordering::Release);

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use axum::Json;
 use axum::Router;
 use axum::routing::get;
+use esker_placement::Versions;
 pub use esker_raftstore::DiskSpace;
 use esker_raftstore::StoreHandle;
 #[cfg(feature = "cli")]
@@ -14,6 +15,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
 
 use super::late::LateStore;
+use super::newcomer::LateMember;
 
 /// How full the file system of a directory is; zeros if the system does not report it.
 pub fn disk_space(directory: &Path) -> DiskSpace {
@@ -43,6 +45,9 @@ pub fn collect_metrics() -> Option<PrometheusHandle> {
 #[derive(Serialize)]
 struct Status {
     version: &'static str,
+    commit: &'static str,
+    /// As this node has learned it. `None` while neither its store nor its member is open.
+    cluster_version: Option<String>,
     address: String,
     store_id: Option<u64>,
     regions: usize,
@@ -63,17 +68,29 @@ fn region_counts(store: &StoreHandle) -> String {
 }
 
 /// `/metrics` in Prometheus' format, `/status` as JSON.
-pub fn router(address: String, store: Arc<LateStore>, metrics: Option<PrometheusHandle>) -> Router {
+pub fn router(
+    address: String,
+    store: Arc<LateStore>,
+    member: Option<Arc<LateMember>>,
+    metrics: Option<PrometheusHandle>,
+) -> Router {
     let counted = Arc::clone(&store);
-    let status = move || {
+    let status = move || async move {
+        let of_member = match member.and_then(|member| member.state()) {
+            Some(state) => Some(Versions::applied(&*state).await.current),
+            None => None,
+        };
         let service = store.get();
+        let of_store = service.as_ref().map(|service| service.store().features().version());
         let status = Status {
-            version: env!("CARGO_PKG_VERSION"),
-            address: address.clone(),
+            version: crate::VERSION,
+            commit: crate::COMMIT,
+            cluster_version: of_store.or(of_member).map(|version| version.to_string()),
+            address,
             store_id: service.as_ref().map(|service| service.store().store_id().0),
             regions: service.map_or(0, |service| service.store().delegates().count()),
         };
-        std::future::ready(Json(status))
+        Json(status)
     };
     let render = move || {
         let mut text = metrics.as_ref().map_or_else(

@@ -3,6 +3,9 @@
 //! Any byte string can be a boundary, because clients that decode boundaries get them rounded
 //! (`esker_rpc::boundaries`). The exception is one that extends an encoded key, since it could separate that key's
 //! lock and versions. It is allowed only among raw keys, and only while the encoded key has no record.
+//!
+//! Until the cluster version allows rounding, clients decode the stored boundaries. So splits are then made as
+//! release 0.1.0 makes them: never behind an encoded key, and with [`fences`] around raw boundaries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::limits::{MAX_SPLIT_KEYS, MAX_SPLIT_REQUEST_KEYS};
-use esker_model::{Epoch, KeyRange, NewRegion, Region, RegionId, memcomparable};
+use esker_model::{Epoch, Feature, KeyRange, NewRegion, Region, RegionId, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{RequestError, StoreHandle};
 use esker_rpc::backoff::Backoff;
@@ -28,6 +31,9 @@ use crate::{Storage, StorageError};
 const NEXT_SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 const NEXT_SPLIT_PAUSES: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(200));
+
+/// The longest prefix of a raw key whose encoded form is a single group.
+const FENCED_PREFIX_BYTES: usize = 7;
 
 /// The encoded key that a stored key extends, as the key of a version does.
 fn extended_key(key: &Bytes) -> Option<Bytes> {
@@ -51,21 +57,45 @@ fn is_raw_prefix(view: &KvSnapshot, encoded: &Bytes) -> bool {
     holds_raw_keys(view, &range) && !holds_records(view, &range)
 }
 
+/// Whether a boundary may extend this encoded key.
+fn may_extend(store: &StoreHandle, view: &KvSnapshot, encoded: &Bytes) -> bool {
+    store.features().allows(Feature::RoundedBoundaries) && is_raw_prefix(view, encoded)
+}
+
+/// Encoded keys just below and just above the raw keys that begin like this one. As boundaries, they keep
+/// `key` out of the regions that clients of transactions look up.
+fn fences(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
+    let prefix = &key[..key.len().min(FENCED_PREFIX_BYTES)];
+    let mut shorter =
+        (0..=prefix.len()).rev().map(|length| memcomparable::encode(&prefix[..length]));
+    let below = shorter.find(|form| &form[..] < key);
+    let last = prefix.iter().rposition(|byte| *byte != 0xff);
+    let above =
+        last.map(|last| memcomparable::encode(&[&prefix[..last], &[prefix[last] + 1]].concat()));
+    below.into_iter().chain(above)
+}
+
 /// Where to split a region that is to be split at about these stored keys, which come from its data. A key among
 /// the versions of a transactional key moves down to that key.
 pub fn cuts(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
     let view = store.engine().snapshot();
     let boundary = |key: Bytes| {
-        extended_key(&key).filter(|encoded| !is_raw_prefix(&view, encoded)).unwrap_or(key)
+        extended_key(&key).filter(|encoded| !may_extend(store, &view, encoded)).unwrap_or(key)
     };
-    let cuts: BTreeSet<_> = keys.into_iter().map(boundary).collect();
+    let mut cuts: BTreeSet<_> = keys.into_iter().map(boundary).collect();
+    if !store.features().allows(Feature::RoundedBoundaries) && holds_records(&view, &region.range) {
+        let raw = cuts.iter().filter(|cut| memcomparable::length(cut).is_none());
+        let around: BTreeSet<_> = raw.flat_map(|cut| fences(cut)).collect();
+        cuts.extend(around.into_iter().take(MAX_SPLIT_KEYS.saturating_sub(cuts.len())));
+    }
     cuts.into_iter().filter(|cut| cut != region.range.start() && region.contains(cut)).collect()
 }
 
 /// Checks that no boundary would separate a transactional key from its versions.
 fn check_cuts(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
     let view = store.engine().snapshot();
-    let separates = |key: &&Bytes| extended_key(key).is_some_and(|of| !is_raw_prefix(&view, &of));
+    let separates =
+        |key: &&Bytes| extended_key(key).is_some_and(|of| !may_extend(store, &view, &of));
     keys.iter().find(separates).map_or(Ok(()), |key| {
         Err(format!("{} lies among the versions of a transaction's key", display_key(key)))
     })

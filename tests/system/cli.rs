@@ -33,7 +33,12 @@ impl Shell {
         let (first, rest) = command.split_at(1);
         let finished = run(&[first, &placement, rest].concat()).await;
         assert!(finished.status.success(), "{command:?}: {finished:?}");
-        assert_eq!(finished.errors, "", "{command:?} complains");
+        if first == ["ycsb"] && cfg!(debug_assertions) {
+            let is_warning = finished.errors.starts_with("warning: this is not a release build");
+            assert!(is_warning && finished.errors.lines().count() == 1, "{finished:?}");
+        } else {
+            assert_eq!(finished.errors, "", "{command:?} complains");
+        }
         finished.output
     }
 

@@ -33,6 +33,7 @@ mod stores;
 mod tikv_client;
 mod tikv_txn;
 mod txn;
+mod upgrade;
 
 /// The allocator of `esker`, with its settings, so that an embedded node takes the same memory.
 #[global_allocator]

@@ -106,8 +106,10 @@ fn with_own_version(store: Store) -> Store {
 // Here, because they use the macros above.
 mod gc;
 mod stores;
+mod version;
 
 pub use gc::GcStatus;
+pub use version::ClusterVersionStatus;
 
 impl PlacementClient {
     /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)

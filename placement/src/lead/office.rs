@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use esker_model::{StoreId, Time, Timestamp};
+use esker_model::{FeatureGate, StoreId, Time, Timestamp};
 use esker_rpc::repeat::Repeated;
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
@@ -24,6 +24,7 @@ use crate::keyspaces::Keyspaces;
 use crate::map::StoreMap;
 use crate::pace::{Pace, Reading, is_shared, is_time_of_stores, usual};
 use crate::server::gc::{upgrade, worker::Collector};
+use crate::server::upgrade::{self as cluster_version, Progress};
 use crate::server::{Shared, convert};
 use crate::state::{
     CLUSTER_ID_PREFIX, DamagedState, DurableState, Fact, Leadership, PREFIX, StateError,
@@ -219,6 +220,8 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
         cutting: tokio::sync::Mutex::default(),
         gc: Collector::new(Automatic::new(history_start, !durable.bootstrapped)),
+        features: FeatureGate::new(durable.versions.current),
+        upgrade: Progress::new(durable.versions.floor),
         streams: Mutex::default(),
         disconnected: Mutex::default(),
         ended: watch::Sender::new(false),
@@ -275,6 +278,7 @@ async fn hold_office(
         () = schedule(shared, lead) => {}
         never = watch_clock(shared, lead) => match never {},
         never = watch_lease(shared, lead) => match never {},
+        never = cluster_version::run(shared, lead) => match never {},
         () = memory::keep(lead) => {}
     }
 }

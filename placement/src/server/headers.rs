@@ -1,6 +1,6 @@
 //! Access to the header that every request and response carries.
 
-use esker_rpc::proto::{esker, keyspacepb, pdpb};
+use esker_rpc::proto::{esker, keyspacepb, pdpb, upgradepb};
 
 /// A request whose header names the cluster that it is for.
 pub(crate) trait RequestWithHeader: Send + 'static {
@@ -86,6 +86,8 @@ requests![
     pdpb::StoreHeartbeatRequest,
     pdpb::UpdateGcSafePointRequest,
     pdpb::UpdateServiceGcSafePointRequest,
+    upgradepb::GetClusterVersionRequest,
+    upgradepb::SyncStoreRequest,
 ];
 
 responses![
@@ -147,4 +149,6 @@ responses![
     pdpb::UpdateGcSafePointResponse,
     pdpb::UpdateServiceGcSafePointResponse,
     pdpb::WatchGlobalConfigResponse,
+    upgradepb::GetClusterVersionResponse,
+    upgradepb::SyncStoreResponse,
 ];

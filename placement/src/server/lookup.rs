@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use esker_model::memcomparable::{ceiling, is_encoded};
-use esker_model::{KeyRange, RegionReport};
+use esker_model::{Feature, KeyRange, RegionReport};
 use esker_mutants::bug;
 use esker_rpc::boundaries::{LookupHistory, OWN_CLIENT, rounded};
 use esker_rpc::server::lookup_history;
@@ -16,10 +16,8 @@ use super::PASSED_ON;
 use super::headers::RequestWithHeader;
 use crate::cluster::Cluster;
 use crate::lead::Lead;
-use crate::map::{Gap, Store, StoreState};
+use crate::map::Gap;
 
-/// What the stores of all releases without `storage::relay` report as their version.
-const LAST_VERSION_WITHOUT_RELAY: &str = "0.1.0";
 const JAVA_AGENT: &str = "grpc-java";
 /// The gRPC libraries of the published clients, each of which uses a connection for one kind of key.
 const SINGLE_KIND_AGENTS: [&str; 3] = ["grpc-go/", JAVA_AGENT, "tonic/"];
@@ -95,16 +93,9 @@ pub enum View {
 }
 
 impl View {
-    /// This view, if all stores can serve it. A store that does not relay would skip keys in a raw scan.
+    /// This view, if the cluster version allows it. A store that does not relay would skip keys in a raw scan.
     pub fn or_stored(self, lead: &Lead) -> View {
-        let is_old = |store: &Store| {
-            store.descriptor.version == LAST_VERSION_WITHOUT_RELAY
-                && store.descriptor.state != StoreState::Tombstone
-        };
-        if self == View::Stored || lead.cluster.read().stores.iter().any(is_old) {
-            return View::Stored;
-        }
-        self
+        if lead.features.allows(Feature::RoundedBoundaries) { self } else { View::Stored }
     }
 
     /// A region in this view; `None` if the view leaves it out.

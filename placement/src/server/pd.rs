@@ -199,7 +199,7 @@ impl Pd for PdService {
         &self,
         request: Request<pdpb::BootstrapRequest>,
     ) -> Result<Response<pdpb::BootstrapResponse>, Status> {
-        self.unary(request, stores::bootstrap).await
+        self.unary(request, |lead, request| stores::bootstrap(&self.shared, lead, request)).await
     }
 
     async fn is_bootstrapped(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use esker_model::{StoreId, Time};
+use esker_model::{Feature, StoreId, Time};
 use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::scheduling_request::Change;
 
@@ -38,6 +38,12 @@ pub(super) async fn decide(lead: &Lead, decision: &Decision) -> Result<Option<St
     {
         // Rules depend on it.
         return rules::set_voters(lead, value).await;
+    }
+    if let Decision::Store { change, .. } = decision
+        && [change.leader_weight, change.data_weight].contains(&Some(0))
+        && let Err(unavailable) = lead.features.require(Feature::ZeroStoreWeights)
+    {
+        return Ok(Some(unavailable.to_string()));
     }
     let now = lead.clock.awake();
     let decided = lead.cluster.write().decide(decision, now);

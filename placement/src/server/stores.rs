@@ -5,7 +5,7 @@ use std::sync::Arc;
 use esker_model::{KeyRange, StoreId};
 use esker_rpc::proto::{esker as wire, pdpb};
 
-use super::{Refusal, checks, convert, gc, scheduling};
+use super::{Refusal, Shared, checks, convert, gc, scheduling, upgrade};
 use crate::cluster::Decision;
 use crate::lead::{Facts, Lead};
 use crate::map::{PutStoreError, Store, StoreDescriptor, StoreState};
@@ -27,10 +27,12 @@ pub fn not_bootstrapped() -> Refusal {
 }
 
 /// Enters the first store and the first region of the cluster. Only the first call succeeds.
-pub async fn bootstrap(
+pub(super) async fn bootstrap(
+    shared: &Shared,
     lead: Arc<Lead>,
     request: pdpb::BootstrapRequest,
 ) -> Result<pdpb::BootstrapResponse, Refusal> {
+    let are_members_new = !lead.is_bootstrapped() && upgrade::members_support_latest(shared).await;
     let turn = lead.turn().await;
     if lead.is_bootstrapped() {
         return Err(Refusal::header(
@@ -61,9 +63,14 @@ pub async fn bootstrap(
             region.id, store.id
         )));
     }
-    let facts =
+    let mut facts =
         vec![Fact::Store(Box::new(convert::descriptor_message(&store))), Fact::Bootstrapped];
-    turn.commit(facts, |lead, _| {
+    let versions = upgrade::initial_versions(&turn, &store).filter(|_| are_members_new);
+    facts.extend(versions.map(Fact::Versions));
+    turn.commit(facts, move |lead, _| {
+        if let Some(versions) = versions {
+            upgrade::show(lead, versions);
+        }
         let now = lead.clock.awake();
         lead.cluster.write().stores.put(store, now);
         lead.set_bootstrapped();
@@ -101,6 +108,7 @@ fn named_store(
             store.id
         )));
     }
+    upgrade::check_release(lead, &store)?;
     Ok(store)
 }
 

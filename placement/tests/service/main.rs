@@ -15,6 +15,7 @@ mod requests;
 mod server;
 mod stores;
 mod timestamps;
+mod upgrade;
 
 use std::sync::Arc;
 

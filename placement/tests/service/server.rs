@@ -85,6 +85,7 @@ impl Served {
             .add_service(server.etcd_cluster_service())
             .add_service(server.meta_storage_service())
             .add_service(server.members_service())
+            .add_service(server.upgrade_service())
             .add_service(server.admin_service())
             .into_axum_router()
             .merge(server.http())

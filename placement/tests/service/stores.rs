@@ -115,21 +115,3 @@ async fn the_next_leader_knows_the_rules_and_what_was_set_of_stores() {
     let store = states.iter().filter_map(|state| state.store.as_ref()).find(|store| store.id == 4);
     assert_eq!(store.expect("it is known").labels, [label]);
 }
-
-#[tokio::test]
-async fn boundaries_are_not_rounded_while_a_store_cannot_relay() {
-    const ENCODED_A: &[u8] = b"a\0\0\0\0\0\0\0\xf8";
-    const ENCODED_M: &[u8] = b"m\0\0\0\0\0\0\0\xf8";
-    let (_, _, mut pd) = bootstrapped().await;
-    let first_id = pd.alloc(10).await - 5;
-    let parts = super::cut(&region_message(2, &[(3, 1)], 1), &["m".into()], first_id);
-    let _streams = (report(&mut pd, &parts[0]).await, report(&mut pd, &parts[1]).await);
-    while pd.region_of(ENCODED_A).await.region.unwrap().end_key.is_empty() {
-        tokio::task::yield_now().await;
-    }
-    for (version, end) in [("0.1.0", &b"m"[..]), ("0.2.0", ENCODED_M)] {
-        let store = metapb::Store { version: version.to_owned(), ..store_message(1) };
-        assert_eq!(pd.put_store(store).await, None);
-        assert_eq!(pd.region_of(ENCODED_A).await.region.unwrap().end_key, end, "{version}");
-    }
-}

@@ -90,6 +90,7 @@ impl Machine {
         let server = PlacementServer::new(config, state, self.clock.clone());
         let routes = Routes::new(server.pd_service())
             .add_service(server.members_service())
+            .add_service(server.upgrade_service())
             .add_service(server.keyspace_service())
             .add_service(server.admin_service())
             .add_service(FoundingServer::new(FoundingService(Some(late.clone()))));

@@ -19,7 +19,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_model::Timestamp;
+use esker_model::{Feature, Timestamp};
 use esker_mutants::bug;
 use esker_rpc::repeat::Repeated;
 use futures_util::future::BoxFuture;
@@ -104,7 +104,11 @@ pub(super) fn target(lead: &Lead, facts: &Facts) -> (u64, Option<String>) {
     let (life_time_ms, now_s) = (life_time_ms(lead), lead.time_s());
     let automatic = lead.gc.automatic.lock();
     let (mut point, mut held_by) = (automatic.goal(life_time_ms).unwrap_or_default().0, None);
-    if let Some(oldest) = automatic.oldest_hold().filter(|oldest| oldest.0 <= point) {
+    if let Err(unavailable) = lead.features.require(Feature::AutomaticGc)
+        && point > 0
+    {
+        (point, held_by) = (0, Some(format!("the cluster version, {}", unavailable.version)));
+    } else if let Some(oldest) = automatic.oldest_hold().filter(|oldest| oldest.0 <= point) {
         // A transaction that began exactly at the safe point could not write.
         point = oldest.previous().0;
         held_by = Some(format!("a client's transaction or snapshot at {}", oldest.0));

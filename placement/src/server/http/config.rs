@@ -9,8 +9,6 @@ use serde_json::{Value, json};
 use super::super::{Shared, control};
 use super::input::{Query, Sent};
 use super::{DONE, Led, Page};
-use crate::lead::Lead;
-use crate::map::StoreState;
 
 /// The longest time for which settings are changed, in seconds: a day.
 const MAX_CHANGED_S: u64 = 24 * 60 * 60;
@@ -38,34 +36,20 @@ async fn status(Extension(lead): Led) -> Json<Value> {
     Json(json!({ "is_initialized": is_initialized, "replication_status": "" }))
 }
 
-/// The lowest version of all stores.
-fn cluster_version(lead: &Lead) -> String {
-    // As numbers, because 10 comes after 9.
-    let numbers = |version: &String| -> Vec<u64> {
-        let parts = version.trim_start_matches('v').split(['.', '-', '+']);
-        parts.map(|part| part.parse().unwrap_or(0)).collect()
-    };
-    let cluster = lead.cluster.read();
-    let stores = cluster.stores.iter().map(|store| &store.descriptor);
-    let stores = stores.filter(|store| store.state != StoreState::Tombstone);
-    let lowest = stores.map(|store| &store.version).min_by_key(|version| numbers(version));
-    lowest.cloned().unwrap_or_else(|| env!("CARGO_PKG_VERSION").to_owned())
-}
-
 async fn all(Extension(lead): Led) -> Json<Value> {
     Json(json!({
         "schedule": control::schedule_settings(&lead),
         "replication": control::replication_settings(&lead),
         "pd-server": server().await.0,
         "replication-mode": mode().await.0,
-        "cluster-version": cluster_version(&lead),
+        "cluster-version": lead.features.version().to_string(),
     }))
 }
 
 /// Changes the settings that the body names: for good, or for as long as the request says.
 async fn change(Extension(lead): Led, query: Query, mut sent: Sent) -> Page {
     // It comes back with a configuration that was fetched and edited.
-    let version = cluster_version(&lead);
+    let version = lead.features.version().to_string();
     sent.0.retain(|name, value| name != "cluster-version" || *value != version);
     match query.number("ttlSecond", 0..=MAX_CHANGED_S)? {
         Some(seconds) => control::change_settings_for(&lead, &sent.0, seconds).await?,
@@ -99,7 +83,7 @@ async fn change_mode(Extension(lead): Led, sent: Sent) -> Page {
 }
 
 async fn version(Extension(lead): Led) -> Json<Value> {
-    Json(cluster_version(&lead).into())
+    Json(lead.features.version().to_string().into())
 }
 
 /// Regions have no labels.

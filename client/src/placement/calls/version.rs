@@ -1,0 +1,125 @@
+//! The calls about the cluster version. All of them work with a placement leader of release 0.1.0, too.
+
+use esker_model::{ClusterVersion, StoreId};
+use esker_rpc::proto::pdpb::pd_client::PdClient;
+use esker_rpc::proto::pdpb::{
+    EventType, GlobalConfigItem, LoadGlobalConfigRequest, ResponseHeader, StoreGlobalConfigRequest,
+};
+use esker_rpc::proto::upgradepb::upgrade_client::UpgradeClient;
+use esker_rpc::proto::upgradepb::{
+    GetClusterVersionRequest, GetClusterVersionResponse, SyncStoreRequest, SyncStoreResponse,
+};
+use esker_rpc::version::{HOLD_NAME, HOLD_PATH};
+use tonic::{Code, Response, Status};
+
+use crate::error::ClientError;
+use crate::placement::{Answered, PlacementClient};
+
+answered!(GetClusterVersionResponse, SyncStoreResponse);
+
+/// The cluster version, and what keeps it from advancing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClusterVersionStatus {
+    /// The version whose features are in use.
+    pub version: ClusterVersion,
+    /// Nodes of an older release are refused. It is ahead of `version` for a moment while that advances.
+    pub floor: ClusterVersion,
+    /// The newest version that placement's leader supports.
+    pub latest: ClusterVersion,
+    /// Whether an operator holds the version back.
+    pub is_held: bool,
+    /// One line for each node that keeps the version from advancing.
+    pub waiting_for: Vec<String>,
+}
+
+/// A response that has no header, because its call is refused with a gRPC status.
+struct Headerless<T>(T);
+
+impl<T> Answered for Headerless<T> {
+    fn header(&self) -> Option<&ResponseHeader> {
+        static SUCCESS: ResponseHeader = ResponseHeader { cluster_id: 0, error: None };
+        Some(&SUCCESS)
+    }
+}
+
+/// Puts `of_old_leader` in the place of the refusal by a leader that lacks the call.
+fn or_old<T>(
+    outcome: Result<Response<T>, Status>,
+    of_old_leader: T,
+) -> Result<Response<T>, Status> {
+    match outcome {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(of_old_leader)),
+        outcome => outcome,
+    }
+}
+
+impl PlacementClient {
+    /// The cluster version, and what keeps it from advancing.
+    pub async fn cluster_version(&self) -> Result<ClusterVersionStatus, ClientError> {
+        let status = self.shared.call("get_cluster_version", |channel, header| async move {
+            let request = GetClusterVersionRequest { header: Some(header) };
+            let outcome = UpgradeClient::new(channel).get_cluster_version(request).await;
+            let leader = self.leader_address();
+            let old = GetClusterVersionResponse {
+                header: Some(ResponseHeader::default()),
+                waiting_for: vec![format!("placement's leader at {leader} runs 0.1.0: upgrade it")],
+                ..Default::default()
+            };
+            or_old(outcome, old)
+        });
+        let status = status.await?;
+        let hold = self.shared.call("load_global_config", |channel, _| async move {
+            let (names, config_path) = (vec![HOLD_NAME.to_owned()], HOLD_PATH.to_owned());
+            let request = LoadGlobalConfigRequest { names, config_path };
+            let loaded = PdClient::new(channel).load_global_config(request).await;
+            loaded.map(|response| response.map(Headerless))
+        });
+        let Headerless(hold) = hold.await?;
+        Ok(ClusterVersionStatus {
+            version: ClusterVersion::from_bits(status.version),
+            floor: ClusterVersion::from_bits(status.floor),
+            latest: ClusterVersion::from_bits(status.latest),
+            is_held: hold.items.iter().any(|item| item.error.is_none()),
+            waiting_for: status.waiting_for,
+        })
+    }
+
+    /// Keeps the cluster version where it is, or lets it advance again. A hold is durable. It does not stop
+    /// an advance that has begun: see [`ClusterVersionStatus::floor`].
+    pub async fn hold_cluster_version(&self, is_held: bool) -> Result<(), ClientError> {
+        let kind = if is_held { EventType::Put } else { EventType::Delete };
+        let stored = self.shared.call("store_global_config", |channel, _| async move {
+            let change = GlobalConfigItem {
+                name: HOLD_NAME.to_owned(),
+                value: "held".to_owned(),
+                kind: kind.into(),
+                ..Default::default()
+            };
+            let (changes, config_path) = (vec![change], HOLD_PATH.to_owned());
+            let request = StoreGlobalConfigRequest { changes, config_path };
+            let stored = PdClient::new(channel).store_global_config(request).await;
+            stored.map(|response| response.map(Headerless))
+        });
+        stored.await.map(drop)
+    }
+
+    /// For stores. Reports the version for which the store has sealed its directory. Returns the cluster
+    /// version, and the floor for which it is to be sealed.
+    #[doc(hidden)]
+    pub async fn sync_cluster_version(
+        &self,
+        store: StoreId,
+        sealed: ClusterVersion,
+    ) -> Result<(ClusterVersion, ClusterVersion), ClientError> {
+        let synced = self.shared.call("sync_store", |channel, header| async move {
+            let (store_id, sealed) = (store.0, sealed.to_bits());
+            let request = SyncStoreRequest { header: Some(header), store_id, sealed };
+            let header = Some(ResponseHeader::default());
+            let old = SyncStoreResponse { header, ..Default::default() };
+            or_old(UpgradeClient::new(channel).sync_store(request).await, old)
+        });
+        let synced = synced.await?;
+        Ok((ClusterVersion::from_bits(synced.version), ClusterVersion::from_bits(synced.floor)))
+    }
+}

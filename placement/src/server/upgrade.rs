@@ -1,0 +1,323 @@
+//! How the cluster version advances, and the service `upgradepb.Upgrade`.
+//!
+//! Flows in: the releases of stores and members, and an operator's hold. Flows out: [`Versions`], in two
+//! durable steps.
+//!
+//! 1. The **floor** rises when no hold is set and every member and every store that is not a tombstone is
+//!    running a release that supports the new version. Older nodes are refused from then on, and each
+//!    node *seals* its directories, so that no older release opens them.
+//! 2. The **version** follows when all have sealed. Only that opens the feature gates.
+//!
+//! So whatever a feature writes is never read by an older release. A node that is down blocks both steps,
+//! because it may be in the middle of a rollback. A new cluster has no data to protect, and takes both steps
+//! with its bootstrap.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_model::{ClusterVersion, MemberId, StoreId};
+use esker_rpc::proto::pdpb::ErrorType;
+use esker_rpc::proto::upgradepb::{self as wire, upgrade_server::Upgrade};
+use esker_rpc::version::{HOLD_NAME, HOLD_PATH, sync_member};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic::{Request, Response, Status};
+
+use super::{Refusal, Shared, pd, stores};
+use crate::lead::{Facts, Lead, LeadError, Turn};
+use crate::map::{StoreDescriptor, StoreState};
+use crate::state::{Fact, MemberInfo, Versions};
+
+const LATEST: ClusterVersion = ClusterVersion::LATEST;
+/// How often the leader tries the next step.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// How long a store counts as running after its report. It reports several times in this period.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a leader knows of an upgrade, beside its gate.
+pub(crate) struct Progress {
+    /// As it is durable. Changed in a [`Turn`].
+    floor: Mutex<ClusterVersion>,
+    /// The last report of each store in this term.
+    stores: Mutex<HashMap<StoreId, Report>>,
+    /// The version for which each member is known to have sealed its directory.
+    members: Mutex<HashMap<MemberId, ClusterVersion>>,
+}
+
+#[derive(Clone, Copy)]
+struct Report {
+    at: Instant,
+    sealed: ClusterVersion,
+}
+
+impl Progress {
+    pub fn new(floor: ClusterVersion) -> Progress {
+        Progress { floor: Mutex::new(floor), stores: Mutex::default(), members: Mutex::default() }
+    }
+
+    fn floor(&self) -> ClusterVersion {
+        *self.floor.lock()
+    }
+}
+
+/// Shows versions that have become durable.
+pub(super) fn show(lead: &Lead, versions: Versions) {
+    *lead.upgrade.floor.lock() = versions.floor;
+    lead.features.advance(versions.current);
+}
+
+fn is_older(store: &StoreDescriptor, version: ClusterVersion) -> bool {
+    ClusterVersion::of_release(&store.version).is_some_and(|series| series < version)
+}
+
+/// Refuses a store whose release is below the floor. The caller has the turn.
+pub(super) fn check_release(lead: &Lead, store: &StoreDescriptor) -> Result<(), Refusal> {
+    let floor = lead.upgrade.floor();
+    if !is_older(store, floor) {
+        return Ok(());
+    }
+    let why = format!(
+        "the node at {} runs Esker {}, but the cluster version has advanced to {floor}: start it with \
+         Esker {floor} or later",
+        store.address, store.version
+    );
+    super::checks::turn_away(&why);
+    Err(Refusal::header(ErrorType::IncompatibleVersion, why))
+}
+
+/// Whether all members support the latest version. One that is still being founded can tell that, too.
+pub(super) async fn members_support_latest(shared: &Shared) -> bool {
+    let members = shared.state.members();
+    let responses =
+        join_all(members.into_iter().map(|member| async move { ask(shared, &member).await })).await;
+    responses.iter().all(|said| said.as_ref().is_ok_and(|said| said.latest >= LATEST.to_bits()))
+}
+
+/// The versions of a cluster that `first` bootstraps, if it starts at the latest.
+pub(super) fn initial_versions(facts: &Facts, first: &StoreDescriptor) -> Option<Versions> {
+    let versions = Versions { current: LATEST, floor: LATEST };
+    (!is_held(facts) && !is_older(first, LATEST)).then_some(versions)
+}
+
+fn is_held(facts: &Facts) -> bool {
+    facts.global_config.get(&format!("{HOLD_PATH}{HOLD_NAME}")).is_some()
+}
+
+/// Advances the version whenever it can, and has members that come later seal their directories.
+pub(crate) async fn run(shared: &Shared, lead: &Lead) -> Infallible {
+    let mut ready_since = None;
+    loop {
+        sleep(INTERVAL).await;
+        // A write fails only when the term ends, which drops this future.
+        if lead.is_bootstrapped() && lead.is_current() {
+            let _ = raise_floor(shared, lead, &mut ready_since).await;
+            let _ = follow_floor(shared, lead).await;
+        }
+    }
+}
+
+/// The first step. `ready_since` is since when nothing has blocked it.
+async fn raise_floor(
+    shared: &Shared,
+    lead: &Lead,
+    ready_since: &mut Option<Instant>,
+) -> Result<(), LeadError> {
+    if lead.upgrade.floor() >= LATEST
+        || is_held(&*lead.facts.lock().await)
+        || !unready_stores(lead, None).is_empty()
+        || !unready_members(shared, lead).await.is_empty()
+    {
+        *ready_since = None;
+        return Ok(());
+    }
+    // A store may have been stopped for a rollback just after its last report, so each reports once more.
+    let since = *ready_since.get_or_insert_with(Instant::now);
+    // Neither a hold nor a store's start can come between this check and the write.
+    let turn = lead.turn().await;
+    if is_held(&turn) || !unready_stores(lead, Some(since)).is_empty() {
+        return Ok(());
+    }
+    commit(turn, Versions { current: lead.features.version(), floor: LATEST }).await?;
+    tracing::info!("every node supports cluster version {LATEST}; older releases are refused");
+    Ok(())
+}
+
+/// The second step.
+async fn follow_floor(shared: &Shared, lead: &Lead) -> Result<(), LeadError> {
+    let floor = lead.upgrade.floor();
+    if !unsealed_members(shared, lead).await.is_empty() || lead.features.version() >= floor {
+        return Ok(());
+    }
+    let turn = lead.turn().await;
+    if unsealed_stores(lead).is_empty() {
+        commit(turn, Versions { current: floor, floor }).await?;
+        tracing::info!("the cluster version is {floor}");
+    }
+    Ok(())
+}
+
+async fn commit(turn: Turn, versions: Versions) -> Result<(), LeadError> {
+    turn.commit(vec![Fact::Versions(versions)], move |lead, _| show(lead, versions)).await.map(drop)
+}
+
+/// One line for each store that is not a tombstone and for which `obstacle` returns something.
+fn stores_with(
+    lead: &Lead,
+    obstacle: impl Fn(&StoreDescriptor, Option<&Report>) -> Option<String>,
+) -> Vec<String> {
+    let cluster = lead.cluster.read();
+    let reports = lead.upgrade.stores.lock();
+    let stores = cluster.stores.iter().map(|store| &store.descriptor);
+    let line = |store: &StoreDescriptor| {
+        let obstacle = obstacle(store, reports.get(&store.id))?;
+        Some(format!("store {} at {} {obstacle}", store.id, store.address))
+    };
+    stores.filter(|store| store.state != StoreState::Tombstone).filter_map(line).collect()
+}
+
+/// The stores that are older, or have not reported lately and `after` a moment.
+fn unready_stores(lead: &Lead, after: Option<Instant>) -> Vec<String> {
+    let is_recent =
+        |report: &Report| report.at.elapsed() < REPORT_TIMEOUT && Some(report.at) > after;
+    stores_with(lead, |store, report| {
+        if is_older(store, LATEST) {
+            return Some(format!("runs {}: upgrade or remove it", store.version));
+        }
+        (!report.is_some_and(is_recent)).then(|| "does not report: start or remove it".to_owned())
+    })
+}
+
+fn unsealed_stores(lead: &Lead) -> Vec<String> {
+    let floor = lead.upgrade.floor();
+    stores_with(lead, |_, report| {
+        report.is_none_or(|report| report.sealed < floor).then(|| not_sealed(floor))
+    })
+}
+
+fn not_sealed(floor: ClusterVersion) -> String {
+    format!("has not sealed its directory: run it with {floor} or later, and check its log")
+}
+
+fn member_line(member: &MemberInfo, obstacle: &str) -> String {
+    format!("placement member {} at {} {obstacle}", member.name, member.address)
+}
+
+/// The members that are older, or do not respond now.
+async fn unready_members(shared: &Shared, lead: &Lead) -> Vec<String> {
+    let check = |member: MemberInfo| async move {
+        let obstacle = match ask(shared, &member).await {
+            Ok(said) if said.latest < LATEST.to_bits() => "runs an older release: upgrade it",
+            Ok(said) if is_from(&said, &member, lead) => return None,
+            _ => "does not respond: start or remove it",
+        };
+        Some(member_line(&member, obstacle))
+    };
+    join_all(shared.state.members().into_iter().map(check)).await.into_iter().flatten().collect()
+}
+
+/// Has the members seal their directories, each once in a term. Returns those that have not.
+async fn unsealed_members(shared: &Shared, lead: &Lead) -> Vec<String> {
+    let (floor, sealed) = (lead.upgrade.floor(), &lead.upgrade.members);
+    let mut members = shared.state.members();
+    members
+        .retain(|member| *sealed.lock().entry(member.id).or_insert(ClusterVersion::V0_1) < floor);
+    let seal = |member: MemberInfo| async move {
+        match ask(shared, &member).await {
+            Ok(said) if is_from(&said, &member, lead) && said.sealed >= floor.to_bits() => {
+                sealed.lock().insert(member.id, floor);
+                None
+            }
+            _ => Some(member_line(&member, &not_sealed(floor))),
+        }
+    };
+    join_all(members.into_iter().map(seal)).await.into_iter().flatten().collect()
+}
+
+/// Another process may have a member's address by now.
+fn is_from(response: &wire::SyncMemberResponse, member: &MemberInfo, lead: &Lead) -> bool {
+    (response.cluster_id, response.member_id) == (lead.cluster_id, member.id.0)
+}
+
+async fn ask(shared: &Shared, member: &MemberInfo) -> Result<wire::SyncMemberResponse, String> {
+    if member.id == shared.state.me() {
+        return Ok(sync_self(shared).await);
+    }
+    sync_member(&shared.config.dialer, &member.address).await
+}
+
+/// Seals this member's directory for the floor that it has applied, never for one that a caller names.
+async fn sync_self(shared: &Shared) -> wire::SyncMemberResponse {
+    let floor = Versions::applied(&*shared.state).await.floor;
+    let is_sealed = floor > ClusterVersion::V0_1 && shared.state.seal();
+    wire::SyncMemberResponse {
+        cluster_id: shared.cluster_id().unwrap_or(0),
+        member_id: shared.state.me().0,
+        latest: LATEST.to_bits(),
+        sealed: if is_sealed { floor.to_bits() } else { 0 },
+    }
+}
+
+async fn sync_store(
+    lead: Arc<Lead>,
+    request: wire::SyncStoreRequest,
+) -> Result<wire::SyncStoreResponse, Refusal> {
+    let id = StoreId(request.store_id);
+    if lead.cluster.read().stores.get(id).is_none() {
+        return Err(stores::unknown_store(id));
+    }
+    let report = Report { at: Instant::now(), sealed: ClusterVersion::from_bits(request.sealed) };
+    lead.upgrade.stores.lock().insert(id, report);
+    // In this order, so that the floor is never behind the version.
+    let version = lead.features.version().to_bits();
+    Ok(wire::SyncStoreResponse { header: None, version, floor: lead.upgrade.floor().to_bits() })
+}
+
+async fn cluster_version(shared: &Shared, lead: &Lead) -> wire::GetClusterVersionResponse {
+    let (version, floor) = (lead.features.version(), lead.upgrade.floor());
+    let waiting_for = if version < floor {
+        [unsealed_stores(lead), unsealed_members(shared, lead).await].concat()
+    } else if version < LATEST {
+        [unready_stores(lead, None), unready_members(shared, lead).await].concat()
+    } else {
+        Vec::new()
+    };
+    wire::GetClusterVersionResponse {
+        header: None,
+        version: version.to_bits(),
+        floor: floor.to_bits(),
+        latest: LATEST.to_bits(),
+        waiting_for,
+    }
+}
+
+/// `upgradepb.Upgrade` over one member of the placement driver.
+pub struct UpgradeService(pub(super) Arc<Shared>);
+
+#[tonic::async_trait]
+impl Upgrade for UpgradeService {
+    async fn get_cluster_version(
+        &self,
+        request: Request<wire::GetClusterVersionRequest>,
+    ) -> Result<Response<wire::GetClusterVersionResponse>, Status> {
+        let shared = &*self.0;
+        let respond = |lead: Arc<Lead>, _| async move { Ok(cluster_version(shared, &lead).await) };
+        pd::unary(shared, request, respond).await
+    }
+
+    async fn sync_store(
+        &self,
+        request: Request<wire::SyncStoreRequest>,
+    ) -> Result<Response<wire::SyncStoreResponse>, Status> {
+        pd::unary(&self.0, request, sync_store).await
+    }
+
+    async fn sync_member(
+        &self,
+        _: Request<wire::SyncMemberRequest>,
+    ) -> Result<Response<wire::SyncMemberResponse>, Status> {
+        Ok(Response::new(sync_self(&self.0).await))
+    }
+}
