@@ -74,9 +74,10 @@ async fn a_setting_on_the_command_line_wins_over_the_file() {
     let (root, address) = (tempfile::tempdir().unwrap(), free_address());
     let file = root.path().join("esker.toml");
     std::fs::write(&file, "region-mib = 8\nregion-max-mib = 16\nmax-descriptors = 512\n").unwrap();
-    let flags = ["--config", file.to_str().unwrap(), "--set", "region-max-mib=4"];
-    let join = std::slice::from_ref(&address);
-    let (status, log) = Process::node_with(root.path(), &address, join, &flags).ended().await;
+    let (data, file) = (root.path().to_str().unwrap(), file.to_str().unwrap());
+    let node = ["start", "--data-dir", data, "--listen", &address, "--join", &address];
+    let flags = ["--config", file, "--set", "region-max-mib=4"];
+    let (status, log) = Process::spawn(&[&node[..], &flags[..]].concat()).ended().await;
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("region-max-mib (4) must be at least region-mib (8)"), "{log}");
 
