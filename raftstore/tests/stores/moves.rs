@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use esker_model::{Peer, PeerChange, PeerId, RegionId, Role, Seat, StoreId};
+use esker_raftstore::config::REMOVAL_NOTICE_REPEATS;
 use esker_raftstore::state::{raft_state, region_state};
 use esker_raftstore::{Admin, StoreConfig};
 
@@ -13,6 +14,11 @@ fn remove(cluster: &mut Cluster, region: u64, store: u64) {
     let descriptor = cluster.region_on(leader, region).unwrap();
     let gone = *descriptor.peer_on(StoreId(store)).unwrap();
     cluster.admin(region, &Admin::ChangePeers(vec![PeerChange::Remove(gone.into())]));
+}
+
+/// Lets the notices of a removal be lost, so that the removed replica has to find out by itself.
+fn outlast_removal_notices(cluster: &mut Cluster) {
+    cluster.run(cluster.config.election_timeout * (u32::from(REMOVAL_NOTICE_REPEATS) + 1));
 }
 
 #[test]
@@ -39,6 +45,7 @@ fn a_replica_that_was_removed_while_it_was_away_does_not_disturb_and_goes() {
     cluster.isolate(3);
     remove(&mut cluster, 1, 3);
     let term = cluster.status(1, 1).unwrap().term;
+    outlast_removal_notices(&mut cluster);
     cluster.heal();
     cluster.run_until("store 3 knows that it was removed", |cluster| {
         cluster.region_on(3, 1).is_none() && cluster.contents(3).is_empty()
@@ -123,6 +130,7 @@ fn a_replica_that_was_removed_while_all_that_it_knows_were_replaced_goes() {
         cluster.add_replica(1, store);
     }
     remove(&mut cluster, 1, 3);
+    outlast_removal_notices(&mut cluster);
     cluster.heal();
     cluster.run_until("store 3 knows that it was removed", |cluster| {
         cluster.region_on(3, 1).is_none() && cluster.contents(3).is_empty()
@@ -142,7 +150,7 @@ fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_it_is_t
     for store in [1, 2, 3] {
         remove(&mut cluster, 1, store);
     }
-    cluster.run(Duration::from_secs(2));
+    outlast_removal_notices(&mut cluster);
     cluster.start(StoreId(3));
     cluster.run(Duration::from_secs(60));
     assert!(cluster.region_on(3, 1).is_some(), "nobody that it knows has seen its removal");
@@ -246,6 +254,7 @@ fn a_learner_that_was_removed_while_it_was_away_goes_too_although_it_never_campa
     cluster.isolate(3);
     remove(&mut cluster, 1, 3);
     cluster.crash(3);
+    outlast_removal_notices(&mut cluster);
     cluster.heal();
     cluster.start(StoreId(3));
     cluster.run_until("store 3 knows that it was removed", |cluster| {
