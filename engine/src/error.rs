@@ -1,5 +1,6 @@
 //! What can go wrong in an engine, each with a message of one line.
 
+use std::ffi::{CStr, c_char};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -109,6 +110,19 @@ impl EngineError {
             | EngineError::TooManyDeleted => false,
         }
     }
+}
+
+/// Takes the error message that a call of RocksDB's C interface left. Returns `None` if it left none.
+///
+/// # Safety
+/// `message` is null, or a string that RocksDB allocated and that is not used afterwards.
+pub(crate) unsafe fn take_message(message: *mut c_char) -> Option<String> {
+    // Safety: the caller's promise.
+    (!message.is_null()).then(|| unsafe {
+        let reason = CStr::from_ptr(message).to_string_lossy().into_owned();
+        librocksdb_sys::rocksdb_free(message.cast());
+        reason
+    })
 }
 
 /// Where an engine's files are. Turns RocksDB's errors into ours.

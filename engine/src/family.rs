@@ -13,25 +13,41 @@ pub enum Cf {
     Write,
     /// Values of transactions that are too long to lie in their lock or version.
     Value,
+    /// Raw keys that a client put into the column family `lock`.
+    RawLock,
+    /// Raw keys that a client put into the column family `write`.
+    RawWrite,
     /// The store's own records about its regions.
     Meta,
 }
 
 impl Cf {
-    pub const ALL: [Cf; 5] = [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::Meta];
+    pub const ALL: [Cf; 7] =
+        [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::Meta];
     /// The families that hold users' data, so that a region's content is a
     /// range of each.
-    pub const DATA: [Cf; 4] = [Cf::Default, Cf::Lock, Cf::Write, Cf::Value];
+    pub const DATA: [Cf; 6] =
+        [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite];
     /// Those of them that transactions use.
     pub const TRANSACTIONAL: [Cf; 3] = [Cf::Lock, Cf::Write, Cf::Value];
+    /// Those of them that hold raw keys.
+    pub const RAW: [Cf; 3] = [Cf::Default, Cf::RawLock, Cf::RawWrite];
 
-    /// The name on disk and in the client protocol.
+    /// Whether the family is created only by the first pair written to it. Version 0.1.0 can neither
+    /// open a store that has such a family, nor apply an entry or a snapshot that names one.
+    pub fn is_optional(self) -> bool {
+        matches!(self, Cf::RawLock | Cf::RawWrite)
+    }
+
+    /// The name on disk.
     pub fn name(self) -> &'static str {
         match self {
             Cf::Default => "default",
             Cf::Lock => "lock",
             Cf::Write => "write",
             Cf::Value => "value",
+            Cf::RawLock => "raw-lock",
+            Cf::RawWrite => "raw-write",
             Cf::Meta => "meta",
         }
     }
@@ -45,6 +61,8 @@ impl Cf {
             Cf::Write => 2,
             Cf::Meta => 3,
             Cf::Value => 4,
+            Cf::RawLock => 5,
+            Cf::RawWrite => 6,
         }
     }
 

@@ -79,7 +79,11 @@ impl KvEngine {
         shared.at.with_room(|| {
             let paths = files.iter().map(|file| self.ingestible(&file.path));
             let paths = paths.collect::<Result<Vec<PathBuf>, _>>()?;
-            match shared.db.ingest_external_file_cf_opts(shared.family(cf), &options, paths) {
+            match shared.db.ingest_external_file_cf_opts(
+                shared.writable_family(cf)?,
+                &options,
+                paths,
+            ) {
                 Ok(()) => Ok(true),
                 Err(error) if !writes_may_wait && needs_flush(error.as_ref()) => Ok(false),
                 Err(error) => Err(shared.at.error("the ingestion of SST files")(error)),
@@ -143,10 +147,11 @@ impl KvEngine {
             return Ok(());
         }
         let shared = self.shared();
+        let Some(family) = shared.family(cf) else { return Ok(()) };
         shared.at.with_room(|| {
             shared
                 .db
-                .delete_file_in_range_cf(shared.family(cf), start, &last)
+                .delete_file_in_range_cf(family, start, &last)
                 .map_err(shared.at.error("the deletion of files"))
         })
     }
@@ -165,7 +170,7 @@ impl KvEngine {
     /// How a family's data is stored at this moment.
     pub fn shape(&self, cf: Cf) -> Result<Shape, EngineError> {
         let shared = self.shared();
-        let family = shared.family(cf);
+        let Some(family) = shared.family(cf) else { return Ok(Shape::default()) };
         let failed = || shared.at.error("a look at its files");
         let mut shape = Shape::default();
         for name in

@@ -17,13 +17,14 @@ use std::time::Instant;
 use metrics::{Counter, Histogram};
 use parking_lot::RwLock;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB, ErrorKind,
-    FlushOptions, ReadOptions, ReadTier, WriteOptions,
+    BottommostLevelCompaction, CompactOptions, DB, ErrorKind, FlushOptions, ReadOptions, ReadTier,
+    WriteOptions,
 };
 
 use crate::damage::Damage;
 use crate::environment::Environment;
 use crate::error::{EngineError, EngineName, Location};
+use crate::families::{Families, Family, options_of};
 use crate::family::Cf;
 use crate::mark::Mark;
 use crate::operations::{KEYS_END, Operations};
@@ -51,6 +52,8 @@ pub struct KvEngine {
 }
 
 pub(crate) struct KvShared {
+    /// Dropped before the database.
+    families: Families,
     pub db: DB,
     pub at: Location,
     pub options: EngineOptions,
@@ -60,11 +63,15 @@ pub(crate) struct KvShared {
 }
 
 impl KvShared {
-    pub fn family(&self, cf: Cf) -> &ColumnFamily {
-        match self.db.cf_handle(cf.name()) {
-            Some(handle) => handle,
-            None => unreachable!("the engine opened without its column family {cf}"),
-        }
+    /// Returns `None` for an optional family to which nothing was ever written.
+    pub fn family(&self, cf: Cf) -> Option<&Family> {
+        self.families.get(cf)
+    }
+
+    /// Returns the family, and creates it first if it is absent.
+    pub fn writable_family(&self, cf: Cf) -> Result<&Family, EngineError> {
+        let options = || options_of(cf, &self.options, &self.regions);
+        self.families.get_or_create(cf, &self.db, &self.at, options)
     }
 }
 
@@ -73,21 +80,12 @@ impl KvEngine {
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<KvEngine, EngineError> {
         let at = Location::new(EngineName::Kv, dir, options.write_buffer_bytes);
         let regions = Arc::new(Regions::default());
-        let families = Cf::ALL.map(|cf| {
-            let mut family = options.kv_family(cf);
-            if Cf::DATA.contains(&cf) {
-                regions.partition(&mut family);
-            }
-            ColumnFamilyDescriptor::new(cf.name(), family)
-        });
-        let db = DB::open_cf_descriptors(
-            &options.kv_database(),
-            options.environment.database_path(dir),
-            families,
-        )
-        .map_err(|error| at.open_error(error))?;
+        let path = options.environment.database_path(dir);
+        let (db, families) =
+            Families::open(&path, options, &regions).map_err(|error| at.open_error(error))?;
         Ok(KvEngine {
             shared: Arc::new(KvShared {
+                families,
                 db,
                 at,
                 options: options.clone(),
@@ -106,15 +104,21 @@ impl KvEngine {
     pub fn write(&self, batch: &KvBatch) -> Result<(), EngineError> {
         let at = &self.shared.at;
         at.with_room(|| {
+            for cf in batch.0.optional_families() {
+                self.shared.writable_family(cf)?;
+            }
             self.write_with(batch, WriteOptions::default()).map_err(at.error("a write"))
         })
     }
 
     /// The same if that is possible at once. Returns whether it was: there are times when the engine
     /// holds up writes, because flushes and compactions do not keep up with them, because it takes in
-    /// files, or because the disk is full.
+    /// files, because the disk is full, or because a column family must be created.
     pub fn try_write(&self, batch: &KvBatch) -> Result<bool, EngineError> {
         let Some(_no_ingestion) = self.shared.ingests.try_read() else { return Ok(false) };
+        if batch.0.optional_families().any(|cf| self.shared.family(cf).is_none()) {
+            return Ok(false);
+        }
         let mut options = WriteOptions::default();
         options.set_no_slowdown(true);
         match self.write_with(batch, options) {
@@ -163,7 +167,8 @@ impl KvEngine {
 
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let shared = &self.shared;
-        shared.db.get_cf(shared.family(cf), key).map_err(shared.at.error("a read"))
+        let Some(family) = shared.family(cf) else { return Ok(None) };
+        shared.db.get_cf(family, key).map_err(shared.at.error("a read"))
     }
 
     /// Reads what a crash at this moment would leave: flushed data only.
@@ -171,7 +176,8 @@ impl KvEngine {
         let shared = &self.shared;
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        shared.db.get_cf_opt(shared.family(cf), key, &options).map_err(shared.at.error("a read"))
+        let Some(family) = shared.family(cf) else { return Ok(None) };
+        shared.db.get_cf_opt(family, key, &options).map_err(shared.at.error("a read"))
     }
 
     /// Sets a point in the order of the writes. When the point is durable, all writes that returned
@@ -239,27 +245,28 @@ impl KvEngine {
     /// the call is durable after it.
     pub fn persist(&self) -> Result<(), EngineError> {
         let shared = &self.shared;
-        let families = Cf::ALL.map(|cf| shared.family(cf));
         let mut options = FlushOptions::default();
         options.set_wait(true);
         shared.at.with_room(|| {
-            shared.db.flush_cfs_opt(&families, &options).map_err(shared.at.error("a flush"))
+            let flushed = shared.families.with_all(|all| shared.db.flush_cfs_opt(all, &options));
+            flushed.map_err(shared.at.error("a flush"))
         })
     }
 
     /// Rewrites the range's data down to the last level, which frees the space of deleted data.
     /// Returns when that is done.
     pub fn compact(&self, cf: Cf, start: &[u8], end: Option<&[u8]>) -> Result<(), EngineError> {
-        self.persist()?;
         let shared = &self.shared;
+        let Some(family) = shared.family(cf) else { return Ok(()) };
+        self.persist()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        shared.db.compact_range_cf_opt(shared.family(cf), Some(start), end, &options);
+        shared.db.compact_range_cf_opt(family, Some(start), end, &options);
         Ok(())
     }
 
     pub fn statistics(&self) -> Result<EngineStatistics, EngineError> {
-        let families = Cf::ALL.map(|cf| self.shared.family(cf));
+        let families = self.shared.families.existing();
         EngineStatistics::read(&self.shared.db, &self.shared.at, &families)
     }
 
@@ -285,10 +292,11 @@ pub(crate) fn get_many<K: AsRef<[u8]>>(
     keys: &[K],
     options: &ReadOptions,
 ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
+    let Some(family) = shared.family(cf) else { return Ok(vec![None; keys.len()]) };
     let keys = keys.iter().map(AsRef::as_ref);
     shared
         .db
-        .batched_multi_get_cf_opt(shared.family(cf), keys, false, options)
+        .batched_multi_get_cf_opt(family, keys, false, options)
         .into_iter()
         .map(|value| match value {
             Ok(value) => Ok(value.map(|value| value.to_vec())),

@@ -40,6 +40,7 @@ mod directory;
 mod durability;
 mod environment;
 mod error;
+mod families;
 mod family;
 mod files;
 mod ident;

@@ -199,7 +199,7 @@ impl LogShared {
             return Ok(());
         }
         self.at.with_room(|| {
-            let batch = batch.0.to_write_batch(|_| self.family());
+            let batch = batch.0.to_write_batch(|_| Some(self.family()));
             let _no_synced_write = self.sync_order.write();
             self.db.write(batch).map_err(self.at.error("a write"))
         })
@@ -250,7 +250,7 @@ impl LogEngine {
         let operations = || {
             let mut operations = WriteBatch::with_capacity_bytes(bytes);
             for batch in batches.clone() {
-                batch.0.add_to(&mut operations, |_| self.shared.family());
+                batch.0.add_to(&mut operations, |_| Some(self.shared.family()));
             }
             operations
         };

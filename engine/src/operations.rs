@@ -4,7 +4,7 @@
 //! data, so it can be built, merged and reused anywhere. This costs one more copy of the bytes,
 //! which is little beside the insertion into the memtable.
 
-use rocksdb::{ColumnFamily, WriteBatch};
+use rocksdb::{AsColumnFamilyRef, WriteBatch};
 
 use crate::family::Cf;
 
@@ -110,18 +110,35 @@ impl Operations {
         self.list.clear();
     }
 
-    pub fn to_write_batch<'db>(&self, handle: impl Fn(Cf) -> &'db ColumnFamily) -> WriteBatch {
+    /// The optional family of each put that goes to one.
+    pub fn optional_families(&self) -> impl Iterator<Item = Cf> {
+        let puts = self.list.iter().filter(|operation| matches!(operation.kind, Kind::Put));
+        puts.map(|operation| operation.cf).filter(|cf| cf.is_optional())
+    }
+
+    pub fn to_write_batch<'db, F: AsColumnFamilyRef + 'db>(
+        &self,
+        handle: impl Fn(Cf) -> Option<&'db F>,
+    ) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity_bytes(self.bytes());
         self.add_to(&mut batch, handle);
         batch
     }
 
-    /// Adds these operations to those that `batch` has.
-    pub fn add_to<'db>(&self, batch: &mut WriteBatch, handle: impl Fn(Cf) -> &'db ColumnFamily) {
+    /// Adds these operations to those that `batch` has. Deletions from a family without a handle are
+    /// left out: it is empty.
+    pub fn add_to<'db, F: AsColumnFamilyRef + 'db>(
+        &self,
+        batch: &mut WriteBatch,
+        handle: impl Fn(Cf) -> Option<&'db F>,
+    ) {
         for operation in &self.list {
             let bytes = &self.arena[operation.at..][..operation.key_len + operation.rest_len];
             let (key, rest) = bytes.split_at(operation.key_len);
-            let cf = handle(operation.cf);
+            let Some(cf) = handle(operation.cf) else {
+                assert!(!matches!(operation.kind, Kind::Put), "a put to an absent column family");
+                continue;
+            };
             match operation.kind {
                 Kind::Put => batch.put_cf(cf, key, rest),
                 Kind::Delete => batch.delete_cf(cf, key),

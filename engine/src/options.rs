@@ -188,7 +188,9 @@ impl EngineOptions {
         let mut options = match cf {
             // How far each region is applied is written again with every batch.
             Cf::Meta => with_insert_hints(META_PREFIX_BYTES),
-            Cf::Default | Cf::Lock | Cf::Write | Cf::Value => Options::default(),
+            Cf::Default | Cf::Lock | Cf::Write | Cf::Value | Cf::RawLock | Cf::RawWrite => {
+                Options::default()
+            }
         };
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);

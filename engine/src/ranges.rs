@@ -1,12 +1,12 @@
 //! How much data a range holds, and where to cut it.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::c_char;
 use std::ptr;
 
 use librocksdb_sys as ffi;
-use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB};
+use rocksdb::{AsColumnFamilyRef, AsRawPtr, DB};
 
-use crate::error::{EngineError, Location};
+use crate::error::{EngineError, Location, take_message};
 use crate::family::Cf;
 use crate::kv::KvEngine;
 use crate::operations::KEYS_END;
@@ -18,7 +18,7 @@ const MAX_CHUNKS: usize = 4096;
 /// About the bytes that `[start, end)` takes in one family, memtables included.
 pub(crate) fn approximate_size(
     db: &DB,
-    family: &ColumnFamily,
+    family: &impl AsColumnFamilyRef,
     at: &Location,
     start: &[u8],
     end: &[u8],
@@ -44,16 +44,11 @@ pub(crate) fn approximate_size(
             &raw mut message,
         );
     }
-    if message.is_null() {
-        return Ok(size);
+    // Safety: the message comes from RocksDB and is not used again.
+    match unsafe { take_message(message) } {
+        None => Ok(size),
+        Some(reason) => Err(at.storage("a size estimate", reason)),
     }
-    // Safety: RocksDB gives a C string that is ours to free.
-    let reason = unsafe {
-        let reason = CStr::from_ptr(message).to_string_lossy().into_owned();
-        ffi::rocksdb_free(message.cast());
-        reason
-    };
-    Err(at.storage("a size estimate", reason))
 }
 
 impl KvEngine {
@@ -79,7 +74,8 @@ impl KvEngine {
         end: &[u8],
     ) -> Result<u64, EngineError> {
         let shared = self.shared();
-        approximate_size(&shared.db, shared.family(cf), &shared.at, start, end)
+        let Some(family) = shared.family(cf) else { return Ok(0) };
+        approximate_size(&shared.db, family, &shared.at, start, end)
     }
 
     /// How the users' data in the range is spread over its keys. Reads the whole range, past the

@@ -65,10 +65,9 @@ impl KvSnapshot {
         visit: impl FnOnce(&[u8]) -> T,
     ) -> Result<Option<T>, EngineError> {
         let SnapshotShared { engine, read, .. } = &*self.shared;
-        let value = engine
-            .db
-            .get_pinned_cf_opt(engine.family(cf), key, read)
-            .map_err(engine.at.error("a read"))?;
+        let Some(family) = engine.family(cf) else { return Ok(None) };
+        let value =
+            engine.db.get_pinned_cf_opt(family, key, read).map_err(engine.at.error("a read"))?;
         Ok(value.map(|value| visit(&value)))
     }
 
@@ -133,12 +132,15 @@ impl KvSnapshot {
 
     fn open(&self, cf: Cf, mut options: ReadOptions) -> KvIter {
         let engine = &self.shared.engine;
+        let Some(family) = engine.family(cf) else {
+            return KvIter { raw: None, snapshot: self.clone() };
+        };
         options.set_snapshot(&self.shared.snapshot);
-        let raw = engine.db.raw_iterator_cf_opt(engine.family(cf), options);
+        let raw = engine.db.raw_iterator_cf_opt(family, options);
         // Safety: the iterator borrows the database and the snapshot, which the
         // clone beside it keeps alive until after the iterator's drop.
         let raw = unsafe { mem::transmute::<DBRawIterator<'_>, DBRawIterator<'static>>(raw) };
-        KvIter { raw, snapshot: self.clone() }
+        KvIter { raw: Some(raw), snapshot: self.clone() }
     }
 
     pub(crate) fn engine(&self) -> &KvShared {
@@ -153,8 +155,8 @@ impl KvSnapshot {
 /// returns the error of a seek or step that failed. The other calls that need a
 /// pair panic without one.
 pub struct KvIter {
-    /// Dropped before the snapshot that it borrows.
-    raw: DBRawIterator<'static>,
+    /// Dropped before the snapshot that it borrows. `None` for an absent family, which is empty.
+    raw: Option<DBRawIterator<'static>>,
     snapshot: KvSnapshot,
 }
 
@@ -163,39 +165,46 @@ const NOWHERE: &str = "an iterator was used that stands on no pair: valid() was 
 impl KvIter {
     /// Moves to the first key at or after `key`, within the bounds.
     pub fn seek(&mut self, key: &[u8]) {
-        self.raw.seek(key);
+        if let Some(raw) = &mut self.raw {
+            raw.seek(key);
+        }
     }
 
     /// Moves to the last key at or before `key`, within the bounds.
     pub fn seek_for_prev(&mut self, key: &[u8]) {
-        self.raw.seek_for_prev(key);
+        if let Some(raw) = &mut self.raw {
+            raw.seek_for_prev(key);
+        }
     }
 
     pub fn seek_to_first(&mut self) {
-        self.raw.seek_to_first();
+        if let Some(raw) = &mut self.raw {
+            raw.seek_to_first();
+        }
     }
 
     pub fn seek_to_last(&mut self) {
-        self.raw.seek_to_last();
+        if let Some(raw) = &mut self.raw {
+            raw.seek_to_last();
+        }
     }
 
     pub fn next(&mut self) {
-        assert!(self.raw.valid(), "{NOWHERE}");
-        self.raw.next();
+        self.raw.as_mut().filter(|raw| raw.valid()).expect(NOWHERE).next();
     }
 
     pub fn prev(&mut self) {
-        assert!(self.raw.valid(), "{NOWHERE}");
-        self.raw.prev();
+        self.raw.as_mut().filter(|raw| raw.valid()).expect(NOWHERE).prev();
     }
 
     /// Whether the iterator stands on a pair. `Ok(false)` is the end of the
     /// range. After an error the range may go on.
     pub fn valid(&self) -> Result<bool, EngineError> {
-        if self.raw.valid() {
+        let Some(raw) = &self.raw else { return Ok(false) };
+        if raw.valid() {
             return Ok(true);
         }
-        match self.raw.status() {
+        match raw.status() {
             Ok(()) => Ok(false),
             Err(error) if error.kind() == ErrorKind::Incomplete => Err(EngineError::TooManyDeleted),
             Err(error) => Err(self.snapshot.engine().at.error("a scan")(error)),
@@ -203,14 +212,14 @@ impl KvIter {
     }
 
     pub fn key(&self) -> &[u8] {
-        match self.raw.key() {
+        match self.raw.as_ref().and_then(DBRawIterator::key) {
             Some(key) => key,
             None => panic!("{NOWHERE}"),
         }
     }
 
     pub fn value(&self) -> &[u8] {
-        match self.raw.value() {
+        match self.raw.as_ref().and_then(DBRawIterator::value) {
             Some(value) => value,
             None => panic!("{NOWHERE}"),
         }

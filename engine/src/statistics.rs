@@ -1,6 +1,6 @@
 //! An engine's statistics, for metrics and for the store's report.
 
-use rocksdb::{ColumnFamily, DB, properties};
+use rocksdb::{AsColumnFamilyRef, DB, properties};
 
 use crate::error::{EngineError, Location};
 
@@ -16,12 +16,12 @@ pub struct EngineStatistics {
 }
 
 impl EngineStatistics {
-    pub(crate) fn read(
+    pub(crate) fn read<F: AsColumnFamilyRef>(
         db: &DB,
         at: &Location,
-        families: &[&ColumnFamily],
+        families: &[&F],
     ) -> Result<EngineStatistics, EngineError> {
-        let property = |family: &ColumnFamily, name| {
+        let property = |family: &F, name| {
             db.property_int_value_cf(family, name)
                 .map(Option::unwrap_or_default)
                 .map_err(at.error("a look at its statistics"))

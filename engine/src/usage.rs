@@ -50,8 +50,13 @@ impl KvEngine {
     ) -> Result<Option<FamilyUsage>, EngineError> {
         // The sizes come first: what is written during the scan must not count as dead.
         let shared = self.shared();
+        let Some(family) = shared.family(cf) else {
+            let empty =
+                FamilyUsage { cf, keys: 0, live_bytes: 0, file_bytes: 0, memtable_bytes: 0 };
+            return Ok(Some(empty));
+        };
         let range = rocksdb::Range::new(start, end.unwrap_or(&KEYS_END));
-        let file_bytes = shared.db.get_approximate_sizes_cf(shared.family(cf), &[range])[0];
+        let file_bytes = shared.db.get_approximate_sizes_cf(family, &[range])[0];
         let all_bytes = self.approximate_family_size(cf, start, end.unwrap_or(&KEYS_END))?;
         let memtable_bytes = all_bytes.saturating_sub(file_bytes);
         let mut usage = FamilyUsage { cf, keys: 0, live_bytes: 0, file_bytes, memtable_bytes };
@@ -63,7 +68,7 @@ impl KvEngine {
             let key = iter.key();
             usage.live_bytes += (key.len() + iter.value().len()) as u64 + PAIR_OVERHEAD_BYTES;
             match cf {
-                Cf::Default => usage.keys += 1,
+                Cf::Default | Cf::RawLock | Cf::RawWrite => usage.keys += 1,
                 Cf::Write => {
                     let key = &key[..key.len().saturating_sub(VERSION_BYTES)];
                     if key != versioned_key {
@@ -92,9 +97,8 @@ impl KvEngine {
         }
         let shared = self.shared();
         let mut keys = 0;
-        for cf in [Cf::Default, Cf::Write] {
-            let found =
-                shared.db.property_int_value_cf(shared.family(cf), properties::ESTIMATE_NUM_KEYS);
+        for family in Cf::RAW.into_iter().chain([Cf::Write]).filter_map(|cf| shared.family(cf)) {
+            let found = shared.db.property_int_value_cf(family, properties::ESTIMATE_NUM_KEYS);
             keys += found.map_err(shared.at.error("a key estimate"))?.unwrap_or(0);
         }
         let total = self.approximate_size(b"", None)?.max(bytes);

@@ -3,6 +3,7 @@
 
 mod directory;
 mod durability;
+mod families;
 mod full;
 mod kv;
 mod log;
