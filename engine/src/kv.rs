@@ -165,6 +165,11 @@ impl KvEngine {
         matches!(self.shared.options.environment, Environment::Disk)
     }
 
+    /// Whether the family exists. An [optional](Cf::is_optional) one does once a pair was written to it.
+    pub fn has_family(&self, cf: Cf) -> bool {
+        self.shared.family(cf).is_some()
+    }
+
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         let shared = &self.shared;
         let Some(family) = shared.family(cf) else { return Ok(None) };

@@ -8,9 +8,11 @@ pub mod many;
 pub mod scan;
 mod walk;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::KeyRange;
+use esker_model::{Feature, KeyRange};
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
@@ -19,21 +21,43 @@ use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::room::{Room, SMALL_VALUE_BYTES};
 use esker_rpc::service::Caller;
+use tokio::time::{Instant, sleep};
 
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// The column family that a request names. An empty name stands for the default family.
+/// How long a write waits for the cluster version to advance, which it does shortly after the last node
+/// of an upgraded cluster has started.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(3);
+const FEATURE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The column family that a request names. An empty name stands for the default family. `lock` and
+/// `write` are key spaces of their own, and not the families of transactions.
 fn family(name: &str) -> Result<Cf, StorageError> {
     match name {
         "" | "default" => Ok(Cf::Default),
-        "lock" | "write" => Err(StorageError::Refused(format!(
-            "the column family {name:?} belongs to transactions; raw keys are in default"
-        ))),
+        "lock" => Ok(Cf::RawLock),
+        "write" => Ok(Cf::RawWrite),
         other => Err(StorageError::Refused(format!(
-            "unknown column family {other:?}; raw keys are in default"
+            "unknown column family {other:?}; there are default, lock and write"
         ))),
     }
+}
+
+/// Like [`family`], for a write. Refuses a family that some node of the cluster may not know.
+async fn writable_family(storage: &Storage, name: &str) -> Result<Cf, StorageError> {
+    let cf = family(name)?;
+    if cf.is_optional() {
+        let deadline = Instant::now() + FEATURE_TIMEOUT;
+        while let Err(unavailable) = storage.store().features().require(Feature::RawColumnFamilies)
+        {
+            if Instant::now() >= deadline {
+                return Err(StorageError::Refused(unavailable.to_string()));
+            }
+            sleep(FEATURE_POLL_INTERVAL).await;
+        }
+    }
+    Ok(cf)
 }
 
 fn malformed(error: MalformedRawValue, key: &[u8]) -> StorageError {
@@ -52,7 +76,7 @@ async fn found(
     let cf = family(cf)?;
     let stored = target.layout.stored(key)?;
     let Some(found) = storage.value(target, cf, &stored).await? else {
-        return storage.check_raw_keys(target.layout, [key].into_iter()).map(|()| None);
+        return storage.check_raw_keys(cf, target.layout, [key].into_iter()).map(|()| None);
     };
     // After the read: what was dead before a write that was seen is not alive beside it.
     let now_s = storage.now_s();
@@ -140,7 +164,7 @@ async fn put_pairs(
     pairs: Vec<(Bytes, Bytes, u64)>,
 ) -> Result<u64, StorageError> {
     let target = storage.target(context)?;
-    let (cf, now_s) = (family(cf)?, storage.now_s());
+    let (cf, now_s) = (writable_family(storage, cf).await?, storage.now_s());
     let mutations = pairs
         .iter()
         .map(|(key, value, ttl)| {
@@ -150,7 +174,7 @@ async fn put_pairs(
         })
         .collect::<Result<_, RequestError>>()?;
     let keys: Vec<&Bytes> = pairs.iter().map(|(key, ..)| key).collect();
-    let _in_flight = storage.begin_raw_write(target, &keys).await?;
+    let _in_flight = storage.begin_raw_write(cf, target, &keys).await?;
     drop(keys);
     let first_expiry = pairs.iter().filter_map(|(.., ttl)| expires_at(now_s, *ttl)).min();
     // The write has copies, and the message that they came in need not wait with it.
@@ -204,12 +228,12 @@ async fn delete_keys(
     keys: &[Bytes],
 ) -> Result<u64, StorageError> {
     let target = storage.target(context)?;
-    let cf = family(cf)?;
+    let cf = writable_family(storage, cf).await?;
     let mutations = keys
         .iter()
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
-    storage.check_raw_deletes(target.layout, keys)?;
+    storage.check_raw_deletes(cf, target.layout, keys)?;
     decided(storage, target, mutations).await
 }
 
@@ -237,7 +261,7 @@ pub(crate) async fn delete_range(
 ) -> Result<RawDeleteRangeResponse, StorageError> {
     let RawDeleteRangeRequest { context, cf, start_key: start, end_key: end } = request;
     let target = storage.target(context.as_ref())?;
-    let cf = family(&cf)?;
+    let cf = writable_family(storage, &cf).await?;
     if !end.is_empty() && start == end {
         return Ok(RawDeleteRangeResponse::default());
     }
@@ -260,6 +284,7 @@ pub(crate) async fn compare_and_swap(
     caller: Caller,
 ) -> Result<(RawCasResponse, Room), StorageError> {
     let target = storage.target(request.context.as_ref())?;
+    let cf = writable_family(storage, &request.cf).await?;
     let expected = (!request.previous_not_exist).then_some(request.previous_value);
     // The answer to a swap that takes place has the expected value. A write cannot be taken back, so
     // there is room for that before.
@@ -268,11 +293,11 @@ pub(crate) async fn compare_and_swap(
     if !claim.reach(size) {
         claim.wait_for(size, size).await?;
     }
-    let _in_flight = storage.begin_raw_write(target, &[&request.key]).await?;
+    let _in_flight = storage.begin_raw_write(cf, target, &[&request.key]).await?;
     let now_s = storage.now_s();
     let expires_at = expires_at(now_s, request.ttl);
     let swap = CompareAndSwap {
-        cf: family(&request.cf)?,
+        cf,
         key: target.layout.stored(&request.key)?,
         expected,
         then: match request.delete {

@@ -43,9 +43,11 @@ fn extended_key(key: &Bytes) -> Option<Bytes> {
 
 fn holds_raw_keys(view: &KvSnapshot, range: &KeyRange) -> bool {
     let (start, end) = bounds(range);
-    let mut raw_keys = view.iter_briefly(Cf::Default, start, end);
-    raw_keys.seek_to_first();
-    raw_keys.valid().unwrap_or(true)
+    Cf::RAW.into_iter().any(|cf| {
+        let mut raw_keys = view.iter_briefly(cf, start, end);
+        raw_keys.seek_to_first();
+        raw_keys.valid().unwrap_or(true)
+    })
 }
 
 /// Whether the stored keys that begin with an encoded key are raw keys, and none is a record of a transaction.

@@ -115,23 +115,31 @@ impl Storage {
     }
 
     async fn remove_expired_of(&self, target: Target, pause: u32) -> Result<(), StorageError> {
+        for cf in Cf::RAW {
+            if self.store().engine().has_family(cf) {
+                self.remove_expired_in(cf, target, pause).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_expired_in(
+        &self,
+        cf: Cf,
+        target: Target,
+        pause: u32,
+    ) -> Result<(), StorageError> {
         let mut from = Some(Bytes::new());
         while let Some(start) = from {
             let now_s = self.now_s();
             let found =
-                self.sweep_step(target, pause, move |view| find(view, &start, now_s)).await?;
+                self.sweep_step(target, pause, move |view| find(view, cf, &start, now_s)).await?;
             from = found.rest;
             if let Some(next_s) = found.next_s {
                 self.shared.expiries.note(target.region, next_s);
             }
             let removals = found.keys.into_iter().map(|key| {
-                let swap = CompareAndSwap {
-                    cf: Cf::Default,
-                    key,
-                    expected: None,
-                    then: Swap::Delete,
-                    now_s,
-                };
+                let swap = CompareAndSwap { cf, key, expected: None, then: Swap::Delete, now_s };
                 self.store().write(
                     target.region,
                     target.context,
@@ -146,9 +154,9 @@ impl Storage {
     }
 }
 
-fn find(view: &RegionSnapshot, from: &[u8], now_s: u64) -> Result<Expired, StorageError> {
+fn find(view: &RegionSnapshot, cf: Cf, from: &[u8], now_s: u64) -> Result<Expired, StorageError> {
     let (start, end) = bounds(&view.descriptor().range);
-    let mut pairs = view.uncounted().iter_uncached(Cf::Default, start, end);
+    let mut pairs = view.uncounted().iter_uncached(cf, start, end);
     pairs.seek(from.max(start));
     let (mut found, mut bytes) = (Expired { keys: Vec::new(), rest: None, next_s: None }, 0);
     while pairs.valid()? {

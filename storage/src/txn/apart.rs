@@ -110,12 +110,13 @@ impl Storage {
     /// locking them until the result is dropped.
     pub(crate) async fn begin_raw_write(
         &self,
+        cf: Cf,
         target: Target,
         keys: &[&Bytes],
     ) -> Result<Option<RawWrite<'_>>, StorageError> {
         let txn = self.txn();
-        if target.layout == KeyLayout::Memcomparable {
-            return self.check_raw_keys(target.layout, keys.iter().copied()).map(|()| None);
+        if cf != Cf::Default || target.layout == KeyLayout::Memcomparable {
+            return self.check_raw_keys(cf, target.layout, keys.iter().copied()).map(|()| None);
         }
         let keys = &keys[..keys.len().min(MAX_KEYS_LOOKED_UP)];
         let write = txn.raw_writes.register(keys.iter().copied());
@@ -138,7 +139,7 @@ impl Storage {
             let context = RequestContext { replica_read: false, tag: None, ..target.context };
             Box::pin(self.view(Target { context, ..target })).await?;
         }
-        self.check_raw_keys(target.layout, keys.iter().copied())?;
+        self.check_raw_keys(cf, target.layout, keys.iter().copied())?;
         Ok(Some(write))
     }
 
@@ -158,28 +159,35 @@ impl Storage {
     /// Checks that no transaction has locked these keys of a raw request, or given them a value.
     pub(crate) fn check_raw_keys<'a>(
         &self,
+        cf: Cf,
         layout: KeyLayout,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Result<(), StorageError> {
-        self.check_raw_keys_except(layout, keys, |_, _| Ok(false))
+        self.check_raw_keys_except(cf, layout, keys, |_, _| Ok(false))
     }
 
     /// The same for keys that are deleted. Those with a raw value pass.
     pub(crate) fn check_raw_deletes(
         &self,
+        cf: Cf,
         layout: KeyLayout,
         keys: &[Bytes],
     ) -> Result<(), StorageError> {
         let passes = |reader: Reader<'_>, key: &Key| has_raw_value(reader, key, self.now_s());
-        self.check_raw_keys_except(layout, keys.iter(), passes)
+        self.check_raw_keys_except(cf, layout, keys.iter(), passes)
     }
 
     fn check_raw_keys_except<'a>(
         &self,
+        cf: Cf,
         layout: KeyLayout,
         mut keys: impl Iterator<Item = &'a Bytes>,
         passes: impl Fn(Reader<'_>, &Key) -> Result<bool, StorageError>,
     ) -> Result<(), StorageError> {
+        // A client that names another family does not mistake its keys for those of transactions.
+        if cf != Cf::Default {
+            return Ok(());
+        }
         if layout == KeyLayout::Memcomparable {
             let other = keys.find(|key| key.first() == Some(&TRANSACTIONAL_SPACE));
             return other.map_or(Ok(()), |key| Err(is_transactional(key)));
