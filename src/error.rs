@@ -282,26 +282,23 @@ pub enum Error {
     /// [`NodeBuilder::data_dir`](crate::NodeBuilder::data_dir) was not called.
     #[error("no data directory given; a node needs one of its own")]
     NoDataDir,
-    /// [`ClusterOptions::stores`](crate::ClusterOptions::stores) is out of its range.
+    /// [`ClusterOptions::stores`](crate::ClusterOptions::stores) is out of its range. No longer returned.
     #[error("a cluster on one machine has 1 to {MAX_STORES} stores, not {stores}")]
     Stores {
         /// The number that was given.
         stores: u32,
     },
-    /// [`ClusterOptions::placements`](crate::ClusterOptions::placements) is not 1, 3 or 5, or more
-    /// than there are stores.
-    #[error(
-        "a placement driver has 1, 3 or 5 members, at most one for each store: \
-         not {placements} on {stores} stores"
-    )]
+    /// [`ClusterOptions::placements`](crate::ClusterOptions::placements) is more than a Raft group can
+    /// have.
+    #[error("{placements} placement members on {stores} stores are too many: choose 1, 3 or 5")]
     Placements {
         /// The number of members that was given.
         placements: u32,
         /// The number of stores that was given.
         stores: u32,
     },
-    /// The directory holds a [`Cluster`](crate::Cluster) of another size, and a cluster does not
-    /// change its size.
+    /// The directory holds a [`Cluster`](crate::Cluster) with more stores, or with another number of
+    /// placement members.
     #[error(
         "{} holds a cluster of {found} {what}, not of {wanted}: give {option} {found}, \
          or another data directory", path.display()

@@ -12,9 +12,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::time::Duration;
 
+use esker_model::limits::MAX_PEERS;
 use futures_util::future::join_all;
 
-/// How many placement members there may be. An even number tolerates the loss of no more members
+/// The recommended numbers of placement members. An even number tolerates the loss of no more members
 /// than one fewer does. More than five only make every write wait for more disks.
 pub const PLACEMENT_MEMBERS: [usize; 3] = [1, 3, 5];
 
@@ -88,7 +89,8 @@ pub enum AddressesError {
         /// What is wrong with it.
         source: AddressError,
     },
-    /// A node that listens at all addresses of its machine was not told which of them others reach.
+    /// A node that listens at all addresses of its machine, and joins members on other machines, was not
+    /// told which of its addresses they reach.
     #[error(
         "--listen {listen} means every address of this machine, and tells others none of them: \
          add --advertise HOST:PORT, by which nodes and clients reach this node"
@@ -108,16 +110,16 @@ pub enum AddressesError {
         /// The address.
         address: Address,
     },
-    /// There are not 1, 3 or 5 placement members.
+    /// There are more placement members than a Raft group can have.
     #[error(
-        "--join lists {count} placement members, but a group has 1, 3 or 5 of them: \
-         an even number bears no more losses than one member fewer"
+        "--join lists {count} placement members, and a group has at most {MAX_PEERS}: list 1, 3 or 5"
     )]
     Count {
         /// How many are listed.
         count: usize,
     },
-    /// A placement member is listed twice in one spelling.
+    /// A placement member is listed twice in one spelling. No longer returned: the repetition is
+    /// ignored.
     #[error("--join lists {address} twice: list each placement member once")]
     Twice {
         /// The address.
@@ -204,6 +206,14 @@ impl Address {
         }
     }
 
+    /// Whether this is known to be an address of this machine, without looking up a name.
+    fn is_local(&self) -> bool {
+        match &self.host {
+            Host::Name(name) => name == "localhost",
+            Host::Ip(ip) => ip.is_loopback() || UdpSocket::bind((*ip, 0)).is_ok(),
+        }
+    }
+
     /// The sockets of the address; none if its name cannot be looked up.
     async fn look_up(&self) -> Vec<SocketAddr> {
         let name = match &self.host {
@@ -271,19 +281,37 @@ impl FromStr for Host {
         if name.len() > MAX_NAME || !name.split('.').all(is_label) {
             return Err(refused());
         }
-        // A name that ends in a number is an address in one of the old notations. A resolver would
-        // accept it: `0` is 0.0.0.0, and `127.1` is 127.0.0.1.
+        // A name that ends in a number is an address in one of the notations of `ipv4`.
         let last = name.rsplit('.').next().unwrap_or_default();
         let is_number = last.bytes().all(|byte| byte.is_ascii_digit())
             || last
                 .strip_prefix("0x")
                 .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()));
         if is_number {
-            let ip = name.parse().map_err(|_| AddressError::Ipv4(text.to_owned()))?;
+            let ip = ipv4(&name).ok_or_else(|| AddressError::Ipv4(text.to_owned()))?;
             return Ok(Host::Ip(IpAddr::V4(ip)));
         }
         Ok(Host::Name(name))
     }
+}
+
+/// Reads an IPv4 address as resolvers do: one to four decimal, octal or hexadecimal numbers, of which the
+/// last fills the remaining bytes. `0` is 0.0.0.0, and `127.1` is 127.0.0.1.
+fn ipv4(text: &str) -> Option<Ipv4Addr> {
+    let number = |part: &str| match part.strip_prefix("0x") {
+        Some(digits) => u32::from_str_radix(digits, 16).ok(),
+        None => u32::from_str_radix(part, if part.starts_with('0') { 8 } else { 10 }).ok(),
+    };
+    let numbers: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
+    let (last, leading) = numbers.split_last().filter(|(_, leading)| leading.len() < 4)?;
+    let mut octets = last.to_be_bytes();
+    for (octet, number) in octets.iter_mut().zip(leading) {
+        if *octet != 0 {
+            return None;
+        }
+        *octet = u8::try_from(*number).ok()?;
+    }
+    Some(octets.into())
 }
 
 /// The addresses of a node, each well-formed and fit for its purpose.
@@ -304,33 +332,52 @@ pub(super) fn check(
         let text = text.to_owned();
         move |source| AddressesError::Malformed { option, text, source }
     };
-    let for_others = |option, text: &str| {
-        let address: Address = text.parse().map_err(malformed(option, text))?;
-        match address.is_of_one_machine() {
-            true => Ok(address),
-            false => Err(AddressesError::Nowhere { option, address }),
-        }
-    };
+    let parse = |option, text: &str| text.parse::<Address>().map_err(malformed(option, text));
     let listen = Address::to_listen_on(listen).map_err(malformed("--listen", listen))?;
-    let advertise = advertise.map(|text| for_others("--advertise", text)).transpose()?;
-    if advertise.is_none() && listen.is_unspecified() {
-        return Err(AddressesError::Everywhere { listen });
+    let advertise = advertise.map(|text| parse("--advertise", text)).transpose()?;
+    if let Some(address) = advertise.clone().filter(|address| !address.is_of_one_machine()) {
+        return Err(AddressesError::Nowhere { option: "--advertise", address });
     }
-    if !listen.is_unspecified() && !listen.is_of_one_machine() {
+    // Processes on the same machine can connect to 0.0.0.0.
+    let is_reachable = |address: &Address| address.is_of_one_machine() || address.is_unspecified();
+    if !is_reachable(&listen) {
         return Err(AddressesError::Nowhere { option: "--listen", address: listen });
     }
-    let join: Vec<Address> =
-        join.iter().map(|text| for_others("--join", text)).collect::<Result<_, _>>()?;
-    for (number, address) in join.iter().enumerate() {
-        if join[..number].contains(address) {
-            return Err(AddressesError::Twice { address: address.clone() });
+    let mut members: Vec<Address> = Vec::new();
+    for text in join {
+        let address = parse("--join", text)?;
+        if !is_reachable(&address) {
+            return Err(AddressesError::Nowhere { option: "--join", address });
+        }
+        if members.contains(&address) {
+            tracing::warn!("--join lists {address} twice: it counts once");
+        } else {
+            members.push(address);
         }
     }
-    // A node that names no members is a cluster of its own.
-    if !join.is_empty() && !PLACEMENT_MEMBERS.contains(&join.len()) {
-        return Err(AddressesError::Count { count: join.len() });
+    let count = members.len();
+    if count > MAX_PEERS {
+        return Err(AddressesError::Count { count });
     }
-    Ok(Addresses { listen, advertise, join })
+    if members.contains(advertise.as_ref().unwrap_or(&listen))
+        && !PLACEMENT_MEMBERS.contains(&count)
+    {
+        tracing::warn!(
+            "--join lists {count} placement members, which tolerate the loss of {}: 1, 3 or 5 are \
+             recommended",
+            (count - 1) / 2
+        );
+    }
+    if advertise.is_none() && listen.is_unspecified() {
+        if !members.iter().all(Address::is_local) {
+            return Err(AddressesError::Everywhere { listen });
+        }
+        tracing::warn!(
+            "--listen {listen} without --advertise is deprecated: nodes and clients on other machines \
+             cannot reach this node"
+        );
+    }
+    Ok(Addresses { listen, advertise, join: members })
 }
 
 impl Addresses {
@@ -359,7 +406,8 @@ impl Addresses {
                 return Err(AddressesError::OtherSpelling { listed: listed.clone(), option, own });
             }
             let earlier = looked_up[..number].iter().position(|other| share_one(sockets, other));
-            if let Some(earlier) = earlier {
+            // A node that is no member only connects to the listed addresses, and does not count them.
+            if let Some(earlier) = earlier.filter(|_| self.join.contains(&own)) {
                 let (first, second) = (self.join[earlier].clone(), listed.clone());
                 return Err(AddressesError::Same { first, second });
             }
@@ -376,7 +424,12 @@ fn share_one(these: &[SocketAddr], those: &[SocketAddr]) -> bool {
 /// run two nodes on one port of one machine that differ in that alone, and `localhost` means
 /// either.
 fn are_one(this: SocketAddr, that: SocketAddr) -> bool {
-    let (a, b) = (this.ip().to_canonical(), that.ip().to_canonical());
+    // A connection to 0.0.0.0 or `[::]` goes to loopback.
+    let reached = |socket: SocketAddr| match socket.ip().to_canonical() {
+        ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        ip => ip,
+    };
+    let (a, b) = (reached(this), reached(that));
     let both_loopback = a.is_loopback() && b.is_loopback() && a.is_ipv4() != b.is_ipv4();
     this.port() == that.port() && (a == b || both_loopback)
 }
@@ -417,6 +470,9 @@ mod tests {
             ("[FE80::A]:1", "[fe80::a]:1"),
             ("[::ffff:10.0.0.1]:1", "10.0.0.1:1"),
             ("a:0001", "a:1"),
+            ("127.1:1", "127.0.0.1:1"),
+            ("0x7f.010.257:1", "127.8.1.1:1"),
+            ("0:1", "0.0.0.0:1"),
         ] {
             assert_eq!(address(one), address(other));
             assert_eq!(address(one).to_string(), other);
@@ -451,8 +507,7 @@ mod tests {
         ] {
             assert_eq!(fault(&format!("{host}:1")), AddressError::Host(host.to_owned()));
         }
-        for host in ["0", "127.1", "0x7f.1", "1.2.3", "256.0.0.1", "1.2.3.4.5", "010.0.0.1", "0x0"]
-        {
+        for host in ["256.0.0.1", "1.2.3.256", "1.2.65536", "1.2.3.4.5", "08.0.0.1", "a.1"] {
             assert_eq!(fault(&format!("{host}:1")), AddressError::Ipv4(host.to_owned()));
         }
     }
@@ -474,9 +529,10 @@ mod tests {
             let told = checked(listen, Some("a:9"), &["a:9"]).expect("others are told a:9");
             let bound = "0.0.0.0:1".parse().expect("a socket");
             assert_eq!(told.own(bound), address("a:9"));
-            for (advertise, join) in [(Some("a:1"), listen), (Some(listen), "a:1")] {
-                let refused = checked("b:1", advertise, &[join]);
-                assert!(matches!(refused, Err(AddressesError::Nowhere { .. })), "{refused:?}");
+            let refused = checked("b:1", Some(listen), &["a:1"]);
+            assert!(matches!(refused, Err(AddressesError::Nowhere { .. })), "{refused:?}");
+            for on_this_machine in [listen, "127.0.0.1:2", "localhost:2"] {
+                assert!(checked(listen, None, &[on_this_machine]).is_ok(), "{on_this_machine}");
             }
         }
         for nobody in ["224.0.0.1:1", "255.255.255.255:1", "[ff02::1]:1"] {
@@ -501,18 +557,15 @@ mod tests {
     }
 
     #[test]
-    fn a_group_has_one_three_or_five_members_each_of_them_once() {
-        let all = ["a:1", "b:1", "c:1", "d:1", "e:1", "f:1", "g:1"];
-        for count in 1..=all.len() {
-            let outcome = checked("a:1", None, &all[..count]);
-            match PLACEMENT_MEMBERS.contains(&count) {
-                true => assert_eq!(outcome.expect("as many as may be").join.len(), count),
-                false => assert_eq!(outcome, Err(AddressesError::Count { count })),
-            }
+    fn a_group_has_any_number_of_members_and_each_counts_once() {
+        let all: Vec<String> = (0..=MAX_PEERS).map(|number| format!("a{number}:1")).collect();
+        for count in 1..=MAX_PEERS {
+            assert_eq!(check("a0:1", None, &all[..count]).expect("a group").join.len(), count);
         }
+        assert_eq!(check("a0:1", None, &all), Err(AddressesError::Count { count: MAX_PEERS + 1 }));
         for again in ["a:1", "A:1", "a.:1", " a:1"] {
-            let twice = AddressesError::Twice { address: address("a:1") };
-            assert_eq!(checked("a:1", None, &["a:1", "b:1", again]), Err(twice));
+            let join = checked("a:1", None, &["a:1", "b:1", again]).expect("a group").join;
+            assert_eq!(join, [address("a:1"), address("b:1")]);
         }
     }
 
@@ -566,7 +619,8 @@ mod tests {
     async fn two_spellings_of_one_member_are_not_two_members() {
         for again in ["127.0.0.1:8", "[::1]:8"] {
             let join = ["localhost:8", "127.0.0.1:9", again];
-            let refused = recognised("127.0.0.1:7", "127.0.0.1:7", None, &join).await;
+            assert_eq!(recognised("127.0.0.1:7", "127.0.0.1:7", None, &join).await, Ok(()));
+            let refused = recognised("127.0.0.1:9", "127.0.0.1:9", None, &join).await;
             assert!(matches!(refused, Err(AddressesError::Same { .. })), "{refused:?}");
         }
     }

@@ -2,12 +2,14 @@
 //!
 //! [`SETTINGS`] is the one table of them. [`NodeConfig`] has a field for each, the configuration
 //! file is read by the table, and `docs/reference/configuration.md` is checked against it. A value that is out
-//! of range is refused before a node makes anything, with the setting's name and range.
+//! of range is refused before a node makes anything, with the setting's name and range. The
+//! exceptions are in `tolerated.rs`.
 //!
 //! The table is closed, because a new field would break callers. [`NodeSettings`] has later settings.
 
 mod memory;
 mod settings;
+mod tolerated;
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -33,7 +35,7 @@ pub struct Setting {
     pub name: &'static str,
     /// What is in effect if the setting is not set.
     pub default: u64,
-    /// The values that are accepted.
+    /// The values that are supported. Some settings also accept others, which are deprecated.
     pub range: RangeInclusive<u64>,
     /// For people, in one sentence.
     pub meaning: &'static str,
@@ -49,7 +51,7 @@ macro_rules! settings {
         ///
         /// let config = NodeConfig { block_cache_mib: Some(1_024), ..NodeConfig::default() };
         /// assert!(config.check().is_ok());
-        /// let config = NodeConfig { workers: Some(0), ..NodeConfig::default() };
+        /// let config = NodeConfig { read_threads: Some(0), ..NodeConfig::default() };
         /// assert!(config.check().is_err(), "a node with this would not start");
         /// ```
         ///
@@ -103,6 +105,7 @@ macro_rules! settings {
 
         impl From<&NodeConfig> for Effective {
             fn from(config: &NodeConfig) -> Self {
+                let config = config.clamped();
                 Effective { $($field: config.$field.unwrap_or($default),)* }
             }
         }
@@ -188,7 +191,7 @@ pub enum SettingError {
         election: u64,
     },
     /// `log_gc_max_lag` is less than `log_gc_threshold`. If only one of them is set, the default of
-    /// the other counts.
+    /// the other counts. No longer returned: a node starts with such values, and logs a warning.
     #[error(
         "log-gc-max-lag ({max_lag}) must be at least log-gc-threshold ({threshold}): no follower \
          would ever be waited for"
@@ -280,7 +283,9 @@ pub enum ConfigError {
 
 impl Setting {
     fn accept(&self, value: Option<u64>, typed: impl ToString) -> Result<u64, SettingError> {
-        value.filter(|value| self.range.contains(value)).ok_or_else(|| SettingError::OutOfRange {
+        let is_accepted =
+            |value: &u64| self.range.contains(value) || tolerated::is_tolerated(self.name, *value);
+        value.filter(is_accepted).ok_or_else(|| SettingError::OutOfRange {
             name: self.name,
             value: typed.to_string(),
             low: *self.range.start(),
@@ -360,20 +365,16 @@ impl NodeConfig {
         if heartbeat * 2 > election {
             return Err(SettingError::HeartbeatTooRare { heartbeat, election });
         }
-        let (max_lag, threshold) = (all.log_gc_max_lag, all.log_gc_threshold);
-        if max_lag < threshold {
-            return Err(SettingError::LagBelowThreshold { max_lag, threshold });
-        }
         let (max, target) = (all.region_max_mib, all.region_mib);
         if max < target {
             return Err(SettingError::RegionMaxBelowSize { max, target });
         }
         // Who sets no whole sets it by its parts.
-        self.memory_mib.map_or(Ok(()), |whole| memory::check(whole, self))
+        self.memory_mib.map_or(Ok(()), |whole| memory::check(whole, &self.clamped()))
     }
 
     fn memory(&self) -> Memory {
-        Memory::share_out(Effective::from(self).memory_mib, self)
+        Memory::share_out(Effective::from(self).memory_mib, &self.clamped())
     }
 
     pub(crate) fn store(&self) -> StoreConfig {
@@ -509,6 +510,9 @@ mod tests {
                 "\"2\"".to_owned(),
                 "[2]".to_owned(),
             ] {
+                if outside.parse().is_ok_and(|value| tolerated::is_tolerated(setting.name, value)) {
+                    continue;
+                }
                 let refused = with(setting, &outside).expect_err("it is out of the range");
                 let expected = format!(
                     "line 1: {} = {outside} is out of range: it is a whole number from {low} to {high}",
@@ -532,8 +536,6 @@ mod tests {
         for (text, names) in [
             ("heartbeat-interval-ms = 501", ["heartbeat-interval-ms (501)", "(1000)"]),
             ("election-timeout-ms = 399", ["election-timeout-ms (399)", "(200)"]),
-            ("log-gc-max-lag = 4095", ["log-gc-max-lag (4095)", "log-gc-threshold (4096)"]),
-            ("log-gc-threshold = 100001", ["log-gc-max-lag (100000)", "(100001)"]),
         ] {
             let refused = parse(text).expect_err("they do not fit");
             assert!(names.iter().all(|name| refused.contains(name)), "{refused}");

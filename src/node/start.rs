@@ -106,6 +106,9 @@ impl Drop for Starting {
 pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     let directory = builder.data_dir.clone().ok_or(Error::NoDataDir)?;
     builder.config.check()?;
+    for warning in builder.config.warnings() {
+        tracing::warn!("{warning}");
+    }
     if directory.join(cluster::SIZE_FILE).is_file() {
         return Err(Error::Playground { path: directory });
     }
