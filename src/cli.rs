@@ -6,7 +6,7 @@
 //! that need a cluster find it as any client does, through the placement driver.
 //!
 //! Promises: exit status 0 means done, 1 refused or failed with one line on standard error that
-//! gives the reason, 2 wrong usage. Results and nothing else go to standard output. Progress is
+//! gives the reason, 2 wrong usage, 3 no such key. Results and nothing else go to standard output. Progress is
 //! drawn on a terminal only; who waits for a store to leave without one gets a line every few seconds.
 
 mod cluster;
@@ -42,7 +42,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::error::ContextKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use cluster::VARIABLE;
 use error::CliError;
 use output::one_line;
@@ -89,7 +89,7 @@ enum Command {
 
 /// Reads the process's arguments, carries them out, and reports.
 pub fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
+    let arguments = match parse_arguments(&std::env::args_os().collect::<Vec<_>>()) {
         Ok(arguments) => arguments,
         Err(error) => return usage(&error),
     };
@@ -103,6 +103,14 @@ pub fn main() -> ExitCode {
             error.exit_code()
         }
     }
+}
+
+/// Reads a command line. Every command takes `--version`, except where that word is a key or a value.
+fn parse_arguments(words: &[OsString]) -> Result<Arguments, clap::Error> {
+    Arguments::try_parse_from(words).map_err(|error| {
+        let with_version = Arguments::command().propagate_version(true);
+        with_version.try_get_matches_from(words).err().unwrap_or(error)
+    })
 }
 
 /// Prints help, or what is wrong with the arguments.

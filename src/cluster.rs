@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use esker_client::{ErrorKind, KvClient, PlacementClient, TxnClient};
 use esker_engine::DirError;
 use esker_model::StoreId;
+use esker_model::limits::MAX_PEERS;
 use esker_placement::{MemberId, MemberInfo};
 use esker_rpc::proto::metapb::Store;
 use futures_util::future::{join_all, try_join_all};
@@ -18,12 +19,11 @@ use self::readiness::Goal;
 pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
 use crate::Error;
-use crate::node::address::PLACEMENT_MEMBERS;
 use crate::node::{Node, NodeBuilder, NodeConfig, Roles, descriptors, tag_of};
 use crate::server::book::Members;
 use crate::server::neighbours::Neighbours;
 
-/// The most stores of a cluster on one machine. With more, the cluster only gets slower.
+/// The most stores of `esker playground`. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;
 /// The file in a node's folder that keeps the port at which the node listened last.
 const PORT_FILE: &str = "PORT";
@@ -32,11 +32,11 @@ const PORT_FILE: &str = "PORT";
 /// keeps nothing, and takes free ports.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Nodes, each with a store: 1 to [`MAX_STORES`]. The same number as before if the directory
-    /// holds a cluster. A region has three replicas, or as many as there are stores.
+    /// Nodes, each with a store: at least one, and usually at most [`MAX_STORES`]. If the directory
+    /// holds a cluster, a higher number than before adds stores. A region has three replicas, or as many as there are stores.
     pub stores: u32,
-    /// Members of the placement driver, on the first nodes: 1, 3 or 5, at most one for each store.
-    /// The same number as before if the directory holds a cluster.
+    /// Members of the placement driver, on the first nodes: usually 1, 3 or 5. It is clamped to between
+    /// one and the number of stores. The same number as before if the directory holds a cluster.
     pub placements: u32,
     /// Where the data is kept, a folder for each node. Without a directory, the data is temporary,
     /// and is deleted when the cluster has stopped.
@@ -64,12 +64,18 @@ impl Default for ClusterOptions {
 impl ClusterOptions {
     /// Checks that there can be such a cluster, and that nothing else is in its directory.
     fn check(&self) -> Result<Size, Error> {
-        let &ClusterOptions { stores, placements, .. } = self;
-        if !(1..=MAX_STORES).contains(&stores) {
-            return Err(Error::Stores { stores });
-        }
-        if !PLACEMENT_MEMBERS.contains(&(placements as usize)) || placements > stores {
+        let stores = self.stores.max(1);
+        let placements = self.placements.clamp(1, stores);
+        if placements as usize > MAX_PEERS {
             return Err(Error::Placements { placements, stores });
+        }
+        if (stores, placements) != (self.stores, self.placements) {
+            tracing::warn!(
+                stores,
+                placements,
+                "the size is adjusted: a cluster has at least one store and one placement member, and \
+                 at most one member for each store"
+            );
         }
         self.config.check()?;
         let size = Size { stores, placements };
@@ -114,7 +120,7 @@ impl Cluster {
     /// ready when its regions are served, and a node whose store was removed stays out.
     ///
     /// # Errors
-    /// [`Error::Stores`] or [`Error::Placements`] for a size that cannot be, [`Error::OtherSize`],
+    /// [`Error::Placements`] for a size that cannot be, [`Error::OtherSize`],
     /// [`Error::SingleNode`] or [`Error::PlaygroundPart`] for a directory with something else in
     /// it, [`Error::Slow`] if the cluster does not get ready, and those of
     /// [`NodeBuilder::start`](crate::NodeBuilder::start). After an error nothing keeps running.
@@ -134,6 +140,9 @@ impl Cluster {
     ) -> Result<Cluster, Error> {
         let size = options.check()?;
         let has_run = options.data_dir.as_ref().is_some_and(|path| path.join(SIZE_FILE).is_file());
+        // New stores get their replicas before the cluster counts as ready, as at a first start.
+        let has_run =
+            has_run && !options.data_dir.as_ref().is_some_and(|path| size.adds_replicas(path));
         let cluster = Cluster::launch(options, size, customize).await?;
         cluster.wait_for(if has_run { Goal::Available } else { Goal::Replicated }).await?;
         Ok(cluster)
@@ -157,7 +166,7 @@ impl Cluster {
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
-        let (stores, placements) = (options.stores as usize, options.placements as usize);
+        let (stores, placements) = (size.stores as usize, size.placements as usize);
         let mut listeners = Vec::new();
         for node in 0..stores {
             listeners.push(match node {

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use esker_client::AdminClient;
+use esker_placement::gc::life_time;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::proto::esker::{self as wire, ChangeSetting};
 use serde::Serialize;
@@ -40,7 +41,7 @@ enum ConfigCommand {
     Set {
         /// The setting, as `esker config show` lists it
         name: String,
-        /// A whole number in the range of the setting, or `default` to take it back
+        /// A value in the form and the range that `esker config show` lists, or `default` to take it back
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
@@ -51,6 +52,8 @@ enum ConfigCommand {
 struct SettingView {
     name: String,
     value: u64,
+    /// The value as `config set` takes it.
+    value_text: String,
     default: u64,
     low: u64,
     high: u64,
@@ -60,7 +63,29 @@ struct SettingView {
 impl From<wire::SettingState> for SettingView {
     fn from(state: wire::SettingState) -> Self {
         let wire::SettingState { name, value, default, low, high, meaning } = state;
-        SettingView { name, value, default, low, high, meaning }
+        SettingView {
+            value_text: value_text(&name, value),
+            name,
+            value,
+            default,
+            low,
+            high,
+            meaning,
+        }
+    }
+}
+
+/// A value of a setting, as `config set` takes it.
+fn value_text(name: &str, value: u64) -> String {
+    if name == life_time::NAME { life_time::text(value) } else { value.to_string() }
+}
+
+impl SettingView {
+    fn range_text(&self) -> String {
+        if self.name == life_time::NAME {
+            return format!("off, or 1s to {}", life_time::text(self.high));
+        }
+        format!("{} to {}", self.low, self.high)
     }
 }
 
@@ -116,9 +141,9 @@ fn setting_table(settings: &[SettingView]) -> String {
         settings.iter().map(|setting| {
             vec![
                 setting.name.clone(),
-                setting.value.to_string(),
-                setting.default.to_string(),
-                format!("{} to {}", setting.low, setting.high),
+                setting.value_text.clone(),
+                value_text(&setting.name, setting.default),
+                setting.range_text(),
                 setting.meaning.clone(),
             ]
         }),

@@ -89,8 +89,6 @@ pub enum CliError {
          `esker store list`, and check again"
     )]
     SilentReplicas { region: RegionId, stores: String },
-    #[error("the key `{0}` is given twice")]
-    KeyTwice(Text),
     #[error("no key lies from `{from}` up to `{to}`: a range begins with its smaller key")]
     EmptyRange { from: Text, to: Text },
     #[error(
@@ -98,11 +96,6 @@ pub enum CliError {
          choose a smaller --value-size or fewer --fields"
     )]
     LargeRecord { size: u64, limit: u64 },
-    #[error(
-        "{batch} records of {size} bytes are more than one request may have ({limit} bytes): \
-         choose a smaller --batch"
-    )]
-    LargeRequest { size: u64, batch: u64, limit: u64 },
     #[error(
         "the benchmark ended early, because {reason}: what it measured until then is above; the \
          first error: {first}"

@@ -31,7 +31,7 @@ use super::view::duration;
 #[command(after_help = "Examples:\n  esker gc\n  esker gc --keep 2h\n  \
                         esker gc --safe-point 471398437355126785\n  esker gc --show")]
 pub struct GcArguments {
-    /// For how long back versions are kept, such as 90s, 30m, 2h or 1d
+    /// For how long back versions are kept, such as 90s, 30m, 1h30m or 1d
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = keep)]
     keep: Duration,
     /// The new safe point instead, such as a timestamp from `esker placement tso`

@@ -11,7 +11,7 @@ use super::key::{Text, TextError};
 use super::number::whole;
 use super::output::{Align, note, print, print_json, table};
 
-/// The most pairs that one command prints, all of which are in memory at once.
+/// The most pairs that a command of `esker txn` prints, all of which are in memory at once.
 const MAX_PAIRS: u32 = 1_000_000;
 
 /// Reads and writes keys
@@ -56,11 +56,18 @@ enum KvCommand {
     },
     /// Prints the pairs of a range in the order of their keys
     #[command(after_help = "Example:\n  esker kv scan --from user --to 'user\\xFF' --limit 10")]
-    Scan(RangeArguments),
+    Scan {
+        #[command(flatten)]
+        keys: KeyArguments,
+        /// The most rows to print
+        #[arg(long, value_name = "N", default_value_t = 100, allow_negative_numbers = true,
+              value_parser = whole(0, u64::MAX))]
+        limit: u64,
+    },
 }
 
 #[derive(Debug, Args)]
-pub(super) struct RangeArguments {
+struct KeyArguments {
     /// The first key of the range
     #[arg(
         long,
@@ -79,6 +86,23 @@ pub(super) struct RangeArguments {
         allow_hyphen_values = true
     )]
     to: Text,
+}
+
+impl KeyArguments {
+    fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
+        let (from, to) = (self.from.clone(), self.to.clone());
+        if !to.0.is_empty() && from.0 > to.0 {
+            return Err(CliError::EmptyRange { from, to });
+        }
+        Ok((from.0, to.0))
+    }
+}
+
+/// The range of a command of `esker txn`.
+#[derive(Debug, Args)]
+pub(super) struct RangeArguments {
+    #[command(flatten)]
+    keys: KeyArguments,
     /// The most rows to print
     #[arg(long, value_name = "N", default_value_t = 100, allow_negative_numbers = true,
               value_parser = whole(1, MAX_PAIRS))]
@@ -87,11 +111,7 @@ pub(super) struct RangeArguments {
 
 impl RangeArguments {
     pub(super) fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
-        let (from, to) = (self.from.clone(), self.to.clone());
-        if !to.0.is_empty() && from.0 > to.0 {
-            return Err(CliError::EmptyRange { from, to });
-        }
-        Ok((from.0, to.0))
+        self.keys.bounds()
     }
 }
 
@@ -137,10 +157,17 @@ impl KvArguments {
                 kv.delete(key.0).await?;
                 print_done(json)
             }
-            KvCommand::Scan(range) => {
-                let (from, to) = range.bounds()?;
-                let pairs = kv.scan(from, to, range.limit + 1).await?;
-                print_pairs(pairs.into_iter().map(Pair::from).collect(), range.limit, json)
+            KvCommand::Scan { keys, limit } => {
+                // No memory holds more pairs than that.
+                let limit = limit.min(u64::from(u32::MAX - 1)) as u32;
+                let pairs = match keys.bounds() {
+                    Ok((from, to)) => kv.scan(from, to, limit + 1).await?,
+                    Err(reversed) => {
+                        note(&reversed.to_string());
+                        Vec::new()
+                    }
+                };
+                print_pairs(pairs.into_iter().map(Pair::from).collect(), limit, json)
             }
         }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use esker_model::Timestamp;
+use esker_placement::gc::life_time;
 
 /// A whole number from `least` to `most`.
 pub fn whole<T>(least: T, most: T) -> impl TypedValueParser<Value = T>
@@ -18,16 +19,15 @@ where
     }
 }
 
-/// A time as a person types it: a whole number and its unit.
+/// A duration: whole numbers with their units, such as `1h30m`.
 pub fn time(typed: &str) -> Result<Duration, String> {
     const MOST: Duration = Duration::from_secs(366 * 86_400);
-    let units = [("s", 1), ("m", 60), ("h", 3_600), ("d", 86_400)];
-    let parsed = units.into_iter().find_map(|(unit, seconds)| {
-        let number: u64 = typed.strip_suffix(unit)?.parse().ok()?;
-        Some(Duration::from_secs(number.checked_mul(seconds)?))
-    });
+    let parsed = life_time::parse(typed.strip_prefix('+').unwrap_or(typed));
+    let parsed = parsed.map(Duration::from_millis);
     let parsed = parsed.filter(|time| *time > Duration::ZERO && *time <= MOST);
-    parsed.ok_or_else(|| "write a time from 1s up to a year, such as 90s, 30m, 2h or 1d".to_owned())
+    parsed.ok_or_else(|| {
+        "write a time from 1s up to a year, such as 90s, 30m, 1h30m or 1d".to_owned()
+    })
 }
 
 /// A timestamp of placement's, as one whole number.

@@ -13,6 +13,9 @@ use crate::node::descriptors::{self, LEAST, MOST, Share};
 use crate::node::{Node, NodeSettings, Roles};
 use crate::server::pages;
 
+/// With fewer open files a node cannot run even without load. Below [`LEAST`] it gets a warning.
+const MIN_DESCRIPTORS_PER_NODE: u64 = 80;
+
 /// The options of `esker start`.
 #[derive(Debug, Clone, Default)]
 pub struct NodeOptions {
@@ -166,8 +169,14 @@ pub fn raise_descriptors(nodes: u64) -> Result<(), Error> {
         "open files"
     );
     let needed = LEAST * nodes.max(1);
-    match limit < needed {
-        true => Err(Error::FewDescriptors { limit, needed }),
-        false => Ok(()),
+    if limit < MIN_DESCRIPTORS_PER_NODE * nodes.max(1) {
+        return Err(Error::FewDescriptors { limit, needed });
     }
+    if limit < needed {
+        tracing::warn!(
+            "this process may have {limit} open files, and stops if it runs out of them: raise its \
+             limit to at least {needed}"
+        );
+    }
+    Ok(())
 }

@@ -227,13 +227,11 @@ async fn print_regions(
 async fn split(
     admin: &AdminClient,
     id: RegionId,
-    keys: Vec<Text>,
+    mut keys: Vec<Text>,
     parts: u32,
 ) -> Result<Vec<RegionView>, CliError> {
-    let is_twice = |(at, key): &(usize, &Text)| keys[..*at].contains(key);
-    if let Some((_, key)) = keys.iter().enumerate().find(is_twice) {
-        return Err(CliError::KeyTwice(key.clone()));
-    }
+    keys.sort_by(|a, b| a.0.cmp(&b.0));
+    keys.dedup();
     let at = match keys.is_empty() {
         true => SplitAt::Parts(parts),
         false => SplitAt::Keys(keys.into_iter().map(|key| key.0).collect()),

@@ -14,7 +14,7 @@ use super::number::whole;
 use super::playground::{self, PlaygroundOptions};
 use super::process::{self, NodeOptions};
 use crate::cluster::MAX_STORES;
-use crate::node::{Address, NodeSettings, Roles};
+use crate::node::{Address, AddressError, NodeSettings, Roles};
 
 /// Set to something like `info` or `warn,esker_raft=debug` to choose what is logged.
 const LOG_VARIABLE: &str = "ESKER_LOG";
@@ -26,7 +26,7 @@ const LOG_VARIABLE: &str = "ESKER_LOG";
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker playground --stores 3 --data-dir /tmp/esker")]
 pub struct PlaygroundArguments {
-    /// How many stores
+    /// How many stores; more than a saved playground has are added to it
     #[arg(long, value_name = "N", default_value_t = 3, allow_negative_numbers = true,
           value_parser = whole(1, MAX_STORES))]
     stores: u32,
@@ -78,15 +78,16 @@ pub struct StartArguments {
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// The address at which this node listens, and by which the others reach it
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Address,
+    #[arg(long, value_name = "HOST:PORT", value_parser = address_as_typed)]
+    listen: String,
     /// The address by which the others reach this node, if it is not the one it listens at
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<Address>,
-    /// The members of the placement driver: one, three or five; at the first start of a cluster, the same
+    /// The members of the placement driver: usually one, three or five; at the first start of a cluster, the same
     /// list for every node
-    #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',')]
-    join: Vec<Address>,
+    #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',',
+          value_parser = address_as_typed)]
+    join: Vec<String>,
     /// What this node does; a placement member that --join does not list waits for `esker placement add`
     #[arg(long, value_name = "ROLE,...", value_enum, value_delimiter = ',')]
     roles: Vec<Role>,
@@ -105,6 +106,11 @@ pub struct StartArguments {
     replace: bool,
 }
 
+/// Checks an address and keeps its spelling, by which a directory of format 1 identifies its group.
+fn address_as_typed(typed: &str) -> Result<String, AddressError> {
+    typed.parse::<Address>().map(|_| typed.to_owned())
+}
+
 impl StartArguments {
     pub fn execute(self) -> Result<(), CliError> {
         log_to_standard_error("info")?;
@@ -118,9 +124,9 @@ impl From<StartArguments> for NodeOptions {
         let roles = Roles { placement: has(Role::Placement), store: has(Role::Store) };
         NodeOptions {
             data_dir: arguments.data_dir,
-            listen: arguments.listen.into(),
+            listen: arguments.listen,
             advertise: arguments.advertise.map(String::from),
-            join: arguments.join.into_iter().map(String::from).collect(),
+            join: arguments.join,
             roles: (!arguments.roles.is_empty()).then_some(roles),
             labels: arguments.labels.unwrap_or_default().0,
             config: arguments.config,

@@ -4,7 +4,7 @@ use esker_model::RegionId;
 use super::*;
 
 fn parse(line: &str) -> Result<Arguments, clap::Error> {
-    Arguments::try_parse_from(line.split_whitespace())
+    parse_arguments(&line.split_whitespace().map(OsString::from).collect::<Vec<_>>())
 }
 
 fn each_command(command: &Clap, visit: &mut impl FnMut(&Clap)) {
@@ -118,8 +118,8 @@ fn keys_may_begin_with_a_dash_everywhere() {
 fn a_wrong_number_is_refused_by_the_name_of_its_option() {
     for (line, named) in [
         ("esker kv scan --limit -1", "'--limit <N>'"),
-        ("esker kv scan --limit 0", "'--limit <N>'"),
-        ("esker kv scan --limit 1000001", "'--limit <N>'"),
+        ("esker txn scan --limit 0", "'--limit <N>'"),
+        ("esker txn scan --limit 1000001", "'--limit <N>'"),
         ("esker region show -1", "'<ID>'"),
         ("esker region split -1", "'<ID>'"),
         ("esker region split 2 --parts -2", "'--parts <N>'"),
@@ -206,7 +206,7 @@ fn wrong_usage_is_told_from_failure() {
         "esker playground --stores 0",
         "esker playground --placements 2",
         "esker start --data-dir d --listen 127.0.0.1:0 --join 127.0.0.1:1",
-        "esker start --data-dir d --listen 0:1 --join 127.0.0.1:1",
+        "esker start --data-dir d --listen 256.1:1 --join 127.0.0.1:1",
         "esker start --data-dir d --listen :::1 --join 127.0.0.1:1",
         "esker start --data-dir d --listen 127.0.0.1:1 --join 127.0.0.1:0",
         "esker start --data-dir d --listen 127.0.0.1:1 --join 127.0.0.1:1 --advertise a:0",
@@ -240,6 +240,25 @@ fn a_malformed_address_says_what_is_wrong_with_it() {
 fn a_malformed_escape_says_which() {
     let error = parse("esker region key a\\q").expect_err("no such escape");
     assert!(error.to_string().contains("`\\q` is not an escape"), "{error}");
+}
+
+#[test]
+fn every_command_takes_version_unless_it_is_a_key_or_a_value() {
+    for line in ["esker kv --version", "esker store list -V", "esker kv get k --version"] {
+        assert_eq!(parse(line).expect_err(line).kind(), ErrorKind::DisplayVersion, "{line}");
+    }
+    let debug = format!("{:?}", parse("esker kv put -V --version").expect("a key and a value"));
+    assert!(debug.contains("-V") && debug.contains("--version"), "{debug}");
+}
+
+#[test]
+fn a_duration_may_have_several_units() {
+    for (typed, seconds) in [("90s", 90), ("1h30m", 5_400), ("1d12h", 129_600), ("+2h", 7_200)] {
+        assert_eq!(number::time(typed), Ok(std::time::Duration::from_secs(seconds)), "{typed}");
+    }
+    for wrong in ["", "0s", "90", "off", "1h30", "367d", "-1h"] {
+        assert!(number::time(wrong).is_err(), "{wrong}");
+    }
 }
 
 #[test]

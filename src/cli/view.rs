@@ -202,6 +202,9 @@ pub struct StoreView {
     pub successor: Option<u64>,
     /// Of a store that is being emptied: a region whose replica can go nowhere.
     pub stranded_region: Option<u64>,
+    /// When the last heartbeat came, in milliseconds since 1970; 0 if none has. Deprecated in favour of
+    /// `heartbeat_age_ms`, which does not depend on two clocks.
+    pub last_heartbeat_ms: u64,
     /// Milliseconds since the store's last heartbeat. None if placement's leader has not had one.
     pub heartbeat_age_ms: Option<u64>,
     /// For how many milliseconds the store has been silent, also if it sent no heartbeat since
@@ -323,6 +326,7 @@ impl StoreView {
             limits: policy.limits.map(LimitsView::from),
             successor: given(settings.successor_store_id),
             stranded_region: given(known.stranded_region_id),
+            last_heartbeat_ms: u64::try_from(store.last_heartbeat / 1_000_000).unwrap_or(0),
             heartbeat_age_ms: known.is_heard.then_some(known.silent_ms),
             silent_ms: known.silent_ms,
             damaged: Some(known.damaged).filter(|damaged| !damaged.is_empty()),

@@ -27,15 +27,14 @@ const DEFAULT_OPERATIONS: u64 = 100_000;
 /// The most clients. With more, the benchmark would measure its own queues.
 const MAX_THREADS: u64 = 4_096;
 
-/// The most records. The benchmark computes their popularity before it begins.
-const MAX_RECORDS: u64 = 1_000_000_000;
+/// The most records. Inserts are numbered above them.
+const MAX_RECORDS: u64 = u64::MAX / 2;
 
-/// The most operations, and the longest run: a week.
-const MAX_OPERATIONS: u64 = 1_000_000_000_000;
-const MAX_SECONDS: u64 = 7 * 24 * 60 * 60;
+/// The longest run whose end the clock can represent.
+const MAX_SECONDS: u64 = u64::MAX / 4;
 
 /// The most bytes of a record, which is one write to a region, with room for its key.
-const MAX_RECORD_BYTES: u64 = 7 << 20;
+const MAX_RECORD_BYTES: u64 = (8 << 20) - 128;
 
 /// The most bytes of the records in one request of the load phase. Each client has them in memory.
 const MAX_REQUEST_BYTES: u64 = 64 << 20;
@@ -145,7 +144,7 @@ struct DatasetArguments {
 
 #[derive(Debug, Args)]
 struct LoadArguments {
-    /// Records in one request of the load
+    /// Records in one request of the load; fewer if they would exceed 64 MiB
     #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true,
           value_parser = whole(1, MAX_BATCH))]
     batch: u64,
@@ -155,7 +154,7 @@ struct LoadArguments {
 struct RunArguments {
     /// Ends after so many operations [default: 100000, unless --seconds is given]
     #[arg(long, value_name = "N", conflicts_with = "seconds", allow_negative_numbers = true,
-          value_parser = whole(1, MAX_OPERATIONS))]
+          value_parser = whole(1, u64::MAX))]
     operations: Option<u64>,
     /// Ends after so many seconds, whatever the number of operations
     #[arg(long, value_name = "N", allow_negative_numbers = true,
@@ -177,15 +176,11 @@ struct Plan {
 }
 
 impl Plan {
-    /// Checks that a store accepts such records, and that this machine can hold a request of them.
+    /// Checks that a store accepts such records.
     fn check(&self) -> Result<(), CliError> {
-        let (size, batch) = (self.options.shape.value_size() as u64, self.options.batch as u64);
+        let size = self.options.shape.value_size() as u64;
         if size > MAX_RECORD_BYTES {
             return Err(CliError::LargeRecord { size, limit: MAX_RECORD_BYTES });
-        }
-        // Both factors are bounded, so no product overflows.
-        if size * batch > MAX_REQUEST_BYTES {
-            return Err(CliError::LargeRequest { size, batch, limit: MAX_REQUEST_BYTES });
         }
         Ok(())
     }
@@ -203,6 +198,7 @@ impl YcsbCommand {
         };
         let operations = |run: &RunArguments| run.operations.map(Length::Operations);
         let length = run.as_ref().and_then(|run| operations(run).or(seconds(run)));
+        let max_batch = (MAX_REQUEST_BYTES / (dataset.fields * dataset.value_size)).max(1);
         Plan {
             loads: load.is_some(),
             runs: run.is_some(),
@@ -218,7 +214,7 @@ impl YcsbCommand {
                 },
                 seed: dataset.seed,
                 warmup: run.and_then(|run| run.warmup).map(Duration::from_secs),
-                batch: load.map_or(1, |load| load.batch as usize),
+                batch: load.map_or(1, |load| load.batch.min(max_batch) as usize),
                 give_up_after: GIVE_UP_AFTER,
             },
         }
@@ -501,13 +497,13 @@ mod tests {
             ("value-size", MAX_FIELD_SIZE),
             ("fields", MAX_FIELDS),
             ("batch", MAX_BATCH),
-            ("operations", MAX_OPERATIONS),
+            ("operations", u64::MAX),
             ("seconds", MAX_SECONDS),
             ("warmup", MAX_SECONDS),
         ];
         for (option, most) in edges {
             assert!(plan(&format!("all --workload a --{option} {most}")).is_ok(), "{option}");
-            let outside = [0, most + 1, u64::MAX].map(|number| number.to_string());
+            let outside = [0, u128::from(most) + 1].map(|number| number.to_string());
             for number in outside.into_iter().chain(["-1".into(), "1.5".into(), "many".into()]) {
                 let refused = plan(&format!("all --workload a --{option} {number}"));
                 let Err(refused) = refused else { panic!("--{option} {number} is taken") };
@@ -520,11 +516,11 @@ mod tests {
     fn records_that_no_store_would_take_are_refused_before_the_first() {
         let check = |line: &str| plan(line).expect("each number is in its range").check();
         assert!(check("all --workload a --fields 7 --value-size 1048576").is_ok());
-        assert!(check("load --workload a --batch 1024").is_ok());
+        let large = plan("load --workload a --fields 7 --value-size 1048576 --batch 10");
+        assert_eq!(large.expect("each number is in its range").options.batch, 9);
         for (line, named) in [
             ("all --workload a --fields 8 --value-size 1048576", "--value-size"),
             ("run --workload a --fields 1024 --value-size 1048576", "--value-size"),
-            ("load --workload a --fields 7 --value-size 1048576 --batch 10", "--batch"),
         ] {
             let refused = check(line).expect_err(line).to_string();
             assert!(refused.contains(named), "{refused}");

@@ -9,7 +9,7 @@ use esker_rpc::proto::esker::{ReplicaKind, RulePart, RulesResponse};
 use crate::Error;
 
 /// How many replicas placement gives every region, if there are that many stores.
-const REPLICAS: usize = 3;
+pub(super) const REPLICAS: usize = 3;
 /// One region for all keys, and the empty one above them.
 const FIRST_REGIONS: usize = 2;
 /// How long a cluster on one machine may take to get ready.

@@ -2,7 +2,8 @@
 //!
 //! A cluster that is started again with fewer stores would wait for replicas that never come back,
 //! and one with another number of placement members would be another group. So its size is written
-//! beside the nodes' folders when the nodes run, and compared at each start.
+//! beside the nodes' folders when the nodes run, and compared at each start. More stores than before
+//! join the cluster.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,6 +13,7 @@ use esker_engine::{IDENT, replace_file};
 use serde::{Deserialize, Serialize};
 
 use super::node_folder;
+use super::readiness::REPLICAS;
 use crate::Error;
 use crate::node::{PLACEMENT_FOLDER, STORE_FOLDER};
 
@@ -24,7 +26,7 @@ pub(super) struct Size {
 }
 
 impl Size {
-    /// Refuses a directory that holds a cluster of another size, or a single node.
+    /// Refuses a directory that holds a cluster with more stores or other placement members, or a single node.
     pub(super) fn check(self, directory: &Path) -> Result<(), Error> {
         if [STORE_FOLDER, PLACEMENT_FOLDER].iter().any(|part| directory.join(part).is_dir()) {
             return Err(Error::SingleNode { path: directory.to_owned() });
@@ -38,7 +40,7 @@ impl Size {
             let path = directory.to_owned();
             Err(Error::OtherSize { path, what, option, found, wanted })
         };
-        if differs(found.stores, self.stores) {
+        if found.stores > self.stores {
             return other("stores", "--stores", found.stores, self.stores);
         }
         if differs(found.placements, self.placements) {
@@ -64,6 +66,12 @@ impl Size {
             }
         }
         Ok(())
+    }
+
+    /// Whether this size gives the regions in the directory more replicas than they can have now.
+    pub(super) fn adds_replicas(self, directory: &Path) -> bool {
+        let found = Size::written(directory).ok().flatten();
+        found.is_some_and(|found| found.stores < self.stores.min(REPLICAS as u32))
     }
 
     /// Writes the size to a file, for the next start.
@@ -111,7 +119,7 @@ mod tests {
     const THREE: Size = Size { stores: 3, placements: 1 };
 
     #[test]
-    fn a_directory_is_only_used_with_the_size_that_it_has() {
+    fn a_directory_keeps_its_placement_members_and_may_gain_stores() {
         let root = tempfile::tempdir().expect("a temporary directory");
         assert!(THREE.check(root.path()).is_ok(), "nothing is there yet");
         assert!(THREE.check(&root.path().join("missing")).is_ok());
@@ -126,9 +134,9 @@ mod tests {
             fs::write(folder.join(IDENT), "").expect("it can be written");
         }
         assert!(THREE.check(root.path()).is_ok());
+        assert!(Size { stores: 4, ..THREE }.check(root.path()).is_ok());
         for (size, option) in [
             (Size { stores: 1, ..THREE }, "--stores 3"),
-            (Size { stores: 4, ..THREE }, "--stores 3"),
             (Size { placements: 3, ..THREE }, "--placements 1"),
         ] {
             let refused = size.check(root.path()).expect_err("another size").to_string();

@@ -101,13 +101,11 @@ async fn addresses_that_no_other_node_could_use_are_refused_and_nothing_is_creat
     let at = |host: &str| format!("{host}:{port}");
     let everywhere = [at("0.0.0.0"), at("[::]")];
     let (localhost, ipv6) = (at("localhost"), at("[::1]"));
-    let list = |hosts: &[&str]| hosts.iter().map(|host| at(host)).collect::<Vec<_>>().join(",");
     let mut cases = vec![
         (start(&localhost, &address, &[]), vec![localhost.clone(), address.clone()]),
         (start(&at("LOCALHOST."), &address, &[]), vec![localhost.clone(), address.clone()]),
         (start(&address, &localhost, &[]), vec![localhost.clone(), address.clone()]),
         (start(&address, &ipv6, &[]), vec![ipv6.clone(), address.clone()]),
-        (start(&address, &list(&["a", "A.", "b"]), &[]), vec![at("a"), "twice".into()]),
         (
             start(&address, &format!("{address},{localhost},127.0.0.1:1"), &[]),
             vec![localhost.clone(), address.clone()],
@@ -117,16 +115,11 @@ async fn addresses_that_no_other_node_could_use_are_refused_and_nothing_is_creat
         (start(&address, "224.0.0.1:1", &[]), vec!["--join 224.0.0.1:1".into()]),
     ];
     for listen in &everywhere {
-        cases.push((start(listen, listen, &[]), vec![listen.clone(), "--advertise".into()]));
+        cases.push((start(listen, &at("b"), &[]), vec![listen.clone(), "--advertise".into()]));
         cases.push((
             start(&address, &address, &["--advertise", listen]),
             vec!["--advertise".into(), listen.clone()],
         ));
-    }
-    for members in [2, 4, 6] {
-        let join = list(&["127.0.0.1", "b", "c", "d", "e", "f"][..members]);
-        let counted = format!("lists {members} placement members");
-        cases.push((start(&address, &join, &[]), vec![counted, "1, 3 or 5".into()]));
     }
     for (command, parts) in cases {
         let command: Vec<_> = command.iter().map(String::as_str).collect();
@@ -154,8 +147,8 @@ async fn a_setting_out_of_its_range_is_refused_and_nothing_is_created() {
     ];
     for (setting, range) in [
         ("schedule-interval-ms = 0", "from 10 to 3600000"),
-        ("block-cache-mib = 1152921504606846976", "from 1 to 1048576"),
-        ("workers = 10000", "from 1 to 64"),
+        ("region-mib = 1152921504606846976", "from 1 to 1048576"),
+        ("read-threads = 10000", "from 1 to 64"),
         ("workers = -1", "from 1 to 64"),
         ("election-timeout-ms = \"1s\"", "from 100 to 60000"),
     ] {
@@ -170,11 +163,6 @@ async fn a_setting_out_of_its_range_is_refused_and_nothing_is_created() {
     let options = ClusterOptions { config, data_dir: Some(data_dir.clone()), ..Default::default() };
     let refused = Cluster::start(options).await.err().expect("an interval of nothing").to_string();
     assert!(refused.contains("heartbeat-interval-ms = 0"), "{refused}");
-    for (stores, placements) in [(0, 1), (33, 1), (3, 0), (3, 2), (2, 3), (4, 4), (3, 5)] {
-        let data_dir = Some(data_dir.clone());
-        let options = ClusterOptions { stores, placements, data_dir, ..Default::default() };
-        assert!(Cluster::start(options).await.is_err(), "{placements} on {stores}");
-    }
     assert!(!data_dir.exists(), "a data directory was created");
 }
 
@@ -186,7 +174,7 @@ async fn a_directory_of_another_number_of_stores_says_so_at_once() {
         ClusterOptions { stores: 2, data_dir: Some(data_dir.clone()), ..Default::default() };
     Cluster::start(options).await.expect("the cluster starts").stop().await;
     for (stores, placements, parts) in
-        [("1", "1", ["2 stores", "--stores 2"]), ("3", "1", ["2 stores", "--stores 2"])]
+        [("1", "1", ["2 stores", "--stores 2"]), ("3", "3", ["1 placement", "--placements 1"])]
     {
         let command = [
             "playground",
@@ -405,8 +393,8 @@ async fn commands_name_the_region_store_or_key_that_does_not_exist() {
     let region = operator.regions().await[0].region.id.to_string();
     let long = "k".repeat(MAX_KEY + 1);
     let cases: [(i32, &[&str], &[&str]); 13] = [
-        (1, &["kv", "scan", "--from", "z", "--to", "a"], &["`z`", "`a`"]),
-        (2, &["kv", "scan", "--limit", "many"], &["many", "a whole number from 1 to 1000000"]),
+        (1, &["txn", "scan", "--from", "z", "--to", "a"], &["`z`", "`a`"]),
+        (2, &["kv", "scan", "--limit", "many"], &["many", "a whole number from 0 to"]),
         (1, &["region", "show", "987654"], &["region 987654"]),
         (1, &["region", "split", "987654"], &["region 987654"]),
         (2, &["region", "split", &region, "--parts", "1"], &["a whole number from 2 to 128"]),
