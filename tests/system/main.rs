@@ -8,12 +8,14 @@ mod common;
 
 mod api;
 mod bad_input;
+mod baselines;
 mod cli;
 mod connection_limits;
 mod consistency_check;
 mod data_loss;
 mod embedding;
 mod fault_isolation;
+mod first_release;
 mod full_disk;
 mod gc_space;
 mod histories;
