@@ -136,7 +136,7 @@ settings! {
     log_gc_threshold, "log-gc-threshold" = 4_096 in 1..=1_000_000_000,
         "entries kept behind the slowest follower that is waited for";
     log_gc_max_lag, "log-gc-max-lag" = 100_000 in 1..=1_000_000_000,
-        "a follower so many entries behind is not waited for; it will need a snapshot. At least the above";
+        "a follower so many entries behind is not waited for; it will need a snapshot";
     log_mib, "log-mib" = 2_048 in 64..=1_048_576,
         "what the logs of all regions may take on the disk together. Past a half of it, none is kept for a store that is away, which will need snapshots. Past five eighths, regions that fill it write slowly";
     log_gc_interval_ms, "log-gc-interval-ms" = 3_000 in 10..=3_600_000,

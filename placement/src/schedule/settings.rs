@@ -243,7 +243,7 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: life_time::NAME,
         range: life_time::OFF..=life_time::MAX_MS,
-        meaning: "for how long old versions of transactional keys are kept. Set as a duration such as `10m` or `1h30m`, or `off`; listed in milliseconds, with 0 for `off`",
+        meaning: "for how long old versions of transactional keys are kept. Set as a duration such as `10m` or `1h30m`, or `off`. As a number it is in milliseconds, with 0 for `off`",
         read: |config, _| config.gc_life_time_ms,
         write: |config, _, value| config.gc_life_time_ms = value,
     },

@@ -92,7 +92,12 @@ fn shown(lead: &Lead, scheduler: Scheduler) -> Value {
 /// The schedulers that tools see.
 fn present(lead: &Lead) -> impl Iterator<Item = Scheduler> + use<> {
     let all = control::schedulers(lead).into_iter();
-    all.filter(|(_, activity)| *activity != Activity::Removed).map(|(scheduler, _)| scheduler)
+    // The stores that are to lead nothing are listed even while nothing moves their leaders.
+    let evicts = !control::evicted(lead).is_empty();
+    all.filter(move |(scheduler, activity)| {
+        *activity != Activity::Removed || evicts && *scheduler == Scheduler::EvictLeader
+    })
+    .map(|(scheduler, _)| scheduler)
 }
 
 fn named(lead: &Lead, name: &str) -> Result<Scheduler, Problem> {
