@@ -210,7 +210,9 @@ impl Address {
     fn is_local(&self) -> bool {
         match &self.host {
             Host::Name(name) => name == "localhost",
-            Host::Ip(ip) => ip.is_loopback() || UdpSocket::bind((*ip, 0)).is_ok(),
+            Host::Ip(ip) => {
+                ip.is_loopback() || ip.is_unspecified() || UdpSocket::bind((*ip, 0)).is_ok()
+            }
         }
     }
 

@@ -34,7 +34,7 @@ fn read_help(command: &str, help: &str, facts: &mut Facts) -> Vec<String> {
 
     let (mut subcommands, mut position) = (Vec::new(), 0);
     for (heading, entry) in entries(help) {
-        let (names, meaning) = entry.split_once("  ").unwrap_or((&entry, ""));
+        let (names, meaning) = entry.split_once("  ").unwrap_or((entry.as_str(), ""));
         let words: Vec<&str> = names.split([',', ' ']).collect();
         let name = match heading {
             "Example:" | "Examples:" => continue,

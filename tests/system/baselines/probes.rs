@@ -114,7 +114,7 @@ impl Playground<'_> {
             }
             if outcome.succeeded || !must_succeed {
                 facts.add(kind, &subject, outcome.status.as_str());
-                let parsed = serde_json::from_str(&outcome.output).ok();
+                let parsed: Option<Value> = serde_json::from_str(&outcome.output).ok();
                 parsed.iter().for_each(|parsed| facts.add_json(kind, &subject, "", parsed));
                 json = Some(parsed.unwrap_or_default());
             }

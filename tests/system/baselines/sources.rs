@@ -55,7 +55,7 @@ fn metrics(source: &str, facts: &mut Facts) {
             let name = literal(call).expect("a metric is named by a literal, so that it is found");
             facts.add(Kind::Metrics, name, kind);
             let mut depth = 1;
-            let end = call.find(|symbol| {
+            let end = call.find(|symbol: char| {
                 depth += i32::from(symbol == '(') - i32::from(symbol == ')');
                 depth == 0
             });
