@@ -19,7 +19,10 @@ use self::readiness::Goal;
 pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
 use crate::Error;
-use crate::node::{Node, NodeBuilder, NodeConfig, Roles, descriptors, tag_of};
+use crate::node::migration::{self, Folder};
+use crate::node::{
+    Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of,
+};
 use crate::server::book::Members;
 use crate::server::neighbours::Neighbours;
 
@@ -185,6 +188,23 @@ impl Cluster {
                 address: address.clone(),
             })
             .collect();
+        let members = |number: usize| Members {
+            me: MemberId(number as u64 + 1),
+            all: all.clone(),
+            // The members find each other again even if their ports change.
+            tag: tag_of(&format!("playground of {placements}")),
+            may_move: true,
+        };
+        // All nodes at once, so that a refusal or a full disk changes none of them.
+        let folder = |number: usize, part| node_folder(&directory, number + 1).join(part);
+        let store_folders = (0..stores).map(|number| Folder::Store(folder(number, STORE_FOLDER)));
+        let member_folders = (0..placements).map(|number| Folder::Member {
+            path: folder(number, PLACEMENT_FOLDER),
+            members: members(number),
+            join: Vec::new(),
+        });
+        let folders = store_folders.chain(member_folders).collect();
+        migration::run(folders).await?;
         let config = NodeConfig {
             schedule_interval_ms: options.config.schedule_interval_ms.or(Some(100)),
             ..options.config.clone()
@@ -200,16 +220,7 @@ impl Cluster {
                 .config(config.clone());
             let join = addresses[..placements].to_vec();
             builder = match number < placements {
-                true => builder.members(
-                    Members {
-                        me: MemberId(number as u64 + 1),
-                        all: all.clone(),
-                        // The members find each other again even if their ports change.
-                        tag: tag_of(&format!("playground of {placements}")),
-                        may_move: true,
-                    },
-                    join,
-                ),
+                true => builder.members(members(number), join),
                 false => builder.join(join).roles(Roles { placement: false, store: true }),
             };
             let builder = customize(number, builder);

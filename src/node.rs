@@ -8,6 +8,7 @@ pub(crate) mod address;
 mod config;
 mod damage;
 pub(crate) mod descriptors;
+pub(crate) mod migration;
 mod start;
 mod vital;
 

@@ -9,6 +9,7 @@
 //! kv/        the key-value engine
 //! log/       the raft log
 //! snap/      snapshots under way
+//! migration/ there during a migration, also in kv/ and log/
 //! ```
 //!
 //! `IDENT` is written last, when both engines carry the same mark (see [`crate::mark`]). So a
@@ -25,6 +26,7 @@ use thiserror::Error;
 use crate::error::EngineError;
 use crate::ident::{self, IdentFile};
 use crate::mark::{Fault, Mark, Part};
+use crate::migration;
 use crate::watermark::WATERMARK;
 
 const LOCK: &str = "LOCK";
@@ -36,9 +38,9 @@ const DISCARD: &str = "DISCARD";
 const NEW: &str = "new";
 /// The file that every RocksDB instance has.
 const CURRENT: &str = "CURRENT";
-const KV: &str = "kv";
-const LOG: &str = "log";
-const SNAP: &str = "snap";
+pub(crate) const KV: &str = "kv";
+pub(crate) const LOG: &str = "log";
+pub(crate) const SNAP: &str = "snap";
 
 /// Which store of which cluster a directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,7 +258,11 @@ impl DataDir {
     ) -> Result<Option<Mark>, DirError> {
         create_dirs(path, created).map_err(|source| make_error(path, source))?;
         lock(path, created)?;
-        let mut mark = IdentFile::read(path)?.map(|file| file.mark()).transpose()?;
+        let file = IdentFile::read(path)?;
+        let mut mark = file.as_ref().map(IdentFile::mark).transpose()?;
+        if let Some(file) = &file {
+            migration::resume(path, file)?;
+        }
         if resume_discard(path, mark)? {
             mark = None;
         }
@@ -502,7 +508,7 @@ fn finish_discard(path: &Path) -> Result<(), DirError> {
 }
 
 /// Checks that a directory that was used has both engines, and that nothing was found damaged.
-fn require_parts(path: &Path, kind: Kind, owner: Ident) -> Result<(), DirError> {
+pub(crate) fn require_parts(path: &Path, kind: Kind, owner: Ident) -> Result<(), DirError> {
     for name in [KV, LOG] {
         let part = path.join(name);
         let what = if !part.is_dir() {
@@ -528,7 +534,7 @@ fn require_parts(path: &Path, kind: Kind, owner: Ident) -> Result<(), DirError> 
 
 /// The files and folders that the opening of a directory has made.
 #[derive(Debug, Default)]
-struct Created {
+pub(crate) struct Created {
     /// Outermost first.
     paths: Vec<PathBuf>,
     /// Held for as long as the directory is open, and until everything is removed again.
@@ -594,7 +600,7 @@ fn make_error(path: &Path, source: io::Error) -> DirError {
     }
 }
 
-fn lock(path: &Path, created: &mut Created) -> Result<(), DirError> {
+pub(crate) fn lock(path: &Path, created: &mut Created) -> Result<(), DirError> {
     let name = path.join(LOCK);
     let locked = || DirError::Locked { path: path.to_path_buf() };
     let failed = |source| DirError::Io { path: path.to_path_buf(), what: "locking it", source };

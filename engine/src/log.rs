@@ -217,6 +217,22 @@ impl LogEngine {
             [family],
         )
         .map_err(|error| at.open_error(error))?;
+        Ok(LogEngine::of(db, at, options))
+    }
+
+    /// Opens the log in `dir` without changing a file. Writes to it fail.
+    pub(crate) fn open_read_only(
+        dir: &Path,
+        options: &EngineOptions,
+    ) -> Result<LogEngine, EngineError> {
+        let at = Location::new(EngineName::Log, dir, 0);
+        let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family());
+        let db = DB::open_cf_descriptors_read_only(&options.log_database(), dir, [family], false)
+            .map_err(|error| at.open_error(error))?;
+        Ok(LogEngine::of(db, at, options))
+    }
+
+    fn of(db: DB, at: Location, options: &EngineOptions) -> LogEngine {
         // Everything in a log that was just opened comes from the disk.
         let synced = AtomicU64::new(db.latest_sequence_number());
         let shared = LogShared {
@@ -229,7 +245,7 @@ impl LogEngine {
             written: AtomicU64::new(0),
             compacts: options.compacts,
         };
-        Ok(LogEngine { shared: Arc::new(shared) })
+        LogEngine { shared: Arc::new(shared) }
     }
 
     /// Makes the batch durable, all of it or nothing. On a full disk a running store [waits](Room)

@@ -49,6 +49,7 @@ mod log_space;
 mod log_writer;
 mod merge;
 pub mod message;
+pub mod migration;
 mod moments;
 mod outbox;
 mod peer;

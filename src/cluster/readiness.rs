@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use esker_client::{AdminClient, PlacementClient, RegionInfo};
+use esker_model::limits::KEYS_TOP;
 use esker_model::{Peer, Role, StoreId};
 use esker_rpc::proto::esker::{ReplicaKind, RulePart, RulesResponse};
 
@@ -61,6 +62,14 @@ async fn missing(
     let is_awaited = |info: &&RegionInfo| goal == Goal::Replicated || has_quorum_on(info, stores);
     if !is_current && regions.iter().all(|info| is_awaited(&info)) {
         return Ok(Some("some regions have not reported yet".to_owned()));
+    }
+    // A cluster of format 1 gets this region after its migration.
+    if regions
+        .last()
+        .filter(is_awaited)
+        .is_some_and(|last| **last.region.range.start() < KEYS_TOP[..])
+    {
+        return Ok(Some("the region above all keys is not there yet".to_owned()));
     }
     let mut replicas = None;
     if goal == Goal::Replicated && is_default(&placement.rules(false).await?) {

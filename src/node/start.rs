@@ -29,6 +29,7 @@ use tonic::service::Routes;
 
 use super::address::{self, Address};
 use super::descriptors::{self, Share};
+use super::migration::{self, Folder};
 use super::{Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, damage, vital};
 use crate::Error;
 use crate::cluster;
@@ -114,7 +115,8 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     }
     let addresses = address::check(&builder.listen, builder.advertise.as_deref(), &builder.join)?;
     builder.listen = addresses.listen.to_string();
-    builder.join = addresses.join.iter().map(Address::to_string).collect();
+    let join = addresses.join.iter().map(Address::to_string).collect();
+    let typed_join = std::mem::replace(&mut builder.join, join);
     // If the caller gave a socket, or the system chooses the port, no other node can know the
     // address.
     let is_findable = builder.listener.is_none() && !addresses.listen.is_any_port();
@@ -129,6 +131,13 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     if members.is_none() && !runs_store {
         return Err(Error::NoRole);
     }
+    let store_folder = runs_store.then(|| Folder::Store(directory.join(STORE_FOLDER)));
+    let member_folder = members.clone().map(|members| Folder::Member {
+        path: directory.join(PLACEMENT_FOLDER),
+        members,
+        join: typed_join,
+    });
+    migration::run(store_folder.into_iter().chain(member_folder).collect()).await?;
     let share = Share::of(builder.max_descriptors.unwrap_or_else(descriptors::current));
     // Both directories are locked before anything is made in either.
     let data = runs_store.then(|| DataDir::open(&directory.join(STORE_FOLDER), Kind::Store));
@@ -501,6 +510,7 @@ async fn open_store(
         }
     };
     let cutter = Cutter::new(storage, placement.clone());
+    node.tasks.push(tokio::spawn(migration::split_off_top_region(handle.clone(), cutter.clone())));
     let reports = heartbeats::run(handle.clone(), placement, waiting_reports, free, memory, cutter);
     let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);
