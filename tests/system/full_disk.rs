@@ -2,7 +2,7 @@
 //! refuse, the others go on, and all is well again when there is room.
 #![cfg(target_os = "linux")]
 
-mod disk;
+pub mod disk;
 
 use crate::common::cluster::{Cluster, Node, Nodes};
 use crate::common::load::{self, Load};

@@ -16,6 +16,7 @@ mod data_loss;
 mod embedding;
 mod fault_isolation;
 mod first_release;
+mod formats;
 mod full_disk;
 mod gc_space;
 mod histories;
