@@ -1,7 +1,7 @@
 //! Checks the Markdown files against the repository and the code.
 //!
-//! Paths are relative to the repository's root, which is a test's working directory. The tables of
-//! settings are checked beside their definitions.
+//! Paths are relative to the repository's root, which is a test's working directory. The defaults
+//! and ranges of settings are checked beside their definitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -211,6 +211,16 @@ async fn the_reference_has_exactly_the_commands_of_the_binary() {
     let undocumented = commands.keys().filter(|name| !documented.contains(name));
     problems.extend(undocumented.map(|name| format!("`{name}` has no row")));
     assert_none(&problems);
+}
+
+#[tokio::test]
+async fn the_reference_has_every_setting_that_a_node_accepts() {
+    let refusal = process::run(&["start", "--set", "unknown=1"]).await.errors;
+    let (_, names) = refusal.split_once("; there are ").expect("the refusal lists the settings");
+    let documented = row_names("docs/reference/configuration.md");
+    for name in names.lines().next().expect("the list is not empty").split(", ") {
+        assert!(documented.iter().any(|row| row == name), "{name} has no row");
+    }
 }
 
 #[test]
