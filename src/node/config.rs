@@ -114,53 +114,53 @@ macro_rules! settings {
 
 settings! {
     memory_mib, "memory-mib" = 2_048 in 512..=8_388_608,
-        "what a node may take in memory. The parts below that end in `-mib` of memory grow and shrink with it where they are not set";
+        "memory budget of the node. Caches, memtables and quotas scale with it unless they are set";
     block_cache_mib, "block-cache-mib" = 256 in 1..=1_048_576,
-        "memory for blocks read from disk";
+        "cache of blocks read from disk";
     write_buffer_mib, "write-buffer-mib" = 64 in 1..=4_096,
-        "one memtable of the key-value engine; a column family has up to four";
+        "size of one memtable of the KV engine; a column family has up to four";
     workers, "workers" = 2 in 1..=64,
         "threads that run the regions' Raft groups";
     apply_workers, "apply-workers" = 2 in 1..=64,
         "threads that apply committed entries";
     read_threads, "read-threads" = 2 in 1..=64,
-        "threads for scans and checksums that take long, and as many for those that have just turned out to";
+        "threads for long scans and checksums. A second pool of this size runs their first 10 ms";
     unread_answers_mib, "unread-answers-mib" = 256 in 64..=1_048_576,
-        "memory for answers, until their clients have read them";
+        "memory quota for responses that clients have not read yet";
     election_timeout_ms, "election-timeout-ms" = 1_000 in 100..=60_000,
-        "a follower without a leader campaigns after one to one and a half of these; also the length of leases. The same on all nodes";
+        "a follower without a leader campaigns after 1 to 1.5 times this; also the length of a lease. Must be the same on all nodes";
     heartbeat_interval_ms, "heartbeat-interval-ms" = 200 in 10..=30_000,
-        "how often a leader is heard of; at most half of the above";
+        "interval of heartbeats; at most half of the election timeout";
     idle_regions_rest, "idle-regions-rest" = 1 in 0..=1,
-        "1: regions with nothing to do send no heartbeats. 0: every region sends its own, all the time";
+        "1: idle regions quiesce. 0: every region always sends heartbeats";
     log_gc_threshold, "log-gc-threshold" = 4_096 in 1..=1_000_000_000,
-        "entries kept behind the slowest follower that is waited for";
+        "log entries kept behind the slowest follower";
     log_gc_max_lag, "log-gc-max-lag" = 100_000 in 1..=1_000_000_000,
-        "a follower so many entries behind is not waited for; it will need a snapshot";
+        "a follower that lags by more entries does not delay log truncation, and will need a snapshot";
     log_mib, "log-mib" = 2_048 in 64..=1_048_576,
-        "what the logs of all regions may take on the disk together. Past a half of it, none is kept for a store that is away, which will need snapshots. Past five eighths, regions that fill it write slowly";
+        "disk quota for the Raft logs of all regions. Above half, absent followers will need snapshots. Above five eighths, writes are throttled";
     log_gc_interval_ms, "log-gc-interval-ms" = 3_000 in 10..=3_600_000,
-        "how often a region looks at whether its log may be shortened";
+        "interval of the check for log truncation";
     snapshot_rate_mib, "snapshot-rate-mib" = 100 in 1..=100_000,
-        "what a store sends in a second of all snapshots together, at most";
+        "limit on the snapshot data that a store sends per second";
     flush_after_ms, "flush-after-ms" = 300_000 in 1_000..=86_400_000,
-        "data that was applied so long ago is flushed; until then the log keeps what led there";
+        "age at which applied data is flushed, so that its log can be truncated";
     reserve_space_mib, "reserve-space-mib" = 0 in 0..=1_048_576,
-        "what is kept free of the disk: while less is free, the store takes deletes and no more data. 0: a twentieth of the disk, at least 512 and at most 8192";
+        "free disk space below which the store takes deletes but no new data. 0: a twentieth of the disk, between 512 and 8192";
     region_mib, "region-mib" = 96 in 1..=1_048_576,
-        "the size of the parts that a region is cut into when it has grown too large";
+        "target size of the parts when a region splits by size";
     region_max_mib, "region-max-mib" = 144 in 1..=1_048_576,
-        "a region with so much data is cut. At least the above";
+        "size at which a region splits; at least `region-mib`";
     check_round_ms, "check-round-ms" = 604_800_000 in 0..=2_592_000_000,
-        "in this time the replicas of every region are compared once: a week. 0: only when an operator asks for it";
+        "period in which every region gets a consistency check. 0: only on request";
     hot_region_requests, "hot-region-requests" = 5_000 in 1..=1_000_000_000,
-        "a region with so many requests a second, and with most of its store's, is cut where they divide";
+        "requests per second from which a region may split by load";
     hot_region_percent, "hot-region-percent" = 60 in 1..=100,
-        "what part of a store's requests counts as most of them";
+        "share of its store's requests that such a region must also have";
     schedule_interval_ms, "schedule-interval-ms" = 500 in 10..=3_600_000,
-        "how often the placement driver looks for something to do";
+        "interval of placement's scheduling rounds";
     merge_below_mib, "merge-below-mib" = 20 in 0..=1_048_576,
-        "a region with less data, and hardly any requests, is merged into a neighbour when both have been as they are for an hour. 0: only when an operator asks for it";
+        "default of the cluster setting of this name, while this node leads placement";
 }
 
 /// Why settings are refused. A node with them is not started, and nothing is made on disk.
