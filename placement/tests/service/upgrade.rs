@@ -26,7 +26,7 @@ fn store(id: u64, release: &str) -> metapb::Store {
 }
 
 /// Bootstraps with store 1 of release 0.1.0.
-async fn bootstrap_old(pd: &mut Served) {
+pub async fn bootstrap_old(pd: &mut Served) {
     assert_eq!(pd.alloc(3).await, 3);
     let (store, region) = (Some(store(1, "0.1.0")), Some(region_message(2, &[(3, 1)], 1)));
     let request = pdpb::BootstrapRequest { header: pd.header(), store, region };
@@ -63,7 +63,8 @@ async fn sync_until(pd: &Served, sealed: u32, expected: (u32, u32)) {
     tokio::time::timeout(Duration::from_secs(30), reached).await.expect("the version advances");
 }
 
-async fn upgrade(pd: &mut Served) {
+/// Upgrades store 1, and waits until the version has advanced.
+pub async fn upgrade(pd: &mut Served) {
     assert_eq!(pd.put_store(store(1, THIS_RELEASE)).await, None);
     sync_until(pd, OLD, (OLD, LATEST)).await;
     sync_until(pd, LATEST, (LATEST, LATEST)).await;
