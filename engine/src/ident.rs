@@ -123,12 +123,13 @@ fn write(directory: &Path, format: u64, mark: &Mark) -> Result<(), DirError> {
     })
 }
 
-/// Raises the directory's format durably, so that release `256785e` refuses it. The directory may be
-/// open. A repeated call changes nothing.
+/// Raises the directory's format durably to at least `format`, so that releases that read only older ones
+/// refuse it. The directory may be open. A repeated call changes nothing.
 ///
 /// # Errors
 /// When the directory has no owner yet, or the disk fails.
-pub fn forbid_rollback(directory: &Path) -> Result<(), DirError> {
+pub fn forbid_rollback(directory: &Path, format: u64) -> Result<(), DirError> {
+    assert!(format <= NEWEST_FORMAT, "a release writes no format that it cannot read");
     let _rewriting = REWRITE.lock();
     let file = IdentFile::read(directory)?.ok_or_else(|| DirError::Io {
         path: directory.to_owned(),
@@ -136,7 +137,7 @@ pub fn forbid_rollback(directory: &Path) -> Result<(), DirError> {
         source: io::ErrorKind::NotFound.into(),
     })?;
     let mark = file.mark()?;
-    if file.format()? == NEWEST_FORMAT { Ok(()) } else { write(directory, NEWEST_FORMAT, &mark) }
+    if file.format()? >= format { Ok(()) } else { write(directory, format, &mark) }
 }
 
 /// Whether release `256785e` refuses the directory as too new.

@@ -104,9 +104,9 @@ pub trait ReplicatedState: Send + Sync + 'static {
     /// has ordered another member to take over gets no lease any more, also if that order was lost.
     fn hand_over(&self) -> BoxFuture<'static, ()>;
 
-    /// Makes releases below the floor of the cluster version refuse this member's directory. Returns whether
+    /// Makes releases below the cluster version's floor refuse this member's directory. Returns whether
     /// that is durable. A state without a directory has nothing to seal.
-    fn seal(&self) -> bool {
+    fn seal(&self, _floor: ClusterVersion) -> bool {
         true
     }
 }

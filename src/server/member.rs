@@ -485,8 +485,8 @@ impl ReplicatedState for MemberState {
         self.store.lease_term(REGION).map(|term| term.0)
     }
 
-    fn seal(&self) -> bool {
-        self.directory.as_deref().is_none_or(super::upgrade::seal)
+    fn seal(&self, floor: ClusterVersion) -> bool {
+        self.directory.as_deref().is_none_or(|directory| super::upgrade::seal(directory, floor))
     }
 
     fn hand_over(&self) -> BoxFuture<'static, ()> {

@@ -122,7 +122,7 @@ pub async fn add(
     if !located.is_empty() {
         write(state, &status, located).await?;
     }
-    enter(state, &added).await?;
+    enter(state, dialer, &added).await?;
     let voters = finish(state, dialer).await?;
     tracing::info!(name, %address, id = added.id, voters, "a placement member was added");
     let now = book.group().into_iter().find(|member| member.id == added.id);
@@ -164,7 +164,7 @@ pub async fn replace(
         })?,
         (None, _) => written_down(state, &status, name, &old.address, stage.nonce).await?,
     };
-    enter(state, &added).await?;
+    enter(state, dialer, &added).await?;
     finish(state, dialer).await?;
     tracing::info!(name, removed = old.id, added = added.id, "a placement member was replaced");
     Ok((old, added))
@@ -309,8 +309,7 @@ async fn stage(
             )));
         }
         if stage.group.is_some() || stage.nonce != 0 {
-            check_release(state, dialer, address).await?;
-            return Ok(stage);
+            return too_old(state, dialer, address).await?.map_or(Ok(stage), Err);
         }
         if Instant::now() >= deadline {
             return Err(refused(format!("{name} at {address} is still starting; try again")));
@@ -319,18 +318,21 @@ async fn stage(
     }
 }
 
-/// Refuses a node whose release is below the floor of the cluster version.
-async fn check_release(state: &MemberState, dialer: &Dialer, address: &str) -> Result<(), Refusal> {
-    let floor = Versions::applied(state).await.floor;
+/// The refusal of the node at `address`, if its release is below the floor of the cluster version.
+async fn too_old(
+    state: &MemberState,
+    dialer: &Dialer,
+    address: &str,
+) -> Result<Option<Refusal>, Refusal> {
     let response = sync_member(dialer, address).await;
     let response = response.map_err(|error| refused(format!("{error}; try again")))?;
-    if ClusterVersion::from_bits(response.latest) >= floor {
-        return Ok(());
-    }
-    Err(refused(format!(
-        "the node at {address} runs a release older than the cluster version: start it with Esker \
-         {floor} or later"
-    )))
+    let floor = Versions::applied(state).await.floor;
+    Ok((ClusterVersion::from_bits(response.latest) < floor).then(|| {
+        refused(format!(
+            "the node at {address} runs a release older than the cluster version: start it with \
+             Esker {floor} or later"
+        ))
+    }))
 }
 
 async fn write(
@@ -376,11 +378,17 @@ async fn written_down(
 
 /// Brings a member that is written down into the group. It takes the places of all others of its name: of
 /// one that was lost, and of newcomers that were lost before they were voters.
-async fn enter(state: &MemberState, added: &GroupMember) -> Result<(), Refusal> {
-    if leading(state).await?.region.peer(PeerId(added.id)).is_none() {
+async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Result<(), Refusal> {
+    let is_new = leading(state).await?.region.peer(PeerId(added.id)).is_none();
+    if is_new {
         change(state, vec![PeerChange::AddLearner(seat(added.id))]).await?;
     }
     filled(state, added.id).await?;
+    // The floor may have risen before the newcomer counted as a member.
+    if is_new && let Some(refusal) = too_old(state, dialer, &added.address).await? {
+        leave(state, added).await?;
+        return Err(refusal);
+    }
     let group = state.book().group().into_iter();
     let gone: Vec<GroupMember> =
         group.filter(|member| member.name == added.name && member.id != added.id).collect();

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use esker_model::ClusterVersion;
 use esker_placement::{
     Leadership, MemberId, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
 };
@@ -252,8 +253,8 @@ impl ReplicatedState for LateMember {
         }
     }
 
-    fn seal(&self) -> bool {
-        self.state.get().is_some_and(|state| state.seal())
+    fn seal(&self, floor: ClusterVersion) -> bool {
+        self.state.get().is_some_and(|state| state.seal(floor))
     }
 
     fn heard_of_cluster(&self, cluster: u64) {

@@ -1,7 +1,7 @@
 //! A store's part in an upgrade: it reports to placement, seals its directory, and opens its gate.
 //!
 //! The gate opens only after the directory is sealed, so no older release reads what a feature has
-//! written. A store asks nothing more once the cluster version is the latest that it supports.
+//! written.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,12 +14,24 @@ use parking_lot::Mutex;
 /// How often a store reports during an upgrade.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often it reports otherwise. After an unsafe recovery, placement may have to repeat an advance.
+const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// For each cluster version, the directory format that no older release reads. Oldest first.
+const SEALED_FORMATS: [(ClusterVersion, u64); 1] = [(ClusterVersion::V0_2, 3)];
+const _: () = assert!(
+    SEALED_FORMATS[SEALED_FORMATS.len() - 1].0.to_bits() == ClusterVersion::LATEST.to_bits(),
+    "a new cluster version needs a directory format"
+);
+
 /// Keeps the gate of one store at the cluster version.
 pub struct VersionFollower {
     store: StoreId,
     placement: PlacementClient,
     directory: PathBuf,
     sealed: ClusterVersion,
+    /// What placement said last.
+    version: ClusterVersion,
     gate: FeatureGate,
 }
 
@@ -29,7 +41,8 @@ impl VersionFollower {
     pub async fn start(store: StoreId, placement: PlacementClient, directory: PathBuf) -> Self {
         let oldest = ClusterVersion::V0_1;
         let gate = FeatureGate::new(oldest);
-        let mut follower = VersionFollower { store, placement, directory, sealed: oldest, gate };
+        let mut follower =
+            VersionFollower { store, placement, directory, sealed: oldest, version: oldest, gate };
         follower.sync().await;
         follower
     }
@@ -39,10 +52,11 @@ impl VersionFollower {
         self.gate.clone()
     }
 
-    /// Follows the cluster version until it is the latest.
+    /// Follows the cluster version. It never completes.
     pub async fn run(mut self) {
-        while self.gate.version() < ClusterVersion::LATEST {
-            tokio::time::sleep(REPORT_INTERVAL).await;
+        loop {
+            let is_idle = self.version.min(self.sealed) >= ClusterVersion::LATEST;
+            tokio::time::sleep(if is_idle { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL }).await;
             self.sync().await;
         }
     }
@@ -51,18 +65,23 @@ impl VersionFollower {
         // The store's heartbeats log it when placement cannot be reached.
         let synced = self.placement.sync_cluster_version(self.store, self.sealed).await;
         let Ok((version, floor)) = synced else { return };
-        if floor > self.sealed && seal(&self.directory) {
+        if floor > self.sealed && seal(&self.directory, floor) {
             self.sealed = floor;
         }
+        self.version = version;
         self.gate.advance(version.min(self.sealed));
     }
 }
 
-/// Makes older releases refuse a directory, and returns whether that is durable. It writes one small file
-/// once in an upgrade, so it blocks its caller.
-pub(super) fn seal(directory: &Path) -> bool {
+/// Makes releases below `floor` refuse a directory, and returns whether that is durable. It blocks its
+/// caller, because it writes only one small file in an upgrade.
+pub(super) fn seal(directory: &Path, floor: ClusterVersion) -> bool {
     static FAILURES: Mutex<Repeated> = Mutex::new(Repeated::new());
-    let Err(error) = esker_engine::forbid_rollback(directory) else { return true };
+    let Some((_, format)) = SEALED_FORMATS.into_iter().find(|(version, _)| *version == floor)
+    else {
+        return false;
+    };
+    let Err(error) = esker_engine::forbid_rollback(directory, format) else { return true };
     if let Some(times) = FAILURES.lock().failed(Instant::now()) {
         tracing::warn!(times, "the directory cannot be sealed for the cluster version: {error}");
     }

@@ -349,7 +349,8 @@ fn a_directory_keeps_format_2_until_a_rollback_is_forbidden() {
     assert!(!is_rollback_forbidden(path).expect("the ident"));
 
     let running = started(path).expect("a start");
-    forbid_rollback(path).expect("a write");
+    forbid_rollback(path, 3).expect("a write");
+    forbid_rollback(path, 2).expect("a format never goes back");
     drop(running);
     used(path, 1);
     assert!(fs::read_to_string(&ident).expect("the ident").starts_with("format = 3\n"));

@@ -125,6 +125,7 @@ async fn raise_floor(
     lead: &Lead,
     ready_since: &mut Option<Instant>,
 ) -> Result<(), LeadError> {
+    let members = shared.state.members();
     if lead.upgrade.floor() >= LATEST
         || is_held(&*lead.facts.lock().await)
         || !unready_stores(lead, None).is_empty()
@@ -137,7 +138,10 @@ async fn raise_floor(
     let since = *ready_since.get_or_insert_with(Instant::now);
     // Neither a hold nor a store's start can come between this check and the write.
     let turn = lead.turn().await;
-    if is_held(&turn) || !unready_stores(lead, Some(since)).is_empty() {
+    if is_held(&turn)
+        || shared.state.members() != members
+        || !unready_stores(lead, Some(since)).is_empty()
+    {
         return Ok(());
     }
     commit(turn, Versions { current: lead.features.version(), floor: LATEST }).await?;
@@ -251,7 +255,7 @@ async fn ask(shared: &Shared, member: &MemberInfo) -> Result<wire::SyncMemberRes
 /// Seals this member's directory for the floor that it has applied, never for one that a caller names.
 async fn sync_self(shared: &Shared) -> wire::SyncMemberResponse {
     let floor = Versions::applied(&*shared.state).await.floor;
-    let is_sealed = floor > ClusterVersion::V0_1 && shared.state.seal();
+    let is_sealed = floor > ClusterVersion::V0_1 && shared.state.seal(floor);
     wire::SyncMemberResponse {
         cluster_id: shared.cluster_id().unwrap_or(0),
         member_id: shared.state.me().0,
