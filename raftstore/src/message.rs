@@ -8,6 +8,7 @@
 //! Tasks have no bound of their own in number: their bytes have one, see
 //! `backlog.rs`.
 
+use std::any::Any;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -82,12 +83,16 @@ pub struct SwapResult {
     pub previous: Option<RawValue>,
 }
 
+/// A value that lives until a request is answered: see [`Request::with_guard`](crate::Request::with_guard).
+pub(crate) type Guard = Arc<dyn Any + Send + Sync>;
+
 /// Where the answer to a request goes.
 #[derive(Debug)]
 pub struct Reply<T> {
     to: oneshot::Sender<Result<T, RequestError>>,
     /// What the caller keeps of a write to send it again, for as long as there is a caller.
     kept: Weak<Kept>,
+    _guard: Option<Guard>,
 }
 
 /// Where it comes out: to be awaited, or looked at from time to time.
@@ -97,8 +102,9 @@ impl<T> Reply<T> {
     pub(crate) fn new(
         to: oneshot::Sender<Result<T, RequestError>>,
         kept: Option<&Arc<Kept>>,
+        guard: Option<Guard>,
     ) -> Reply<T> {
-        Reply { to, kept: kept.map_or_else(Weak::new, Arc::downgrade) }
+        Reply { to, kept: kept.map_or_else(Weak::new, Arc::downgrade), _guard: guard }
     }
 
     /// Answers. From now on the caller keeps no more of its write than the store has room for, also
@@ -117,7 +123,7 @@ impl<T> Reply<T> {
 impl<T> From<oneshot::Sender<Result<T, RequestError>>> for Reply<T> {
     /// For a request that its caller does not send again.
     fn from(to: oneshot::Sender<Result<T, RequestError>>) -> Reply<T> {
-        Reply::new(to, None)
+        Reply::new(to, None, None)
     }
 }
 

@@ -24,6 +24,7 @@ use esker_rpc::service::Caller;
 use tokio::time::{Instant, sleep};
 
 use crate::target::Target;
+use crate::txn::raw_writes::RawWrite;
 use crate::{Storage, StorageError};
 
 /// How long a write waits for the cluster version to advance, which it does shortly after the last node
@@ -90,8 +91,10 @@ async fn write(
     storage: &Storage,
     target: Target,
     mutations: Vec<Mutation>,
+    registration: Option<RawWrite>,
 ) -> Result<WriteResult, StorageError> {
-    Ok(storage.shared.store.write(target.region, target.context, mutations).await?)
+    let request = storage.shared.store.write(target.region, target.context, mutations);
+    Ok(request.with_guard(registration).await?)
 }
 
 /// As [`write`], but returns the index at which the log decided the write, for a client that sent a
@@ -100,8 +103,9 @@ async fn decided(
     storage: &Storage,
     target: Target,
     mutations: Vec<Mutation>,
+    registration: Option<RawWrite>,
 ) -> Result<u64, StorageError> {
-    let result = write(storage, target, mutations).await?;
+    let result = write(storage, target, mutations, registration).await?;
     Ok(target.context.tag.map_or(0, |_| result.index.0))
 }
 
@@ -174,12 +178,12 @@ async fn put_pairs(
         })
         .collect::<Result<_, RequestError>>()?;
     let keys: Vec<&Bytes> = pairs.iter().map(|(key, ..)| key).collect();
-    let _in_flight = storage.begin_raw_write(cf, target, &keys).await?;
+    let registration = storage.begin_raw_write(cf, target, &keys).await?;
     drop(keys);
     let first_expiry = pairs.iter().filter_map(|(.., ttl)| expires_at(now_s, *ttl)).min();
     // The write has copies, and the message that they came in need not wait with it.
     drop(pairs);
-    let index = decided(storage, target, mutations).await?;
+    let index = decided(storage, target, mutations, registration).await?;
     note_expiry(storage, target, first_expiry);
     Ok(index)
 }
@@ -234,7 +238,7 @@ async fn delete_keys(
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
     storage.check_raw_deletes(cf, target.layout, keys)?;
-    decided(storage, target, mutations).await
+    decided(storage, target, mutations, None).await
 }
 
 pub(crate) async fn delete(
@@ -272,7 +276,8 @@ pub(crate) async fn delete_range(
         Some(replica) => target.layout.clip(range, &replica.descriptor()),
         None => range,
     };
-    let applied_index = decided(storage, target, vec![Mutation::DeleteRange { cf, range }]).await?;
+    let applied_index =
+        decided(storage, target, vec![Mutation::DeleteRange { cf, range }], None).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }
 
@@ -293,7 +298,7 @@ pub(crate) async fn compare_and_swap(
     if !claim.reach(size) {
         claim.wait_for(size, size).await?;
     }
-    let _in_flight = storage.begin_raw_write(cf, target, &[&request.key]).await?;
+    let registration = storage.begin_raw_write(cf, target, &[&request.key]).await?;
     let now_s = storage.now_s();
     let expires_at = expires_at(now_s, request.ttl);
     let swap = CompareAndSwap {
@@ -306,7 +311,7 @@ pub(crate) async fn compare_and_swap(
         },
         now_s,
     };
-    let result = write(storage, target, vec![Mutation::CompareAndSwap(swap)]).await?;
+    let result = write(storage, target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
     let swap = result.swap.expect("a compare-and-swap answers with its result");
     note_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);

@@ -36,7 +36,7 @@ pub(crate) mod key_error;
 mod latches;
 mod memory;
 mod oracle;
-mod raw_writes;
+pub(crate) mod raw_writes;
 mod reader;
 pub(crate) mod reads;
 mod recent;
@@ -61,7 +61,7 @@ pub(crate) struct Transactions {
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
     written: recent::Written,
-    raw_writes: raw_writes::RawWrites,
+    raw_writes: Arc<raw_writes::RawWrites>,
     waits: Arc<waits::Waits>,
     closed: closed::Closed,
     /// Until a store has met a transaction, it does nothing for them in the background.

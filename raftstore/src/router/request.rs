@@ -18,7 +18,7 @@ use crate::command::{Keys, Mutation};
 use crate::door::check_request;
 use crate::error::{Passing, RequestError};
 use crate::message::{
-    Admin, AdminRequest, AdminResult, Answer, Input, ReadRequest, RegionStatus, Reply,
+    Admin, AdminRequest, AdminResult, Answer, Guard, Input, ReadRequest, RegionStatus, Reply,
     RequestContext, WriteRequest, WriteResult,
 };
 use crate::read::RegionSnapshot;
@@ -65,6 +65,7 @@ pub struct Request<'a, C: Call> {
     call: C,
     held: Held,
     at: At<C::Answer>,
+    guard: Option<Guard>,
 }
 
 /// Where a request is that is awaited.
@@ -81,7 +82,14 @@ enum At<T> {
 
 impl<'a, C: Call> Request<'a, C> {
     pub(super) fn new(store: &'a StoreHandle, region: RegionId, call: C) -> Self {
-        Request { store, region, call, held: Held::default(), at: At::New }
+        Request { store, region, call, held: Held::default(), at: At::New, guard: None }
+    }
+
+    /// Keeps `guard` alive while the request can still take effect on this store: until the region has answered it,
+    /// also if the caller is cancelled before.
+    pub fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
+        let guard: Guard = Arc::new(guard);
+        Request { guard: Some(guard), ..self }
     }
 
     /// Sends the request once. The answer comes through the channel, which the store closes when
@@ -103,7 +111,7 @@ impl<'a, C: Call> Request<'a, C> {
     fn send(&self) -> Result<Answer<C::Answer>, RequestError> {
         let (store, region, kept) = (self.store, self.region, self.call.kept());
         let (reply, answer) = oneshot::channel();
-        let reply = Reply::new(reply, kept);
+        let reply = Reply::new(reply, kept, self.guard.clone());
         let input = self.call.input(store, region, reply);
         match input.and_then(|input| store.deliver(region, input)) {
             Ok(()) => Ok(answer),

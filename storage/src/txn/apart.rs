@@ -17,13 +17,14 @@ use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use super::key::Key;
 use super::latches;
 use super::raw_writes::RawWrite;
 use super::reader::{Outcome, Reader};
+use super::scheduler::Needs;
 use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::{Storage, StorageError};
@@ -88,8 +89,13 @@ pub(super) fn check_delete(
 }
 
 impl Storage {
-    /// Keeps commands of transactions off these encoded keys until the result is dropped.
-    pub(crate) async fn hold_latches(&self, keys: &[Bytes]) -> Option<oneshot::Sender<()>> {
+    /// Keeps commands of transactions off these encoded keys until the result is dropped. `permit` is held for as
+    /// long as the latches are awaited or held.
+    pub(crate) async fn hold_latches(
+        &self,
+        keys: &[Bytes],
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<oneshot::Sender<()>> {
         if keys.is_empty() {
             return None;
         }
@@ -102,6 +108,7 @@ impl Storage {
             let _held = transactions.scheduler.latches.acquire(hashes).await;
             let _ = acquired.send(());
             let _ = released.await;
+            drop(permit);
         });
         is_acquired.await.ok().map(|()| release)
     }
@@ -113,7 +120,7 @@ impl Storage {
         cf: Cf,
         target: Target,
         keys: &[&Bytes],
-    ) -> Result<Option<RawWrite<'_>>, StorageError> {
+    ) -> Result<Option<RawWrite>, StorageError> {
         let txn = self.txn();
         if cf != Cf::Default || target.layout == KeyLayout::Memcomparable {
             return self.check_raw_keys(cf, target.layout, keys.iter().copied()).map(|()| None);
@@ -124,12 +131,13 @@ impl Storage {
         if !txn.is_used() {
             return Ok(Some(write));
         }
-        let stored: Vec<Bytes> = keys.iter().map(|key| memcomparable::encode(key)).collect();
-        let is_latched = stored.iter().any(|key| txn.scheduler.latches.is_held(latches::hash(key)));
+        let is_latched = keys
+            .iter()
+            .any(|key| txn.scheduler.latches.is_held(latches::hash(&memcomparable::encode(key))));
         let (write, _latches) = if is_latched {
             // The holder of a latch may be waiting for this registration to end.
             drop(write);
-            let latches = Box::pin(self.hold_latches(&stored)).await;
+            let latches = Box::pin(self.latch_for_raw_write(target, keys)).await?;
             (txn.raw_writes.register(keys.iter().copied()), latches)
         } else {
             (write, None)
@@ -141,6 +149,25 @@ impl Storage {
         }
         self.check_raw_keys(cf, target.layout, keys.iter().copied())?;
         Ok(Some(write))
+    }
+
+    /// Waits for the latches of a raw write's keys. The wait counts against the memory quota of commands.
+    async fn latch_for_raw_write(
+        &self,
+        target: Target,
+        plain: &[&Bytes],
+    ) -> Result<Option<oneshot::Sender<()>>, RequestError> {
+        let (mut keys, mut stored) = (Vec::new(), Vec::new());
+        for &plain in plain {
+            let key = Key { plain: plain.clone(), stored: memcomparable::encode(plain) };
+            stored.push(key.stored.clone());
+            keys.push(key);
+        }
+        let permit = self.room_for_command(target, &keys, Needs::default()).await?;
+        let latches = timeout(HOLD_PATIENCE, self.hold_latches(&stored, Some(permit))).await;
+        latches.map_err(|_| RequestError::ServerIsBusy {
+            reason: "a command of a transaction on the same key is in flight".into(),
+        })
     }
 
     /// Waits for the raw writes of these keys that are in flight. The caller holds the keys' latches.

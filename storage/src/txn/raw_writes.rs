@@ -1,4 +1,4 @@
-//! Raw writes between their check for a transactional value and their response.
+//! Raw writes between their check for a transactional value and their outcome.
 //!
 //! A raw write and a transaction each check the data for a value of the other kind, and neither check sees a write
 //! that is not applied yet. So they exclude each other on a key, as the readers and the writer of a lock do:
@@ -7,9 +7,13 @@
 //! - A command that takes locks holds the latch, and then waits until no raw write of the key is registered.
 //!
 //! Each announces itself before it looks, so at least one sees the other. Raw writes do not wait for each other.
+//!
+//! A registration travels with the proposal, so it outlives a cancelled request. Of a batch, only the keys that
+//! `apart` looks up are registered: the first 16.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,8 +35,8 @@ struct InFlight {
 pub(super) struct RawWrites([Mutex<HashMap<u64, InFlight>>; SHARDS]);
 
 /// A registered raw write. Dropping it ends the registration.
-pub(crate) struct RawWrite<'a> {
-    registry: &'a RawWrites,
+pub(crate) struct RawWrite {
+    registry: Arc<RawWrites>,
     hashes: Vec<u64>,
 }
 
@@ -41,12 +45,12 @@ impl RawWrites {
         &self.0[hash as usize % SHARDS]
     }
 
-    pub fn register<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> RawWrite<'_> {
+    pub fn register<'k>(self: &Arc<Self>, keys: impl Iterator<Item = &'k Bytes>) -> RawWrite {
         let hashes: Vec<u64> = keys.map(|key| hash(key)).collect();
         for hash in &hashes {
             self.shard(*hash).lock().entry(*hash).or_default().writes += 1;
         }
-        RawWrite { registry: self, hashes }
+        RawWrite { registry: Arc::clone(self), hashes }
     }
 
     /// Completes when the registered writes of a key have ended; `None` if there are none. The caller holds the
@@ -61,7 +65,7 @@ impl RawWrites {
     }
 }
 
-impl Drop for RawWrite<'_> {
+impl Drop for RawWrite {
     fn drop(&mut self) {
         for hash in &self.hashes {
             if let Entry::Occupied(mut key) = self.registry.shard(*hash).lock().entry(*hash) {

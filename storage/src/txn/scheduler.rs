@@ -112,7 +112,7 @@ impl Storage {
         answer.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
     }
 
-    async fn room_for_command(
+    pub(super) async fn room_for_command(
         &self,
         target: Target,
         keys: &[Key],

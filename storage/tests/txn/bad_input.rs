@@ -43,11 +43,12 @@ fn a_transaction_waits_for_a_raw_write_in_flight_and_is_refused() {
     c.world.hold(1);
     let swap = RawCasRequest { key: bytes("b"), previous_not_exist: true, ..Default::default() };
     let (raw, swap) = (s.propose(raw_put("a", 0)), s.propose(swap));
+    // Raw writes do not wait for each other.
+    let (first, second) = (s.propose(raw_put("d", 0)), s.propose(raw_put("d", 0)));
     let commit = s.start(c.begin("a").one_phase(&[put("a", "1")]));
     let lock = s.start(c.pessimistic("b").lock(&["b"]));
-    // A transaction on another key does not wait, and raw writes do not wait for each other.
+    // A transaction on another key does not wait.
     let other = s.propose(c.begin("c").one_phase(&[put("c", "1")]));
-    let (first, second) = (s.propose(raw_put("d", 0)), s.propose(raw_put("d", 0)));
     c.world.release();
     assert!(swap.ok().succeed);
     other.ok();
@@ -82,6 +83,30 @@ fn raw_writes_to_lock_and_write_are_refused_while_an_older_node_may_run() {
     let get = RawGetRequest { cf: "lock".into(), key: bytes("k"), ..Default::default() };
     assert!(s.ok(get).not_found);
     s.ok(raw_put("k", 0));
+}
+
+#[test]
+fn a_cancelled_raw_write_keeps_transactions_off_its_key_until_it_is_applied() {
+    let (c, s) = Stores::three();
+    c.world.hold(1);
+    s.propose(raw_put("k", 0)).cancel();
+    let commit = c.begin("k").one_phase(&[put("k", "1")]);
+    assert!(s.refuses(commit.clone()).server_is_busy.is_some());
+    c.world.release();
+    c.until("it is applied", || c.stored(1, Cf::Default) == ["k"]);
+    s.aborts(commit, "use a raw client");
+}
+
+#[test]
+fn a_raw_write_stops_waiting_for_a_transaction_that_cannot_commit() {
+    let (c, s) = Stores::three();
+    c.world.hold(1);
+    let commit = s.propose(c.begin("k").one_phase(&[put("k", "1")]));
+    assert!(s.refuses(raw_put("k", 0)).server_is_busy.is_some());
+    c.world.release();
+    commit.ok();
+    c.put("k", "2");
+    assert!(c.stored(1, Cf::Default).is_empty());
 }
 
 fn raw_delete(key: &str) -> RawDeleteRequest {

@@ -101,6 +101,12 @@ fn reply(runtime: &Runtime, task: JoinHandle<Reply>) -> Reply {
 }
 
 impl<P: Procedure<Response: Told>> Pending<P> {
+    /// Drops the request, as a store does when the client goes away.
+    pub fn cancel(self) {
+        self.1.abort();
+        assert!(self.0.block_on(self.1).is_err_and(|error| error.is_cancelled()));
+    }
+
     pub fn is_over(&self) -> bool {
         self.1.is_finished()
     }
