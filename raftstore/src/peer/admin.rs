@@ -1,7 +1,7 @@
 //! What placement and operators ask of a region: splits, changes of members, transfers.
 
 use bytes::Bytes;
-use esker_model::limits::{MAX_SPLIT_KEYS, MAX_STORED_KEY_BYTES};
+use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS, MAX_STORED_KEY_BYTES};
 use esker_model::{Epoch, NewRegion, PeerChange, Region};
 use esker_raft::{ConfChange, LeaveJoint, PeerId, Time, TransferError};
 
@@ -187,7 +187,8 @@ fn checked_split(
         return Err(refused("the keys are not in ascending order".into()));
     }
     for key in &keys {
-        if key.len() > MAX_STORED_KEY_BYTES {
+        // A cluster of format 1 has yet to split off the region above all keys.
+        if key.len() > MAX_STORED_KEY_BYTES && *key != KEYS_TOP[..] {
             let limit = MAX_STORED_KEY_BYTES;
             return Err(refused(format!("a key of {} bytes is longer than {limit}", key.len())));
         }
