@@ -164,7 +164,7 @@ impl Fixture {
         let client = RawClient::new(vec![placement]).await.unwrap();
         for (family, acknowledged) in raw {
             let client = client.with_cf(ColumnFamily::try_from(family.as_str()).unwrap());
-            let pairs = client.scan(Vec::<u8>::new().., SCAN_LIMIT).await.unwrap().into_iter();
+            let pairs = client.scan(vec![0_u8]..vec![0xff], SCAN_LIMIT).await.unwrap().into_iter();
             let found: Pairs = pairs.map(|it| (text(&Vec::from(it.0)), text(&it.1))).collect();
             let mut expected = acknowledged.clone();
             for (key, value) in &in_flight[family] {
