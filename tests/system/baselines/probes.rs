@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use esker::{ClientError, KvClient, PlacementClient, Transaction, TxnClient};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -44,18 +45,35 @@ pub async fn collect(build: &Build<'_>, baseline: &Facts, facts: &mut Facts) {
     let directory = root.path().to_str().expect("the path is UTF-8").to_owned();
     let spawn =
         |line: &str| Process::spawn_binary(build.binary, &line.split(' ').collect::<Vec<_>>(), []);
-    let variables =
-        BTreeMap::from([("directory".to_owned(), directory), ("free".to_owned(), free_address())]);
+    let variables = BTreeMap::from([
+        ("directory".to_owned(), directory),
+        ("free".to_owned(), free_address()),
+        ("other".to_owned(), free_address()),
+    ]);
     let mut playground = Playground { build, baseline, address: String::new(), variables };
-    let (mut processes, mut last) = (Vec::new(), Value::Null);
+    let (mut processes, mut last) = (Vec::<Process>::new(), Value::Null);
+    // Each holds its lock until the end.
+    let mut transactions = Vec::new();
     for line in lines(&read("probes.txt")) {
         if let Some(arguments) = line.strip_prefix("spawn esker ") {
             let mut process = spawn(&playground.expand(arguments).expect("known variables"));
             if processes.is_empty() {
                 playground.address = process.line_after("ready: placement at ").await;
                 playground.variables.insert("placement".to_owned(), playground.address.clone());
+            } else if !arguments.contains("--roles placement") {
+                process.line_after("ready: ").await;
             }
             processes.push(process);
+        } else if line == "kill" {
+            let mut process = processes.pop().expect("a server was spawned");
+            if process.is_running() {
+                process.kill().await;
+            }
+        } else if let Some(key) = line.strip_prefix("lock ") {
+            match playground.lock(key).await {
+                Ok(transaction) => transactions.push(transaction),
+                Err(error) => assert!(build.is_release, "`{line}`: {error}"),
+            }
         } else if let Some((name, pointer)) =
             line.strip_prefix("let ").and_then(|it| it.split_once(" = "))
         {
@@ -135,6 +153,16 @@ impl Playground<'_> {
             }
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Locks a key and sets a barrier for garbage collection, which no command can do.
+    async fn lock(&self, key: &str) -> Result<Transaction, ClientError> {
+        let placement = PlacementClient::connect(vec![self.address.clone()]).await?;
+        let client = TxnClient::new(KvClient::new(placement.clone(), []));
+        placement.set_gc_barrier(key, client.timestamp().await?, PATIENCE * 10).await?;
+        let mut transaction = client.begin_pessimistic().await?;
+        transaction.get_for_update(key.to_owned()).await?;
+        Ok(transaction)
     }
 
     async fn command(&self, arguments: &str) -> Outcome {
