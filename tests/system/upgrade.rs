@@ -191,11 +191,13 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     node.terminate().await;
     node.binary = old.to_owned();
     let before = files(&node.data_dir);
-    for (roles, directory) in [("placement,store", "store"), ("placement", "placement")] {
-        let (exit, log) = node.spawn(&["--roles", roles]).ended().await;
+    let (members, another) = (node.join.clone(), vec![node.join[0].clone()]);
+    for (role, join) in [("store", another), ("placement", members)] {
+        node.join = join;
+        let (exit, log) = node.spawn(&["--roles", role]).ended().await;
         let errors: Vec<_> = log.lines().filter(|line| !line.contains(" INFO ")).collect();
         assert_eq!((exit.code(), errors.len()), (Some(1), 1), "{log}");
-        assert!(errors[0].contains(&format!("{directory} has format 3")), "{log}");
+        assert!(errors[0].contains(&format!("{role} has format 3")), "{log}");
     }
     assert!(files(&node.data_dir) == before, "the refused release changed a file");
     loaded.start(2, new).await;
