@@ -40,8 +40,10 @@ impl Size {
             let path = directory.to_owned();
             Err(Error::OtherSize { path, what, option, found, wanted })
         };
-        if found.stores > self.stores {
-            return other("stores", "--stores", found.stores, self.stores);
+        // A start that added stores may have been killed before it recorded them.
+        let stores = found.stores.max(Size::counted(directory).stores);
+        if stores > self.stores {
+            return other("stores", "--stores", stores, self.stores);
         }
         if differs(found.placements, self.placements) {
             let what = "placement members";
@@ -100,14 +102,18 @@ impl Size {
         }
     }
 
-    /// The number of nodes whose first start was completed, for a directory without a record of the
-    /// size. There may have been meant to be more.
+    /// The number of the last node whose first start was completed, for a directory whose record of the
+    /// size is absent or behind. There may have been meant to be more.
     fn counted(directory: &Path) -> Size {
         // The folders of its store and its member have this file when they have an owner.
         let has = |part: &'static str| move |node: &PathBuf| node.join(part).join(IDENT).is_file();
         let nodes =
             || (1..).map(|number| node_folder(directory, number)).take_while(|node| node.is_dir());
-        let count = |part| u32::try_from(nodes().filter(has(part)).count()).unwrap_or(u32::MAX);
+        // Nodes start together, so a later one may be complete while an earlier one is not.
+        let count = |part| {
+            let complete = (1..).zip(nodes()).filter(|(_, node)| has(part)(node));
+            complete.last().map_or(0, |(number, _)| number)
+        };
         Size { stores: count(STORE_FOLDER), placements: count(PLACEMENT_FOLDER) }
     }
 }
@@ -142,6 +148,11 @@ mod tests {
             let refused = size.check(root.path()).expect_err("another size").to_string();
             assert!(refused.contains(option), "{refused}");
         }
+        let added = node_folder(root.path(), 4).join(STORE_FOLDER);
+        fs::create_dir_all(&added).expect("it can be made");
+        fs::write(added.join(IDENT), "").expect("it can be written");
+        let refused = THREE.check(root.path()).expect_err("a store was added").to_string();
+        assert!(refused.contains("--stores 4"), "{refused}");
         fs::write(root.path().join(FILE), "stores = three\n").expect("it can be written");
         assert!(matches!(THREE.check(root.path()), Err(Error::Damaged { .. })));
     }
