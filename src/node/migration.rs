@@ -176,7 +176,8 @@ fn not_migrated(migration: &Migration, error: &Error, needed_mib: u64) -> Error 
             io::ErrorKind::StorageFull,
             ErrorKind::NoSpace,
             format!(
-                "the disk is full; no data was changed: free about {needed_mib} MiB, and start again"
+                "the disk is full; no data was changed: free about {needed_mib} MiB, plus the \
+                 size of any raw keys in the column families lock and write, and start again"
             ),
         ),
         Error::File { source, .. } if source.kind() == io::ErrorKind::Interrupted => (

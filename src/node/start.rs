@@ -510,7 +510,8 @@ async fn open_store(
         }
     };
     let cutter = Cutter::new(storage, placement.clone());
-    node.tasks.push(tokio::spawn(migration::split_off_top_region(handle.clone(), cutter.clone())));
+    let top = migration::split_off_top_region(handle.clone(), placement.clone(), cutter.clone());
+    node.tasks.push(tokio::spawn(top));
     let reports = heartbeats::run(handle.clone(), placement, waiting_reports, free, memory, cutter);
     let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);

@@ -263,6 +263,15 @@ pub async fn store_heartbeat(
     let (state, unsaved) = {
         let mut cluster = lead.cluster.write();
         cluster.stores.check_start(id, &stats)?;
+        // Release 1db0ae6 names no start. It cannot exchange Raft messages with later releases, so it
+        // must not count as up and be given replicas.
+        let is_first_release = |store: &Store| store.descriptor.version == "0.1.0";
+        if stats.start == 0 && cluster.stores.get(id).is_some_and(is_first_release) {
+            let why =
+                format!("store {id} runs release 1db0ae6: stop it, and start it with this version");
+            checks::turn_away(&why);
+            return Err(Refusal::header(pdpb::ErrorType::IncompatibleVersion, why));
+        }
         let Some(store) = cluster.stores.heartbeat(id, stats, now, time_ms) else {
             checks::turn_away(&format_args!(
                 "a heartbeat came from store {id}, which is not known"

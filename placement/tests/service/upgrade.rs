@@ -176,3 +176,15 @@ async fn a_weight_of_zero_is_refused_until_the_version_has_advanced() {
     upgrade(&mut pd).await;
     assert_eq!(pd.admin.scheduling(request).await.unwrap().into_inner().refusal, "");
 }
+
+#[tokio::test]
+async fn a_store_of_format_1_does_not_count_as_up() {
+    let (_group, _clock, mut pd) = alone().await;
+    bootstrap_old(&mut pd).await;
+    for (esker_start, refusal) in [(0, Some(pdpb::ErrorType::IncompatibleVersion)), (7, None)] {
+        let stats = Some(pdpb::StoreStats { store_id: 1, esker_start, ..Default::default() });
+        let request = pdpb::StoreHeartbeatRequest { header: pd.header(), stats };
+        let response = pd.client.store_heartbeat(request).await.unwrap().into_inner();
+        assert_eq!(error_of(&response.header).map(|(kind, _)| kind), refusal);
+    }
+}

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::Region;
+use esker_client::PlacementClient;
 use esker_model::limits::KEYS_TOP;
+use esker_model::{Region, RegionId};
 use esker_raftstore::StoreHandle;
 use esker_rpc::proto::pdpb::SplitReason;
 use tokio::time::{sleep, timeout};
@@ -12,19 +13,42 @@ use tokio::time::{sleep, timeout};
 use crate::server::cutter::Cutter;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// A region that has lost its quorum does not respond.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn spans_top(region: &Region) -> bool {
-    region.is_initialized() && region.range.end().is_none() && **region.range.start() < KEYS_TOP[..]
+fn is_top(region: &Region) -> bool {
+    **region.range.start() >= KEYS_TOP[..]
 }
 
-/// Splits the last region at [`KEYS_TOP`] when this store leads it. Returns when the store has no
-/// replica that spans that key, which is at once in any other cluster.
-pub(crate) async fn split_off(store: StoreHandle, cutter: Cutter) {
-    let regions = store.delegates().descriptors();
-    // The rightmost part of a split keeps the id.
-    let Some(id) = regions.into_iter().find(|it| spans_top(it)).map(|it| it.id) else { return };
+fn spans_top(region: &Region) -> bool {
+    region.is_initialized() && region.range.end().is_none() && !is_top(region)
+}
+
+/// Splits the last region at [`KEYS_TOP`] if this store comes to lead it. Returns when the cluster has
+/// that boundary, which is at once in any other cluster.
+pub(crate) async fn split_off(store: StoreHandle, placement: PlacementClient, cutter: Cutter) {
+    while !store.is_stopped() {
+        let regions = store.delegates().descriptors();
+        if regions.iter().any(|region| is_top(region)) {
+            return;
+        }
+        if let Some(last) = regions.iter().find(|region| spans_top(region)) {
+            // The rightmost part of a split keeps the id.
+            split_when_leading(&store, &cutter, last.id).await;
+        } else {
+            // A replica of the last region may move here before any store has split it.
+            let found = placement.region_by_key(Bytes::from_static(&KEYS_TOP)).await;
+            if matches!(found, Ok(Some(last)) if is_top(&last.region)) {
+                return;
+            }
+        }
+        sleep(LOOKUP_INTERVAL).await;
+    }
+}
+
+/// Returns when the region is split, or has left this store.
+async fn split_when_leading(store: &StoreHandle, cutter: &Cutter, id: RegionId) {
     while let Some(replica) = store.delegates().get(id) {
         let region = replica.descriptor();
         if !spans_top(&region) || store.is_stopped() {
