@@ -129,7 +129,8 @@ async fn interrupt(stride: usize) -> BTreeSet<Phase> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_survives_a_kill_before_and_after_its_commit() {
-    let phases = interrupt(17).await;
+    // The store's installation has more steps than this: it unlinks and links each of 25 files.
+    let phases = interrupt(41).await;
     assert!(phases.contains(&Phase::Staging) && phases.contains(&Phase::Installing), "{phases:?}");
 }
 
