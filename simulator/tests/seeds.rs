@@ -100,8 +100,18 @@ fn run_seeds(count: u64) {
 
 #[test]
 fn a_seed_replays_word_for_word() {
-    // In the last two, one thing happens at a time.
-    for seed in [3, 4, 12, 16] {
+    // In the second, one thing happens at a time.
+    replay([3, 12]);
+}
+
+#[test]
+#[ignore = "long"]
+fn more_seeds_replay_word_for_word() {
+    replay([4, 16]);
+}
+
+fn replay(seeds: [u64; 2]) {
+    for seed in seeds {
         let run = || Job::of(seed).run(&program()).expect("a process");
         assert_eq!(run(), run(), "seed {seed}");
     }

@@ -190,6 +190,7 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_different_stores() {
     in_own_process(async {
         let metrics = record_metrics();

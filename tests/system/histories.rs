@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::common::clock::{self, Clock};
 use crate::common::cluster::{Cluster, Nodes};
 use crate::common::process::PATIENCE;
-use crate::common::{alone, eventually};
+use crate::common::{alone, eventually, undisturbed};
 use esker_client::txn::TxnOptions;
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_histories::check::{self, invariants};
@@ -183,7 +183,7 @@ async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn write_skew_is_allowed_and_a_lock_prevents_it() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let (cluster, _clocks) = start(&[Workload::WriteSkew, Workload::LockedSkew]).await;
     let client = TxnClient::new(cluster.operator.kv().clone());
     both_go_off_call(&client, Workload::WriteSkew).await.expect("they write different keys");

@@ -12,7 +12,7 @@ use crate::common::cluster::Nodes;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
 use crate::common::process::{PATIENCE, Process, run};
-use crate::common::{alone, eventually};
+use crate::common::{alone, eventually, undisturbed};
 use bytes::Bytes;
 use esker_client::RegionInfo;
 use esker_model::limits::MAX_COMMAND_BYTES;
@@ -179,7 +179,7 @@ impl Unread {
 }
 
 async fn unread_answers(batched: bool) {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let Scale { scans, answer, memory } = Scale::chosen();
     let node = Alone::start(&format!("unread-answers-mib = {}\n", memory / MIB)).await;
     let values = answer as usize / VALUE_BYTES;

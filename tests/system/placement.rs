@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::common::cluster::{Cluster, Nodes};
 use crate::common::load;
 use crate::common::process::{self, PATIENCE};
-use crate::common::{alone, eventually};
+use crate::common::{eventually, undisturbed};
 use esker_client::{AdminClient, KvClient, PlacementClient};
 use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
 use esker_rpc::proto::etcdserverpb::{MemberListRequest, PutRequest, RangeRequest, kv_client};
@@ -276,7 +276,7 @@ async fn timed(event: impl Future<Output = Result<(), String>>) -> (Duration, Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let mut placed = Placed::start().await;
     let placement = placed.cluster.operator.placement().clone();
     placed.everybody_gets_on("all are well", 0).await;
@@ -323,7 +323,7 @@ async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_killed_or_replaced() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let kills = esker_testing::scaled(KILLS);
     let mut placed = Placed::start().await;
     let draws = Draws::start(placed.cluster.operator.placement());
@@ -340,7 +340,7 @@ async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_kille
 #[tokio::test(flavor = "multi_thread")]
 async fn five_members_go_on_without_their_leader_and_another_one() {
     const FIVE: usize = 5;
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let mut placed = Placed::of(dedicated(FIVE)).await;
     for member in 0..FIVE {
         placed.follows(member).await;
@@ -359,7 +359,7 @@ async fn five_members_go_on_without_their_leader_and_another_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let mut nodes = Nodes::new(3, 1);
     let addresses = nodes.addresses();
     nodes[0].start();
@@ -413,7 +413,7 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before_the_leader_died() {
     const KEY: &str = "/tidb/store/gcworker/saved_safe_point";
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let mut placed = Placed::start().await;
     let (leader, follower) = placed.leader();
     let urls: Vec<_> = placed.members().iter().map(|address| format!("http://{address}")).collect();

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, Nodes};
-use crate::common::eventually;
 use crate::common::http::metric;
 use crate::common::load::{self, Load, Outcome};
 use crate::common::operator::Operator;
 use crate::common::process::{PATIENCE, Process};
+use crate::common::{alone, eventually, undisturbed};
 use esker_client::{KvClient, RegionInfo};
 use futures_util::future::try_join_all;
 
@@ -88,6 +88,7 @@ async fn kill_and_start_again(cluster: &mut Cluster, victim: usize) -> Outcome {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_killed_under_load_is_replaced_within_seconds_and_catches_up_when_it_is_back() {
+    let _lock = undisturbed().await;
     let mut cluster = start(1).await;
     // The first node runs the placement driver, so another one is killed.
     let outcome = kill_and_start_again(&mut cluster, NODES - 1).await;
@@ -97,6 +98,7 @@ async fn a_store_killed_under_load_is_replaced_within_seconds_and_catches_up_whe
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
+    let _alone = alone().await;
     let mut cluster = start(NODES).await;
     for node in 0..NODES {
         let_lead(&cluster, node).await;
@@ -121,6 +123,7 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
 /// `ESKER_TEST_SCALE=10` kills 20 times, for the figures in docs/reference/benchmarks.md.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_wait_for_one_election_when_the_busiest_node_is_killed() {
+    let _lock = undisturbed().await;
     let kills = esker_testing::scaled(2);
     let mut cluster = start(NODES).await;
     let mut waits = Vec::new();
@@ -149,6 +152,7 @@ async fn writers_wait_for_one_election_when_the_busiest_node_is_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_three_placement_members_no_node_is_indispensable() {
+    let _lock = undisturbed().await;
     let mut cluster = start(NODES).await;
     // The member that leads the placement driver is the hardest to lose.
     let victim = cluster.placement_leader();
@@ -165,6 +169,7 @@ async fn operator_of_playground(data_dir: &Path) -> (Process, Operator) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_playground_killed_under_load_has_every_acknowledged_write_on_every_replica() {
+    let _lock = undisturbed().await;
     let data_dir = tempfile::tempdir().expect("a temporary directory");
     let (process, operator) = operator_of_playground(data_dir.path()).await;
     operator.split(load::split_keys(REGIONS), NODES, PATIENCE).await;
@@ -187,6 +192,7 @@ const ATTEMPTS: f64 = 6.0;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_away_is_one_line_in_the_log_and_one_more_when_it_is_back() {
+    let _lock = undisturbed().await;
     let mut cluster = start(1).await;
     let victim = NODES - 1;
     let_lead(&cluster, victim).await;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crate::common::operator::Operator;
 use crate::common::process::PATIENCE;
-use crate::common::{alone, eventually, moves};
+use crate::common::{alone, eventually, moves, undisturbed};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use model::Subject;
@@ -169,7 +169,7 @@ async fn no_error_reaches_a_client_while_regions_split_and_leaders_move() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_value_is_gone_when_its_time_to_live_is_over() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let options = ClusterOptions { stores: 1, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await.expect("the cluster starts");
     for layout in Layout::ALL {

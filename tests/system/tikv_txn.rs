@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use crate::common::operator::Operator;
 use crate::common::process::PATIENCE;
-use crate::common::{Exclusive, alone, eventually, moves};
+use crate::common::{MachineLock, alone, eventually, moves, undisturbed};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use esker_model::{KeyRange, memcomparable};
@@ -120,13 +120,21 @@ struct Setting {
     operator: Operator,
     /// The keys of the test have numbers below this.
     keys: usize,
-    _alone: Exclusive,
+    _lock: MachineLock,
 }
 
 impl Setting {
     /// Starts a cluster in which the keys of each layout lie in regions of `step` keys.
     async fn start(keys: usize, step: usize) -> Setting {
-        let _alone = alone().await;
+        Setting::start_with(undisturbed().await, keys, step).await
+    }
+
+    /// Like `start`, for a test that saturates the processors.
+    async fn start_alone(keys: usize, step: usize) -> Setting {
+        Setting::start_with(alone().await, keys, step).await
+    }
+
+    async fn start_with(lock: MachineLock, keys: usize, step: usize) -> Setting {
         let options = ClusterOptions { stores: STORES as u32, ..ClusterOptions::default() };
         let cluster = Cluster::start(options).await.expect("the cluster starts");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
@@ -137,7 +145,7 @@ impl Setting {
         });
         let regions = operator.split(bounds.collect(), STORES, PATIENCE).await;
         assert!(regions.len() >= 20, "{} regions", regions.len());
-        Setting { cluster, operator, keys, _alone }
+        Setting { cluster, operator, keys, _lock: lock }
     }
 
     async fn client(&self, layout: Layout) -> TransactionClient {

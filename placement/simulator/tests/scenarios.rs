@@ -36,6 +36,7 @@ fn run(name: &str) -> Outcome {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_balanced_cluster_under_steady_load_is_left_alone_for_hours() {
     let outcome = run("steady");
     assert!(outcome.heartbeats > 500_000, "regions are reported: {}", outcome.heartbeats);
@@ -66,6 +67,7 @@ fn a_store_is_emptied_and_the_others_have_its_data() {
 }
 
 #[test]
+#[ignore = "long"]
 fn new_stores_and_larger_ones_get_their_shares_and_then_the_cluster_rests() {
     for name in ["growth", "sizes"] {
         run(name);
@@ -78,6 +80,7 @@ fn regions_without_data_are_spread_over_new_stores_too() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_store_is_much_busier_than_the_others_although_few_regions_have_most_requests_and_later_others()
  {
     let outcome = run("hot");
@@ -87,6 +90,7 @@ fn no_store_is_much_busier_than_the_others_although_few_regions_have_most_reques
 }
 
 #[test]
+#[ignore = "long"]
 fn small_regions_that_nobody_uses_are_merged_and_reported_seldom() {
     let outcome = run("idle");
     let regions = Size::SMALL.regions as usize;

@@ -15,23 +15,31 @@ use std::time::{Duration, Instant};
 /// The time between two checks of something that is about to become true.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// The lock that [`alone`] takes. Dropping it releases the lock.
-pub struct Exclusive {
+/// The lock of [`alone`] or [`undisturbed`]. It holds across processes, until it is dropped.
+pub struct MachineLock {
     _file: File,
 }
 
-/// Waits until no other test that called this is running, in any process.
-///
-/// It is for tests that assert a latency or saturate the processors, and for those of published
-/// clients, which give up after a second and a half without a leader. `scripts/test.sh` keeps all
-/// other system tests away from them, too.
-pub async fn alone() -> Exclusive {
-    let lock = || {
+/// Takes the machine lock exclusively, for a test that saturates the processors or asserts a tight
+/// latency. `scripts/test.sh` lists such tests as `EXCLUSIVE`, and runs no other cluster beside them.
+pub async fn alone() -> MachineLock {
+    lock_machine(File::lock).await
+}
+
+/// Shares the machine lock, for a light test that a saturated machine would fail. Published clients,
+/// for example, give up after a second and a half without a leader. `scripts/test.sh` lists such
+/// tests as `SENSITIVE`.
+pub async fn undisturbed() -> MachineLock {
+    lock_machine(File::lock_shared).await
+}
+
+async fn lock_machine(lock: fn(&File) -> std::io::Result<()>) -> MachineLock {
+    let locking = tokio::task::spawn_blocking(move || {
         let file = File::open(std::env::current_exe()?)?;
-        file.lock().map(|()| file)
-    };
-    let locked = tokio::task::spawn_blocking(lock).await.expect("locking does not panic");
-    Exclusive { _file: locked.expect("the test binary can be locked") }
+        lock(&file).map(|()| file)
+    });
+    let locked = locking.await.expect("locking does not panic");
+    MachineLock { _file: locked.expect("the test binary can be locked") }
 }
 
 /// Runs the body of the calling test in a process that runs no other test.

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use super::{Draws, MEMBERS, Placed, WITHIN, command, dedicated, name_of};
 use crate::common::clock::{self, Clock};
 use crate::common::process::PATIENCE;
-use crate::common::{alone, eventually};
+use crate::common::{eventually, undisturbed};
 
 /// In seconds, as all times here.
 const HOUR: i64 = 3_600;
@@ -86,7 +86,7 @@ impl Clocked {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timestamps_never_come_twice_or_go_back_while_clocks_step_by_an_hour_and_leaders_change() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let mut clocked = Clocked::start().await;
     clocked.stays_at(0, "all clocks are right").await;
 
@@ -119,7 +119,7 @@ async fn timestamps_never_come_twice_or_go_back_while_clocks_step_by_an_hour_and
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_clock_that_leaps_by_years_is_refused_and_no_later_leader_inherits_its_time() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let mut clocked = Clocked::start().await;
     clocked.stays_at(0, "all clocks are right").await;
     let (wild, sane) = clocked.placed.leader();

@@ -9,9 +9,9 @@ use esker_model::limits::{KEYS_TOP, MAX_KEY_BYTES};
 use tikv_client::{Config, Error, KvPair, RawClient, Result};
 
 use super::Layout;
-use crate::common::alone;
 use crate::common::operator::Operator;
 use crate::common::process::PATIENCE;
+use crate::common::undisturbed;
 
 async fn start(stores: u32) -> (Cluster, Operator) {
     let options = esker::ClusterOptions { stores, ..esker::ClusterOptions::default() };
@@ -46,7 +46,7 @@ async fn put(client: &RawClient, keys: &[&[u8]]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scans_of_a_fresh_cluster_find_what_is_in_their_range_and_come_to_an_end() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let (cluster, operator) = start(1).await;
     for layout in Layout::ALL {
         let client = layout.client(&cluster).await;
@@ -78,7 +78,7 @@ async fn scans_of_a_fresh_cluster_find_what_is_in_their_range_and_come_to_an_end
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_bounds_of_key_spaces_are_cut_for_those_who_use_one_and_only_then() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let (cluster, operator) = start(3).await;
     let bounds = async || {
         let regions = operator.whole(3, PATIENCE).await;
@@ -129,7 +129,7 @@ async fn the_bounds_of_key_spaces_are_cut_for_those_who_use_one_and_only_then() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_at_the_wrong_end() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let (cluster, operator) = start(1).await;
     let client = Layout::Plain.client(&cluster).await;
     let letters: Vec<Vec<u8>> = (b'a'..=b'h').map(|letter| vec![b'p', b'/', letter]).collect();
@@ -161,7 +161,7 @@ async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_that_is_too_large_is_an_error_and_not_a_pair() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     const VALUE: usize = 5 << 20;
     let config = esker::NodeConfig { unread_answers_mib: Some(64), ..Default::default() };
     let options = esker::ClusterOptions { stores: 1, config, ..Default::default() };
@@ -194,7 +194,7 @@ async fn an_answer_that_is_too_large_is_an_error_and_not_a_pair() {
 /// JuiceFS lists its blocks so: with their values, and with a limit that no region reaches.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scan_returns_all_large_values_of_a_region_that_the_memory_quota_holds() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     const BLOCK: usize = 4 << 20;
     const BLOCKS: usize = 20;
     let (cluster, operator) = start(1).await;
@@ -214,7 +214,7 @@ async fn a_scan_returns_all_large_values_of_a_region_that_the_memory_quota_holds
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_at_both_ends_of_the_key_space_are_kept_found_and_removed() {
-    let _alone = alone().await;
+    let _lock = undisturbed().await;
     let (cluster, operator) = start(1).await;
     for layout in Layout::ALL {
         let client = layout.client(&cluster).await;

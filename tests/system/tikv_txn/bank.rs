@@ -112,7 +112,7 @@ async fn auditor(client: TransactionClient, stop: Arc<AtomicBool>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bank_keeps_its_money_while_regions_split_and_leaders_move() {
-    let setting = Setting::start(ACCOUNTS, ACCOUNTS_OF_A_REGION).await;
+    let setting = Setting::start_alone(ACCOUNTS, ACCOUNTS_OF_A_REGION).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut banks = Vec::new();
     for layout in Layout::ALL {

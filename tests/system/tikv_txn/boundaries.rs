@@ -13,13 +13,13 @@ use tonic::transport::{Channel, Endpoint};
 use super::{Layout, Mode, now, pairs, snapshot};
 use crate::common::operator::Operator;
 use crate::common::process::{PATIENCE, run};
-use crate::common::{Exclusive, alone, eventually};
+use crate::common::{MachineLock, eventually, undisturbed};
 
 /// A cluster of one store that a test has for itself.
 struct Small {
     cluster: Cluster,
     operator: Operator,
-    _alone: Exclusive,
+    _lock: MachineLock,
 }
 
 impl Small {
@@ -28,11 +28,11 @@ impl Small {
     }
 
     async fn with(options: ClusterOptions) -> Small {
-        let _alone = alone().await;
+        let _lock = undisturbed().await;
         let options = ClusterOptions { stores: 1, ..options };
         let cluster = Cluster::start(options).await.expect("the cluster starts");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-        Small { cluster, operator, _alone }
+        Small { cluster, operator, _lock }
     }
 
     fn address(&self) -> &str {

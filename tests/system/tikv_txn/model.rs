@@ -209,7 +209,7 @@ impl Subject {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_answer_as_a_map_would_while_regions_split_and_leaders_move() {
-    let setting = Setting::start(Mode::all().count() * KEYS, KEYS_OF_A_REGION).await;
+    let setting = Setting::start_alone(Mode::all().count() * KEYS, KEYS_OF_A_REGION).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut workers = Vec::new();
     for layout in Layout::ALL {

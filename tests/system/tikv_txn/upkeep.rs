@@ -18,7 +18,7 @@ const LONG: usize = 3 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_and_a_long_value_are_read_back() {
-    let setting = Setting::start(MANY, MANY / 10).await;
+    let setting = Setting::start_alone(MANY, MANY / 10).await;
     for (layout, mode) in Layout::ALL.into_iter().zip([Mode::OPTIMISTIC, Mode::PESSIMISTIC]) {
         let client = setting.client(layout).await;
         let before = now(&client).await;

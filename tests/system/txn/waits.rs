@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use esker::{Bytes, ClientError, TxnOptions};
 
 use super::world::{Fate, TTL, World, options, some, spread};
+use crate::common::alone;
 
 type Outcome = Result<(), ClientError>;
 
@@ -40,6 +41,7 @@ async fn waiters_get_a_lock_by_their_age() -> Outcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deadlock_across_stores_is_found_within_100_ms_and_one_transaction_gives_way() -> Outcome
 {
+    let _alone = alone().await;
     let world = World::start().await;
     let mut found_after = Vec::new();
     for round in 0..5 {
