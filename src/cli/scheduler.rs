@@ -116,10 +116,12 @@ mod tests {
 
     #[test]
     fn a_pause_is_typed_with_its_unit() {
-        for (typed, seconds) in [("90s", 90), ("30m", 1_800), ("2h", 7_200), ("366d", 31_622_400)] {
+        for (typed, seconds) in
+            [("90s", 90), ("5 m", 300), ("30m", 1_800), ("2h", 7_200), ("366d", 31_622_400)]
+        {
             assert_eq!(time(typed), Ok(Duration::from_secs(seconds)), "{typed}");
         }
-        for typed in ["", "5", "m", "0s", "-5m", "1.5h", "367d", "99999999999999999999d", "5 m"] {
+        for typed in ["", "5", "m", "0s", "-5m", "1.5h", "367d", "99999999999999999999d"] {
             assert!(time(typed).is_err(), "{typed}");
         }
     }
