@@ -87,7 +87,7 @@ pub enum Error {
     /// did not record them.
     #[error(
         "data directory {} belongs to a placement member of another set of members; \
-         start it with the same --join as before", path.display()
+         start it with the same --join as before, or a playground with the same --placements", path.display()
     )]
     OtherMembers {
         /// The member's directory.

@@ -29,7 +29,8 @@ enum ClusterVersionCommand {
     Show,
     /// Keeps the cluster version where it is, also when all nodes are upgraded
     ///
-    /// It can be set before the first node is upgraded, and lasts until it is released.
+    /// It can be set before the first node is upgraded, and lasts until it is released. It fails if the
+    /// version has begun to advance.
     #[command(after_help = "Example:\n  esker cluster-version hold")]
     Hold,
     /// Lets the cluster version advance as soon as every node is upgraded, which cannot be undone
@@ -67,6 +68,13 @@ impl VersionView {
         lines.extend(self.advancing_to.iter().map(|next| format!("advancing to:     {next}")));
         lines.push(format!("held:             {}", if self.held { "yes" } else { "no" }));
         lines.push(format!("nodes may run:    {oldest} or later"));
+        let is_free = !self.held && self.advancing_to.is_none() && self.waiting_for.is_empty();
+        if is_free && self.version != self.latest {
+            lines.push(format!(
+                "advances to:      {} within seconds, which ends the rollback",
+                self.latest
+            ));
+        }
         // A store's address and release may be any text.
         let waiting = self.waiting_for.iter().map(|line| Printable(line.as_bytes()));
         lines.extend(waiting.map(|line| format!("waiting for:      {line}")));
@@ -84,6 +92,12 @@ impl ClusterVersionArguments {
             Some(ClusterVersionCommand::Show) | None => {}
         }
         let view = VersionView::from(placement.cluster_version().await?);
+        if let (Some(ClusterVersionCommand::Hold), Some(next)) = (&self.command, &view.advancing_to)
+        {
+            // It would only hold back the upgrade after this one.
+            placement.hold_cluster_version(false).await?;
+            return Err(CliError::HoldTooLate(next.clone()));
+        }
         if self.cluster.json { print_json(&view) } else { print(&view.text()) }
     }
 }

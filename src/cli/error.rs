@@ -18,6 +18,10 @@ pub enum CliError {
     Output(#[source] io::Error),
     #[error("cannot write manual pages to {}: {source}; name another directory", .directory.display())]
     Manpages { directory: PathBuf, source: io::Error },
+    #[error(
+        "too late for a hold: the cluster version is advancing to {0}, and no node can be rolled back"
+    )]
+    HoldTooLate(String),
     #[error("{variable} is no filter for the log: {reason}; write something like info,esker=debug")]
     Log { variable: &'static str, reason: String },
     /// An error of the servers, whose message contains what to do.
