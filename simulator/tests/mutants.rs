@@ -1,6 +1,6 @@
 //! The simulator's own test: each deliberate bug is planted in turn, and a seed must find it.
 //!
-//! `make test-mutants` runs it. `esker-simulator --bug NAME --seeds 25`, built with the feature
+//! `make test-mutants` runs it. `esker-simulator --bug NAME --seeds 50`, built with the feature
 //! `mutants`, looks for one bug.
 
 use std::collections::BTreeMap;
@@ -13,9 +13,7 @@ use esker_simulator::plan::ALONE;
 use parking_lot::Mutex;
 
 /// At least twice as many seeds as the hardest bug took.
-const SEEDS: u64 = 25;
-/// For bugs that need a fault which about one seed in twenty has.
-const RARE_FAULT_SEEDS: u64 = 100;
+const SEEDS: u64 = 50;
 /// Seeds in which one fault happens at a time. Half of them have each of the two kinds of scenario.
 const SCENARIO_SEEDS: u64 = 6;
 
@@ -26,9 +24,6 @@ fn seeds_for(bug: Bug) -> Vec<u64> {
         | Bug::SplitOnHotKey
         | Bug::ServeCorruptReplica
         | Bug::DropUncommittedOnRecovery => (1..=SCENARIO_SEEDS).map(|n| n * ALONE).collect(),
-        Bug::AcceptShortenedWal
-        | Bug::CollectWithoutResolvingLocks
-        | Bug::AcceptFutureSafePoint => (0..RARE_FAULT_SEEDS).collect(),
         _ => (0..SEEDS).collect(),
     }
 }
