@@ -5,7 +5,7 @@
 //! lock and versions. It is allowed only among raw keys, and only while the encoded key has no record.
 //!
 //! Until the cluster version allows rounding, clients decode the stored boundaries. So splits are then made as
-//! release 0.1.0 makes them: never behind an encoded key, and with [`fences`] around raw boundaries.
+//! release 0.1.0 makes them: never behind an encoded key, and with fences around raw boundaries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
