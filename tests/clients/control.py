@@ -16,6 +16,7 @@ POST that returns 200 once the change has happened, or 500 with the reason.
 import collections
 import contextlib
 import http.server
+import os
 import signal
 import threading
 import traceback
@@ -107,6 +108,9 @@ class Faults:
     def pause(self) -> None:
         for process in self.cluster.processes.values():
             process.send_signal(signal.SIGSTOP)
+        # A node's threads go on serving until each has taken the signal.
+        for process in self.cluster.processes.values():
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED)
 
     def resume(self) -> None:
         for process in self.cluster.processes.values():

@@ -260,7 +260,17 @@ func abandonedAsyncCommit(t *testing.T) {
 	txn := writer.begin(t, "v", keys...)
 	txn.SetEnableAsyncCommit(true)
 	check(t, txn.Commit(ctx))
-	newTxnClient(t, txnV1).expect(t, "v", keys...)
+	reader := newTxnClient(t, txnV1)
+	reader.expect(t, "v", keys...)
+	// The reader removes the locks in the background, and stops that when it is closed.
+	check(t, retry(func() error {
+		for _, key := range keys {
+			if lock := reader.versions(t, key).GetLock(); lock != nil {
+				return fmt.Errorf("%s is still locked: %v", key, lock)
+			}
+		}
+		return nil
+	}))
 }
 
 // commitOnlyPrimary leaves the secondary locked. The keys must be in different regions.
