@@ -37,6 +37,8 @@ use esker_model::{
 const MERGE_WITHIN_MS: u64 = 30_000;
 /// How long an operator may take that copies a replica: by a snapshot with a limited rate.
 const COPY_WITHIN_MS: u64 = 10 * 60_000;
+/// How long a manual operator may try to take a vote away before it yields to a repair.
+const REMOVAL_STALL_MS: u64 = 10_000;
 /// So many bytes of the replica give it another millisecond: a large one would be copied in vain again and again.
 const COPIED_IN_A_MS: u64 = 4 << 10;
 /// Why an operator ends whose region has other members than it was planned for.
@@ -405,6 +407,18 @@ impl Operator {
     pub(crate) fn gives_way(&self) -> bool {
         let is_short = |step: &Step| matches!(step, Step::TransferLeader { .. } | Step::Lead(_));
         !self.kind.comes_first() && !self.steps.iter().all(is_short)
+    }
+
+    /// Whether this is a manual operator that has failed for a while to demote or remove a replica. A leader
+    /// refuses that while a lost replica would leave the region to depend on a witness.
+    pub(crate) fn is_removal_stalled(&self, now: Time) -> bool {
+        let only_removes = match self.steps.get(self.current) {
+            Some(Step::Exchange(votes)) => votes.promote.is_empty(),
+            step => matches!(step, Some(Step::Remove(_))),
+        };
+        self.kind == OperatorKind::Admin
+            && only_removes
+            && now.millis_since(self.reached) >= REMOVAL_STALL_MS
     }
 
     /// Milliseconds after which the operator is given up.

@@ -78,7 +78,8 @@ impl Cluster {
     /// repaired first. What was copied so far can take the place of the lost one.
     pub(super) fn is_to_be_repaired(&self, report: &RegionReport, now: Time) -> Option<String> {
         let running = self.operators.get(report.region.id)?;
-        if !running.gives_way() || running.is_merging() {
+        let yields = running.gives_way() || running.is_removal_stalled(now);
+        if !yields || running.is_merging() {
             return None;
         }
         let (view, removed) = (self.view(now), running.outcome(report).removed);
@@ -277,6 +278,21 @@ mod tests {
         assert!(cluster.start(transfer, NOW).is_some());
         cluster.heartbeat(region, NOW, &mut || None).unwrap();
         assert!(cluster.operators.get(RegionId(1)).is_some(), "it goes on");
+    }
+
+    #[test]
+    fn a_manual_removal_that_stalls_yields_to_the_repair_of_a_lost_replica() {
+        let mut cluster = cluster(5);
+        let region = report(1, "", "").voters(&[1, 2, 3, 4]).build();
+        cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
+        cluster.operators.cancel(RegionId(1), "for the test", NOW);
+        cluster.stores.mark(StoreId(3), StoreState::Tombstone, NOW);
+        let step = Step::Remove(Seat::from(region.region.peers[1]));
+        let (kind, why) = (OperatorKind::Admin, "for the test".to_owned());
+        cluster.operators.admit(Operator::plan(&region, kind, why, vec![step], NOW)).unwrap();
+        assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
+        let why = cluster.is_to_be_repaired(&region, NOW.plus_millis(10_000));
+        assert_eq!(why.as_deref(), Some("the replica on store 3 is to be replaced first"));
     }
 
     #[test]
