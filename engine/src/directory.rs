@@ -25,8 +25,8 @@ use thiserror::Error;
 
 use crate::error::EngineError;
 use crate::ident::{self, IdentFile};
-use crate::mark::{Fault, Mark, Part};
 use crate::migration;
+use crate::stamp::{Fault, Mark, Part};
 use crate::watermark::WATERMARK;
 
 const LOCK: &str = "LOCK";

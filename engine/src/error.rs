@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::damage::Damage;
-use crate::room::{Room, is_no_space};
+use crate::corruption::Damage;
+use crate::disk_full::{Room, is_no_space};
 
 /// Which of the two RocksDB instances of a store an error comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 
 use crate::directory::{DirError, IDENT, Ident, replace_file};
-use crate::mark::Mark;
+use crate::stamp::Mark;
 
 /// The format of a new directory: the oldest that opens without a migration.
 pub(crate) const BASE_FORMAT: u64 = 2;

@@ -21,17 +21,17 @@ use rocksdb::{
     WriteOptions,
 };
 
-use crate::damage::Damage;
+use crate::corruption::Damage;
+use crate::disk_full::{Room, is_no_space};
 use crate::environment::Environment;
 use crate::error::{EngineError, EngineName, Location};
 use crate::families::{Families, Family, options_of};
 use crate::family::Cf;
-use crate::mark::Mark;
 use crate::operations::{KEYS_END, Operations};
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
-use crate::room::{Room, is_no_space};
 use crate::snapshot::KvSnapshot;
+use crate::stamp::Mark;
 use crate::statistics::EngineStatistics;
 
 /// The mark's key in the family `meta`. It sorts below every record about regions.

@@ -35,8 +35,9 @@
 //! [`Environment::Memory`] the same engines run without a disk, for simulations of whole clusters
 //! with crashes.
 
-mod damage;
+mod corruption;
 mod directory;
+mod disk_full;
 mod durability;
 mod environment;
 mod error;
@@ -46,23 +47,23 @@ mod files;
 mod ident;
 mod kv;
 mod log;
-mod mark;
-mod memory;
 mod migration;
+mod open;
 mod operations;
 mod options;
 mod partitioner;
 mod ranges;
-mod room;
 mod snapshot;
 mod sst;
+mod stamp;
 mod statistics;
 mod usage;
 mod wal;
 mod watermark;
 
-pub use damage::Damage;
+pub use corruption::Damage;
 pub use directory::{DataDir, DirError, IDENT, Ident, Kind, replace_file};
+pub use disk_full::Room;
 pub use durability::LogLoss;
 pub use environment::{Environment, MemoryEnv};
 pub use error::{EngineError, EngineName};
@@ -71,15 +72,14 @@ pub use files::Shape;
 pub use ident::{forbid_rollback, is_rollback_forbidden};
 pub use kv::{KvBatch, KvEngine};
 pub use log::{LogBatch, LogEngine};
-pub use mark::{Fault, Mark, Part};
-pub use memory::Engines;
 pub use migration::Migration;
+pub use open::Engines;
 pub use operations::MAX_KEY_BYTES;
 pub use options::{BlockCache, EngineOptions};
 pub use ranges::Spread;
-pub use room::Room;
 pub use snapshot::{KvIter, KvSnapshot, counting_deleted};
 pub use sst::{SstBuilder, SstFile};
+pub use stamp::{Fault, Mark, Part};
 pub use statistics::EngineStatistics;
 pub use usage::FamilyUsage;
 pub use watermark::WATERMARK;

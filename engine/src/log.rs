@@ -38,14 +38,14 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 
-use crate::damage::Damage;
+use crate::corruption::Damage;
+use crate::disk_full::Room;
 use crate::error::{EngineError, EngineName, Location};
 use crate::family::Cf;
-use crate::mark::Mark;
 use crate::operations::Operations;
 use crate::options::EngineOptions;
 use crate::ranges::approximate_size;
-use crate::room::Room;
+use crate::stamp::Mark;
 use crate::statistics::EngineStatistics;
 use crate::watermark::Watermark;
 

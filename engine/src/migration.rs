@@ -29,9 +29,9 @@ use crate::directory::{
 use crate::ident::{self, IdentFile, NEWEST_FORMAT};
 use crate::kv::KvEngine;
 use crate::log::LogEngine;
-use crate::mark::Mark;
-use crate::memory::Engines;
+use crate::open::Engines;
 use crate::options::EngineOptions;
+use crate::stamp::Mark;
 
 /// The format that is migrated.
 const OLD_FORMAT: u64 = 1;

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use bytes::Buf;
 
 use crate::log::MARK;
-use crate::mark::Mark;
+use crate::stamp::Mark;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;

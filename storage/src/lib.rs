@@ -43,7 +43,7 @@ pub use cluster::Cluster;
 pub use error::StorageError;
 pub use reads::ReadLimits;
 
-use raw::expiry::Expiries;
+use raw::ttl::Expiries;
 use reads::Reads;
 use txn::{Transactions, commands};
 
@@ -152,7 +152,7 @@ impl Storage {
         Some(match request {
             Request::RawGet(request) => large_reply!(RawGet, raw::get(&self, request, caller)),
             Request::RawBatchGet(request) => {
-                large_reply!(RawBatchGet, raw::many::batch_get(&self, request, caller))
+                large_reply!(RawBatchGet, raw::batch_get::batch_get(&self, request, caller))
             }
             Request::RawPut(request) => reply!(RawPut, raw::put(&self, request)),
             Request::RawBatchPut(request) => reply!(RawBatchPut, raw::batch_put(&self, request)),
@@ -196,11 +196,11 @@ impl Storage {
                 reply!(ReadIndex, txn::reads::read_index::read_index(&self, request))
             }
             Request::MvccGetByKey(request) => {
-                large_reply!(MvccGetByKey, txn::reads::inspect::by_key(&self, request, caller))
+                large_reply!(MvccGetByKey, txn::reads::mvcc_info::by_key(&self, request, caller))
             }
             Request::MvccGetByStartTs(request) => large_reply!(
                 MvccGetByStartTs,
-                txn::reads::inspect::by_start_ts(&self, request, caller)
+                txn::reads::mvcc_info::by_start_ts(&self, request, caller)
             ),
             Request::Prewrite(request) => {
                 reply!(Prewrite, commands::prewrite::prewrite(&self, request))
@@ -217,7 +217,7 @@ impl Storage {
                 commands::pessimistic_rollback::pessimistic_rollback(&self, request)
             ),
             Request::TxnHeartBeat(request) => {
-                reply!(TxnHeartBeat, commands::heart_beat::heart_beat(&self, request))
+                reply!(TxnHeartBeat, commands::txn_heart_beat::heart_beat(&self, request))
             }
             Request::CheckTxnStatus(request) => {
                 reply!(
@@ -248,10 +248,10 @@ impl Storage {
                 reply!(GetLockWaitInfo, txn::deadlock::lock_wait_info(&self, request))
             }
             Request::StoreSafeTs(request) => {
-                reply!(StoreSafeTs, txn::closed::store_safe_ts(&self, request))
+                reply!(StoreSafeTs, txn::closed_ts::store_safe_ts(&self, request))
             }
             Request::ClosedTimestamps(request) => {
-                reply!(ClosedTimestamps, txn::closed::closed_timestamps(&self, request))
+                reply!(ClosedTimestamps, txn::closed_ts::closed_timestamps(&self, request))
             }
             Request::GetHealthFeedback(_) => return None,
         })

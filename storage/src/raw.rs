@@ -2,11 +2,11 @@
 //!
 //! What reads or writes few keys is here, and what reads many has a module of its own.
 
+pub mod batch_get;
 pub mod checksum;
-pub(crate) mod expiry;
-pub mod many;
+mod cursor;
 pub mod scan;
-mod walk;
+pub(crate) mod ttl;
 
 use std::time::Duration;
 

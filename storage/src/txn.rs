@@ -23,26 +23,26 @@
 //! | `divided` | rollbacks on a key whose versions a region boundary divides |
 //! | `key_error` | why a request was not carried out for a key |
 
-pub(crate) mod apart;
 mod changes;
 mod clock;
-pub(crate) mod closed;
+pub(crate) mod closed_ts;
 pub(crate) mod commands;
 pub(crate) mod deadlock;
-mod divided;
 pub(crate) mod gc;
 mod key;
 pub(crate) mod key_error;
+pub(crate) mod key_mode;
 mod latches;
-mod memory;
+mod lock_table;
+mod lock_wait;
 mod oracle;
 pub(crate) mod raw_writes;
 mod reader;
 pub(crate) mod reads;
-mod recent;
+mod recent_writes;
 mod record;
 mod scheduler;
-mod waits;
+mod straddling;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -57,13 +57,13 @@ use crate::Storage;
 #[derive(Default)]
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
-    memory: Arc<memory::MemoryLocks>,
+    memory: Arc<lock_table::MemoryLocks>,
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
-    written: recent::Written,
+    written: recent_writes::Written,
     raw_writes: Arc<raw_writes::RawWrites>,
-    waits: Arc<waits::Waits>,
-    closed: closed::Closed,
+    waits: Arc<lock_wait::Waits>,
+    closed: closed_ts::Closed,
     /// Until a store has met a transaction, it does nothing for them in the background.
     is_used: AtomicBool,
 }

@@ -2,9 +2,9 @@
 //! binary, because each binary that links RocksDB is large.
 
 mod directory;
+mod disk_full;
 mod durability;
 mod families;
-mod full;
 mod kv;
 mod log;
 mod ranges;

@@ -6,7 +6,7 @@ use esker_engine::Cf;
 use esker_raftstore::{Manner, RegionSnapshot};
 use esker_rpc::proto::kvrpcpb::*;
 
-use super::walk::{Direction, Walk, asked};
+use super::cursor::{Direction, Walk, asked};
 use crate::keys::KeyLayout;
 use crate::reads::{Read, Turn};
 use crate::{Storage, StorageError};

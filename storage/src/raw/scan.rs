@@ -13,8 +13,8 @@ use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::room::{ConnectionRoom, Room};
 use esker_rpc::service::{Caller, ScanHabit};
 
+use super::cursor::{Direction, Walk, asked, holds_the_last_key};
 use super::family;
-use super::walk::{Direction, Walk, asked, holds_the_last_key};
 use crate::keys::KeyLayout;
 use crate::pairs::Pairs;
 use crate::reads::{Read, Turn};

@@ -7,9 +7,9 @@ use esker_raftstore::Mutation;
 
 use super::Transactions;
 use super::key::Key;
-use super::memory::Published;
+use super::lock_table::Published;
 use super::reader::{Reader, Version};
-use super::recent::Recent;
+use super::recent_writes::Recent;
 use super::record::{Lock, LockKind, Write, WriteKind};
 use crate::StorageError;
 

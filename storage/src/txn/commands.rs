@@ -6,12 +6,12 @@ pub mod check_secondary_locks;
 pub mod check_txn_status;
 pub mod commit;
 pub mod delete_range;
-pub mod heart_beat;
 pub mod pessimistic_lock;
 pub mod pessimistic_rollback;
 pub mod prewrite;
 pub mod resolve_lock;
 pub mod rollback;
+pub mod txn_heart_beat;
 
 use std::sync::Arc;
 

@@ -14,7 +14,7 @@ use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_rpc::convert::bound;
 use esker_rpc::display_key;
 
-use super::apart;
+use super::key_mode;
 use crate::StorageError;
 use crate::keys::KeyLayout;
 use crate::target::{Target, check_key};
@@ -39,7 +39,7 @@ impl Key {
 
     /// Checks that a transaction can lock this key. Fails as [`new`](Self::new) does.
     pub fn check(target: &Target, plain: &Bytes) -> Result<(), StorageError> {
-        apart::check_transactional_space(target.layout, plain)?;
+        key_mode::check_transactional_space(target.layout, plain)?;
         Ok(KeyLayout::Plain.stored(plain).map(drop)?)
     }
 

@@ -9,7 +9,7 @@
 //! Afterwards its timestamp is compared with the safe point.
 
 pub mod get;
-pub mod inspect;
+pub mod mvcc_info;
 pub mod read_index;
 pub mod scan;
 pub mod scan_lock;
@@ -21,7 +21,7 @@ use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{Context, IsolationLevel, KeyError, KeyRange};
 
 use super::key_error::{Loser, locked, too_old};
-use super::memory::Span;
+use super::lock_table::Span;
 use super::reader::Version;
 use super::record::Lock;
 use crate::target::Target;

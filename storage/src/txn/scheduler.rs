@@ -17,11 +17,11 @@ use tokio::time::{sleep, timeout};
 
 use super::Transactions;
 use super::changes::Changes;
-use super::divided::fence_rollbacks;
 use super::key::Key;
 use super::latches::{self, Latches};
 use super::reader::Reader;
-use super::recent::Recent;
+use super::recent_writes::Recent;
+use super::straddling::fence_rollbacks;
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 

@@ -2,9 +2,9 @@
 //! there, its test is of the behaviour that it broke. A6 and G are a client's: they are in `tests/txn/bugs.rs` of the
 //! root package.
 
-mod a_retries;
-mod b_rollbacks;
-mod c_pessimistic;
-mod d_async_commit;
-mod e_reads;
-mod f_collection;
+mod async_commit;
+mod gc;
+mod pessimistic;
+mod reads;
+mod retries;
+mod rollbacks;

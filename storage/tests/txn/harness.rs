@@ -3,9 +3,9 @@
 //! An election timeout is longer than a test, and [`Stores::elect`] moves the clock past it. Requests and a store's
 //! upkeep run on the test's thread, while the test waits for something.
 
-mod at;
+mod endpoint;
+mod environment;
 mod requests;
-mod world;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,10 +30,10 @@ use futures_util::FutureExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-pub use self::at::{At, Told, kind};
+pub use self::endpoint::{At, Told, kind};
+pub use self::environment::Fate;
+use self::environment::{Link, World};
 pub use self::requests::*;
-pub use self::world::Fate;
-use self::world::{Link, World};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -5,17 +5,17 @@
 
 mod bad_input;
 mod bugs;
-mod collection;
-mod endings;
+mod commit_and_resolve;
 mod faults;
+mod gc;
 mod harness;
-mod kills;
-mod locking;
+mod leader_crash;
+mod lock_wait;
 mod model;
+mod pessimistic_lock;
 mod prewrites;
 mod ranges;
-mod rounded;
+mod rounded_boundaries;
 mod scans;
-mod stale;
-mod statuses;
-mod waits;
+mod stale_reads;
+mod txn_status;

@@ -31,14 +31,14 @@ use tokio::time::Instant;
 
 use crate::reads::check_answer_size;
 use crate::target::Target;
-use crate::txn::apart;
-use crate::txn::divided::check_fence;
 use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::key_mode;
+use crate::txn::lock_wait::{Waiter, Woken};
 use crate::txn::reader::Outcome;
 use crate::txn::record::{Lock, LockKind};
 use crate::txn::scheduler::{Needs, Work};
-use crate::txn::waits::{Waiter, Woken};
+use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
 /// The longest wait of one request, and that of a request which names none. Its client then looks whether the
@@ -290,7 +290,7 @@ impl Locking {
         if self.read_ts > for_update_ts && work.reader.outcome(key, start_ts)? != Outcome::Open {
             return Err(aborted(start_ts, key, "has ended").into());
         }
-        apart::check_not_raw(work.reader, key, work.now_s)?;
+        key_mode::check_not_raw(work.reader, key, work.now_s)?;
         let mut versions = work.reader.versions(key, Timestamp::MAX);
         // Also under its own lock: the statement would go on with a stale value (tikv#10570).
         let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);

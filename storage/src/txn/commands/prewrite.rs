@@ -27,13 +27,13 @@ use esker_rpc::proto::kvrpcpb::*;
 use tokio::sync::oneshot;
 
 use crate::target::Target;
-use crate::txn::apart;
-use crate::txn::divided::check_fence;
 use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::key_mode;
 use crate::txn::reader::{Outcome, Versions};
 use crate::txn::record::{Lock, LockKind, MAX_SHORT_VALUE_BYTES, WriteKind};
 use crate::txn::scheduler::{Needs, Work};
+use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
 /// Locks of others that one answer names.
@@ -317,8 +317,10 @@ impl Prewrite {
             return Err(too_old(start_ts, work.safe_point).into());
         }
         match change.kind {
-            Some(LockKind::Put) => apart::check_not_raw(work.reader, key, work.now_s)?,
-            Some(LockKind::Delete) => apart::check_delete(work.reader, key, start_ts, work.now_s)?,
+            Some(LockKind::Put) => key_mode::check_not_raw(work.reader, key, work.now_s)?,
+            Some(LockKind::Delete) => {
+                key_mode::check_delete(work.reader, key, start_ts, work.now_s)?
+            }
             _ => {}
         }
         // The lock was lost, and a stale request has taken it again.

@@ -16,9 +16,9 @@ use super::{Met, Reading};
 use crate::pairs::Pairs;
 use crate::reads::{Read, Turn};
 use crate::target::Target;
-use crate::txn::apart;
 use crate::txn::key::Key;
-use crate::txn::memory::Span;
+use crate::txn::key_mode;
+use crate::txn::lock_table::Span;
 use crate::txn::reader::Reader;
 use crate::txn::record::{Lock, LockKind, WriteKind};
 use crate::{Storage, StorageError};
@@ -79,7 +79,7 @@ pub(crate) async fn get(
             (Bytes::copy_from_slice(value), reading.told(ts))
         })?;
         if found.is_none() {
-            apart::check_not_raw(Reader(view.uncounted()), &keys[0], storage.now_s())?;
+            key_mode::check_not_raw(Reader(view.uncounted()), &keys[0], storage.now_s())?;
         }
         found
     };

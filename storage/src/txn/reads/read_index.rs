@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::target::{Target, context_of};
 use crate::txn::key;
-use crate::txn::memory::Span;
+use crate::txn::lock_table::Span;
 use crate::{Storage, StorageError};
 
 pub(crate) async fn read_index(

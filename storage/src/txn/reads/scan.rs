@@ -20,7 +20,7 @@ use super::{Met, Reading};
 use crate::pairs::Pairs;
 use crate::reads::{Read, Turn};
 use crate::txn::key::{self, Key};
-use crate::txn::memory::Span;
+use crate::txn::lock_table::Span;
 use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Lock, LockKind, Write, WriteKind};
 use crate::{Storage, StorageError};

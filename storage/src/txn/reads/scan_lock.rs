@@ -16,7 +16,7 @@ use esker_rpc::service::Caller;
 use crate::reads::{Read, Turn};
 use crate::target::Target;
 use crate::txn::key::{self, Key};
-use crate::txn::memory::Span;
+use crate::txn::lock_table::Span;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use crate::directory::{DataDir, DirError, Ident};
 use crate::kv::KvEngine;
 use crate::log::LogEngine;
-use crate::mark::{Mark, check};
 use crate::options::EngineOptions;
+use crate::stamp::{Mark, check};
 use crate::watermark::{Slot, Watermark};
 
 /// The engines of one data directory.

@@ -15,8 +15,8 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::environment::World;
 use super::requests::*;
-use super::world::World;
 use super::{PATIENCE, until};
 
 /// A response, and what it says of failures. A text counts as `abort`.

@@ -11,8 +11,8 @@
 //! The other stores ask for that once a second, and are told only of regions that have changed. So a region at rest
 //! costs no message, no entry and no turn of its worker. It is not even looked at: see [`LeaderWatch`].
 
-mod announced;
-mod heard;
+mod incoming;
+mod outgoing;
 mod safe_ts;
 
 use std::collections::HashMap;
@@ -27,10 +27,10 @@ use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{sleep, timeout};
 
-use self::announced::Announced;
-use self::heard::Heard;
+use self::incoming::Heard;
+use self::outgoing::Announced;
 pub(crate) use self::safe_ts::store_safe_ts;
-use super::memory::Span;
+use super::lock_table::Span;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
