@@ -11,7 +11,7 @@ use super::interrupt::Interrupt;
 use crate::Error;
 use crate::node::descriptors::{self, LEAST, MOST, Share};
 use crate::node::{Node, NodeSettings, Roles};
-use crate::server::pages;
+use crate::store::http;
 
 /// With fewer open files a node cannot run even without load. Below [`LEAST`] it gets a warning.
 const MIN_DESCRIPTORS_PER_NODE: u64 = 80;
@@ -129,7 +129,7 @@ pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Er
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
     let outcome = runtime.block_on(async {
-        if let Some(metrics) = pages::collect_metrics() {
+        if let Some(metrics) = http::collect_metrics() {
             tokio::spawn(async move {
                 let mut upkeep = tokio::time::interval(UPKEEP);
                 loop {
