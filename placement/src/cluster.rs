@@ -2,11 +2,11 @@
 //! each heartbeat and each tick. There is no I/O and no clock. The time is an argument, and the
 //! orders for regions' leaders are the result.
 
-mod asked;
 mod balancing;
-mod decided;
 mod faults;
 mod lookups;
+mod manual_ops;
+mod overrides;
 mod stores;
 
 use bytes::Bytes;
@@ -22,12 +22,12 @@ use crate::operator::{
 use crate::schedule::merges::MergeError;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::slow::Doubts;
-use crate::schedule::{ScheduleConfig, View, merges, places, replicas};
+use crate::schedule::{ScheduleConfig, View, merges, replicas, rule_placement};
 
-pub use asked::{Begun, CancelError, MoveRequest};
-pub use decided::{ALL_SCHEDULERS, Decision, DecisionError, SettingState, StoreChange};
 pub use faults::{Leaderless, MapFaults};
 pub use lookups::Unsaved;
+pub use manual_ops::{Begun, CancelError, MoveRequest};
+pub use overrides::{ALL_SCHEDULERS, Decision, DecisionError, SettingState, StoreChange};
 
 /// Regions that one tick looks at, beside those with an operator, so that a tick takes a bounded time.
 const PATROL_BATCH: usize = 512;
@@ -66,7 +66,7 @@ impl Cluster {
             stores,
             regions: RegionMap::default(),
             flows: Flows::default(),
-            defaults: decided::settings(&config, &limits),
+            defaults: overrides::settings(&config, &limits),
             operators: OperatorSet::new(limits),
             config,
             memory: Memory::default(),
@@ -311,11 +311,11 @@ impl Cluster {
         if !self.is_paused(Scheduler::Place, now) {
             let may_move = self.operators.may_schedule(OperatorKind::Place);
             let mut fresh = || if may_move { fresh() } else { None };
-            for proposed in places::improve(&self.view(now), &part, &mut fresh) {
+            for proposed in rule_placement::improve(&self.view(now), &part, &mut fresh) {
                 orders.extend(self.start(proposed, now));
             }
         }
-        orders.extend(places::cuts(&self.view(now), &part));
+        orders.extend(rule_placement::cuts(&self.view(now), &part));
         if !self.is_paused(Scheduler::Merge, now)
             && let Some(proposed) = merges::small_neighbours(&self.view(now), &part, &mut *fresh)
         {

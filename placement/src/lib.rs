@@ -9,9 +9,9 @@
 //! **What it promises**
 //!
 //! - Ids never repeat and timestamps never go back, across leaders, restarts and clock steps:
-//!   [`ids`], [`timestamp`]. One clock that leaps ahead does not take them along: [`pace`].
+//!   [`ids`], [`tso::oracle`]. One clock that leaps ahead does not take them along: [`tso::clock_guard`].
 //! - A deposed leader answers nothing. Every answer is given under a lease of the very term whose
-//!   state it comes from ([`lead`]).
+//!   state it comes from ([`leader`]).
 //! - The cluster version never goes back, and advances only when every node supports it: `server/upgrade.rs`.
 //! - A region is never left with fewer live voters than before: [`schedule`].
 //!
@@ -26,12 +26,12 @@
 //! | module | what is in it | I/O |
 //! |---|---|---|
 //! | [`map`], [`rules`], [`operator`], [`schedule`], [`cluster`] | the cluster as known, what it is to be like, and what to do about it | none, the time is an argument |
-//! | [`ids`], [`timestamp`] | sequences with a durable window | none |
-//! | [`pace`] | how time goes on in timestamps, whatever the clocks do | none |
+//! | [`ids`], [`tso::oracle`] | sequences with a durable window | none |
+//! | [`tso::clock_guard`] | how time goes on in timestamps, whatever the clocks do | none |
 //! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
 //! | [`gc`] | how far automatic garbage collection may go, and when | none |
 //! | [`state`] | what is durable, and the key space that it is in | behind a trait |
-//! | [`lead`] | one term of office: loads, keeps windows, schedules, ends | yes |
+//! | [`leader`] | one term of office: loads, keeps windows, schedules, ends | yes |
 //! | [`server`] | gRPC and HTTP | yes |
 
 pub mod cluster;
@@ -40,15 +40,14 @@ pub mod gc;
 pub mod global_config;
 pub mod ids;
 pub mod keyspaces;
-pub mod lead;
+pub mod leader;
 pub mod map;
 pub mod operator;
-pub mod pace;
 pub mod rules;
 pub mod schedule;
 pub mod server;
 pub mod state;
-pub mod timestamp;
+pub mod tso;
 
 #[cfg(test)]
 mod testing;

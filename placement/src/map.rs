@@ -8,21 +8,21 @@
 //! see [`Memory`].
 
 pub mod bounds;
+mod conflicts;
 mod descriptor;
-mod disputes;
 mod flows;
 mod loads;
-mod memory;
+mod location;
+mod region_cache;
 mod regions;
-mod site;
 mod stores;
 
+pub use conflicts::Dispute;
 pub use descriptor::{Label, StoreDescriptor, StoreMemory, StoreSettings, StoreState};
-pub use disputes::Dispute;
 pub use flows::{BUSY, Flow, Flows};
 pub use loads::StoreLoad;
-pub use memory::{Memory, bare};
+pub use location::{Nearness, Place, Site, SiteError};
+pub use region_cache::{Memory, bare};
 pub(crate) use regions::scan_ranges;
 pub use regions::{CLAIM_MS, Gap, History, RefusedReport, RegionMap, StaleReport};
-pub use site::{Nearness, Place, Site, SiteError};
 pub use stores::{Liveness, PutStoreError, Store, StoreConfig, StoreHealth, StoreMap, StoreStats};

@@ -1,14 +1,14 @@
 //! The schedulers: pure functions from a view of the cluster to operators.
 //!
 //! - [`replicas`] brings every region to the healthy replicas that it is to have.
-//! - [`places`] moves replicas and leaders to where they lie better, and has regions cut where a rule begins or ends.
+//! - [`rule_placement`] moves replicas and leaders to where they lie better, and has regions cut where a rule begins or ends.
 //! - [`leaders`], [`regions`] and [`hot`] balance: leaders, data, and what is read and written.
 //! - [`evict`] moves the leaders away from stores that are not to lead, and [`slow`] finds those that are
 //!   slow.
 //! - [`merges`] merges small regions that are hardly used, and others on request.
 //! - [`moves`] changes the replicas of a region as a person asks, and [`scatter`] spreads those of many
 //!   regions. The others heed what a person chose so.
-//! - [`leaving`] decides whether a store can leave the cluster.
+//! - [`drain`] decides whether a store can leave the cluster.
 //!
 //! What regions are to have is said by [`crate::rules`], and [`fit`] compares stores with that.
 //!
@@ -28,19 +28,19 @@
 //! Persons pause the schedulers that are in the [`registry`], and change the [`settings`]. What they have
 //! decided is in [`tuning`].
 
+pub mod drain;
 pub mod evict;
 pub mod fit;
 pub mod hot;
 pub mod leaders;
-pub mod leaving;
 mod matching;
 pub mod merges;
 pub mod moves;
-pub mod places;
 pub mod regions;
 pub mod registry;
 pub mod replicas;
 mod round;
+pub mod rule_placement;
 pub mod scatter;
 pub mod settings;
 pub mod shares;

@@ -10,31 +10,21 @@
 //!
 //! A request for another cluster is an error in the response's header. The connection stays open.
 
-mod admin;
-pub(crate) mod checks;
 mod control;
 pub(crate) mod convert;
-mod etcd;
-mod forwarding;
+mod drain;
 pub(crate) mod gc;
-mod global_config;
-mod headers;
+mod grpc;
 mod http;
-mod keyspace;
-mod leaving;
 mod lookup;
-mod meta_storage;
-mod pd;
+mod member_probe;
 mod regions;
-mod roll;
 pub(crate) mod rules;
 mod scheduling;
 mod splits;
 mod stores;
-mod streams;
-mod tikv_client;
-mod timestamps;
 pub(crate) mod upgrade;
+pub(crate) mod validation;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -57,22 +47,22 @@ use tokio::sync::watch;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Response, Status};
 
-use self::forwarding::LeaderChannel;
-use self::headers::ResponseWithHeader;
-use self::roll::{Roll, RollCall};
-use crate::lead::{Lead, LeadError, PATIENCE, office};
+use self::grpc::forwarding::LeaderChannel;
+use self::grpc::headers::ResponseWithHeader;
+use self::member_probe::{Roll, RollCall};
+use crate::leader::{Lead, LeadError, PATIENCE, term};
 use crate::operator::OperatorLimits;
 use crate::schedule::ScheduleConfig;
 use crate::state::{DamagedState, MemberInfo, ReplicatedState};
 
-pub use admin::AdminService;
-pub use etcd::EtcdService;
-pub use forwarding::Forwarding;
 pub use gc::worker::LockResolver;
-pub use keyspace::KeyspaceService;
-pub use pd::PdService;
-pub use roll::MembersService;
-pub use timestamps::LocalTimestamps;
+pub use grpc::admin::AdminService;
+pub use grpc::etcd::EtcdService;
+pub use grpc::forwarding::Forwarding;
+pub use grpc::keyspace::KeyspaceService;
+pub use grpc::pd::PdService;
+pub use grpc::timestamps::LocalTimestamps;
+pub use member_probe::MembersService;
 pub use upgrade::UpgradeService;
 
 /// How long a member that does not lead waits for a leader before it refuses. Clients try up to ten
@@ -201,7 +191,7 @@ impl Shared {
 
     /// What the clocks of the other members show, of those that answer within a second.
     pub async fn clocks(&self) -> Vec<Option<u64>> {
-        roll::clocks(self).await
+        member_probe::clocks(self).await
     }
 
     /// The refusal that makes a client look up the leader again.
@@ -251,7 +241,7 @@ impl Shared {
         }
         let ours = lead.cluster_id;
         let why = format!("the request is for cluster {asked}, but this is cluster {ours}");
-        checks::turn_away(&why);
+        validation::turn_away(&why);
         Err(Refusal::header(pdpb::ErrorType::Unknown, why))
     }
 }
@@ -377,7 +367,7 @@ impl PlacementServer {
     /// the node should stop.
     pub fn run(&self) -> impl Future<Output = Result<(), DamagedState>> + Send + 'static {
         let running = Running(Arc::clone(&self.shared));
-        async move { office::run(Arc::clone(&running.0)).await }
+        async move { term::run(Arc::clone(&running.0)).await }
     }
 
     /// The GC worker, which works while this member leads and never completes. Without it, the safe point

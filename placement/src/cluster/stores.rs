@@ -4,12 +4,12 @@ use esker_model::{StoreId, Time};
 
 use super::Cluster;
 use crate::map::{StoreDescriptor, StoreState};
-use crate::schedule::leaving;
+use crate::schedule::drain;
 
 impl Cluster {
     /// The stores that are to leave the cluster and have nothing left, as tombstones.
     pub fn emptied(&mut self, now: Time) -> Vec<StoreDescriptor> {
-        let leaving = self.stores.iter().filter(|store| leaving::is_leaving(store));
+        let leaving = self.stores.iter().filter(|store| drain::is_leaving(store));
         let leaving: Vec<_> = leaving.map(|store| store.descriptor.clone()).collect();
         if leaving.is_empty() {
             return Vec::new();

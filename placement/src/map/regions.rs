@@ -31,7 +31,7 @@ use esker_model::{
 };
 use thiserror::Error;
 
-use super::disputes::{Dispute, Disputes};
+use super::conflicts::{Dispute, Disputes};
 use super::loads::{Loads, StoreLoad};
 
 /// How long a report holds its range against others without being repeated: three times the

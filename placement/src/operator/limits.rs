@@ -294,8 +294,8 @@ impl Usage {
 mod tests {
     use esker_model::{RegionId, Seat};
 
-    use super::super::{OperatorSet, Step};
     use super::*;
+    use crate::operator::{OperatorSet, Step};
     use crate::testing::{peer_id, report};
 
     const MIB: u64 = 1 << 20;

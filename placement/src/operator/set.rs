@@ -296,8 +296,8 @@ impl OperatorSet {
 mod tests {
     use esker_model::{PeerChange, Seat};
 
-    use super::super::{Exchange, MERGE_WITHIN_MS, Progress, Step, StoreLimits};
     use super::*;
+    use crate::operator::{Exchange, MERGE_WITHIN_MS, Progress, Step, StoreLimits};
     use crate::testing::{peer_id, report};
     use esker_model::Role;
 

@@ -21,7 +21,7 @@
 //! A witness counts as a voter, and its place is given to another witness. Where there is no rule, whether a region
 //! has one is for others to decide. But of too many voters, a witness that nobody has chosen is the first to go.
 
-pub mod survey;
+pub mod audit;
 mod target;
 #[cfg(test)]
 mod tests;

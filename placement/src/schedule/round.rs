@@ -10,7 +10,7 @@ use esker_model::{
 };
 
 use super::shares::{Amounts, Goal, Measure, Shares, of_leader, of_replica, together};
-use super::{View, heir_on, moves, places, replicas};
+use super::{View, heir_on, moves, replicas, rule_placement};
 use crate::map::{Flows, StoreLoad};
 use crate::operator::{Operator, OperatorKind, Status, Step};
 
@@ -98,7 +98,7 @@ impl<'a> Round<'a> {
         let heir = heir_on(report, store)?;
         let is_able = self.shares.may_lead(at)
             && self.shares.may_transfer(at)
-            && !places::keeps_leader(self.view, report, store);
+            && !rule_placement::keeps_leader(self.view, report, store);
         is_able.then_some(heir)
     }
 
@@ -219,7 +219,7 @@ impl<'a> Round<'a> {
                 let Some(worth) = better else { break };
                 let target = self.shares.store(to);
                 let may_hold = view.may_hold(report, store, target);
-                if !may_hold || leads && places::keeps_leader(view, report, target) {
+                if !may_hold || leads && rule_placement::keeps_leader(view, report, target) {
                     continue;
                 }
                 // A region on its way to its rule may have freed this store for another replica.

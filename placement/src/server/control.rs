@@ -17,10 +17,10 @@ use esker_rpc::proto::{esker as wire, pdpb};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::checks::MAX_AHEAD_MS;
+use super::validation::MAX_AHEAD_MS;
 use super::{Refusal, Shared, convert, gc, splits};
 use crate::cluster::{CancelError, MoveRequest};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::schedule::merges::MergeError;
 use crate::schedule::moves::MoveError;
 

@@ -10,7 +10,7 @@ use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use esker_rpc::{convert, version};
 use thiserror::Error;
 
-use super::checks;
+use super::validation;
 use crate::map::{Label, Store, StoreDescriptor, StoreMemory, StoreState, StoreStats};
 use crate::operator::StoreLimits;
 use crate::rules::ChosenReplicas;
@@ -30,13 +30,13 @@ pub enum Malformed {
 
 pub fn region(message: Option<metapb::Region>) -> Result<Region, Malformed> {
     let region = convert::region(message)?;
-    checks::region(&region)?;
+    validation::region(&region)?;
     Ok(region)
 }
 
 pub fn report(message: pdpb::RegionHeartbeatRequest) -> Result<RegionReport, Malformed> {
     let mut report = RegionReport::try_from(message)?;
-    checks::report(&mut report)?;
+    validation::report(&mut report)?;
     Ok(report)
 }
 
@@ -73,7 +73,7 @@ pub fn store_descriptor(message: metapb::Store) -> Result<StoreDescriptor, Malfo
             start: memory.start,
         }),
     };
-    checks::store(&descriptor)?;
+    validation::store(&descriptor)?;
     Ok(descriptor)
 }
 
@@ -160,13 +160,13 @@ pub fn stats(message: &pdpb::StoreStats) -> Result<StoreStats, Malformed> {
         keys_read: message.keys_read,
         log_sequence: message.esker_log_sequence,
         // Only one line is shown. The whole finding is in the store's own log.
-        damage: message.esker_damage.chars().take(checks::MAX_TEXT_BYTES).collect(),
+        damage: message.esker_damage.chars().take(validation::MAX_TEXT_BYTES).collect(),
         start: message.esker_start,
         generation: message.esker_generation,
         log_write_us: message.esker_log_write_us,
         clock_s: message.interval.as_ref().map_or(0, |interval| interval.end_timestamp),
     };
-    checks::stats(message.store_id, &stats)?;
+    validation::stats(message.store_id, &stats)?;
     Ok(stats)
 }
 

@@ -22,7 +22,7 @@ use esker_rpc::proto::{esker as wire, pdpb};
 
 use super::Refusal;
 use super::stores::{MAX_GC_SERVICE_ID, MAX_GC_SERVICES};
-use crate::lead::{Facts, Lead, LeadError, Turn};
+use crate::leader::{Facts, Lead, LeadError, Turn};
 use crate::state::{Fact, ServiceSafePoint};
 
 /// The keyspace id by which clients name the whole cluster.

@@ -9,20 +9,20 @@
 //! the gRPC methods use, or by those in `server/control.rs`. So it is as durable, and as checked.
 
 mod config;
+mod error;
 mod gc;
 mod hotspots;
 mod input;
+mod json;
 mod keyspaces;
 mod lists;
 mod members;
 mod operators;
-mod problem;
+mod region_scan;
 mod regions;
 mod rules;
 mod schedulers;
-mod shapes;
 mod stores;
-mod walk;
 
 use std::sync::Arc;
 
@@ -35,9 +35,10 @@ use axum::{Extension, Json, Router};
 use esker_rpc::members::pass_on;
 use serde_json::Value;
 
-use self::problem::Problem;
-use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, pd};
-use crate::lead::Lead;
+use self::error::Problem;
+use super::grpc::pd;
+use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared};
+use crate::leader::Lead;
 use crate::state::MemberInfo;
 
 /// The most bytes of a request's body.

@@ -13,9 +13,9 @@ use esker_rpc::server::lookup_history;
 use tonic::Request;
 
 use super::PASSED_ON;
-use super::headers::RequestWithHeader;
+use super::grpc::headers::RequestWithHeader;
 use crate::cluster::Cluster;
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::Gap;
 
 const JAVA_AGENT: &str = "grpc-java";

@@ -12,9 +12,9 @@ use esker_rpc::convert::{bound, down_messages, pending_messages};
 use esker_rpc::proto::pdpb;
 
 use super::lookup::{Client, View};
-use super::{Refusal, checks, convert, stores};
+use super::{Refusal, convert, stores, validation};
 use crate::cluster::Cluster;
-use crate::lead::{Lead, PATIENCE};
+use crate::leader::{Lead, PATIENCE};
 use crate::operator::{OperatorKind, Status};
 
 /// How long a lookup waits for an unknown region id. Unlike a key, the id may well not exist at
@@ -155,7 +155,7 @@ async fn scan(
         let why = format!(
             "there are more than {MAX_SCAN} regions for one answer: ask for at most so many at a time"
         );
-        checks::decline(&why);
+        validation::decline(&why);
         return Err(Refusal::invalid(why));
     }
     Ok(found)
@@ -232,7 +232,7 @@ fn may_split(
     // After a change of leader here, the region may not be known yet. It may split, because its
     // epoch guards it and ids cost nothing.
     let cluster = lead.cluster.read();
-    checks::belongs(lead, &cluster, &region)?;
+    validation::belongs(lead, &cluster, &region)?;
     if let Some(known) = cluster.regions.get(region.id) {
         let (known, asked) = (known.region.epoch, region.epoch);
         if asked.version < known.version || asked.conf_ver < known.conf_ver {
@@ -302,16 +302,16 @@ pub async fn report_batch_split(
 ) -> Result<pdpb::ReportBatchSplitResponse, Refusal> {
     bootstrapped(&lead)?;
     let parts = request.regions.len();
-    if parts > checks::MAX_PARTS {
+    if parts > validation::MAX_PARTS {
         return Err(Refusal::invalid(format!(
             "{parts} regions after one split: at most {} are possible",
-            checks::MAX_PARTS
+            validation::MAX_PARTS
         )));
     }
     let regions = request.regions.into_iter().map(|region| convert::region(Some(region)));
     let regions = regions.collect::<Result<Vec<_>, _>>()?;
     for region in &regions {
-        checks::belongs(&lead, &lead.cluster.read(), region)?;
+        validation::belongs(&lead, &lead.cluster.read(), region)?;
     }
     let now = lead.clock.awake();
     lead.cluster.write().split_happened(regions, now);

@@ -15,15 +15,15 @@ use esker_rpc::proto::esker as wire;
 use prost::Message as _;
 use thiserror::Error;
 
-use super::{Refusal, checks, convert};
+use super::{Refusal, convert, validation};
 use crate::cluster::Cluster;
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Site, SiteError};
 use crate::rules::layers::{Layer, LayerError, Layers};
 use crate::rules::{DEFAULT, Part, Rule, RuleError, Rules};
 use crate::schedule::View;
 use crate::schedule::fit::{self, Shortage};
-use crate::schedule::replicas::survey::Survey;
+use crate::schedule::replicas::audit::Survey;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
 use crate::state::Fact;
 
@@ -374,7 +374,7 @@ pub async fn set_rule(
     lead: Arc<Lead>,
     request: wire::SetRuleRequest,
 ) -> Result<wire::SetRuleResponse, Refusal> {
-    let log = |why: &dyn Display| checks::decline(&format_args!("a rule was not set: {why}"));
+    let log = |why: &dyn Display| validation::decline(&format_args!("a rule was not set: {why}"));
     let rule = convert::rules::rule(request.rule.unwrap_or_default());
     let rule = rule.map_err(convert::Malformed::from).inspect_err(|why| log(why))?;
     let labels = request.location_labels;
@@ -392,7 +392,7 @@ pub async fn remove_rule(
     let name = request.name;
     let refusal = change(&lead, |wanted, _| wanted.remove(&name).map(|()| Vec::new())).await?;
     if let Some(why) = &refusal {
-        checks::decline(&format_args!("a rule was not removed: {why}"));
+        validation::decline(&format_args!("a rule was not removed: {why}"));
     }
     Ok(wire::RemoveRuleResponse { refusal: refusal.unwrap_or_default(), ..Default::default() })
 }

@@ -8,7 +8,7 @@ use esker_rpc::proto::esker::scheduling_request::Change;
 
 use super::{Refusal, convert, rules};
 use crate::cluster::{Cluster, Decision, SettingState, StoreChange};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::MAX_REPLICAS;
 

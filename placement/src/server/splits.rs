@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::Refusal;
 use super::regions::{self, bootstrapped};
 use crate::cluster::Cluster;
-use crate::lead::{Lead, LeadError};
+use crate::leader::{Lead, LeadError};
 
 /// How long after an order to split the next order is given, if the regions are not cut yet.
 const ASK_AGAIN: Duration = Duration::from_millis(250);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use esker_model::{KeyRange, StoreId};
 use esker_rpc::proto::{esker as wire, pdpb};
 
-use super::{Refusal, Shared, checks, convert, gc, scheduling, upgrade};
+use super::{Refusal, Shared, convert, gc, scheduling, upgrade, validation};
 use crate::cluster::Decision;
-use crate::lead::{Facts, Lead};
+use crate::leader::{Facts, Lead};
 use crate::map::{PutStoreError, Store, StoreDescriptor, StoreState};
 use crate::schedule::settings::MAX_REPLICAS;
 use crate::state::{Fact, ServiceSafePoint};
@@ -101,7 +101,7 @@ fn named_store(
     store: Option<esker_rpc::proto::metapb::Store>,
 ) -> Result<StoreDescriptor, Refusal> {
     let store = store.ok_or_else(|| Refusal::invalid("the request has no store"))?;
-    let store = convert::store_descriptor(store).inspect_err(|why| checks::turn_away(why))?;
+    let store = convert::store_descriptor(store).inspect_err(|why| validation::turn_away(why))?;
     if !lead.may_have_given(store.id.0) {
         return Err(Refusal::invalid(format!(
             "store id {} was never handed out by this cluster: ask for one with AllocID",
@@ -125,7 +125,7 @@ impl From<PutStoreError> for Refusal {
         };
         // A store that was emptied hears in this way that it may stop.
         if kind != pdpb::ErrorType::StoreTombstone {
-            checks::turn_away(&error);
+            validation::turn_away(&error);
         }
         Refusal::header(kind, error.to_string())
     }
@@ -269,11 +269,11 @@ pub async fn store_heartbeat(
         if stats.start == 0 && cluster.stores.get(id).is_some_and(is_first_release) {
             let why =
                 format!("store {id} runs release 1db0ae6: stop it, and start it with this version");
-            checks::turn_away(&why);
+            validation::turn_away(&why);
             return Err(Refusal::header(pdpb::ErrorType::IncompatibleVersion, why));
         }
         let Some(store) = cluster.stores.heartbeat(id, stats, now, time_ms) else {
-            checks::turn_away(&format_args!(
+            validation::turn_away(&format_args!(
                 "a heartbeat came from store {id}, which is not known"
             ));
             return Err(unknown_store(id));

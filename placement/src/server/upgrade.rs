@@ -26,8 +26,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use super::{Refusal, Shared, pd, stores};
-use crate::lead::{Facts, Lead, LeadError, Turn};
+use super::grpc::pd;
+use super::{Refusal, Shared, stores};
+use crate::leader::{Facts, Lead, LeadError, Turn};
 use crate::map::{StoreDescriptor, StoreState};
 use crate::state::{Fact, MemberInfo, Versions};
 
@@ -84,7 +85,7 @@ pub(super) fn check_release(lead: &Lead, store: &StoreDescriptor) -> Result<(), 
          Esker {floor} or later",
         store.address, store.version
     );
-    super::checks::turn_away(&why);
+    super::validation::turn_away(&why);
     Err(Refusal::header(ErrorType::IncompatibleVersion, why))
 }
 

@@ -1,14 +1,13 @@
 //! The placement driver's services over real connections, on a group that the tests elect, depose
 //! and damage.
 
+mod cancellation;
 mod compatibility;
-mod door;
 mod etcd;
 mod gc;
 mod group;
-mod hanging_up;
+mod http;
 mod members;
-mod pages;
 mod real_client;
 mod regions;
 mod requests;
@@ -16,6 +15,7 @@ mod server;
 mod stores;
 mod timestamps;
 mod upgrade;
+mod validation;
 
 use std::sync::Arc;
 

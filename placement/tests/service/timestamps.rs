@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_placement::timestamp::WINDOW_MS;
+use esker_placement::tso::oracle::WINDOW_MS;
 use esker_rpc::proto::pdpb;
 use serde_json::json;
 use tonic::Code;

@@ -3,12 +3,12 @@
 use esker_model::StoreId;
 use esker_rpc::proto::pdpb;
 
-use super::super::{Refusal, scheduling};
 use super::accepted;
 use super::store::change_store;
 use crate::cluster::{ALL_SCHEDULERS, Decision, StoreChange};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::schedule::registry::{SUFFIX, Scheduler};
+use crate::server::{Refusal, scheduling};
 
 /// What a scheduler does, as tools see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

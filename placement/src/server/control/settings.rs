@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use super::super::{Refusal, rules, scheduling};
 use super::scheduler::{Activity, activity, hold_back};
 use super::{accepted, unsupported};
 use crate::cluster::Decision;
 use crate::gc::life_time;
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
+use crate::server::{Refusal, rules, scheduling};
 
 /// How tools write the value of a setting.
 #[derive(Clone, Copy)]

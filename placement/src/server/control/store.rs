@@ -6,12 +6,12 @@ use esker_model::StoreId;
 use esker_rpc::proto::{esker as wire, metapb};
 use serde_json::{Value, json};
 
-use super::super::{Refusal, leaving, scheduling, stores};
 use super::{accepted, unchanged};
 use crate::cluster::{Decision, StoreChange};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::Label;
 use crate::operator::StoreLimits;
+use crate::server::{Refusal, drain, scheduling, stores};
 
 /// The weight of a usual store, in hundredths.
 const HUNDREDTHS: f64 = 100.0;
@@ -38,7 +38,7 @@ async fn retire(lead: &Arc<Lead>, id: StoreId, how: wire::Retirement) -> Result<
     is_known(lead, id)?;
     let (store_id, how) = (id.0, how.into());
     let request = wire::RetireStoreRequest { store_id, how, ..Default::default() };
-    let answer = leaving::retire_store(Arc::clone(lead), request).await?;
+    let answer = drain::retire_store(Arc::clone(lead), request).await?;
     match answer.refusal.is_empty() {
         true => Ok(()),
         false => {
@@ -80,7 +80,7 @@ pub async fn label_store(
         reset_labels: all,
         ..Default::default()
     };
-    accepted(Some(leaving::set_store(Arc::clone(lead), request).await?.refusal))
+    accepted(Some(drain::set_store(Arc::clone(lead), request).await?.refusal))
 }
 
 /// Sets how much a store gets beside others: of the leaders, and of the data.

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::first_barrier;
 use crate::gc::{self, Automatic, MAX_LOCK_AGE_MS, TICK};
-use crate::lead::{Facts, Lead, LeadError, Turn};
+use crate::leader::{Facts, Lead, LeadError, Turn};
 use crate::server::Shared;
 use crate::state::Fact;
 

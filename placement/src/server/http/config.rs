@@ -6,9 +6,9 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
-use super::super::{Shared, control};
 use super::input::{Query, Sent};
 use super::{DONE, Led, Page};
+use crate::server::{Shared, control};
 
 /// The longest time for which settings are changed, in seconds: a day.
 const MAX_CHANGED_S: u64 = 24 * 60 * 60;

@@ -7,10 +7,10 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::pdpb;
 use serde_json::{Value, json};
 
-use super::super::{Shared, control, stores};
+use super::error::Problem;
 use super::input::{InPath, Sent};
-use super::problem::Problem;
 use super::{DONE, Led, Page};
+use crate::server::{Shared, control, stores};
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()

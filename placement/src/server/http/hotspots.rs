@@ -9,10 +9,10 @@ use axum::{Extension, Json, Router};
 use esker_model::{RegionId, StoreId};
 use serde_json::{Value, json};
 
-use super::super::Shared;
 use super::Led;
 use crate::cluster::Cluster;
 use crate::map::{Flow, Store};
+use crate::server::Shared;
 
 /// A region with fewer requests a second than so many is none of these.
 const HOT: u64 = 1_000;

@@ -17,7 +17,7 @@ use percent_encoding::percent_decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::problem::Problem;
+use super::error::Problem;
 use crate::keyspaces::MAX_KEYSPACE_ID;
 
 /// The most things that a page lists if the request says how many.

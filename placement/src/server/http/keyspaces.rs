@@ -8,12 +8,13 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::keyspacepb::KeyspaceState;
 use serde_json::{Value, json};
 
-use super::super::{Refusal, Shared, keyspace};
+use super::error::Problem;
 use super::input::{InPath, MAX_LIMIT, Query, Sent};
-use super::problem::Problem;
-use super::shapes::keyspace_json;
+use super::json::keyspace_json;
 use super::{Led, Page};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
+use crate::server::grpc::keyspace;
+use crate::server::{Refusal, Shared};
 
 /// How many key spaces a page lists if the request does not say.
 const DEFAULT_LIMIT: u64 = 100;

@@ -13,16 +13,16 @@ use esker_model::limits::MAX_ID;
 use esker_model::{KeyRange, RegionReport, ReplicaCounts, Role, StoreId};
 use serde_json::{Value, json};
 
-use super::super::Shared;
+use super::error::Problem;
 use super::hotspots::requests_for;
 use super::input::{InPath, Query, range};
-use super::problem::Problem;
-use super::shapes::{MIB, hex, regions_json};
-use super::walk::{Filter, Walk, listed};
+use super::json::{MIB, hex, regions_json};
+use super::region_scan::{Filter, Walk, listed};
 use super::{Led, Page};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Store, StoreState, bounds};
 use crate::schedule::View;
+use crate::server::Shared;
 
 /// The width of the steps in which regions are counted by their keys, unless the request says another.
 const KEYS_TOGETHER: u64 = 1_000;

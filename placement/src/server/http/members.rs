@@ -7,11 +7,11 @@ use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 
-use super::super::{Shared, control};
+use super::error::Problem;
 use super::input::InPath;
-use super::problem::Problem;
-use super::shapes::member_json;
+use super::json::member_json;
 use super::{DONE, Page};
+use crate::server::{Shared, control};
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()

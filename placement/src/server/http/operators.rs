@@ -8,14 +8,14 @@ use esker_model::{NewReplica, Region, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::pdpb;
 use serde_json::Value;
 
-use super::super::{Refusal, Shared, control, regions};
+use super::error::Problem;
 use super::input::{InPath, Query, Sent};
-use super::problem::Problem;
+use super::json::time;
 use super::regions::spread;
-use super::shapes::time;
 use super::{DONE, Led, Page};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::operator::{Finished, Operator, OperatorKind, Status};
+use crate::server::{Refusal, Shared, control, regions};
 
 /// The kinds of operators that a request may name, by the words that tools have for them.
 const KINDS: [&str; 3] = ["admin", "leader", "region"];

@@ -9,13 +9,13 @@ use axum::{Extension, Json, Router};
 use esker_model::RegionReport;
 use serde_json::{Value, json};
 
-use super::super::{Shared, regions, splits};
+use super::error::Problem;
 use super::input::{InPath, Query, Sent, range};
-use super::problem::Problem;
-use super::shapes::{region_json, regions_json};
-use super::walk::{Walk, listed};
+use super::json::{region_json, regions_json};
+use super::region_scan::{Walk, listed};
 use super::{Led, Page};
-use crate::lead::Lead;
+use crate::leader::Lead;
+use crate::server::{Shared, regions, splits};
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()

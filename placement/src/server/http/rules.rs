@@ -10,12 +10,12 @@ use esker_rpc::convert::end_key;
 use esker_rpc::proto::esker as wire;
 use serde::{Deserialize, Serialize};
 
-use super::super::{Shared, rules};
+use super::error::Problem;
 use super::input::{self, InPath, Query, SentJson};
-use super::problem::Problem;
-use super::shapes::hex;
+use super::json::hex;
 use super::{DONE, Led, Page};
 use crate::rules::layers::{Duty, Layer, LayerError, Layers, Rank};
+use crate::server::{Shared, rules};
 
 pub fn routes() -> Router<Arc<Shared>> {
     let bundle = get(bundle).post(set_bundle).delete(remove_bundle);

@@ -10,13 +10,13 @@ use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
-use super::super::Shared;
-use super::super::control::{self, Activity};
+use super::error::Problem;
 use super::input::{InPath, Query, Sent};
-use super::problem::Problem;
 use super::{DONE, Led, Page};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::schedule::registry::{SUFFIX, Scheduler};
+use crate::server::Shared;
+use crate::server::control::{self, Activity};
 
 /// The longest time for which schedulers are held back, in seconds: a day.
 const MAX_PAUSE_S: u64 = 24 * 60 * 60;

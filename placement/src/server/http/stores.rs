@@ -7,14 +7,14 @@ use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
-use super::super::control::{self, Copies};
-use super::super::{Shared, leaving, stores};
+use super::error::Problem;
 use super::input::{InPath, Query, Sent, SentJson};
-use super::problem::Problem;
-use super::shapes::{store_json, store_state};
+use super::json::{store_json, store_state};
 use super::{DONE, Led, Page};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Label, Store, StoreState};
+use crate::server::control::{self, Copies};
+use crate::server::{Shared, drain, stores};
 
 /// The states of stores that a request may name. People know the names. The numbers say only what is to become of
 /// a store, so one that is silent has the number of one that is up.
@@ -185,7 +185,7 @@ async fn limits(Extension(lead): Led) -> Json<Value> {
 }
 
 async fn prune(Extension(lead): Led) -> Page {
-    leaving::prune_tombstones(&lead).await?;
+    drain::prune_tombstones(&lead).await?;
     Ok(DONE)
 }
 

@@ -23,8 +23,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use super::forwarding::unanswered;
-use super::{PASSED_ON, Refusal, Shared};
-use crate::lead::{Lead, PATIENCE};
+use crate::leader::{Lead, PATIENCE};
+use crate::server::{PASSED_ON, Refusal, Shared};
 use crate::state::MemberInfo;
 
 /// How long after it disconnected a store is not named as a leader. Elections take less, and the client
@@ -35,13 +35,13 @@ const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
 const RELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a call with these headers comes from `tikv-client`.
-pub(super) fn is_sender(headers: &HeaderMap) -> bool {
+pub(in crate::server) fn is_sender(headers: &HeaderMap) -> bool {
     headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).is_some_and(is_tikv_client)
 }
 
 /// Repeats a lookup until its leader is not on a store that has just disconnected. After [`PATIENCE`] it
 /// returns an error that the client retries.
-pub(super) async fn with_live_leader<F>(
+pub(in crate::server) async fn with_live_leader<F>(
     lead: &Lead,
     lookup: impl Fn() -> F,
 ) -> Result<GetRegionResponse, Refusal>
@@ -68,21 +68,21 @@ where
 
 /// The leader to relay a call to. `None` if the client can safely be refused, because all members
 /// respond, or if no member leads.
-pub(super) async fn relay_target(shared: &Shared) -> Option<MemberInfo> {
+pub(in crate::server) async fn relay_target(shared: &Shared) -> Option<MemberInfo> {
     let roll = shared.roll().await;
     roll.leader.clone().filter(|_| roll.present.len() < roll.members.len())
 }
 
 /// Completes when there is no [`relay_target`]. A timestamp stream must end then: the client would wait on
 /// it without a timeout if this member froze.
-pub(super) async fn relay_ends(shared: &Shared) {
+pub(in crate::server) async fn relay_ends(shared: &Shared) {
     while relay_target(shared).await.is_some() {
         sleep(RELAY_CHECK_INTERVAL).await;
     }
 }
 
 /// Has the leader respond to a request on a timestamp stream that has outlived this member's term.
-pub(super) async fn relay_timestamps(
+pub(in crate::server) async fn relay_timestamps(
     shared: &Shared,
     request: TsoRequest,
 ) -> Result<TsoResponse, Status> {

@@ -2,7 +2,7 @@
 
 use super::{Lead, LeadError};
 use crate::map::StoreSettings;
-use crate::schedule::leaving::is_leaving;
+use crate::schedule::drain::is_leaving;
 use crate::server::convert;
 use crate::state::Fact;
 

@@ -20,9 +20,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::forwarding::unanswered;
-use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, gc, pd};
+use super::pd;
 use crate::etcd::PutError;
-use crate::lead::Lead;
+use crate::leader::Lead;
+use crate::server::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, gc};
 use crate::state::Fact;
 
 /// etcd's clients know these refusals by their texts.
@@ -32,7 +33,7 @@ const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 
 /// etcd's services over one member of the placement driver.
 pub struct EtcdService {
-    pub(super) shared: Arc<Shared>,
+    pub(in crate::server) shared: Arc<Shared>,
 }
 
 impl EtcdService {

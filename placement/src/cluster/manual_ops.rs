@@ -120,8 +120,8 @@ mod tests {
         Action, NewReplica, PeerChange, PeerId, RegionReport, ReplicaKind, Role, Seat, StoreId,
     };
 
-    use super::super::NOTHING_GOES_FOR_MS;
     use super::*;
+    use crate::cluster::NOTHING_GOES_FOR_MS;
     use crate::operator::{OperatorLimits, Step};
     use crate::schedule::ScheduleConfig;
     use crate::testing::{obey, report, stores};

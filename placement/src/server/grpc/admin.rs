@@ -8,14 +8,15 @@ use esker_rpc::proto::esker as wire;
 use esker_rpc::proto::esker::placement_admin_server::PlacementAdmin;
 use tonic::{Request, Response, Status};
 
-use super::convert::Malformed;
-use super::{Refusal, Shared, convert, leaving, pd, rules, scheduling, stores};
+use super::pd;
 use crate::cluster::{Leaderless, MapFaults, MoveRequest};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Liveness, Store, StoreMap};
 use crate::operator::{self, Operator, OperatorKind};
 use crate::schedule;
 use crate::schedule::scatter::{self, Scattering};
+use crate::server::convert::Malformed;
+use crate::server::{Refusal, Shared, convert, drain, rules, scheduling, stores};
 
 /// The most regions that one request may spread.
 const MAX_SCATTER: usize = 1_024;
@@ -103,14 +104,14 @@ impl PlacementAdmin for AdminService {
         &self,
         request: Request<wire::HoldSnapshotsRequest>,
     ) -> Result<Response<wire::HoldSnapshotsResponse>, Status> {
-        pd::unary(&self.shared, request, super::gc::hold_snapshots).await
+        pd::unary(&self.shared, request, crate::server::gc::hold_snapshots).await
     }
 
     async fn gc_status(
         &self,
         request: Request<wire::GcStatusRequest>,
     ) -> Result<Response<wire::GcStatusResponse>, Status> {
-        pd::unary(&self.shared, request, super::gc::gc_status).await
+        pd::unary(&self.shared, request, crate::server::gc::gc_status).await
     }
 
     async fn scheduling(
@@ -124,14 +125,14 @@ impl PlacementAdmin for AdminService {
         &self,
         request: Request<wire::RetireStoreRequest>,
     ) -> Result<Response<wire::RetireStoreResponse>, Status> {
-        pd::unary(&self.shared, request, leaving::retire_store).await
+        pd::unary(&self.shared, request, drain::retire_store).await
     }
 
     async fn set_store(
         &self,
         request: Request<wire::SetStoreRequest>,
     ) -> Result<Response<wire::SetStoreResponse>, Status> {
-        pd::unary(&self.shared, request, leaving::set_store).await
+        pd::unary(&self.shared, request, drain::set_store).await
     }
 
     async fn rules(

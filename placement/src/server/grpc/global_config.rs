@@ -11,9 +11,10 @@ use esker_rpc::proto::pdpb;
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
-use super::{Refusal, Shared, streams};
+use super::streams;
 use crate::global_config::{Change, join};
-use crate::lead::{Facts, Lead, LeadError};
+use crate::leader::{Facts, Lead, LeadError};
+use crate::server::{Refusal, Shared};
 use crate::state::Fact;
 
 /// Where settings are for clients that name no path.

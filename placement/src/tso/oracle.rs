@@ -18,7 +18,7 @@
 //! [`MAX_USED_UP_MS`] at most. Then requests wait for the time, because whoever asks for very many would take the
 //! timestamps of everybody into the future otherwise, from where they never come back.
 //!
-//! The time that it is given is not the wall clock's own, but what [`crate::pace`] makes of it.
+//! The time that it is given is not the wall clock's own, but what [`crate::tso::clock_guard`] makes of it.
 
 pub use esker_model::timestamp::{LOGICAL_LIMIT, MAX_PHYSICAL, Timestamp};
 use esker_mutants::bug;

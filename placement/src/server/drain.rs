@@ -10,11 +10,11 @@ use esker_model::limits::MAX_LABEL_BYTES;
 use esker_rpc::proto::{esker as wire, metapb};
 use thiserror::Error;
 
-use super::checks::{self, MAX_LABELS};
+use super::validation::{self, MAX_LABELS};
 use super::{Refusal, convert};
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Label, StoreSettings, StoreState};
-use crate::schedule::leaving::{self, Leaving, Retirement};
+use crate::schedule::drain::{self, Leaving, Retirement};
 use crate::state::Fact;
 
 /// Why something is not set of a store. Each message goes on from "store A was not changed".
@@ -51,7 +51,7 @@ pub async fn retire_store(
     };
     let turn = lead.turn().await;
     let now = lead.clock.awake();
-    let planned = leaving::plan(&lead.cluster.read().view(now), id, how);
+    let planned = drain::plan(&lead.cluster.read().view(now), id, how);
     let Leaving { state, successor } = match planned {
         Ok(planned) => planned,
         Err(refused) => {
@@ -146,7 +146,7 @@ pub async fn set_store(
     let settings = match settings {
         Ok(settings) => settings,
         Err(refused) => {
-            checks::decline(&format_args!("store {id} was not changed: {refused}"));
+            validation::decline(&format_args!("store {id} was not changed: {refused}"));
             let refusal = refused.to_string();
             return Ok(wire::SetStoreResponse { refusal, ..Default::default() });
         }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tonic::Code;
 
-use super::super::Refusal;
+use crate::server::Refusal;
 
 /// Why there is no page, or no change. Tools print it as it is.
 #[derive(Debug)]

@@ -114,7 +114,7 @@ mod tests {
     use crate::map::{RegionMap, StoreMap};
     use crate::operator::{OperatorLimits, OperatorSet};
     use crate::schedule::ScheduleConfig;
-    use crate::schedule::replicas::survey::{Verdict, verdict};
+    use crate::schedule::replicas::audit::{Verdict, verdict};
     use crate::testing::{constraints, labelled, obey, report, rule};
     use esker_model::{KeyRange, RegionId, ReplicaKind, Role, Time};
 

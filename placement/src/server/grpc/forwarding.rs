@@ -21,7 +21,8 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::transport::Channel;
 
-use super::{PASSED_ON, PASSED_ON_WITHIN, Shared, tikv_client};
+use super::tikv_client;
+use crate::server::{PASSED_ON, PASSED_ON_WITHIN, Shared};
 use crate::state::MemberInfo;
 
 const FORWARDED_HOST: &str = "pd-forwarded-host";
@@ -30,10 +31,10 @@ const LOCAL_PATHS: [&str; 2] = ["/pdpb.PD/GetMembers", "/pdpb.PD/GetClusterInfo"
 
 /// The connection that forwarded calls share, and the address of the leader that it is for.
 #[derive(Default)]
-pub(super) struct LeaderChannel(Mutex<Option<(String, Channel)>>);
+pub(in crate::server) struct LeaderChannel(Mutex<Option<(String, Channel)>>);
 
 impl Shared {
-    pub(super) fn channel_to(&self, leader: &MemberInfo) -> Result<Channel, Status> {
+    pub(in crate::server) fn channel_to(&self, leader: &MemberInfo) -> Result<Channel, Status> {
         let mut cached = self.leader_channel.0.lock();
         if let Some((address, channel)) = &*cached
             && *address == leader.address
@@ -48,7 +49,7 @@ impl Shared {
 }
 
 /// The status of a call that was forwarded in vain. Clients retry after it.
-pub(super) fn unanswered(leader: &MemberInfo, why: impl std::fmt::Display) -> Status {
+pub(in crate::server) fn unanswered(leader: &MemberInfo, why: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the leader does not answer: {}: {why}", leader.address))
 }
 
@@ -60,7 +61,7 @@ pub struct Forwarding<S> {
 }
 
 impl<S> Forwarding<S> {
-    pub(super) fn new(shared: Arc<Shared>, local: S) -> Self {
+    pub(in crate::server) fn new(shared: Arc<Shared>, local: S) -> Self {
         Self { shared, local }
     }
 }

@@ -10,7 +10,7 @@ use esker_rpc::proto::meta_storagepb::{
 };
 use tonic::{Request, Response, Status};
 
-use super::EtcdService;
+use crate::server::EtcdService;
 
 impl EtcdService {
     fn check_cluster(&self, header: Option<RequestHeader>) -> Result<(), Status> {

@@ -19,12 +19,12 @@ use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 use tracing::debug;
 
-use super::convert::Malformed;
 use super::headers::ResponseWithHeader;
-use super::lookup::{Client, View};
-use super::{Refusal, Shared, checks, convert};
-use crate::lead::{Facts, Lead, OrderStream};
+use crate::leader::{Facts, Lead, OrderStream};
 use crate::map::RefusedReport;
+use crate::server::convert::Malformed;
+use crate::server::lookup::{Client, View};
+use crate::server::{Refusal, Shared, convert, validation};
 
 /// Orders that wait for one store. More than one for each of its regions makes no sense. An order
 /// that does not fit comes again with the region's next report.
@@ -34,7 +34,7 @@ const MAX_QUERIES: usize = 16_384;
 
 /// The next message of a client. `None` when the client closed the stream or hung up; an error when
 /// the term of office ended.
-pub(super) async fn next<T>(
+pub(in crate::server) async fn next<T>(
     shared: &Shared,
     lead: &Lead,
     messages: &mut Streaming<T>,
@@ -53,7 +53,7 @@ pub(super) async fn next<T>(
 
 /// Puts an answer or an error under a header. Only an error because of which this member cannot go
 /// on ends the stream.
-pub(super) fn reply<R: ResponseWithHeader>(
+pub(in crate::server) fn reply<R: ResponseWithHeader>(
     shared: &Shared,
     answer: Result<R, Refusal>,
 ) -> Result<R, Status> {
@@ -275,11 +275,11 @@ fn take_report(
 ) -> Result<(), Refusal> {
     shared.check_cluster(lead, message.header.as_ref())?;
     if !lead.is_bootstrapped() {
-        return Err(super::stores::not_bootstrapped());
+        return Err(crate::server::stores::not_bootstrapped());
     }
     // A stream belongs to the store that sends the first report on it.
     let report = checked_report(lead, message, *connected)
-        .inspect_err(|malformed| checks::complain(*connected, malformed))?;
+        .inspect_err(|malformed| validation::complain(*connected, malformed))?;
     let store = report.leader.store;
     if connected.is_none() {
         *connected = Some(store);
@@ -299,7 +299,7 @@ fn take_report(
         }
         // Late reports are common, and the sender finds out by itself.
         Err(RefusedReport::Stale(stale)) => debug!(%stale, "a late heartbeat"),
-        Err(impossible) => checks::complain(Some(store), &impossible),
+        Err(impossible) => validation::complain(Some(store), &impossible),
     }
     Ok(())
 }
@@ -312,7 +312,7 @@ fn checked_report(
     let report = convert::report(message)?;
     let sender = connected.unwrap_or(report.leader.store);
     let cluster = lead.cluster.read();
-    checks::is_senders(&cluster, &report, sender)?;
-    checks::belongs(lead, &cluster, &report.region)?;
+    validation::is_senders(&cluster, &report, sender)?;
+    validation::belongs(lead, &cluster, &report.region)?;
     Ok(report)
 }

@@ -12,7 +12,7 @@ use prost_types::Timestamp;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Liveness, Store, StoreMap, StoreState};
 use crate::state::MemberInfo;
 

@@ -1,6 +1,6 @@
 //! One term of office of the placement driver's leader.
 //!
-//! [`office`] begins it: it loads the durable state and secures fresh windows before anything is
+//! [`term`] begins it: it loads the durable state and secures fresh windows before anything is
 //! served. Then it keeps the windows ahead, runs the schedulers, and ends the term of office. A
 //! [`Lead`] is what the services work with in between. It belongs to one Raft term and is never
 //! revived.
@@ -9,11 +9,10 @@
 //! [`ReplicatedState::lease`] still names this very term, then answer. If it does, no other member
 //! could have answered anything newer at that moment.
 
-mod departures;
-mod memory;
-pub mod office;
-mod onward;
-mod turn;
+mod region_cache;
+pub mod term;
+mod tombstones;
+mod write_lock;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,13 +29,12 @@ use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
 use tracing::debug;
 
-pub use self::turn::Turn;
+pub use self::write_lock::Turn;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::global_config::GlobalConfig;
 use crate::ids::{IdAllocator, IdError};
 use crate::keyspaces::Keyspaces;
-use crate::pace::{Pace, Reading};
 use crate::rules::ChosenReplicas;
 use crate::rules::layers::Layers;
 use crate::schedule::tuning::Tuning;
@@ -44,7 +42,8 @@ use crate::server::convert;
 use crate::server::gc::worker::Collector;
 use crate::server::upgrade::Progress;
 use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
-use crate::timestamp::{TimestampError, TimestampOracle};
+use crate::tso::clock_guard::{Pace, Reading};
+use crate::tso::oracle::{TimestampError, TimestampOracle};
 
 /// How long a request waits for a window, a lease or a new leader. Less than the two seconds after
 /// which published clients give up an attempt.
@@ -84,10 +83,10 @@ enum Missing {
 }
 
 /// The two sequences. They share a lock, because both only count.
-struct Counters {
-    timestamps: TimestampOracle,
-    pace: Pace,
-    ids: IdAllocator,
+pub(crate) struct Counters {
+    pub(crate) timestamps: TimestampOracle,
+    pub(crate) pace: Pace,
+    pub(crate) ids: IdAllocator,
 }
 
 /// Durable facts other than stores and windows, as they were last written.
@@ -117,10 +116,10 @@ pub struct Lead {
     pub cluster_id: u64,
     state: Arc<dyn ReplicatedState>,
     pub clock: Arc<dyn Clock>,
-    counters: Mutex<Counters>,
+    pub(crate) counters: Mutex<Counters>,
     /// Counts the windows that became durable.
-    windows: watch::Sender<u64>,
-    window_wanted: Notify,
+    pub(crate) windows: watch::Sender<u64>,
+    pub(crate) window_wanted: Notify,
     /// The cluster map. Never held across an await.
     pub cluster: RwLock<Cluster>,
     /// Counts the reports taken in. Lookups in a gap wait for the next one.
@@ -203,7 +202,7 @@ impl Lead {
     }
 
     /// The time that timestamps have now, in milliseconds since 1970. It may differ from the clock: see
-    /// [`crate::pace`].
+    /// [`crate::tso::clock_guard`].
     pub fn time_ms(&self) -> u64 {
         self.counters.lock().pace.time(Reading::of(&*self.clock))
     }
@@ -402,7 +401,7 @@ mod tests {
     use crate::server::rules;
     use crate::state::{DurableState, Leadership, MemberInfo, Pairs, StateError, StateWrite};
     use crate::testing::{rule, stores};
-    use crate::timestamp::{LOGICAL_LIMIT, MAX_USED_UP_MS};
+    use crate::tso::oracle::{LOGICAL_LIMIT, MAX_USED_UP_MS};
 
     const TERM: u64 = 5;
 

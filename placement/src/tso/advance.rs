@@ -9,8 +9,8 @@ use esker_model::Timestamp;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Lead, LeadError, PATIENCE};
-use crate::pace::Reading;
+use crate::leader::{Lead, LeadError, PATIENCE};
+use crate::tso::clock_guard::Reading;
 
 impl Lead {
     /// Has all ids that are drawn from now on be higher than `last`.

@@ -3,7 +3,7 @@
 //! Timestamps never go back. So a clock that leaps ahead would take them along for ever, if they followed it
 //! at once. And if they stood still while they are ahead of the clock, whatever clients let run out by them,
 //! such as the lock of a client that is gone, would not run out. This stands between the clocks of the
-//! leader and the [oracle](crate::timestamp):
+//! leader and the [oracle](crate::tso::oracle):
 //!
 //! - **A leap ahead is not followed**, unless most members have a clock that is as late ([`is_shared`]).
 //!   Time goes on meanwhile at the pace of the monotonic clock, which nobody can set. A lone member asks the
@@ -13,8 +13,8 @@
 //!   earlier leader did follow a leap.
 //!
 //! Flows in: readings of the leader's clocks, and the order to follow a leap. Flows out: milliseconds since
-//! 1970, for [`TimestampOracle::allocate`](crate::timestamp::TimestampOracle::allocate). It has no I/O:
-//! [`office`](crate::lead::office) asks the other members.
+//! 1970, for [`TimestampOracle::allocate`](crate::tso::oracle::TimestampOracle::allocate). It has no I/O:
+//! [`office`](crate::leader::term) asks the other members.
 
 use esker_model::{Clock, Time};
 use esker_mutants::bug;

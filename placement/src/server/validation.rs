@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::convert::Malformed;
 use crate::cluster::Cluster;
-use crate::lead::Lead;
+use crate::leader::Lead;
 use crate::map::{Label, StoreDescriptor, StoreState, StoreStats};
 
 /// The most bytes, keys or seconds in one report.

@@ -21,16 +21,16 @@ use tonic::{Status, Streaming};
 
 use super::streams::{next, reply};
 use super::tikv_client::{relay_ends, relay_timestamps};
-use super::{MIN_STREAM_LIFE, Refusal, Shared};
-use crate::lead::{Lead, LeadError};
-use crate::timestamp::TimestampError;
+use crate::leader::{Lead, LeadError};
+use crate::server::{MIN_STREAM_LIFE, Refusal, Shared};
+use crate::tso::oracle::TimestampError;
 
 /// Requests of one stream that are answered together. The next follow when these answers have left.
 const MAX_TOGETHER: usize = 256;
 
 /// A member's timestamps for callers in its process. It does not keep the member alive.
 #[derive(Clone)]
-pub struct LocalTimestamps(pub(super) Weak<Shared>);
+pub struct LocalTimestamps(pub(in crate::server) Weak<Shared>);
 
 impl LocalTimestamps {
     /// Draws `count` timestamps and returns the last. Returns nothing where a request on a stream would wait

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-use super::{Counters, Facts, Lead, departures, memory};
+use super::{Counters, Facts, Lead, region_cache, tombstones};
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::gc::Automatic;
@@ -22,14 +22,14 @@ use crate::global_config::GlobalConfig;
 use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
 use crate::map::StoreMap;
-use crate::pace::{Pace, Reading, is_shared, is_time_of_stores, usual};
 use crate::server::gc::{upgrade, worker::Collector};
 use crate::server::upgrade::{self as cluster_version, Progress};
 use crate::server::{Shared, convert};
 use crate::state::{
     CLUSTER_ID_PREFIX, DamagedState, DurableState, Fact, Leadership, PREFIX, StateError,
 };
-use crate::timestamp::TimestampOracle;
+use crate::tso::clock_guard::{Pace, Reading, is_shared, is_time_of_stores, usual};
+use crate::tso::oracle::TimestampOracle;
 
 /// How often the windows are looked after. Far below the low mark of the timestamps' window, so
 /// that requests hardly ever wait for a window. Clock and lease have the same interval, so that an idle member
@@ -279,7 +279,7 @@ async fn hold_office(
         never = watch_clock(shared, lead) => match never {},
         never = watch_lease(shared, lead) => match never {},
         never = cluster_version::run(shared, lead) => match never {},
-        () = memory::keep(lead) => {}
+        () = region_cache::keep(lead) => {}
     }
 }
 
@@ -401,7 +401,7 @@ async fn schedule(shared: &Shared, lead: &Lead) {
         let saved = async {
             lead.save_chosen().await?;
             lead.save_tuning().await?;
-            departures::let_go(lead).await
+            tombstones::let_go(lead).await
         };
         if saved.await.is_err() {
             return;

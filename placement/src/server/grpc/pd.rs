@@ -11,12 +11,10 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::headers::{RequestWithHeader, ResponseWithHeader};
-use super::lookup::Client;
-use super::{
-    MIN_STREAM_LIFE, Refusal, Shared, gc, global_config, regions, splits, stores, streams,
-    tikv_client, timestamps,
-};
-use crate::lead::Lead;
+use super::{global_config, streams, tikv_client, timestamps};
+use crate::leader::Lead;
+use crate::server::lookup::Client;
+use crate::server::{MIN_STREAM_LIFE, Refusal, Shared, gc, regions, splits, stores};
 use crate::state::MemberInfo;
 
 /// `pdpb.PD` over one member of the placement driver.
@@ -66,7 +64,7 @@ impl PdService {
 }
 
 /// See [`PdService::unary`]. The other services use it, too.
-pub(super) async fn unary<Q, R, F>(
+pub(in crate::server) async fn unary<Q, R, F>(
     shared: &Shared,
     request: Request<Q>,
     handle: impl FnOnce(Arc<Lead>, Q) -> F + Send,
@@ -87,7 +85,7 @@ where
 
 /// An answer that only the leader gives. Fails if this member does not lead, or does no longer when the
 /// answer is there.
-pub(super) async fn led<R, F>(
+pub(in crate::server) async fn led<R, F>(
     shared: &Shared,
     answer: impl FnOnce(Arc<Lead>) -> F + Send,
 ) -> Result<R, Status>
@@ -114,7 +112,7 @@ fn hear_of(shared: &Shared, header: Option<&pdpb::RequestHeader>) {
 }
 
 /// A member as a message.
-pub(super) fn member_message(member: &MemberInfo) -> pdpb::Member {
+pub(in crate::server) fn member_message(member: &MemberInfo) -> pdpb::Member {
     let url = format!("http://{}", member.address);
     pdpb::Member {
         name: member.name.clone(),

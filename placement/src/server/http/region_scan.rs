@@ -11,8 +11,8 @@ use axum::response::{IntoResponse, Response};
 use esker_model::{KeyRange, RegionReport};
 use futures_util::stream;
 
-use super::shapes::{region_json, regions_json};
-use crate::lead::{Lead, LeadError};
+use super::json::{region_json, regions_json};
+use crate::leader::{Lead, LeadError};
 
 /// Regions that are looked at together, while others wait for the map.
 const TOGETHER: usize = 1_024;

@@ -15,10 +15,11 @@ use esker_rpc::proto::{keyspacepb, pdpb};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::{Refusal, Shared, pd, splits, stores, streams};
+use super::{pd, streams};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACES, Settings};
-use crate::lead::{Facts, Lead, LeadError, PATIENCE, Turn};
+use crate::leader::{Facts, Lead, LeadError, PATIENCE, Turn};
 use crate::map::bounds;
+use crate::server::{Refusal, Shared, splits, stores};
 use crate::state::Fact;
 
 /// `keyspacepb.Keyspace` over one member of the placement driver.
@@ -107,7 +108,7 @@ async fn look_up(
 }
 
 /// Up to `limit` key spaces from an id on. Zero means all.
-pub(super) async fn page(lead: &Lead, from: u32, limit: usize) -> Vec<KeyspaceMeta> {
+pub(in crate::server) async fn page(lead: &Lead, from: u32, limit: usize) -> Vec<KeyspaceMeta> {
     let limit = if limit == 0 { MAX_KEYSPACES } else { limit };
     lead.facts.lock().await.keyspaces.from(from).take(limit).cloned().collect()
 }
@@ -133,7 +134,7 @@ async fn put(turn: Turn, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, LeadErr
 }
 
 /// Makes a key space. Its regions are cut when the first client loads it.
-pub(super) async fn create(
+pub(in crate::server) async fn create(
     lead: &Lead,
     name: &str,
     config: HashMap<String, String>,
@@ -144,7 +145,7 @@ pub(super) async fn create(
 }
 
 /// Enables a key space, disables it, archives it, or makes it a tombstone. Its data stays.
-pub(super) async fn set_state(
+pub(in crate::server) async fn set_state(
     lead: &Lead,
     id: u32,
     state: KeyspaceState,
@@ -157,7 +158,7 @@ pub(super) async fn set_state(
 }
 
 /// Changes the settings of a key space, if those that are expected are as the caller says.
-pub(super) async fn set_settings(
+pub(in crate::server) async fn set_settings(
     lead: &Lead,
     name: &str,
     changes: Settings,
