@@ -13,7 +13,7 @@ type Listener = Box<dyn FnOnce(&str) + Send>;
 
 /// Whether an engine has found its data damaged. Clones share the finding.
 #[derive(Clone, Default)]
-pub struct Damage {
+pub struct CorruptionLatch {
     inner: Arc<Inner>,
 }
 
@@ -23,7 +23,7 @@ struct Inner {
     listeners: Mutex<Vec<Listener>>,
 }
 
-impl Damage {
+impl CorruptionLatch {
     /// The first finding, which names the file or entry.
     pub fn found(&self) -> Option<&str> {
         self.inner.found.get().map(String::as_str)
@@ -63,18 +63,18 @@ mod tests {
 
     #[test]
     fn everybody_who_asked_is_told_once_of_the_first_finding() {
-        let damage = Damage::default();
+        let corruption_latch = CorruptionLatch::default();
         let told = Arc::new(Mutex::new(Vec::new()));
         let listen = |name: &'static str| {
             let told = told.clone();
-            damage.on_found(move |what| told.lock().push(format!("{name}: {what}")));
+            corruption_latch.on_found(move |what| told.lock().push(format!("{name}: {what}")));
         };
         listen("early");
-        assert_eq!(damage.found(), None);
-        damage.report("7.sst");
-        damage.report("8.sst");
+        assert_eq!(corruption_latch.found(), None);
+        corruption_latch.report("7.sst");
+        corruption_latch.report("8.sst");
         listen("late");
-        assert_eq!(damage.found(), Some("7.sst"));
+        assert_eq!(corruption_latch.found(), Some("7.sst"));
         assert_eq!(*told.lock(), ["early: 7.sst", "late: 7.sst"]);
     }
 }

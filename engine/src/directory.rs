@@ -12,7 +12,7 @@
 //! migration/ there during a migration, also in kv/ and log/
 //! ```
 //!
-//! `IDENT` is written last, when both engines carry the same mark (see [`crate::mark`]). So a
+//! `IDENT` is written last, when both engines carry the same mark (see [`crate::stamp`]). So a
 //! directory with an `IDENT` must have both engines, and a directory without one was never used.
 
 use std::ffi::OsStr;
@@ -26,7 +26,7 @@ use thiserror::Error;
 use crate::error::EngineError;
 use crate::ident::{self, IdentFile};
 use crate::migration;
-use crate::stamp::{Fault, Mark, Part};
+use crate::stamp::{Part, Stamp, StampMismatch};
 use crate::watermark::WATERMARK;
 
 const LOCK: &str = "LOCK";
@@ -219,14 +219,14 @@ impl DirError {
 pub struct DataDir {
     path: PathBuf,
     kind: Kind,
-    mark: Option<Mark>,
+    stamp: Option<Stamp>,
     /// Removed again if the directory is never used.
     created: Created,
 }
 
 impl Drop for DataDir {
     fn drop(&mut self) {
-        if self.mark.is_none() && !self.holds_engines() {
+        if self.stamp.is_none() && !self.holds_engines() {
             std::mem::take(&mut self.created).undo();
         }
     }
@@ -243,7 +243,7 @@ impl DataDir {
     pub fn open(path: &Path, kind: Kind) -> Result<DataDir, DirError> {
         let mut created = Created::default();
         match DataDir::open_recording(path, kind, &mut created) {
-            Ok(mark) => Ok(DataDir { path: path.to_path_buf(), kind, mark, created }),
+            Ok(stamp) => Ok(DataDir { path: path.to_path_buf(), kind, stamp, created }),
             Err(error) => {
                 created.undo();
                 Err(error)
@@ -255,24 +255,24 @@ impl DataDir {
         path: &Path,
         kind: Kind,
         created: &mut Created,
-    ) -> Result<Option<Mark>, DirError> {
+    ) -> Result<Option<Stamp>, DirError> {
         create_dirs(path, created).map_err(|source| make_error(path, source))?;
         lock(path, created)?;
         let file = IdentFile::read(path)?;
-        let mut mark = file.as_ref().map(IdentFile::mark).transpose()?;
+        let mut stamp = file.as_ref().map(IdentFile::stamp).transpose()?;
         if let Some(file) = &file {
             migration::resume(path, file)?;
         }
-        if resume_discard(path, mark)? {
-            mark = None;
+        if resume_discard(path, stamp)? {
+            stamp = None;
         }
-        if let Some(mark) = mark {
-            require_parts(path, kind, mark.owner)?;
+        if let Some(stamp) = stamp {
+            require_parts(path, kind, stamp.owner)?;
         }
         for name in [KV, LOG, SNAP] {
             create_dirs(&path.join(name), created).map_err(|source| make_error(path, source))?;
         }
-        Ok(mark)
+        Ok(stamp)
     }
 
     /// Removes what is left of snapshots that were under way when the directory was last used. To
@@ -287,12 +287,12 @@ impl DataDir {
 
     /// The directory's owner; `None` until it was used for the first time.
     pub fn ident(&self) -> Option<Ident> {
-        self.mark.map(|mark| mark.owner)
+        self.stamp.map(|stamp| stamp.owner)
     }
 
     /// Whether the directory's owner was ever started. Until then the owner has promised nothing.
     pub fn was_started(&self) -> bool {
-        self.mark.is_some_and(|mark| mark.generation > 0)
+        self.stamp.is_some_and(|stamp| stamp.generation > 0)
     }
 
     /// Whether there are engines in the directory, of any owner.
@@ -314,16 +314,16 @@ impl DataDir {
     /// # Errors
     /// When the disk fails.
     pub fn discard(&mut self) -> Result<(), DirError> {
-        if let Some(mark) = &self.mark {
-            self.write_file(DISCARD, ident::identity(mark).as_bytes(), "writing DISCARD")?;
+        if let Some(stamp) = &self.stamp {
+            self.write_file(DISCARD, ident::identity(stamp).as_bytes(), "writing DISCARD")?;
         }
-        self.mark = None;
+        self.stamp = None;
         finish_discard(&self.path)
     }
 
     /// The mark of the last start; `None` until the directory was used for the first time.
-    pub fn mark(&self) -> Option<Mark> {
-        self.mark
+    pub fn stamp(&self) -> Option<Stamp> {
+        self.stamp
     }
 
     /// Writes a small record of the owner's, beside the engines. It is durable when this returns. A
@@ -365,15 +365,15 @@ impl DataDir {
     }
 
     /// The last step of a first use, and of every start.
-    pub(crate) fn write_mark(&mut self, mark: Mark) -> Result<(), DirError> {
+    pub(crate) fn write_stamp(&mut self, stamp: Stamp) -> Result<(), DirError> {
         if let Some(found) = self.ident()
-            && found != mark.owner
+            && found != stamp.owner
         {
-            let (path, wanted) = (self.path.clone(), mark.owner);
+            let (path, wanted) = (self.path.clone(), stamp.owner);
             return Err(DirError::OtherOwner { path, found, wanted });
         }
-        ident::write_mark(&self.path, &mark)?;
-        self.mark = Some(mark);
+        ident::write_stamp(&self.path, &stamp)?;
+        self.stamp = Some(stamp);
         Ok(())
     }
 
@@ -382,7 +382,7 @@ impl DataDir {
     ///
     /// # Errors
     /// When the disk fails here, too.
-    pub fn condemn(path: &Path, what: &str) -> Result<(), DirError> {
+    pub fn mark_corrupt(path: &Path, what: &str) -> Result<(), DirError> {
         let line = what.replace('\n', " ");
         replace_file(path, DAMAGED, line.as_bytes()).map_err(|source| DirError::Io {
             path: path.to_path_buf(),
@@ -397,19 +397,21 @@ impl DataDir {
     }
 
     /// The error for a part that is at fault.
-    pub(crate) fn not_whole(&self, owner: Ident, part: Part, fault: Fault) -> DirError {
+    pub(crate) fn not_whole(&self, owner: Ident, part: Part, fault: StampMismatch) -> DirError {
         let what = match fault {
-            Fault::New => "is new: it holds nothing of what the store wrote".to_owned(),
-            Fault::Older { generation, newest } => {
+            StampMismatch::New => "is new: it holds nothing of what the store wrote".to_owned(),
+            StampMismatch::Older { generation, newest } => {
                 format!("is an older copy, from the {} of {} starts", ordinal(generation), newest)
             }
-            Fault::Behind { sequence, seen } => {
+            StampMismatch::Behind { sequence, seen } => {
                 format!("is an older copy: it ends at change {sequence} of at least {seen}")
             }
-            Fault::Foreign { owner: other } if other == owner => {
+            StampMismatch::Foreign { owner: other } if other == owner => {
                 "is of an earlier life of the same store".to_owned()
             }
-            Fault::Foreign { owner: other } => format!("belongs to {}", self.kind.name(other)),
+            StampMismatch::Foreign { owner: other } => {
+                format!("belongs to {}", self.kind.name(other))
+            }
         };
         let part = match part {
             Part::Ident => self.path.join(IDENT),
@@ -467,14 +469,14 @@ pub fn replace_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()>
 /// Finishes an interrupted [`DataDir::discard`], and returns whether there was one. A `DISCARD` that
 /// names another owner is only removed: a release that ignores the file may have started a new store
 /// beside it.
-fn resume_discard(path: &Path, mark: Option<Mark>) -> Result<bool, DirError> {
+fn resume_discard(path: &Path, stamp: Option<Stamp>) -> Result<bool, DirError> {
     let failed = |what| move |source| DirError::Io { path: path.to_owned(), what, source };
     let named = match fs::read(path.join(DISCARD)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         named => named.map_err(failed("reading DISCARD"))?,
     };
     // `IDENT` goes after the data, so without it nothing of the named owner is left.
-    if mark.is_some_and(|mark| named == ident::identity(&mark).as_bytes()) {
+    if stamp.is_some_and(|stamp| named == ident::identity(&stamp).as_bytes()) {
         return finish_discard(path).map(|()| true);
     }
     fs::remove_file(path.join(DISCARD)).map_err(failed("removing DISCARD"))?;

@@ -34,7 +34,7 @@ pub(crate) fn is_no_space(reason: &str) -> bool {
 
 /// Whether writes wait for room, and whether any does.
 #[derive(Default)]
-pub struct Room {
+pub struct DiskFullPolicy {
     /// Free bytes with which RocksDB recovers.
     needed: u64,
     is_awaited: AtomicBool,
@@ -50,16 +50,16 @@ struct Outage {
     lacked: Instant,
 }
 
-impl Room {
+impl DiskFullPolicy {
     /// For an engine with memtables of this size.
-    pub(crate) fn new(memtable_bytes: usize) -> Room {
-        Room { needed: 2 * memtable_bytes as u64, ..Room::default() }
+    pub(crate) fn new(memtable_bytes: usize) -> DiskFullPolicy {
+        DiskFullPolicy { needed: 2 * memtable_bytes as u64, ..DiskFullPolicy::default() }
     }
 
     /// Whether writes are to wait for room from now on. At first they do not: an engine that does not
     /// open, or a store that does not start, is tried again from the beginning. When a store stops,
     /// writes that wait fail.
-    pub fn await_space(&self, is_awaited: bool) {
+    pub fn set_wait_for_space(&self, is_awaited: bool) {
         let _outage = self.outage.lock();
         self.is_awaited.store(is_awaited, Ordering::Release);
         self.changed.notify_all();
@@ -111,17 +111,17 @@ fn free_bytes(dir: &Path) -> u64 {
 
 impl Location {
     /// Does what needs room on the disk, again and again until it finds some.
-    pub fn with_room<T>(
+    pub fn retry_on_disk_full<T>(
         &self,
         mut attempt: impl FnMut() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
         loop {
             match attempt() {
                 Ok(done) => {
-                    self.room.found(self);
+                    self.disk_full_policy.found(self);
                     return Ok(done);
                 }
-                Err(error) if error.is_no_space() && self.room.wait(self) => {}
+                Err(error) if error.is_no_space() && self.disk_full_policy.wait(self) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -53,7 +53,7 @@ enum Verdict {
     /// The log has all that is known to have been synced, and perhaps a torn tail.
     Intact(Scan),
     Lost(LogLoss),
-    /// There is no log, or not the one of the last start. The [marks](crate::mark) say what it is.
+    /// There is no log, or not the one of the last start. The [marks](crate::stamp) say what it is.
     OtherLog,
 }
 
@@ -90,10 +90,10 @@ impl DataDir {
         if !self.holds_log() {
             return Ok(Verdict::OtherLog);
         }
-        let (flushed, flushed_mark) = flushed_state(&self.log(), &self.snap(), options)?;
+        let (flushed, flushed_stamp) = flushed_state(&self.log(), &self.snap(), options)?;
         let scan = wal::scan(&self.log(), flushed).map_err(self.io_error("reading the WAL"))?;
         let watermark = Slot::read(self.path()).map_err(self.io_error("reading WATERMARK"))?;
-        let ident = self.mark();
+        let ident = self.stamp();
         let watermark = watermark.filter(|slot| ident.is_none_or(|it| it.lineage == slot.lineage));
         // Without a watermark of the last run, nothing says that a bad last record was unacknowledged.
         let is_current =
@@ -107,9 +107,9 @@ impl DataDir {
         };
         let Some(ident) = ident else { return Ok(Verdict::Intact(scan)) };
         // A start flushes the log before it writes its mark, which may be lost with the WAL.
-        let is_of_last_start = scan.mark.or(flushed_mark).is_some_and(|mark| {
-            (mark.owner, mark.lineage) == (ident.owner, ident.lineage)
-                && (mark.generation >= ident.generation || flushed >= ident.log_sequence)
+        let is_of_last_start = scan.stamp.or(flushed_stamp).is_some_and(|stamp| {
+            (stamp.owner, stamp.lineage) == (ident.owner, ident.lineage)
+                && (stamp.generation >= ident.generation || flushed >= ident.log_sequence)
         });
         bug!(AcceptShortenedWal, watermark = None);
         Ok(match watermark {

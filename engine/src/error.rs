@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::corruption::Damage;
-use crate::disk_full::{Room, is_no_space};
+use crate::corruption::CorruptionLatch;
+use crate::disk_full::{DiskFullPolicy, is_no_space};
 
 /// Which of the two RocksDB instances of a store an error comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,15 +130,15 @@ pub(crate) struct Location {
     pub engine: EngineName,
     pub dir: PathBuf,
     /// Every corruption that is turned into an error here is reported to it.
-    pub damage: Damage,
-    pub room: Room,
+    pub corruption_latch: CorruptionLatch,
+    pub disk_full_policy: DiskFullPolicy,
 }
 
 impl Location {
     /// `memtable_bytes` is the size of the engine's memtables.
     pub fn new(engine: EngineName, dir: &Path, memtable_bytes: usize) -> Location {
-        let (dir, room) = (dir.to_path_buf(), Room::new(memtable_bytes));
-        Location { engine, dir, damage: Damage::default(), room }
+        let (dir, disk_full_policy) = (dir.to_path_buf(), DiskFullPolicy::new(memtable_bytes));
+        Location { engine, dir, corruption_latch: CorruptionLatch::default(), disk_full_policy }
     }
 
     pub fn open_error(&self, error: rocksdb::Error) -> EngineError {
@@ -165,7 +165,11 @@ impl Location {
     }
 
     pub fn corruption(&self, action: &'static str, reason: String) -> EngineError {
-        self.damage.report(&format!("{} in {}: {reason}", self.engine, self.dir.display()));
+        self.corruption_latch.report(&format!(
+            "{} in {}: {reason}",
+            self.engine,
+            self.dir.display()
+        ));
         EngineError::Corruption { engine: self.engine, dir: self.dir.clone(), action, reason }
     }
 }

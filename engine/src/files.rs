@@ -33,7 +33,7 @@ const FLUSHES: usize = 3;
 
 /// How the data of one family is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shape {
+pub struct LsmShape {
     /// Keys and deletions in memtables.
     pub in_memory: u64,
     /// The files at each level, from level 0 on.
@@ -76,7 +76,7 @@ impl KvEngine {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(self.is_on_disk());
         options.set_allow_blocking_flush(writes_may_wait);
-        shared.at.with_room(|| {
+        shared.at.retry_on_disk_full(|| {
             let paths = files.iter().map(|file| self.ingestible(&file.path));
             let paths = paths.collect::<Result<Vec<PathBuf>, _>>()?;
             match shared.db.ingest_external_file_cf_opts(
@@ -148,7 +148,7 @@ impl KvEngine {
         }
         let shared = self.shared();
         let Some(family) = shared.family(cf) else { return Ok(()) };
-        shared.at.with_room(|| {
+        shared.at.retry_on_disk_full(|| {
             shared
                 .db
                 .delete_file_in_range_cf(family, start, &last)
@@ -160,7 +160,7 @@ impl KvEngine {
     /// there between its neighbours. `starts` returns where regions begin, above the first key that it gets and
     /// up to the second. The engine's threads call it when they begin to rewrite files. It may wait for
     /// others that use the engine, and should not take long.
-    pub fn begin_files_at(
+    pub fn partition_files_at(
         &self,
         starts: impl Fn(&[u8], &[u8]) -> Vec<Bytes> + Send + Sync + 'static,
     ) {
@@ -168,11 +168,11 @@ impl KvEngine {
     }
 
     /// How a family's data is stored at this moment.
-    pub fn shape(&self, cf: Cf) -> Result<Shape, EngineError> {
+    pub fn lsm_shape(&self, cf: Cf) -> Result<LsmShape, EngineError> {
         let shared = self.shared();
-        let Some(family) = shared.family(cf) else { return Ok(Shape::default()) };
+        let Some(family) = shared.family(cf) else { return Ok(LsmShape::default()) };
         let failed = || shared.at.error("a look at its files");
-        let mut shape = Shape::default();
+        let mut shape = LsmShape::default();
         for name in
             [properties::NUM_ENTRIES_ACTIVE_MEM_TABLE, properties::NUM_ENTRIES_IMM_MEM_TABLES]
         {

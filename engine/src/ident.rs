@@ -17,7 +17,7 @@ use std::path::Path;
 use parking_lot::Mutex;
 
 use crate::directory::{DirError, IDENT, Ident, replace_file};
-use crate::stamp::Mark;
+use crate::stamp::Stamp;
 
 /// The format of a new directory: the oldest that opens without a migration.
 pub(crate) const BASE_FORMAT: u64 = 2;
@@ -79,13 +79,13 @@ impl<'a> IdentFile<'a> {
     }
 
     /// The mark of a directory that this version can open as it is.
-    pub fn mark(&self) -> Result<Mark, DirError> {
+    pub fn stamp(&self) -> Result<Stamp, DirError> {
         // The format comes first, because another format may have other fields.
         let found = self.format()?;
         if !(BASE_FORMAT..=NEWEST_FORMAT).contains(&found) {
             return Err(DirError::UnknownFormat { path: self.directory.to_owned(), found });
         }
-        Ok(Mark {
+        Ok(Stamp {
             owner: self.owner()?,
             lineage: self.number("lineage")?,
             generation: self.number("generation")?,
@@ -94,9 +94,9 @@ impl<'a> IdentFile<'a> {
     }
 }
 
-pub(crate) fn to_text(format: u64, mark: &Mark) -> String {
-    let mut text = format!("format = {format}\n{}", identity(mark));
-    let Mark { generation, log_sequence, .. } = mark;
+pub(crate) fn to_text(format: u64, stamp: &Stamp) -> String {
+    let mut text = format!("format = {format}\n{}", identity(stamp));
+    let Stamp { generation, log_sequence, .. } = stamp;
     let _ = writeln!(
         text,
         "generation = {generation}\nlog-sequence = {log_sequence}\nversion = {VERSION}"
@@ -105,20 +105,20 @@ pub(crate) fn to_text(format: u64, mark: &Mark) -> String {
 }
 
 /// The lines that distinguish a directory from every other, also from a later one of the same store.
-pub(crate) fn identity(mark: &Mark) -> String {
-    let Mark { owner: Ident { cluster_id, store_id }, lineage, .. } = mark;
+pub(crate) fn identity(stamp: &Stamp) -> String {
+    let Stamp { owner: Ident { cluster_id, store_id }, lineage, .. } = stamp;
     format!("cluster = {cluster_id}\nstore = {store_id}\nlineage = {lineage}\n")
 }
 
 /// Replaces the mark durably, and keeps the format.
-pub(crate) fn write_mark(directory: &Path, mark: &Mark) -> Result<(), DirError> {
+pub(crate) fn write_stamp(directory: &Path, stamp: &Stamp) -> Result<(), DirError> {
     let _rewriting = REWRITE.lock();
     let format = IdentFile::read(directory)?.map_or(Ok(BASE_FORMAT), |file| file.format())?;
-    write(directory, format, mark)
+    write(directory, format, stamp)
 }
 
-fn write(directory: &Path, format: u64, mark: &Mark) -> Result<(), DirError> {
-    replace_file(directory, IDENT, to_text(format, mark).as_bytes()).map_err(|source| {
+fn write(directory: &Path, format: u64, stamp: &Stamp) -> Result<(), DirError> {
+    replace_file(directory, IDENT, to_text(format, stamp).as_bytes()).map_err(|source| {
         DirError::Io { path: directory.to_owned(), what: "writing IDENT", source }
     })
 }
@@ -136,8 +136,8 @@ pub fn forbid_rollback(directory: &Path, format: u64) -> Result<(), DirError> {
         what: "reading IDENT",
         source: io::ErrorKind::NotFound.into(),
     })?;
-    let mark = file.mark()?;
-    if file.format()? >= format { Ok(()) } else { write(directory, format, &mark) }
+    let stamp = file.stamp()?;
+    if file.format()? >= format { Ok(()) } else { write(directory, format, &stamp) }
 }
 
 /// Whether release `256785e` refuses the directory as too new.

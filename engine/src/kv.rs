@@ -6,7 +6,7 @@
 //! that is synced there, and the applied index of a region is written in the same batch as the
 //! changes. A crash loses the memtables. All families are flushed together ([atomic flush]), so the
 //! state after some prefix of the writes survives, and the log replays the rest. An entry may leave
-//! the log only when a [point](KvEngine::set_point) that was set behind its effects is durable.
+//! the log only when a [point](KvEngine::set_flush_watermark) that was set behind its effects is durable.
 //!
 //! [atomic flush]: https://github.com/facebook/rocksdb/wiki/Atomic-flush
 
@@ -21,8 +21,8 @@ use rocksdb::{
     WriteOptions,
 };
 
-use crate::corruption::Damage;
-use crate::disk_full::{Room, is_no_space};
+use crate::corruption::CorruptionLatch;
+use crate::disk_full::{DiskFullPolicy, is_no_space};
 use crate::environment::Environment;
 use crate::error::{EngineError, EngineName, Location};
 use crate::families::{Families, Family, options_of};
@@ -31,13 +31,13 @@ use crate::operations::{KEYS_END, Operations};
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
 use crate::snapshot::KvSnapshot;
-use crate::stamp::Mark;
+use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
 
 /// The mark's key in the family `meta`. It sorts below every record about regions.
-const MARK: &[u8] = b"\0mark";
+const STAMP: &[u8] = b"\0mark";
 /// The key in the family `meta` of the newest point in the order of the writes.
-const POINT: &[u8] = b"\0point";
+const FLUSH_WATERMARK: &[u8] = b"\0point";
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_engine_kv_write_seconds"));
@@ -103,7 +103,7 @@ impl KvEngine {
     /// [`persist`](Self::persist) or a flush of RocksDB's own.
     pub fn write(&self, batch: &KvBatch) -> Result<(), EngineError> {
         let at = &self.shared.at;
-        at.with_room(|| {
+        at.retry_on_disk_full(|| {
             for cf in batch.0.optional_families() {
                 self.shared.writable_family(cf)?;
             }
@@ -151,13 +151,13 @@ impl KvEngine {
     }
 
     /// Whether the engine's data was found damaged.
-    pub fn damage(&self) -> &Damage {
-        &self.shared.at.damage
+    pub fn corruption_latch(&self) -> &CorruptionLatch {
+        &self.shared.at.corruption_latch
     }
 
     /// Whether writes wait when the disk is full.
-    pub fn room(&self) -> &Room {
-        &self.shared.at.room
+    pub fn disk_full_policy(&self) -> &DiskFullPolicy {
+        &self.shared.at.disk_full_policy
     }
 
     /// Whether the engine's files are on a disk, where other programs see them.
@@ -187,15 +187,15 @@ impl KvEngine {
 
     /// Sets a point in the order of the writes. When the point is durable, all writes that returned
     /// before this call are. Points ascend.
-    pub fn set_point(&self, number: u64) -> Result<(), EngineError> {
+    pub fn set_flush_watermark(&self, number: u64) -> Result<(), EngineError> {
         let mut batch = KvBatch::new();
-        batch.put(Cf::Meta, POINT, &number.to_be_bytes());
+        batch.put(Cf::Meta, FLUSH_WATERMARK, &number.to_be_bytes());
         self.write(&batch)
     }
 
     /// The newest point that a crash at this moment would leave, or 0. Reads the disk.
-    pub fn durable_point(&self) -> Result<u64, EngineError> {
-        let stored = self.get_durable(Cf::Meta, POINT)?;
+    pub fn durable_flush_watermark(&self) -> Result<u64, EngineError> {
+        let stored = self.get_durable(Cf::Meta, FLUSH_WATERMARK)?;
         Ok(stored.and_then(|stored| stored.try_into().ok()).map_or(0, u64::from_be_bytes))
     }
 
@@ -214,14 +214,14 @@ impl KvEngine {
     }
 
     /// The mark of this part of a data directory.
-    pub(crate) fn mark(&self) -> Result<Option<Mark>, EngineError> {
-        Ok(self.get(Cf::Meta, MARK)?.and_then(|stored| Mark::decode(&stored)))
+    pub(crate) fn stamp(&self) -> Result<Option<Stamp>, EngineError> {
+        Ok(self.get(Cf::Meta, STAMP)?.and_then(|stored| Stamp::decode(&stored)))
     }
 
     /// Visible at once; durable with the next [`persist`](Self::persist).
-    pub(crate) fn put_mark(&self, mark: &Mark) -> Result<(), EngineError> {
+    pub(crate) fn put_stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
         let mut batch = KvBatch::new();
-        batch.put(Cf::Meta, MARK, &mark.encode());
+        batch.put(Cf::Meta, STAMP, &stamp.encode());
         self.write(&batch)
     }
 
@@ -232,7 +232,7 @@ impl KvEngine {
             let mut iter = view.iter(cf, b"", None);
             iter.seek_to_first();
             while iter.valid()? {
-                if cf != Cf::Meta || iter.key() != MARK {
+                if cf != Cf::Meta || iter.key() != STAMP {
                     return Ok(false);
                 }
                 iter.next();
@@ -252,7 +252,7 @@ impl KvEngine {
         let shared = &self.shared;
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        shared.at.with_room(|| {
+        shared.at.retry_on_disk_full(|| {
             let flushed = shared.families.with_all(|all| shared.db.flush_cfs_opt(all, &options));
             flushed.map_err(shared.at.error("a flush"))
         })

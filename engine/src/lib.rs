@@ -25,9 +25,9 @@
 //!
 //! Both engines verify the checksum of every block that they read. Instead of wrong data they
 //! return [`EngineError::Corruption`], which names the file. The engine also reports the corruption
-//! to its [`Damage`], so that the store can be stopped.
+//! to its [`CorruptionLatch`], so that the store can be stopped.
 //!
-//! When their disk is full, the engines of a running store wait for room: see [`Room`].
+//! When their disk is full, the engines of a running store wait for room: see [`DiskFullPolicy`].
 //!
 //! [`DataDir`] is the folder on disk around them: locked by one process, and marked with the
 //! cluster and store that it belongs to. It opens the [`Engines`], and refuses parts that do not
@@ -61,14 +61,14 @@ mod usage;
 mod wal;
 mod watermark;
 
-pub use corruption::Damage;
+pub use corruption::CorruptionLatch;
 pub use directory::{DataDir, DirError, IDENT, Ident, Kind, replace_file};
-pub use disk_full::Room;
+pub use disk_full::DiskFullPolicy;
 pub use durability::LogLoss;
 pub use environment::{Environment, MemoryEnv};
 pub use error::{EngineError, EngineName};
 pub use family::{Cf, VERSION_BYTES};
-pub use files::Shape;
+pub use files::LsmShape;
 pub use ident::{forbid_rollback, is_rollback_forbidden};
 pub use kv::{KvBatch, KvEngine};
 pub use log::{LogBatch, LogEngine};
@@ -76,10 +76,10 @@ pub use migration::Migration;
 pub use open::Engines;
 pub use operations::MAX_KEY_BYTES;
 pub use options::{BlockCache, EngineOptions};
-pub use ranges::Spread;
+pub use ranges::SizeDistribution;
 pub use snapshot::{KvIter, KvSnapshot, counting_deleted};
 pub use sst::{SstBuilder, SstFile};
-pub use stamp::{Fault, Mark, Part};
+pub use stamp::{Part, Stamp, StampMismatch};
 pub use statistics::EngineStatistics;
 pub use usage::FamilyUsage;
 pub use watermark::WATERMARK;

@@ -38,14 +38,14 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 
-use crate::corruption::Damage;
-use crate::disk_full::Room;
+use crate::corruption::CorruptionLatch;
+use crate::disk_full::DiskFullPolicy;
 use crate::error::{EngineError, EngineName, Location};
 use crate::family::Cf;
 use crate::operations::Operations;
 use crate::options::EngineOptions;
 use crate::ranges::approximate_size;
-use crate::stamp::Mark;
+use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
 use crate::watermark::Watermark;
 
@@ -54,10 +54,10 @@ static WRITE_SECONDS: LazyLock<Histogram> =
 static WRITE_BYTES: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_engine_log_write_bytes_total"));
 
-pub(crate) const MARK: u8 = 0x01;
+pub(crate) const STAMP: u8 = 0x01;
 const STATE: u8 = 0x02;
 const ENTRY: u8 = 0x03;
-const NOTE: u8 = 0x04;
+const JOURNAL: u8 = 0x04;
 
 /// A kind and one number: a group's, or a note's.
 const NUMBER_KEY_BYTES: usize = 1 + 8;
@@ -80,8 +80,8 @@ fn state_key(group: u64) -> [u8; NUMBER_KEY_BYTES] {
     number_key(STATE, group)
 }
 
-fn note_key(number: u64) -> [u8; NUMBER_KEY_BYTES] {
-    number_key(NOTE, number)
+fn journal_key(number: u64) -> [u8; NUMBER_KEY_BYTES] {
+    number_key(JOURNAL, number)
 }
 
 fn entry_key(group: u64, index: u64) -> [u8; ENTRY_KEY_BYTES] {
@@ -144,15 +144,15 @@ pub(crate) fn flushed_state(
     dir: &Path,
     without_wal: &Path,
     options: &EngineOptions,
-) -> Result<(u64, Option<Mark>), EngineError> {
+) -> Result<(u64, Option<Stamp>), EngineError> {
     let at = Location::new(EngineName::Log, dir, 0);
     let mut database = options.log_database();
     database.set_wal_dir(without_wal);
     let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family());
     let db = DB::open_cf_descriptors_read_only(&database, dir, [family], false)
         .map_err(|error| at.open_error(error))?;
-    let mark = db.get([MARK]).map_err(at.error("a read"))?;
-    Ok((db.latest_sequence_number(), mark.and_then(|stored| Mark::decode(&stored))))
+    let stamp = db.get([STAMP]).map_err(at.error("a read"))?;
+    Ok((db.latest_sequence_number(), stamp.and_then(|stored| Stamp::decode(&stored))))
 }
 
 impl LogShared {
@@ -179,7 +179,7 @@ impl LogShared {
         if bug!(SkipLogSync) {
             options.set_sync(false);
         }
-        let synced = self.at.with_room(|| {
+        let synced = self.at.retry_on_disk_full(|| {
             let batch = batch();
             let _no_unsynced_write = self.sync_order.read();
             self.db.write_opt(batch, &options).map_err(self.at.error("a write"))?;
@@ -198,7 +198,7 @@ impl LogShared {
         if batch.is_empty() {
             return Ok(());
         }
-        self.at.with_room(|| {
+        self.at.retry_on_disk_full(|| {
             let batch = batch.0.to_write_batch(|_| Some(self.family()));
             let _no_synced_write = self.sync_order.write();
             self.db.write(batch).map_err(self.at.error("a write"))
@@ -248,7 +248,7 @@ impl LogEngine {
         LogEngine { shared: Arc::new(shared) }
     }
 
-    /// Makes the batch durable, all of it or nothing. On a full disk a running store [waits](Room)
+    /// Makes the batch durable, all of it or nothing. On a full disk a running store [waits](DiskFullPolicy)
     /// here. After an error the store has to stop, because it is unknown what is on the disk.
     pub fn write(&self, batch: &LogBatch) -> Result<(), EngineError> {
         self.write_all([batch])
@@ -350,8 +350,8 @@ impl LogEngine {
     }
 
     /// Calls `visit` with every note of the journal, in the order of their numbers.
-    pub fn notes(&self, visit: impl FnMut(u64, &[u8])) -> Result<(), EngineError> {
-        self.numbered(NOTE, "the reading of notes", visit)
+    pub fn journal_records(&self, visit: impl FnMut(u64, &[u8])) -> Result<(), EngineError> {
+        self.numbered(JOURNAL, "the reading of notes", visit)
     }
 
     fn numbered(
@@ -375,9 +375,9 @@ impl LogEngine {
 
     /// Drops the notes `[from, to)`. The deletion is not synced: after a crash the notes may be
     /// back.
-    pub fn forget_notes(&self, from: u64, to: u64) -> Result<(), EngineError> {
+    pub fn delete_journal_records(&self, from: u64, to: u64) -> Result<(), EngineError> {
         let mut batch = LogBatch::new();
-        batch.delete_numbers(from, to, note_key);
+        batch.delete_numbers(from, to, journal_key);
         self.shared.write_unsynced(&batch)
     }
 
@@ -392,13 +392,13 @@ impl LogEngine {
     }
 
     /// Whether the log's data was found damaged.
-    pub fn damage(&self) -> &Damage {
-        &self.shared.at.damage
+    pub fn corruption_latch(&self) -> &CorruptionLatch {
+        &self.shared.at.corruption_latch
     }
 
     /// Whether writes wait when the disk is full.
-    pub fn room(&self) -> &Room {
-        &self.shared.at.room
+    pub fn disk_full_policy(&self) -> &DiskFullPolicy {
+        &self.shared.at.disk_full_policy
     }
 
     /// A sequence number up to which all changes are certainly durable. It grows with every write,
@@ -421,20 +421,20 @@ impl LogEngine {
 
     /// The mark of this part of a data directory.
     /// What the directory's last start noted here; `None` if the engine belongs to no directory.
-    pub fn mark(&self) -> Result<Option<Mark>, EngineError> {
-        Ok(self.get(&[MARK])?.and_then(|stored| Mark::decode(&stored)))
+    pub fn stamp(&self) -> Result<Option<Stamp>, EngineError> {
+        Ok(self.get(&[STAMP])?.and_then(|stored| Stamp::decode(&stored)))
     }
 
     /// Durable when this returns.
-    pub(crate) fn put_mark(&self, mark: &Mark) -> Result<(), EngineError> {
+    pub(crate) fn put_stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
         let mut batch = LogBatch::new();
-        batch.0.put(FAMILY, &[MARK], &mark.encode());
+        batch.0.put(FAMILY, &[STAMP], &stamp.encode());
         self.write(&batch)
     }
 
     /// Whether nothing but a mark was ever written.
     pub(crate) fn is_blank(&self) -> Result<bool, EngineError> {
-        let mut iter = self.shared.iter(&[MARK + 1], &[u8::MAX]);
+        let mut iter = self.shared.iter(&[STAMP + 1], &[u8::MAX]);
         iter.seek_to_first();
         let blank = iter.item().is_none();
         self.check(&iter)?;
@@ -445,7 +445,7 @@ impl LogEngine {
     /// back, which only costs their space.
     pub fn compact(&self, group: u64, from: u64, to: u64) -> Result<(), EngineError> {
         let mut batch = LogBatch::new();
-        batch.cut(group, from, to);
+        batch.delete_entries(group, from, to);
         self.shared.write_unsynced(&batch)
     }
 
@@ -475,7 +475,7 @@ impl LogEngine {
     }
 
     /// Has [`reclaim`](Self::reclaim) return soon, now and from now on: for a store that stops.
-    pub fn reclaim_no_more(&self) {
+    pub fn cancel_compactions(&self) {
         // Safety: the database is open for as long as this handle is there.
         unsafe {
             librocksdb_sys::rocksdb_disable_manual_compaction(self.shared.db.as_raw_ptr());
@@ -520,7 +520,7 @@ impl LogBatch {
 
     /// Deletes the entries `[from, to)`: a stale tail, or what was applied long
     /// ago.
-    pub fn cut(&mut self, group: u64, from: u64, to: u64) {
+    pub fn delete_entries(&mut self, group: u64, from: u64, to: u64) {
         self.delete_numbers(from, to, |index| entry_key(group, index));
     }
 
@@ -536,8 +536,8 @@ impl LogBatch {
     }
 
     /// Writes a note of the store's journal. Numbers ascend, and none is used twice.
-    pub fn note(&mut self, number: u64, note: &[u8]) {
-        self.0.put(FAMILY, &note_key(number), note);
+    pub fn put_journal_record(&mut self, number: u64, record: &[u8]) {
+        self.0.put(FAMILY, &journal_key(number), record);
     }
 
     pub fn put_state(&mut self, group: u64, state: &[u8]) {

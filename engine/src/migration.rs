@@ -31,7 +31,7 @@ use crate::kv::KvEngine;
 use crate::log::LogEngine;
 use crate::open::Engines;
 use crate::options::EngineOptions;
-use crate::stamp::Mark;
+use crate::stamp::Stamp;
 
 /// The format that is migrated.
 const OLD_FORMAT: u64 = 1;
@@ -144,13 +144,14 @@ impl Migration {
     pub fn seal(&self, engines: Engines, lineage: u64) -> Result<(), DirError> {
         let Engines { kv, log } = engines;
         // Generation 0 would say that the owner has promised nothing, and may begin anew.
-        let mark = Mark { owner: self.owner, lineage, generation: 1, log_sequence: log.sequence() };
-        log.put_mark(&mark)?;
-        kv.put_mark(&mark)?;
+        let stamp =
+            Stamp { owner: self.owner, lineage, generation: 1, log_sequence: log.sequence() };
+        log.put_stamp(&stamp)?;
+        kv.put_stamp(&stamp)?;
         kv.persist()?;
         assert_eq!((kv.holders(), log.holders()), (1, 1), "staged engines close before they move");
         drop((kv, log));
-        let text = ident::to_text(NEWEST_FORMAT, &mark);
+        let text = ident::to_text(NEWEST_FORMAT, &stamp);
         self.stage_record(IDENT, text.as_bytes())?;
         let committed = format!("{text}{MIGRATING_FROM} = {OLD_FORMAT}\n");
         self.stage_record(COMMITTED_IDENT, committed.as_bytes())?;

@@ -6,7 +6,7 @@ use crate::directory::{DataDir, DirError, Ident};
 use crate::kv::KvEngine;
 use crate::log::LogEngine;
 use crate::options::EngineOptions;
-use crate::stamp::{Mark, check};
+use crate::stamp::{Stamp, check};
 use crate::watermark::{Slot, Watermark};
 
 /// The engines of one data directory.
@@ -27,18 +27,18 @@ impl DataDir {
         let kv = KvEngine::open(&self.kv(), options)?;
         self.prepare_log(options)?;
         let log = LogEngine::open(&self.log(), options)?;
-        match self.mark() {
+        match self.stamp() {
             Some(ident) => {
-                let (kv_mark, log_mark) = (kv.mark()?, log.mark()?);
-                let whole = check(&ident, kv_mark.as_ref(), log_mark.as_ref(), log.sequence());
+                let (kv_stamp, log_stamp) = (kv.stamp()?, log.stamp()?);
+                let whole = check(&ident, kv_stamp.as_ref(), log_stamp.as_ref(), log.sequence());
                 whole.map_err(|(part, fault)| self.not_whole(ident.owner, part, fault))?;
             }
             None => {
                 // A first use that a crash interrupted left a mark of no generation.
-                let used = |mark: Option<Mark>| mark.is_some_and(|mark| mark.generation > 0);
+                let used = |stamp: Option<Stamp>| stamp.is_some_and(|stamp| stamp.generation > 0);
                 let parts: [(PathBuf, bool); 2] = [
-                    (self.kv(), used(kv.mark()?) || !kv.is_blank()?),
-                    (self.log(), used(log.mark()?) || !log.is_blank()?),
+                    (self.kv(), used(kv.stamp()?) || !kv.is_blank()?),
+                    (self.log(), used(log.stamp()?) || !log.is_blank()?),
                 ];
                 if let Some((part, _)) = parts.into_iter().find(|(_, holds)| *holds) {
                     return Err(self.no_ident(part));
@@ -52,9 +52,14 @@ impl DataDir {
     ///
     /// # Errors
     /// When the disk fails, or the directory is another owner's.
-    pub fn found(&mut self, owner: Ident, lineage: u64, engines: &Engines) -> Result<(), DirError> {
-        let mark = Mark { owner, lineage, generation: 0, log_sequence: 0 };
-        self.mark_all(mark, engines)
+    pub fn bootstrap(
+        &mut self,
+        owner: Ident,
+        lineage: u64,
+        engines: &Engines,
+    ) -> Result<(), DirError> {
+        let stamp = Stamp { owner, lineage, generation: 0, log_sequence: 0 };
+        self.stamp_all(stamp, engines)
     }
 
     /// Begins the next generation of a directory that has an owner. After this the store may send
@@ -65,30 +70,30 @@ impl DataDir {
     ///
     /// # Panics
     /// When the directory has no owner.
-    pub fn begin(&mut self, engines: &Engines) -> Result<Mark, DirError> {
-        let Some(ident) = self.mark() else {
+    pub fn begin(&mut self, engines: &Engines) -> Result<Stamp, DirError> {
+        let Some(ident) = self.stamp() else {
             panic!("the directory {} is started before it has an owner", self.path().display());
         };
         // A start that was interrupted has sent nothing, so its generation is used again. A new
         // generation for each attempt would leave a part further behind than one crash can.
-        let left = [engines.kv.mark()?, engines.log.mark()?];
-        let begun = left.iter().flatten().map(|mark| mark.generation).max().unwrap_or(0);
+        let left = [engines.kv.stamp()?, engines.log.stamp()?];
+        let begun = left.iter().flatten().map(|stamp| stamp.generation).max().unwrap_or(0);
         let generation = begun.max(ident.generation + 1);
-        let next = Mark { generation, log_sequence: engines.log.sequence(), ..ident };
-        self.mark_all(next, engines)?;
+        let next = Stamp { generation, log_sequence: engines.log.sequence(), ..ident };
+        self.stamp_all(next, engines)?;
         Ok(next)
     }
 
-    /// Writes the marks in the order that [`crate::mark`] requires.
-    fn mark_all(&mut self, mark: Mark, engines: &Engines) -> Result<(), DirError> {
-        let Mark { lineage, generation, .. } = mark;
+    /// Writes the marks in the order that [`crate::stamp`] requires.
+    fn stamp_all(&mut self, stamp: Stamp, engines: &Engines) -> Result<(), DirError> {
+        let Stamp { lineage, generation, .. } = stamp;
         let slot = Slot { lineage, generation, sequence: engines.log.sequence() };
         let watermark = Watermark::create(self.path(), slot);
         engines.log.set_watermark(watermark.map_err(self.io_error("writing WATERMARK"))?);
-        engines.log.put_mark(&mark)?;
-        engines.kv.put_mark(&mark)?;
+        engines.log.put_stamp(&stamp)?;
+        engines.kv.put_stamp(&stamp)?;
         engines.kv.persist()?;
-        self.write_mark(mark)
+        self.write_stamp(stamp)
     }
 }
 
@@ -99,10 +104,10 @@ impl KvEngine {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn note_log_sequence(&self, sequence: u64) -> Result<bool, crate::EngineError> {
-        match self.mark()? {
-            Some(mark) if mark.log_sequence < sequence => {
-                self.put_mark(&Mark { log_sequence: sequence, ..mark })?;
+    pub fn record_log_sequence(&self, sequence: u64) -> Result<bool, crate::EngineError> {
+        match self.stamp()? {
+            Some(stamp) if stamp.log_sequence < sequence => {
+                self.put_stamp(&Stamp { log_sequence: sequence, ..stamp })?;
                 Ok(true)
             }
             _ => Ok(false),

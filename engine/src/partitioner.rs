@@ -24,7 +24,7 @@ pub(crate) const LEVELS: c_int = 7;
 /// A file that has less does not end at a region's beginning. There may be very many small regions.
 const LEAST_FILE_BYTES: u64 = 1 << 20;
 
-/// See [`KvEngine::begin_files_at`](crate::KvEngine::begin_files_at).
+/// See [`KvEngine::partition_files_at`](crate::KvEngine::partition_files_at).
 type Starts = dyn Fn(&[u8], &[u8]) -> Vec<Bytes> + Send + Sync;
 
 /// Where the regions begin whose data is in an engine, as far as somebody says so.

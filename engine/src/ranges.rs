@@ -80,12 +80,12 @@ impl KvEngine {
 
     /// How the users' data in the range is spread over its keys. Reads the whole range, past the
     /// block cache. Returns nothing if `goes_on`, which is asked now and then, says `false`.
-    pub fn spread(
+    pub fn size_distribution(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
         goes_on: &dyn Fn() -> bool,
-    ) -> Result<Option<Spread>, EngineError> {
+    ) -> Result<Option<SizeDistribution>, EngineError> {
         /// How many pairs are read before it is asked again.
         const ASK_AFTER: u64 = 4_096;
         let mut pairs: u64 = 0;
@@ -107,7 +107,7 @@ impl KvEngine {
             chunks.append(&mut sampler.chunks);
         }
         chunks.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(Some(Spread { start: start.to_vec(), chunks, bytes }))
+        Ok(Some(SizeDistribution { start: start.to_vec(), chunks, bytes }))
     }
 }
 
@@ -115,14 +115,14 @@ impl KvEngine {
 ///
 /// The keys of a cut are as stored. Where stored keys have a suffix that must not be part of a cut,
 /// the caller removes the suffix.
-pub struct Spread {
+pub struct SizeDistribution {
     start: Vec<u8>,
     /// In the order of their keys.
     chunks: Vec<Chunk>,
     bytes: u64,
 }
 
-impl Spread {
+impl SizeDistribution {
     /// The bytes of all keys and values.
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -130,13 +130,13 @@ impl Spread {
 
     /// Up to `parts - 1` keys, ascending and strictly inside the range, that cut the data into about
     /// equal parts. The result is shorter where single pairs are too large to be cut.
-    pub fn into_parts(&self, parts: u32) -> Vec<Vec<u8>> {
+    pub fn split_keys_by_count(&self, parts: u32) -> Vec<Vec<u8>> {
         let (total, parts) = (u128::from(self.bytes), u128::from(parts.max(1)));
         self.cut(parts - 1, |part| (part * total).div_ceil(parts))
     }
 
     /// The same for parts of so many bytes. The last one has between a half and one and a half of that.
-    pub fn after_each(&self, bytes: u64) -> Vec<Vec<u8>> {
+    pub fn split_keys_by_size(&self, bytes: u64) -> Vec<Vec<u8>> {
         let (total, bytes) = (u128::from(self.bytes), u128::from(bytes.max(1)));
         let cuts = (2 * total).saturating_sub(bytes) / (2 * bytes);
         self.cut(cuts, |part| part * bytes)

@@ -89,7 +89,7 @@ impl KvSnapshot {
     /// The same for a scan on a thread that must not be held up. A step over deleted pairs cannot be
     /// interrupted, so the scan fails with [`EngineError::TooManyDeleted`] where it would take long.
     /// Begin such a scan again elsewhere.
-    pub fn iter_briefly(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
+    pub fn iter_skip_limited(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
         let mut options = ReadOptions::default();
         let passes = if cf == Cf::Lock { SHORT_SCAN_LOCK_PASSES } else { SHORT_SCAN_PASSES };
         options.set_max_skippable_internal_keys(passes);

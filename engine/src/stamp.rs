@@ -12,7 +12,7 @@
 //!
 //! so a crash between two steps leaves a part that is one generation *ahead* of `IDENT`, never a
 //! part that is behind. A part that is behind is an old copy. Within a generation, `kv/` also
-//! records how far the log had come when `kv/` was last made durable ([`Mark::log_sequence`]). A
+//! records how far the log had come when `kv/` was last made durable ([`Stamp::log_sequence`]). A
 //! log that ends before that is an old copy, too.
 //!
 //! No mark can show that a copy of the whole directory was put back. Only placement and the other
@@ -28,7 +28,7 @@ const BYTES: usize = 1 + 5 * 8;
 
 /// The record that one part of a data directory holds about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark {
+pub struct Stamp {
     pub owner: Ident,
     /// Drawn at random when the directory was first used: two directories never share it.
     pub lineage: u64,
@@ -38,7 +38,7 @@ pub struct Mark {
     pub log_sequence: u64,
 }
 
-impl Mark {
+impl Stamp {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(BYTES);
         out.push(FORMAT);
@@ -55,12 +55,12 @@ impl Mark {
     }
 
     /// Returns `None` for bytes that are no mark of this version.
-    pub(crate) fn decode(mut stored: &[u8]) -> Option<Mark> {
+    pub(crate) fn decode(mut stored: &[u8]) -> Option<Stamp> {
         if stored.len() != BYTES || stored.get_u8() != FORMAT {
             return None;
         }
         let mut next = || stored.get_u64();
-        Some(Mark {
+        Some(Stamp {
             owner: Ident { cluster_id: next(), store_id: next() },
             lineage: next(),
             generation: next(),
@@ -71,7 +71,7 @@ impl Mark {
 
 /// What is wrong with a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum StampMismatch {
     /// The part holds nothing of the owner's: it was made anew.
     New,
     /// The part is from an earlier start than the rest.
@@ -93,20 +93,20 @@ pub enum Part {
 /// Checks that three marks belong to one directory, and that no part is old. `sequence` is the
 /// log's own.
 pub(crate) fn check(
-    ident: &Mark,
-    kv: Option<&Mark>,
-    log: Option<&Mark>,
+    ident: &Stamp,
+    kv: Option<&Stamp>,
+    log: Option<&Stamp>,
     sequence: u64,
-) -> Result<(), (Part, Fault)> {
-    let log = log.ok_or((Part::Log, Fault::New))?;
-    let kv = kv.ok_or((Part::Kv, Fault::New))?;
-    for (part, mark) in [(Part::Log, log), (Part::Kv, kv)] {
-        if (mark.owner, mark.lineage) != (ident.owner, ident.lineage) {
-            return Err((part, Fault::Foreign { owner: mark.owner }));
+) -> Result<(), (Part, StampMismatch)> {
+    let log = log.ok_or((Part::Log, StampMismatch::New))?;
+    let kv = kv.ok_or((Part::Kv, StampMismatch::New))?;
+    for (part, stamp) in [(Part::Log, log), (Part::Kv, kv)] {
+        if (stamp.owner, stamp.lineage) != (ident.owner, ident.lineage) {
+            return Err((part, StampMismatch::Foreign { owner: stamp.owner }));
         }
     }
     let newest = ident.generation.max(kv.generation).max(log.generation);
-    let older = |generation| Fault::Older { generation, newest };
+    let older = |generation| StampMismatch::Older { generation, newest };
     // In the order in which a start writes them: log, kv, IDENT.
     if log.generation < newest {
         return Err((Part::Log, older(log.generation)));
@@ -119,7 +119,7 @@ pub(crate) fn check(
     }
     let seen = kv.log_sequence.max(log.log_sequence).max(ident.log_sequence);
     if sequence < seen {
-        return Err((Part::Log, Fault::Behind { sequence, seen }));
+        return Err((Part::Log, StampMismatch::Behind { sequence, seen }));
     }
     Ok(())
 }
@@ -130,12 +130,12 @@ mod tests {
 
     const OWNER: Ident = Ident { cluster_id: 7, store_id: 3 };
 
-    fn mark(generation: u64) -> Mark {
-        Mark { owner: OWNER, lineage: 9, generation, log_sequence: 0 }
+    fn stamp(generation: u64) -> Stamp {
+        Stamp { owner: OWNER, lineage: 9, generation, log_sequence: 0 }
     }
 
-    fn at(ident: u64, kv: u64, log: u64) -> Result<(), (Part, Fault)> {
-        check(&mark(ident), Some(&mark(kv)), Some(&mark(log)), 0)
+    fn at(ident: u64, kv: u64, log: u64) -> Result<(), (Part, StampMismatch)> {
+        check(&stamp(ident), Some(&stamp(kv)), Some(&stamp(log)), 0)
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
         for whole in [(4, 4, 4), (4, 4, 5), (4, 5, 5), (0, 0, 0), (0, 0, 1)] {
             assert_eq!(at(whole.0, whole.1, whole.2), Ok(()), "{whole:?}");
         }
-        let older = |generation, newest| Fault::Older { generation, newest };
+        let older = |generation, newest| StampMismatch::Older { generation, newest };
         assert_eq!(at(5, 5, 4), Err((Part::Log, older(4, 5))));
         assert_eq!(at(4, 5, 4), Err((Part::Log, older(4, 5))));
         assert_eq!(at(5, 4, 5), Err((Part::Kv, older(4, 5))));
@@ -154,38 +154,38 @@ mod tests {
 
     #[test]
     fn a_new_or_a_strangers_part_is_named() {
-        let ours = mark(4);
+        let ours = stamp(4);
         let stranger = Ident { cluster_id: 7, store_id: 5 };
-        let foreign = Mark { owner: stranger, ..ours };
-        assert_eq!(check(&ours, None, Some(&ours), 0), Err((Part::Kv, Fault::New)));
-        assert_eq!(check(&ours, Some(&ours), None, 0), Err((Part::Log, Fault::New)));
+        let foreign = Stamp { owner: stranger, ..ours };
+        assert_eq!(check(&ours, None, Some(&ours), 0), Err((Part::Kv, StampMismatch::New)));
+        assert_eq!(check(&ours, Some(&ours), None, 0), Err((Part::Log, StampMismatch::New)));
         assert_eq!(
             check(&ours, Some(&ours), Some(&foreign), 0),
-            Err((Part::Log, Fault::Foreign { owner: stranger }))
+            Err((Part::Log, StampMismatch::Foreign { owner: stranger }))
         );
         // The same ids, but another directory: an earlier life of the store.
-        let earlier = Mark { lineage: 8, ..ours };
+        let earlier = Stamp { lineage: 8, ..ours };
         assert_eq!(
             check(&ours, Some(&earlier), Some(&ours), 0),
-            Err((Part::Kv, Fault::Foreign { owner: OWNER }))
+            Err((Part::Kv, StampMismatch::Foreign { owner: OWNER }))
         );
     }
 
     #[test]
     fn a_log_that_ends_before_what_was_seen_of_it_is_an_old_copy() {
-        let seen = Mark { log_sequence: 100, ..mark(4) };
-        assert_eq!(check(&mark(4), Some(&seen), Some(&mark(4)), 100), Ok(()));
+        let seen = Stamp { log_sequence: 100, ..stamp(4) };
+        assert_eq!(check(&stamp(4), Some(&seen), Some(&stamp(4)), 100), Ok(()));
         assert_eq!(
-            check(&mark(4), Some(&seen), Some(&mark(4)), 99),
-            Err((Part::Log, Fault::Behind { sequence: 99, seen: 100 }))
+            check(&stamp(4), Some(&seen), Some(&stamp(4)), 99),
+            Err((Part::Log, StampMismatch::Behind { sequence: 99, seen: 100 }))
         );
     }
 
     #[test]
-    fn a_mark_reads_back_and_other_bytes_are_none() {
-        let stored = mark(4).encode();
-        assert_eq!(Mark::decode(&stored), Some(mark(4)));
-        assert_eq!(Mark::decode(&stored[1..]), None);
-        assert_eq!(Mark::decode(b""), None);
+    fn a_stamp_reads_back_and_other_bytes_are_none() {
+        let stored = stamp(4).encode();
+        assert_eq!(Stamp::decode(&stored), Some(stamp(4)));
+        assert_eq!(Stamp::decode(&stored[1..]), None);
+        assert_eq!(Stamp::decode(b""), None);
     }
 }

@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Buf;
 
-use crate::log::MARK;
-use crate::stamp::Mark;
+use crate::log::STAMP;
+use crate::stamp::Stamp;
 
 const BLOCK_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;
@@ -46,7 +46,7 @@ pub(crate) struct Scan {
     /// The last sequence number before the first gap or flaw.
     pub end: u64,
     /// The last mark of the directory up to there.
-    pub mark: Option<Mark>,
+    pub stamp: Option<Stamp>,
     pub tail: Tail,
     /// RocksDB always leaves at least one file.
     pub has_files: bool,
@@ -89,7 +89,7 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
     let files = files(directory)?;
     let has_files = !files.is_empty();
     let mut scan =
-        Scan { end: flushed, mark: None, tail: Tail::Torn, has_files, excess: Vec::new() };
+        Scan { end: flushed, stamp: None, tail: Tail::Torn, has_files, excess: Vec::new() };
     // Set behind a flaw or a gap: whether the last batch there was certainly synced. A power loss may
     // take some unsynced writes and leave later ones. But a sync covers all earlier writes, and ends
     // before the next one begins. So a batch behind a synced one proves that the gap was synced.
@@ -120,7 +120,7 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
                 None if batch.first <= scan.end + 1 => {
                     if batch.last() > scan.end {
                         (scan.end, scan.tail) = (batch.last(), Tail::Torn);
-                        scan.mark = batch.mark().or(scan.mark);
+                        scan.stamp = batch.stamp().or(scan.stamp);
                     }
                     intact = batch.end;
                 }
@@ -247,9 +247,9 @@ impl Batch {
     }
 
     /// The directory's mark, which is always written alone.
-    fn mark(&self) -> Option<Mark> {
+    fn stamp(&self) -> Option<Stamp> {
         match self.changes.as_slice() {
-            [PUT, 1, MARK, _length, value @ ..] => Mark::decode(value),
+            [PUT, 1, STAMP, _length, value @ ..] => Stamp::decode(value),
             _ => None,
         }
     }

@@ -32,7 +32,7 @@ const SLOT_STRIDE_BYTES: usize = 4 << 10;
 /// What a slot says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot {
-    /// Of the directory: see [`Mark`](crate::Mark).
+    /// Of the directory: see [`Stamp`](crate::Stamp).
     pub lineage: u64,
     /// The start that wrote the slot. A release without a watermark may have run since.
     pub generation: u64,

@@ -38,7 +38,7 @@ pub struct Points {
 
 impl Points {
     pub fn open(kv: &KvEngine) -> Result<Points, StoreError> {
-        let durable = kv.durable_point()?;
+        let durable = kv.durable_flush_watermark()?;
         let at = || AtomicU64::new(durable);
         Ok(Points { newest: at(), durable: at(), needed: at() })
     }
@@ -150,8 +150,8 @@ impl Flusher {
         let log_bytes = self.log.written_bytes();
         let sequence = self.kv.sequence();
         // So that a log that is exchanged for an older copy is found out at the next start.
-        let noted = self.kv.note_log_sequence(self.log.sequence())?;
-        self.kv.set_point(point)?;
+        let noted = self.kv.record_log_sequence(self.log.sequence())?;
+        self.kv.set_flush_watermark(point)?;
         // These are the only changes that need no further point.
         self.marked = sequence + 1 + u64::from(noted);
         self.waiting.push_back(Waiting { point, since: now, log_bytes, covered });
@@ -163,7 +163,7 @@ impl Flusher {
         if self.waiting.is_empty() {
             return Ok(());
         }
-        let durable = self.kv.durable_point()?;
+        let durable = self.kv.durable_flush_watermark()?;
         bug!(DropJournalBeforeFlush, durable = self.points.next() - 1);
         let mut covered = None;
         while let Some(first) = self.waiting.pop_front_if(|first| first.point <= durable) {

@@ -183,7 +183,7 @@ impl Journal {
     /// When the disk fails, or a note cannot be read.
     pub fn open(log: LogEngine) -> Result<(Journal, Vec<Note>), StoreError> {
         let mut stored = Vec::new();
-        log.notes(|number, note| stored.push((number, Bytes::copy_from_slice(note))))?;
+        log.journal_records(|number, note| stored.push((number, Bytes::copy_from_slice(note))))?;
         let first = stored.first().map_or(0, |(number, _)| *number);
         let next = stored.last().map_or(0, |(number, _)| number + 1);
         let notes = stored
@@ -203,7 +203,7 @@ impl Journal {
             if bug!(SkipInstallJournal) && matches!(note, Note::Installing { .. }) {
                 continue;
             }
-            batch.note(number, &note.encode());
+            batch.put_journal_record(number, &note.encode());
         }
         Ok(self.log.write(&batch)?)
     }
@@ -273,7 +273,7 @@ impl Journal {
             inner.files = left;
             (first, gone)
         };
-        self.log.forget_notes(first, covered)?;
+        self.log.delete_journal_records(first, covered)?;
         if bug!(LeakSnapshotFiles) {
             return Ok(());
         }

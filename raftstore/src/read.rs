@@ -398,7 +398,7 @@ impl RegionSnapshot {
         let part = range.intersection(&self.descriptor.range)?;
         let (start, end) = bounds(&part);
         let iter = match manner {
-            Manner::Briefly => self.kv.iter_briefly(cf, start, end),
+            Manner::Briefly => self.kv.iter_skip_limited(cf, start, end),
             Manner::Patiently => self.kv.iter(cf, start, end),
             Manner::Uncached => self.kv.iter_uncached(cf, start, end),
         };

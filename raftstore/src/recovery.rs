@@ -293,7 +293,7 @@ fn restore_peer(
         }
         // Everything up to the applied index is in the data; what the log has beyond it
         // contradicts a committed entry.
-        repairs.cut(id.0, 0, raft.last.0.saturating_add(1));
+        repairs.delete_entries(id.0, 0, raft.last.0.saturating_add(1));
         raft.truncated = (applied.index, applied.term);
         raft.last = applied.index;
         if raft.hard_state.term < applied.term {

@@ -208,8 +208,8 @@ impl StoreHandle {
 
     /// Whether writes of the engines wait for room when the disk has none.
     pub(crate) fn await_space(&self, is_awaited: bool) {
-        self.kv.room().await_space(is_awaited);
-        self.log.room().await_space(is_awaited);
+        self.kv.disk_full_policy().set_wait_for_space(is_awaited);
+        self.log.disk_full_policy().set_wait_for_space(is_awaited);
     }
 
     /// Whether the store takes no more data, because its disk is full.

@@ -42,7 +42,7 @@ impl Watched {
     /// The engines know first; those that they tell may not have been told yet.
     fn is_damaged(&self) -> bool {
         let StoreHandle { kv, log, .. } = &self.handle;
-        kv.damage().found().is_some() || log.damage().found().is_some()
+        kv.corruption_latch().found().is_some() || log.corruption_latch().found().is_some()
     }
 
     /// Nothing when the part must end, because the store's data is damaged: the whole store
@@ -256,7 +256,7 @@ impl RunningStore {
         // What it has not begun is begun again after the next start. Apply workers end after it, because it
         // could give them something.
         let _ = self.installs.send(Job::Stop);
-        self.handle.log.reclaim_no_more();
+        self.handle.log.cancel_compactions();
         self.kv.cancel_compactions();
         // The workers go and take the senders of the other parts' queues with
         // them: those end when their queues are empty.

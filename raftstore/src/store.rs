@@ -115,7 +115,7 @@ impl Store {
         let delegates = Arc::new(ReadDelegates::default());
         let disk = Arc::new(DiskWatch::new(config.slow_disk, config.stalled_disk));
         // A store without a mark, as tests make it, is told apart by the time of its start.
-        let start = log.mark()?.map_or(clock.now().0, |mark| mark.generation);
+        let start = log.stamp()?.map_or(clock.now().0, |mark| mark.generation);
         let timeout = config.election_timeout;
         let space = Arc::new(Space::new(config.reserve_space));
         let beats = Beats::new(store, start, timeout, clock.clone(), &outbox, space.clone());
@@ -196,7 +196,7 @@ impl Store {
         }
         recall(&shared, &mut workers)?;
         let ranges = shared.ranges.clone();
-        shared.kv.begin_files_at(move |after, to| ranges.starts(after, to));
+        shared.kv.partition_files_at(move |after, to| ranges.starts(after, to));
         let handle = StoreHandle {
             store,
             inboxes: inbox_senders.into(),
@@ -221,7 +221,7 @@ impl Store {
             region_sizes: shared.config.region_sizes,
             features: shared.config.features.clone(),
         };
-        for damage in [kv.damage(), log.damage()] {
+        for damage in [kv.corruption_latch(), log.corruption_latch()] {
             let (workers, found) = (shared.notices.clone(), handle.damage.clone());
             damage.on_found(move |what| {
                 if found.set(what.to_owned()).is_ok() {

@@ -146,8 +146,8 @@ impl StoreHandle {
             return Err(refused(format!("{parts} parts; 2 to {MAX_PARTS} are possible")).into());
         }
         let (start, end) = bounds(&region.range);
-        let spread = self.kv.spread(start, end, &|| !self.is_stopped())?;
-        let keys = spread.map_or(Vec::new(), |spread| spread.into_parts(parts));
+        let spread = self.kv.size_distribution(start, end, &|| !self.is_stopped())?;
+        let keys = spread.map_or(Vec::new(), |spread| spread.split_keys_by_count(parts));
         if keys.is_empty() {
             return Err(refused("it holds too few keys to be cut into parts".into()).into());
         }
@@ -167,16 +167,16 @@ impl StoreHandle {
         }
         let (descriptor, written) = (region.descriptor(), size.written());
         let (start, end) = bounds(&descriptor.range);
-        let Some(spread) = self.kv.spread(start, end, &|| !self.is_stopped())? else {
+        let Some(spread) = self.kv.size_distribution(start, end, &|| !self.is_stopped())? else {
             return Ok(Vec::new());
         };
         let keys = match spread.bytes() {
             bytes if bytes < sizes.max => Vec::new(),
             // Each of so many is cut again.
             bytes if bytes / sizes.target.max(1) >= MAX_PARTS.into() => {
-                spread.into_parts(MAX_PARTS)
+                spread.split_keys_by_count(MAX_PARTS)
             }
-            _ => spread.after_each(sizes.target),
+            _ => spread.split_keys_by_size(sizes.target),
         };
         if keys.is_empty() {
             size.set_counted(spread.bytes(), written, sizes);

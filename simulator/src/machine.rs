@@ -421,7 +421,7 @@ impl Machine {
         let limits = ReadLimits::default();
         let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
         let storage = storage.on_one_thread();
-        self.tasks.spawn(storage.clone().upkeep());
+        self.tasks.spawn(storage.clone().run_background_tasks());
         self.door.open(Arc::new(storage.clone()));
         let disk = self.space.clone();
         let space = move || disk.now();

@@ -430,7 +430,7 @@ impl NodeConfig {
         let all = Effective::from(self);
         ReadLimits {
             threads: in_memory(all.read_threads),
-            answer_bytes: self.memory().unread_answers,
+            response_bytes: self.memory().unread_answers,
         }
     }
 

@@ -30,7 +30,8 @@ pub(super) async fn watch(
     let what = damaged.await;
     health.fail(part);
     eprintln!("esker: store {name} stops serving, its data is damaged: {what}");
-    let condemned = tokio::task::spawn_blocking(move || DataDir::condemn(&directory, &what)).await;
+    let condemned =
+        tokio::task::spawn_blocking(move || DataDir::mark_corrupt(&directory, &what)).await;
     if let Ok(Err(error)) = condemned {
         tracing::error!(store = %name, "the damage could not be written down: {error}");
     }

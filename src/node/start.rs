@@ -489,7 +489,8 @@ async fn open_store(
     let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
-    let upkeep = vital::spawn("the upkeep of the store's data", storage.clone().upkeep());
+    let upkeep =
+        vital::spawn("the upkeep of the store's data", storage.clone().run_background_tasks());
     let end_upkeep = upkeep.abort_handle();
     node.tasks.push(upkeep);
     node.store_service.open(Arc::new(storage.clone()));

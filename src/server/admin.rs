@@ -282,14 +282,18 @@ async fn split(
     let epoch = asked_epoch(region, request.region_epoch, &status.region)?;
     let keys = match request.keys.is_empty() {
         false => {
-            esker_storage::split::check_kind(store, &status.region, &request.keys)?;
+            esker_storage::split::check_key_mode(store, &status.region, &request.keys)?;
             request.keys
         }
         true => {
             let (handle, known) = (store.clone(), status.region.clone());
             let parts = request.parts;
             let cuts = move || {
-                Ok(esker_storage::split::cuts(&handle, &known, handle.middle_keys(&known, parts)?))
+                Ok(esker_storage::split::split_keys(
+                    &handle,
+                    &known,
+                    handle.middle_keys(&known, parts)?,
+                ))
             };
             service.survey(region, cuts).await?
         }

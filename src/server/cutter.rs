@@ -128,7 +128,8 @@ impl Cutter {
         };
         let Some(known) = self.storage.store().delegates().get(region) else { return Ok(None) };
         let is_too_large = matches!(cause, Cause::Size(_)) && !keys.is_empty();
-        let keys = esker_storage::split::cuts(self.storage.store(), &known.descriptor(), keys);
+        let keys =
+            esker_storage::split::split_keys(self.storage.store(), &known.descriptor(), keys);
         if keys.is_empty() {
             if is_too_large {
                 self.storage.store().postpone_size_check(&known);

@@ -7,37 +7,39 @@ use futures_util::future::BoxFuture;
 
 /// The answer of placement or of another store, or why there is none. It may take any time: the caller
 /// sets the limit.
-pub type Asked<'a, T> = BoxFuture<'a, Result<T, String>>;
+pub type ClusterFuture<'a, T> = BoxFuture<'a, Result<T, String>>;
 
 /// The placement driver and the other stores.
 pub trait Cluster: Send + Sync + 'static {
     /// Ids for `count` regions that a split of `region` creates.
-    fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>>;
+    fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>>;
 
     /// The region that holds `key`, or the keys just `below` it, and the store that leads that region.
-    fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)>;
+    fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)>;
 
     /// A timestamp after all that were handed out before this call.
-    fn timestamp(&self) -> Asked<'_, Timestamp> {
+    fn timestamp(&self) -> ClusterFuture<'_, Timestamp> {
         self.timestamps(1)
     }
 
     /// The last of `count` consecutive such timestamps.
-    fn timestamps(&self, count: u32) -> Asked<'_, Timestamp>;
+    fn timestamps(&self, count: u32) -> ClusterFuture<'_, Timestamp>;
 
     /// Sends a status check to the leader of its primary key, as a client would.
-    fn check_txn_status(&self, request: CheckTxnStatusRequest)
-    -> Asked<'_, CheckTxnStatusResponse>;
+    fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> ClusterFuture<'_, CheckTxnStatusResponse>;
 
     /// The safe point of garbage collection, no older than it was at this call.
-    fn safe_point(&self) -> Asked<'_, Timestamp>;
+    fn safe_point(&self) -> ClusterFuture<'_, Timestamp>;
 
     /// The stores that have not left the cluster.
-    fn stores(&self) -> Asked<'_, Vec<StoreId>>;
+    fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>>;
 
     /// Commits or rolls back the async commit of this lock, on all its keys, as a client would.
-    fn end_async_commit(&self, lock: LockInfo) -> Asked<'_, ()>;
+    fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()>;
 
     /// Sends a request to another store, once.
-    fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply>;
+    fn ask(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply>;
 }

@@ -63,7 +63,7 @@ impl From<RequestError> for StorageError {
 
 impl From<NoRoom> for StorageError {
     fn from(NoRoom: NoRoom) -> Self {
-        StorageError::NoRoom
+        StorageError::QuotaExceeded
     }
 }
 
@@ -86,7 +86,7 @@ impl From<StoreError> for StorageError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Engine(error) => error.into(),
-            damaged => StorageError::Damaged(damaged.to_string()),
+            damaged => StorageError::Corrupt(damaged.to_string()),
         }
     }
 }
@@ -124,7 +124,7 @@ impl Refusal {
                 )))
             }
             // Clients repeat the request a little later.
-            StorageError::NoRoom => {
+            StorageError::QuotaExceeded => {
                 let reason = NoRoom.to_string();
                 Refusal::Region(Box::new(RequestError::ServerIsBusy { reason }.to_proto()))
             }
@@ -135,7 +135,7 @@ impl Refusal {
                 Refusal::Region(Box::new(RequestError::Stopped { store, region }.to_proto()))
             }
             StorageError::Engine(error) => Refusal::Fault(Status::data_loss(error.to_string())),
-            StorageError::Damaged(what) => Refusal::Fault(Status::data_loss(what)),
+            StorageError::Corrupt(what) => Refusal::Fault(Status::data_loss(what)),
         }
     }
 }

@@ -66,7 +66,7 @@ struct Shared {
 
 impl Storage {
     /// Answers the requests to `store`, which belongs to this cluster. The caller runs its
-    /// [`upkeep`](Self::upkeep).
+    /// [`run_background_tasks`](Self::run_background_tasks).
     pub fn new(
         store: StoreHandle,
         cluster_id: u64,
@@ -89,7 +89,7 @@ impl Storage {
 
     /// What a store does for its data without being asked: it ends deadlocks, closes timestamps, and removes old
     /// versions and expired values. It never completes, and is to be dropped before the store stops.
-    pub async fn upkeep(self) {
+    pub async fn run_background_tasks(self) {
         tokio::join!(
             self.detect_deadlocks(),
             self.close_timestamps(),

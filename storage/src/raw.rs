@@ -62,7 +62,7 @@ async fn writable_family(storage: &Storage, name: &str) -> Result<Cf, StorageErr
 }
 
 fn malformed(error: MalformedRawValue, key: &[u8]) -> StorageError {
-    StorageError::Damaged(format!("value of key {}: {error}", display_key(key)))
+    StorageError::Corrupt(format!("value of key {}: {error}", display_key(key)))
 }
 
 /// A key's value, and the time at which it was found to be alive, in seconds: a second look at the
@@ -318,7 +318,7 @@ pub(crate) async fn compare_and_swap(
     let size = previous.as_ref().map_or(0, room_for);
     if !claim.reach(size) {
         // The value is another one, so nothing has changed.
-        return Err(StorageError::NoRoom);
+        return Err(StorageError::QuotaExceeded);
     }
     let response = RawCasResponse {
         succeed: swap.swapped,

@@ -70,12 +70,12 @@ pub struct ReadLimits {
     /// Threads for reads that take long. As many again are for those that have just come there.
     pub threads: usize,
     /// Bytes of answers that clients have not taken. One answer may have about two thirds of them.
-    pub answer_bytes: usize,
+    pub response_bytes: usize,
 }
 
 impl Default for ReadLimits {
     fn default() -> Self {
-        ReadLimits { threads: 2, answer_bytes: DEFAULT_ANSWER_BYTES }
+        ReadLimits { threads: 2, response_bytes: DEFAULT_ANSWER_BYTES }
     }
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub fn new(limits: ReadLimits) -> Arc<Self> {
         Arc::new(Reads {
-            answers: AnswerRoom::new(limits.answer_bytes, HOLD_PATIENCE),
+            answers: AnswerRoom::new(limits.response_bytes, HOLD_PATIENCE),
             under_way: Arc::new(Semaphore::new(MAX_LONG_READS)),
             waiting: Semaphore::new(MAX_WAITING_READS),
             first: Semaphore::new(limits.threads),
@@ -207,7 +207,7 @@ impl Turn {
         check_answer_size(&self.claim, self.answer)?;
         match self.claim.reach(self.answer) {
             true => Ok(()),
-            false => Err(StorageError::NoRoom),
+            false => Err(StorageError::QuotaExceeded),
         }
     }
 }
@@ -260,7 +260,7 @@ impl Storage {
             // for.
             match outcome {
                 Ok(Some(answer)) => return Ok((answer, turn.claim.keep(turn.answer))),
-                Err(StorageError::NoRoom) => {
+                Err(StorageError::QuotaExceeded) => {
                     let wanted = turn.answer.saturating_mul(LARGER);
                     turn.claim.wait_for(turn.answer, wanted).await?;
                 }

@@ -64,7 +64,7 @@ impl Gathered {
         self.bytes += pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
         check_answer_size(&self.claim, self.bytes)?;
         if !self.claim.reach(self.bytes) {
-            return Err(StorageError::NoRoom);
+            return Err(StorageError::QuotaExceeded);
         }
         self.pairs.extend(pairs);
         Ok(())

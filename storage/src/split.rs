@@ -21,7 +21,7 @@ use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::{SplitRegionRequest, SplitRegionResponse};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::Asked;
+use crate::cluster::ClusterFuture;
 use crate::keys::KeyLayout;
 use crate::target::{check_key, context_of};
 use crate::txn::holds_records;
@@ -44,7 +44,7 @@ fn extended_key(key: &Bytes) -> Option<Bytes> {
 fn holds_raw_keys(view: &KvSnapshot, range: &KeyRange) -> bool {
     let (start, end) = bounds(range);
     Cf::RAW.into_iter().any(|cf| {
-        let mut raw_keys = view.iter_briefly(cf, start, end);
+        let mut raw_keys = view.iter_skip_limited(cf, start, end);
         raw_keys.seek_to_first();
         raw_keys.valid().unwrap_or(true)
     })
@@ -79,7 +79,7 @@ fn fences(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
 
 /// Where to split a region that is to be split at about these stored keys, which come from its data. A key among
 /// the versions of a transactional key moves down to that key.
-pub fn cuts(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
+pub fn split_keys(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec<Bytes> {
     let view = store.engine().snapshot();
     let boundary = |key: Bytes| {
         extended_key(&key).filter(|encoded| !may_extend(store, &view, encoded)).unwrap_or(key)
@@ -107,7 +107,7 @@ fn check_cuts(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
 ///
 /// # Errors
 /// When that is so. A raw key need not divide the keys of transactions where the operator means it to.
-pub fn check_kind(
+pub fn check_key_mode(
     store: &StoreHandle,
     region: &Region,
     keys: &[Bytes],
@@ -150,7 +150,7 @@ impl Storage {
         region: RegionId,
         epoch: Epoch,
         mut keys: Vec<Bytes>,
-        ids: impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync,
+        ids: impl Fn(Region, u32) -> ClusterFuture<'a, Vec<NewRegion>> + Sync,
     ) -> Result<Vec<Region>, StorageError> {
         keys.sort_unstable();
         keys.dedup();
@@ -184,7 +184,7 @@ impl Storage {
         &self,
         region: &Region,
         keys: &[Bytes],
-        ids: &(impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync),
+        ids: &(impl Fn(Region, u32) -> ClusterFuture<'a, Vec<NewRegion>> + Sync),
     ) -> Option<Vec<Region>> {
         let deadline = Instant::now() + NEXT_SPLIT_TIMEOUT;
         let mut pauses = Backoff::new(NEXT_SPLIT_PAUSES.0, NEXT_SPLIT_PAUSES.1);
@@ -210,7 +210,7 @@ impl Storage {
         region: RegionId,
         epoch: Epoch,
         keys: Vec<Bytes>,
-        ids: &(impl Fn(Region, u32) -> Asked<'a, Vec<NewRegion>> + Sync),
+        ids: &(impl Fn(Region, u32) -> ClusterFuture<'a, Vec<NewRegion>> + Sync),
     ) -> Result<Vec<Region>, StorageError> {
         let extended: Vec<_> = keys.iter().filter_map(extended_key).collect();
         // No transaction gives one of these keys its first record between the check and the split.

@@ -100,7 +100,7 @@ impl Storage {
 pub(crate) fn holds_records(view: &KvSnapshot, range: &KeyRange) -> bool {
     let (start, end) = bounds(range);
     [Cf::Write, Cf::Lock].into_iter().any(|cf| {
-        let mut records = view.iter_briefly(cf, start, end);
+        let mut records = view.iter_skip_limited(cf, start, end);
         records.seek_to_first();
         records.valid().unwrap_or(true)
     })

@@ -21,7 +21,7 @@ fn started(path: &Path) -> Result<(DataDir, Engines), DirError> {
     let mut directory = open(path)?;
     let engines = directory.open_engines(&EngineOptions::default())?;
     if directory.ident().is_none() {
-        directory.found(OURS, 9, &engines)?;
+        directory.bootstrap(OURS, 9, &engines)?;
     }
     directory.begin(&engines)?;
     Ok((directory, engines))
@@ -37,7 +37,7 @@ fn used(path: &Path, times: u64) {
         let mut kv = KvBatch::new();
         kv.put(Cf::Default, b"key", b"value");
         engines.kv.write(&kv).expect("a write");
-        engines.kv.note_log_sequence(engines.log.sequence()).expect("a write");
+        engines.kv.record_log_sequence(engines.log.sequence()).expect("a write");
         engines.kv.persist().expect("a flush");
     }
 }
@@ -87,7 +87,7 @@ fn a_missing_directory_is_made_and_found_again() {
         assert!(sub.is_dir(), "{}", sub.display());
     }
     let engines = directory.open_engines(&EngineOptions::default()).expect("two engines");
-    directory.found(OURS, 9, &engines).expect("a first owner");
+    directory.bootstrap(OURS, 9, &engines).expect("a first owner");
     assert!(!directory.was_started());
     directory.begin(&engines).expect("a start");
     drop((directory, engines));
@@ -102,7 +102,7 @@ fn a_directory_has_one_owner_for_good() {
     let folder = folder();
     let (mut directory, engines) = started(folder.path()).expect("a start");
     let other = Ident { store_id: 5, ..OURS };
-    let error = directory.found(other, 9, &engines).expect_err("another owner");
+    let error = directory.bootstrap(other, 9, &engines).expect_err("another owner");
     assert!(matches!(error, DirError::OtherOwner { found, .. } if found == OURS));
     assert_eq!(directory.ident(), Some(OURS));
 }
@@ -185,7 +185,7 @@ fn an_old_copy_of_a_part_is_named_also_of_the_same_start() {
         log.append(1, 100 + n, b"entry");
         engines.log.write(&log).expect("a write");
     }
-    engines.kv.note_log_sequence(engines.log.sequence()).expect("a write");
+    engines.kv.record_log_sequence(engines.log.sequence()).expect("a write");
     engines.kv.persist().expect("a flush");
     drop((directory, engines));
     copy(&folder.path().join("earlier"), &path.join("log"));
@@ -199,7 +199,7 @@ fn another_stores_part_is_named_with_its_owner() {
     used(&ours, 1);
     let mut directory = open(&theirs).expect("a directory");
     let engines = directory.open_engines(&EngineOptions::default()).expect("two engines");
-    directory.found(Ident { store_id: 5, ..OURS }, 10, &engines).expect("an owner");
+    directory.bootstrap(Ident { store_id: 5, ..OURS }, 10, &engines).expect("an owner");
     directory.begin(&engines).expect("a start");
     drop((directory, engines));
     let whole = folder.path().join("whole");
@@ -219,7 +219,7 @@ fn a_first_start_that_a_crash_interrupted_is_begun_again() {
     drop(open(&path).and_then(|d| d.open_engines(&EngineOptions::default())).expect("engines"));
     let mut directory = open(&path).expect("a directory");
     let engines = directory.open_engines(&EngineOptions::default()).expect("two engines");
-    directory.found(OURS, 9, &engines).expect("an owner");
+    directory.bootstrap(OURS, 9, &engines).expect("an owner");
     drop((directory, engines));
     fs::remove_file(path.join("IDENT")).expect("the ident");
     used(&path, 1);
@@ -236,7 +236,8 @@ fn a_first_start_that_a_crash_interrupted_is_begun_again() {
 fn what_was_found_damaged_does_not_open_again() {
     let folder = folder();
     used(folder.path(), 1);
-    DataDir::condemn(folder.path(), "000012.sst: block checksum mismatch\nat 17").expect("a note");
+    DataDir::mark_corrupt(folder.path(), "000012.sst: block checksum mismatch\nat 17")
+        .expect("a note");
     let error = open(folder.path()).expect_err("a refusal").to_string();
     assert!(error.contains("000012.sst") && error.contains("--replace"), "{error}");
     assert!(!error.contains('\n'), "{error}");

@@ -102,7 +102,7 @@ fn open_log(folder: &Path) -> LogEngine {
 fn a_log_whose_disk_is_full_acknowledges_nothing_until_there_is_room_and_loses_nothing() {
     let disk = SmallDisk::mount();
     let log = open_log(disk.0.path());
-    log.room().await_space(true);
+    log.disk_full_policy().set_wait_for_space(true);
     let entry = vec![7; 16 << 10];
     let written = write_through(&disk, |index| {
         let mut batch = LogBatch::new();
@@ -120,7 +120,7 @@ fn a_log_whose_disk_is_full_acknowledges_nothing_until_there_is_room_and_loses_n
 fn a_data_engine_whose_disk_is_full_goes_on_when_there_is_room() {
     let disk = SmallDisk::mount();
     let kv = KvEngine::open(&disk.0.path().join("kv"), &options()).expect("the engine opens");
-    kv.room().await_space(true);
+    kv.disk_full_policy().set_wait_for_space(true);
     let value = vec![7; 256 << 10];
     let written = write_through(&disk, |number| {
         let mut batch = KvBatch::new();
@@ -139,7 +139,7 @@ fn a_data_engine_whose_disk_is_full_goes_on_when_there_is_room() {
 fn a_write_that_waits_for_room_fails_when_the_store_stops() {
     let disk = SmallDisk::mount();
     let log = open_log(disk.0.path());
-    log.room().await_space(true);
+    log.disk_full_policy().set_wait_for_space(true);
     disk.fill();
     let entry = vec![7; 16 << 10];
     let refused = thread::scope(|scope| {
@@ -151,7 +151,7 @@ fn a_write_that_waits_for_room_fails_when_the_store_stops() {
             })
         });
         thread::sleep(A_WHILE);
-        log.room().await_space(false);
+        log.disk_full_policy().set_wait_for_space(false);
         writer.join().expect("no panic").expect("an error")
     });
     assert!(refused.is_no_space(), "{refused}");

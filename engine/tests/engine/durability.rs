@@ -20,7 +20,7 @@ fn start(path: &Path) -> Result<(DataDir, Engines), DirError> {
     let mut directory = DataDir::open(path, Kind::Store)?;
     let engines = directory.open_engines(&EngineOptions::default())?;
     if directory.ident().is_none() {
-        directory.found(Ident { cluster_id: 7, store_id: 4 }, 9, &engines)?;
+        directory.bootstrap(Ident { cluster_id: 7, store_id: 4 }, 9, &engines)?;
     }
     directory.begin(&engines)?;
     Ok((directory, engines))
@@ -168,8 +168,8 @@ fn a_page_of_unsynced_deletions_may_be_lost_before_later_ones() {
     let mut store = Stopped::new();
     store.run(&[10]);
     let (directory, engines) = start(store.folder.path()).expect("a start");
-    for note in 0..500 {
-        engines.log.forget_notes(note, note + 1).expect("a write");
+    for record in 0..500 {
+        engines.log.delete_journal_records(record, record + 1).expect("a write");
     }
     drop((engines, directory));
     let mut data = store.read_wal();
@@ -261,7 +261,7 @@ fn deletions_at_the_end_of_a_flushed_memtable_leave_no_gap() {
     let mut store = Stopped::new();
     for deleted in [1, 1_000] {
         let (directory, engines) = start(store.folder.path()).expect("a start");
-        engines.log.forget_notes(0, deleted).expect("a write");
+        engines.log.delete_journal_records(0, deleted).expect("a write");
         // Flushes the memtable, and compacts the deletions away.
         engines.log.reclaim();
         store.last += 1;

@@ -183,7 +183,7 @@ fn a_short_scan_gives_up_before_many_deleted_pairs_and_another_counts_them() {
         engine.write(&batch).expect("a write");
         put(&engine, Cf::Default, b"c", b"");
         let snapshot = engine.snapshot();
-        let mut short = snapshot.iter_briefly(Cf::Default, b"", None);
+        let mut short = snapshot.iter_skip_limited(Cf::Default, b"", None);
         short.seek_to_first();
         assert!(short.valid().expect("nothing is deleted before it"));
         short.next();

@@ -113,7 +113,7 @@ fn a_conflicting_tail_is_cut_and_written_over_in_one_batch() {
         append(&log, 2, 1..=100);
         let mut batch = LogBatch::new();
         batch.append(1, 5, b"1/5");
-        batch.cut(1, 6, 101);
+        batch.delete_entries(1, 6, 101);
         log.write(&batch).expect("a write");
         assert_eq!(log.bounds(1).expect("a read"), Some((1, 5)));
         assert_eq!(log.bounds(2).expect("a read"), Some((1, 100)));
@@ -257,7 +257,7 @@ proptest! {
         for step in &steps {
             match *step {
                 Step::Append(group, index, value) => batch.append(group, index, &[value]),
-                Step::Cut(group, from, to) => batch.cut(group, from, to),
+                Step::Cut(group, from, to) => batch.delete_entries(group, from, to),
                 Step::PutState(group, value) => batch.put_state(group, &[value]),
                 // Through another batch, so that merging is tried as well.
                 Step::Remove(group) => {

@@ -1,4 +1,4 @@
-use esker_engine::{Cf, KvBatch, KvEngine, Spread};
+use esker_engine::{Cf, KvBatch, KvEngine, SizeDistribution};
 
 use crate::everywhere;
 
@@ -32,8 +32,8 @@ fn bytes_between(engine: &KvEngine, start: &[u8], end: Option<&[u8]>) -> usize {
     bytes
 }
 
-fn spread(engine: &KvEngine, start: &[u8], end: Option<&[u8]>) -> Spread {
-    engine.spread(start, end, &|| true).expect("a survey").expect("it goes on")
+fn size_distribution(engine: &KvEngine, start: &[u8], end: Option<&[u8]>) -> SizeDistribution {
+    engine.size_distribution(start, end, &|| true).expect("a survey").expect("it goes on")
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn all_data_families_are_cut_into_about_equal_parts() {
 
         let start = b"k000100".as_slice();
         let end = Some(b"k008900".as_slice());
-        let keys = spread(&engine, start, end).into_parts(4);
+        let keys = size_distribution(&engine, start, end).split_keys_by_count(4);
         assert_eq!(keys.len(), 3);
         assert!(keys.is_sorted());
         assert!(keys[0].as_slice() > start && Some(keys[2].as_slice()) < end);
@@ -72,7 +72,7 @@ fn all_data_families_are_cut_into_about_equal_parts() {
 fn what_cannot_be_cut_gives_fewer_keys() {
     everywhere(|place| {
         let engine = place.kv();
-        let parts = |parts| spread(&engine, b"", None).into_parts(parts);
+        let parts = |parts| size_distribution(&engine, b"", None).split_keys_by_count(parts);
         assert!(parts(4).is_empty());
         fill(&engine, Cf::Default, "a", 1, 1_000_000);
         assert!(parts(4).is_empty());
@@ -87,9 +87,9 @@ fn parts_of_a_size_leave_no_small_rest() {
     everywhere(|place| {
         let engine = place.kv();
         fill(&engine, Cf::Default, "k", 1000, 93);
-        let spread = spread(&engine, b"", None);
-        assert_eq!(spread.bytes(), 100_000);
-        let cuts = |bytes| spread.after_each(bytes);
+        let size_distribution = size_distribution(&engine, b"", None);
+        assert_eq!(size_distribution.bytes(), 100_000);
+        let cuts = |bytes| size_distribution.split_keys_by_size(bytes);
         // The last part has between a half and one and a half of the others.
         assert_eq!(cuts(40_000), [b"k000400", b"k000800"]);
         assert_eq!(cuts(41_000), [b"k000410"]);

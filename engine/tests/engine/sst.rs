@@ -92,7 +92,7 @@ fn files_land_at_the_lowest_level_where_nothing_is_and_nothing_is_flushed_for_th
         engine.write(&batch).expect("a write");
         let file = build(place, &engine, "1.sst", Cf::Default, &["a", "b"]);
         engine.ingest(&[file]).expect("an ingestion");
-        let shape = engine.shape(Cf::Default).expect("its files");
+        let shape = engine.lsm_shape(Cf::Default).expect("its files");
         assert_eq!(shape.files.iter().sum::<u64>(), 1, "{shape:?}");
         assert_eq!(shape.files.last(), Some(&1), "{shape:?}");
         assert_eq!(shape.in_memory, 1, "the neighbour's key was flushed");
@@ -109,7 +109,7 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
         everywhere(|place| {
             let engine = place.kv();
             if begins {
-                engine.begin_files_at(|after, to| {
+                engine.partition_files_at(|after, to| {
                     let starts = ["a", "z"].map(Bytes::from).into_iter();
                     starts.filter(|start| start[..] > *after && start[..] <= *to).collect()
                 });
@@ -124,7 +124,7 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
             engine.compact(Cf::Default, b"", None).expect("a compaction");
             let file = build(place, &engine, "1.sst", Cf::Default, &["m", "n"]);
             engine.ingest(&[file]).expect("an ingestion");
-            let shape = engine.shape(Cf::Default).expect("its files");
+            let shape = engine.lsm_shape(Cf::Default).expect("its files");
             assert_eq!(shape.files.last(), Some(&lowest), "{begins}: {shape:?}");
             assert_eq!(shape.files[0], u64::from(!begins), "{begins}: {shape:?}");
         });
@@ -140,7 +140,7 @@ fn others_read_while_the_engine_asks_where_regions_begin() {
         let engine = place.kv();
         let (asked, answers) = mpsc::channel();
         let reader = engine.clone();
-        engine.begin_files_at(move |_, _| {
+        engine.partition_files_at(move |_, _| {
             let (reader, (done, is_done)) = (reader.clone(), mpsc::channel());
             thread::spawn(move || {
                 drop(reader.snapshot());
@@ -156,7 +156,7 @@ fn others_read_while_the_engine_asks_where_regions_begin() {
         engine.write(&batch).expect("a write");
         engine.compact(Cf::Default, b"", None).expect("a compaction");
         // So that the engine holds itself no longer.
-        engine.begin_files_at(|_, _| Vec::new());
+        engine.partition_files_at(|_, _| Vec::new());
         let answers: Vec<_> = answers.iter().collect();
         assert!(!answers.is_empty(), "it was not asked");
         assert!(answers.iter().all(Result::is_ok), "the reader waited for the engine: {answers:?}");
@@ -173,7 +173,7 @@ fn a_deletion_of_nothing_keeps_files_at_the_first_level() {
         engine.write(&batch).expect("a write");
         let file = build(place, &engine, "1.sst", Cf::Default, &["a", "b"]);
         engine.ingest(&[file]).expect("an ingestion");
-        let shape = engine.shape(Cf::Default).expect("its files");
+        let shape = engine.lsm_shape(Cf::Default).expect("its files");
         assert_eq!(shape.files[0], 2, "the deletion and the file: {shape:?}");
         assert!(engine.get(Cf::Default, b"a").expect("a read").is_some());
     });

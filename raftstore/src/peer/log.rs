@@ -118,7 +118,7 @@ impl StoredLog {
             }
             // The entries that are on the disk say where the log ends.
             if first.index <= self.state.last && last.index < self.state.last {
-                batch.cut(group, last.index.0 + 1, self.state.last.0 + 1);
+                batch.delete_entries(group, last.index.0 + 1, self.state.last.0 + 1);
             }
             self.state.last = last.index;
         }
@@ -143,7 +143,7 @@ impl StoredLog {
         self.state.truncated = (meta.index, meta.term);
         self.state.last = meta.index;
         self.state.hard_state.commit = self.state.hard_state.commit.max(meta.index);
-        batch.cut(self.region.0, 0, last.0 + 1);
+        batch.delete_entries(self.region.0, 0, last.0 + 1);
         self.put_state(batch);
     }
 
@@ -202,7 +202,7 @@ impl StoredLog {
         // With the turn's appends, behind those that are under way: a record
         // written past them would be replaced by an older one.
         self.put_state(batch);
-        batch.cut(self.region.0, from.0, index.0 + 1);
+        batch.delete_entries(self.region.0, from.0, index.0 + 1);
         Some((index, term))
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_engine::{Cf, Shape};
+use esker_engine::{Cf, LsmShape};
 use esker_model::{PeerChange, PeerId, RegionId, Seat, StoreId};
 use esker_raftstore::{Admin, StoreConfig};
 use rand::{RngExt, SeedableRng};
@@ -33,8 +33,8 @@ fn stick_installer(cluster: &mut Cluster, store: u64, stuck: bool) {
     cluster.machines.get_mut(&StoreId(store)).unwrap().stuck_installer = stuck;
 }
 
-fn shape(cluster: &Cluster, store: u64) -> Shape {
-    cluster.store(store).handle.engine().shape(Cf::Default).unwrap()
+fn shape(cluster: &Cluster, store: u64) -> LsmShape {
+    cluster.store(store).handle.engine().lsm_shape(Cf::Default).unwrap()
 }
 
 #[test]

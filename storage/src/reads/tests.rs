@@ -26,7 +26,7 @@ use futures_util::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::*;
-use crate::cluster::{Asked, Cluster};
+use crate::cluster::{Cluster, ClusterFuture};
 
 const REGION: RegionId = RegionId(7);
 
@@ -48,36 +48,43 @@ impl Outbox for Nowhere {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-fn nobody<T: Send + 'static>() -> Asked<'static, T> {
+fn nobody<T: Send + 'static>() -> ClusterFuture<'static, T> {
     Box::pin(std::future::ready(Err("there is nobody to ask".to_owned())))
 }
 
 impl Cluster for Nowhere {
-    fn split_ids(&self, _: Region, _: u32) -> Asked<'_, Vec<NewRegion>> {
+    fn split_ids(&self, _: Region, _: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         nobody()
     }
 
-    fn locate(&self, _: bytes::Bytes, _: bool) -> Asked<'_, (Region, esker_model::StoreId)> {
+    fn locate(
+        &self,
+        _: bytes::Bytes,
+        _: bool,
+    ) -> ClusterFuture<'_, (Region, esker_model::StoreId)> {
         nobody()
     }
 
-    fn timestamps(&self, _: u32) -> Asked<'_, esker_model::Timestamp> {
+    fn timestamps(&self, _: u32) -> ClusterFuture<'_, esker_model::Timestamp> {
         nobody()
     }
 
-    fn check_txn_status(&self, _: CheckTxnStatusRequest) -> Asked<'_, CheckTxnStatusResponse> {
+    fn check_txn_status(
+        &self,
+        _: CheckTxnStatusRequest,
+    ) -> ClusterFuture<'_, CheckTxnStatusResponse> {
         nobody()
     }
 
-    fn safe_point(&self) -> Asked<'_, esker_model::Timestamp> {
+    fn safe_point(&self) -> ClusterFuture<'_, esker_model::Timestamp> {
         nobody()
     }
 
-    fn stores(&self) -> Asked<'_, Vec<StoreId>> {
+    fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
         nobody()
     }
 
-    fn end_async_commit(&self, _: esker_rpc::proto::kvrpcpb::LockInfo) -> Asked<'_, ()> {
+    fn end_async_commit(&self, _: esker_rpc::proto::kvrpcpb::LockInfo) -> ClusterFuture<'_, ()> {
         nobody()
     }
 
@@ -85,7 +92,7 @@ impl Cluster for Nowhere {
         &self,
         _: StoreId,
         _: esker_rpc::service::Request,
-    ) -> Asked<'_, esker_rpc::service::Reply> {
+    ) -> ClusterFuture<'_, esker_rpc::service::Reply> {
         nobody()
     }
 }
@@ -119,7 +126,7 @@ impl Led {
             clock: Arc::new(SystemClock::new()),
         });
         let running = opened.expect("the store opens").start().expect("threads");
-        let limits = ReadLimits { answer_bytes: LEAST_ANSWER_BYTES, ..ReadLimits::default() };
+        let limits = ReadLimits { response_bytes: LEAST_ANSWER_BYTES, ..ReadLimits::default() };
         let storage = Storage::new(running.handle().clone(), 1, Arc::new(Nowhere), limits);
         let led = Led { running, storage };
         // The first request waits until the region has a leader.

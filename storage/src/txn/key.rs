@@ -108,5 +108,5 @@ pub(super) fn range(lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
 }
 
 pub(super) fn no_key(stored: &[u8]) -> StorageError {
-    StorageError::Damaged(format!("{} is no key of a transaction", display_key(stored)))
+    StorageError::Corrupt(format!("{} is no key of a transaction", display_key(stored)))
 }

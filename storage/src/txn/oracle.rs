@@ -10,7 +10,7 @@ use parking_lot::RwLock;
 use tokio::time::timeout;
 
 use super::clock::MAX_AHEAD_MS;
-use crate::cluster::Asked;
+use crate::cluster::ClusterFuture;
 use crate::{Storage, StorageError};
 
 /// A term, and the version of a region's range.
@@ -28,7 +28,10 @@ pub(super) struct Oracle {
 
 /// Placement's answer, if it comes while a client can be let wait. Otherwise an error after which
 /// clients try again.
-pub(super) async fn in_time<T>(region: RegionId, asked: Asked<'_, T>) -> Result<T, StorageError> {
+pub(super) async fn in_time<T>(
+    region: RegionId,
+    asked: ClusterFuture<'_, T>,
+) -> Result<T, StorageError> {
     match timeout(HOLD_PATIENCE, asked).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) | Err(_) => {

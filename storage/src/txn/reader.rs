@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
         match short {
             Some(value) => Ok(visit(value)),
             None => self.0.get_with(Cf::Value, &key::at(stored, start_ts), visit)?.ok_or_else(|| {
-                StorageError::Damaged(format!(
+                StorageError::Corrupt(format!(
                     "the value that transaction {} wrote under {} is missing; was its range deleted meanwhile?",
                     start_ts.0,
                     display_key(stored)

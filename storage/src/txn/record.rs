@@ -314,7 +314,7 @@ impl Write {
 }
 
 fn malformed(what: &str, key: &[u8]) -> StorageError {
-    StorageError::Damaged(format!("the {what} under {} is malformed", display_key(key)))
+    StorageError::Corrupt(format!("the {what} under {} is malformed", display_key(key)))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ fn fence(reader: Reader<'_>, key: &Key) -> Result<Timestamp, StorageError> {
     let found = reader.0.get_with(Cf::Value, &key.stored, decode)?;
     found.unwrap_or(Some(Timestamp::ZERO)).ok_or_else(|| {
         let key = display_key(&key.plain);
-        StorageError::Damaged(format!("the rollback fence of key {key} cannot be read"))
+        StorageError::Corrupt(format!("the rollback fence of key {key} cannot be read"))
     })
 }
 

@@ -43,7 +43,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 struct Machine {
     running: RunningStore,
     log: LogEngine,
-    upkeep: Option<JoinHandle<()>>,
+    run_background_tasks: Option<JoinHandle<()>>,
 }
 
 pub struct Stores {
@@ -129,13 +129,14 @@ impl Stores {
         let running = opened.unwrap().start().unwrap();
         let storage = Storage::new(running.handle().clone(), 1, link, ReadLimits::default());
         self.world.storages.write().insert(id, storage);
-        self.machines.borrow_mut().insert(id, Machine { running, log, upkeep: None });
+        self.machines.borrow_mut().insert(id, Machine { running, log, run_background_tasks: None });
     }
 
     /// Ends a store without a flush.
     pub fn kill(&self, store: u64) {
-        let Machine { running, log, upkeep } = self.machines.borrow_mut().remove(&store).unwrap();
-        upkeep.inspect(JoinHandle::abort);
+        let Machine { running, log, run_background_tasks } =
+            self.machines.borrow_mut().remove(&store).unwrap();
+        run_background_tasks.inspect(JoinHandle::abort);
         self.world.storages.write().remove(&store);
         let kv = running.handle().engine().clone();
         drop(running);
@@ -163,7 +164,8 @@ impl Stores {
     /// From now on all stores do what they do without being asked.
     pub fn start_upkeep(&self) {
         for (store, machine) in self.machines.borrow_mut().iter_mut() {
-            machine.upkeep = Some(self.runtime.spawn(self.storage(*store).upkeep()));
+            machine.run_background_tasks =
+                Some(self.runtime.spawn(self.storage(*store).run_background_tasks()));
         }
     }
 
@@ -172,7 +174,7 @@ impl Stores {
     pub fn close(&self, stores: &[u64]) {
         let _inside = self.runtime.enter();
         for store in stores {
-            assert_eq!(self.storage(*store).upkeep().now_or_never(), None);
+            assert_eq!(self.storage(*store).run_background_tasks().now_or_never(), None);
         }
     }
 

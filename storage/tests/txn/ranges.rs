@@ -1,7 +1,7 @@
 //! Regions' bounds, ranges that are deleted, and what operators are shown.
 
 use esker_model::{ClusterVersion, FeatureGate, memcomparable};
-use esker_storage::split::{check_kind, cuts};
+use esker_storage::split::{check_key_mode, cuts};
 
 use crate::harness::*;
 
@@ -161,7 +161,7 @@ fn one_request_splits_at_more_keys_than_one_command_takes() {
 fn a_raw_key_does_not_cut_a_region_that_holds_only_keys_of_transactions() {
     let (c, s) = Stores::one();
     let storage = c.storage(1);
-    let check = |keys: &[Bytes]| check_kind(storage.store(), &s.region, keys);
+    let check = |keys: &[Bytes]| check_key_mode(storage.store(), &s.region, keys);
     let both = [memcomparable::encode(b"c"), bytes("m")];
     assert_eq!(check(&both), Ok(()), "an empty region is of no kind");
     let t = c.begin("k");

@@ -84,7 +84,7 @@ impl Storage {
         let (mut least, mut count) = (closed.min().unwrap_or_default(), 0);
         let ((start, end), view) = (bounds(range), store.engine().snapshot());
         let mut locks = match limit {
-            Some(_) => view.iter_briefly(Cf::Lock, start, end),
+            Some(_) => view.iter_skip_limited(Cf::Lock, start, end),
             None => view.iter(Cf::Lock, start, end),
         };
         locks.seek_to_first();

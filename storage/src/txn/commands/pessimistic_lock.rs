@@ -263,7 +263,7 @@ impl Locking {
             bytes += got.value.as_ref().map_or(0, Bytes::len);
             check_answer_size(&claim, bytes)?;
             if bytes > SMALL_VALUE_BYTES && !claim.reach(bytes) {
-                return Err(StorageError::NoRoom);
+                return Err(StorageError::QuotaExceeded);
             }
             all.push(got);
         }

@@ -280,7 +280,7 @@ impl Scan {
     ) -> Result<(Vec<KvPair>, Option<Key>), StorageError> {
         let ((start, end), view) = (bounds(stretch), self.view.uncounted());
         let mut locks = match turn.manner() {
-            Manner::Briefly => view.iter_briefly(Cf::Lock, start, end),
+            Manner::Briefly => view.iter_skip_limited(Cf::Lock, start, end),
             Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
         };
         let Shape { reading, key_only, is_reverse, limit, step, .. } = &*self.shape;

@@ -39,7 +39,7 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
         };
         let ((start, end), view) = (bounds(&range), self.view.uncounted());
         let mut locks = match turn.manner() {
-            Manner::Briefly => view.iter_briefly(Cf::Lock, start, end),
+            Manner::Briefly => view.iter_skip_limited(Cf::Lock, start, end),
             Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
         };
         locks.seek_to_first();

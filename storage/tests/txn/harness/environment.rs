@@ -15,7 +15,7 @@ use esker_raftstore::{Envelope, Outbox, RegionSnapshotSource, SnapshotReceiver};
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, Context, LockInfo};
 use esker_rpc::service::{Caller, Procedure, Reply, Request, StoreService};
 use esker_storage::Storage;
-use esker_storage::cluster::{Asked, Cluster};
+use esker_storage::cluster::{Cluster, ClusterFuture};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::oneshot;
 
@@ -232,7 +232,7 @@ impl Outbox for Link {
 }
 
 impl Cluster for Link {
-    fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>> {
+    fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         let new = |_| NewRegion {
             id: RegionId(self.world.id()),
             peers: region.peers.iter().map(|_| PeerId(self.world.id())).collect(),
@@ -240,7 +240,7 @@ impl Cluster for Link {
         Box::pin(ready(Ok((0..count).map(new).collect())))
     }
 
-    fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)> {
+    fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)> {
         let leader = self.world.leader(|region| {
             if below { region.range.contains_below(Some(&key)) } else { region.contains(&key) }
         });
@@ -251,7 +251,7 @@ impl Cluster for Link {
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> Asked<'_, CheckTxnStatusResponse> {
+    ) -> ClusterFuture<'_, CheckTxnStatusResponse> {
         let key = memcomparable::encode(&request.primary_key);
         let leader = self.world.leader(|region| region.contains(&key));
         Box::pin(async move {
@@ -267,7 +267,7 @@ impl Cluster for Link {
         })
     }
 
-    fn timestamps(&self, count: u32) -> Asked<'_, Timestamp> {
+    fn timestamps(&self, count: u32) -> ClusterFuture<'_, Timestamp> {
         self.world.passed.fetch_add(u64::from(count - 1), SeqCst);
         let ts = self.world.placement().map(|()| Timestamp(self.world.timestamp()));
         let delay = self.world.delay.lock().take();
@@ -279,22 +279,22 @@ impl Cluster for Link {
         })
     }
 
-    fn safe_point(&self) -> Asked<'_, Timestamp> {
+    fn safe_point(&self) -> ClusterFuture<'_, Timestamp> {
         let safe_point = Timestamp(self.world.safe_point.load(SeqCst));
         Box::pin(ready(self.world.placement().map(|()| safe_point)))
     }
 
-    fn stores(&self) -> Asked<'_, Vec<StoreId>> {
+    fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
         Box::pin(ready(Ok(self.world.storages.read().keys().copied().map(StoreId).collect())))
     }
 
-    fn end_async_commit(&self, lock: LockInfo) -> Asked<'_, ()> {
+    fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()> {
         let (done, ended) = oneshot::channel();
         *self.world.to_end.lock() = Some((lock, done));
         Box::pin(async { ended.await.map_err(|_| "nobody has ended it".into()) })
     }
 
-    fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply> {
+    fn ask(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
         self.world.asked.fetch_add(1, SeqCst);
         let is_lost = self.world.fate(self.store, store.0) == Some(Fate::Lost);
         let storage = self.world.storage(store.0).filter(|_| !is_lost);
