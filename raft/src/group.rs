@@ -11,8 +11,8 @@ mod follower;
 mod leader;
 mod membership;
 mod output;
+mod quiesce;
 mod reads;
-mod rest;
 mod role;
 mod step;
 mod timing;
@@ -24,12 +24,12 @@ use bytes::Bytes;
 use esker_mutants::bug;
 
 pub use leader::ProposeError;
-pub use rest::Rest;
+pub use quiesce::Rest;
 pub use step::StepError;
 pub use transfer::TransferError;
 
 use self::output::Outbox;
-use self::rest::Bond;
+use self::quiesce::Bond;
 use self::role::{Follower, Role};
 use crate::config::Config;
 use crate::configuration::{ConfigError, Configuration};

@@ -1,6 +1,6 @@
 //! The roles of a peer, each with the state that only a peer in that role has.
 
-use super::rest::AskedToRest;
+use super::quiesce::AskedToRest;
 use crate::progress::Follow;
 use crate::read::{ForwardedReads, ReadRounds};
 use crate::ready::RoleKind;
