@@ -12,13 +12,13 @@
 //! attempts or the time that its method names. A change that may have happened never ends as if it
 //! had been refused.
 
-mod leaving;
+mod decommission;
 mod members;
 mod merge;
-mod recovery;
 mod region;
 mod replicas;
 mod store;
+mod unsafe_recovery;
 
 use std::time::Duration;
 
@@ -33,10 +33,10 @@ use crate::placement::{PlacementClient, RegionInfo};
 pub use members::{
     ChangedMember, MemberInfo, MemberState, ReplacedMember, SurvivingMember, recover_placement,
 };
-pub use recovery::{Losses, LostMajority, Recovered};
 pub use region::{CHANGE_ATTEMPTS, SplitAt};
 pub use replicas::Scattered;
 pub use store::StoreAdmin;
+pub use unsafe_recovery::{Losses, LostMajority, Recovered};
 
 /// Regions asked for in one request.
 const REGION_PAGE: u32 = 1_024;

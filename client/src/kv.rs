@@ -11,19 +11,19 @@
 //! it did not and will not, or [`ClientError::OutcomeUnknown`]. An operation on many keys also ends
 //! with the third when only a part of it happened. Reads, puts and deletes are repeated until they
 //! succeed. A write whose outcome is unknown is repeated under a tag that its region recognises. So
-//! the write happens once, however often it arrives and in whatever order (`kv/fence.rs`). Where a
+//! the write happens once, however often it arrives and in whatever order (`kv/dedup.rs`). Where a
 //! store does not remember tags, the write is not repeated. A compare-and-swap is never repeated
 //! once it may have been applied.
 
 mod attempt;
 mod batch;
 mod cache;
-mod fence;
+mod connections;
+mod dedup;
+mod fan_out;
 mod ops;
 mod replica;
 mod request;
-mod spread;
-mod stores;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,10 +42,10 @@ use crate::placement::PlacementClient;
 
 pub(crate) use attempt::At;
 pub(crate) use cache::Route;
-pub(crate) use fence::{Fence, unknown};
+pub(crate) use dedup::{Fence, unknown};
+pub(crate) use fan_out::Spread;
 pub(crate) use ops::after;
 pub(crate) use request::RegionRequest;
-pub(crate) use spread::Spread;
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
 pub use cache::MAX_CACHED_REGIONS;
@@ -146,10 +146,10 @@ pub struct KvClient {
 struct Shared {
     placement: PlacementClient,
     cache: cache::RegionCache,
-    tags: fence::Tags,
+    tags: dedup::Tags,
     /// Stores in this process, by id.
     local: HashMap<StoreId, Arc<dyn StoreService>>,
-    remote: Arc<stores::Stores>,
+    remote: Arc<connections::Stores>,
 }
 
 impl KvClient {
@@ -160,13 +160,13 @@ impl KvClient {
         local: impl IntoIterator<Item = Arc<dyn StoreService>>,
     ) -> Self {
         let local = local.into_iter().map(|store| (store.store_id(), store)).collect();
-        let remote = Arc::new(stores::Stores::new(placement.clone()));
+        let remote = Arc::new(connections::Stores::new(placement.clone()));
         let cache = cache::RegionCache::default();
         KvClient {
             shared: Arc::new(Shared {
                 placement,
                 cache,
-                tags: fence::Tags::default(),
+                tags: dedup::Tags::default(),
                 local,
                 remote,
             }),

@@ -23,13 +23,13 @@
 
 mod background;
 mod commit;
+mod cursor;
 mod gc;
 mod inspect;
 mod pessimistic;
 mod resolve;
 mod snapshot;
 mod transaction;
-mod walk;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -3,7 +3,7 @@
 
 mod check;
 mod detail;
-mod faults;
+mod map_check;
 mod recover;
 mod replicas;
 
@@ -163,7 +163,7 @@ impl RegionArguments {
             RegionCommand::List => {
                 let regions = admin.regions().await?;
                 print_regions(&admin, regions, json).await?;
-                faults::note_faults(&admin).await;
+                map_check::note_faults(&admin).await;
                 Ok(())
             }
             RegionCommand::Key { key, txn } => {

@@ -15,7 +15,7 @@ use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::Text;
 use super::output::{note, print, print_json};
-use super::store::silent::disconnected;
+use super::store::disconnected::disconnected;
 
 /// A key and its memcomparable form begin with the same eight bytes.
 const MAX_SHARED_BOUND_BYTES: usize = 8;

@@ -1,7 +1,7 @@
 //! `esker store`: the processes that hold replicas, what is set of them, and how they leave the cluster.
 
-mod leaving;
-pub mod silent;
+pub mod disconnected;
+mod drain;
 
 use std::str::FromStr;
 
@@ -230,19 +230,19 @@ impl StoreArguments {
                 let how = if cancel { Retirement::Cancel } else { Retirement::Drain };
                 admin.retire_store(id, how, None).await?;
                 if wait {
-                    leaving::wait(&admin, id).await?;
+                    drain::wait(&admin, id).await?;
                 }
                 id
             }
             StoreCommand::Remove { id, force } => {
                 let how = if force { Retirement::Force } else { Retirement::Remove };
                 admin.retire_store(id, how, None).await?;
-                leaving::wait(&admin, id).await?;
+                drain::wait(&admin, id).await?;
                 id
             }
             StoreCommand::Replace { id, by } => {
                 admin.retire_store(id, Retirement::Replace, by).await?;
-                leaving::wait(&admin, id).await?;
+                drain::wait(&admin, id).await?;
                 id
             }
             StoreCommand::Label { id, labels, reset } => {

@@ -17,9 +17,9 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::cache::Route;
-use super::fence::Fence;
+use super::connections::{Connection, SendError};
+use super::dedup::Fence;
 use super::request::{Effect, RegionRequest};
-use super::stores::{Connection, SendError};
 use super::{Attempts, Failure, KvClient, Retry, Wait};
 use crate::error::ClientError;
 use crate::placement::RegionInfo;

@@ -20,7 +20,7 @@ use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::transport::Channel;
 
-use super::stores::SendError;
+use super::connections::SendError;
 
 static BATCH_REQUESTS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_client_batch_requests"));

@@ -10,7 +10,7 @@ use esker_rpc::proto::kvrpcpb::*;
 
 use super::attempt::At;
 use super::cache::Route;
-use super::fence::{Fence, unknown};
+use super::dedup::{Fence, unknown};
 use super::request::RegionRequest;
 use super::{Attempts, Failure, KvClient};
 use crate::error::ClientError;

@@ -7,7 +7,7 @@ use esker_model::Peer;
 
 use super::KvClient;
 use super::cache::Route;
-use super::fence::Fence;
+use super::dedup::Fence;
 use super::request::RegionRequest;
 
 /// How long a replica has for a read before the leader is asked instead.

@@ -13,9 +13,9 @@ use esker_model::Timestamp;
 use tokio::time::{sleep, timeout};
 
 use super::TxnClient;
+use super::cursor::Walk;
 use super::inspect::MAX_LOCK_PAGE;
 use super::resolve::{Fate, Purpose, Resolved};
-use super::walk::Walk;
 use crate::error::ClientError;
 
 /// How often [`TxnClient::gc`] asks whether its safe point is published.

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::{LockInfo, MvccGetByKeyRequest, Op, ScanLockRequest};
 
+use super::cursor::Walk;
 use super::resolve::Patience;
-use super::walk::Walk;
 use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::RegionRequest;

@@ -11,9 +11,9 @@ use esker_rpc::proto::kvrpcpb::{
     BatchGetRequest, Context, GetRequest, IsolationLevel, KeyError, LockInfo, ScanRequest,
 };
 
+use super::cursor::Walk;
 use super::gc::holds::Hold;
 use super::resolve::{Fate, Patience, Purpose};
-use super::walk::Walk;
 use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::{At, Pair, RegionRequest, Route};

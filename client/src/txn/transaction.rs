@@ -10,8 +10,8 @@ use esker_rpc::display_key;
 use tokio::time::Instant;
 
 use super::commit::Commit;
+use super::cursor::Walk;
 use super::pessimistic::{Locks, Since};
-use super::walk::Walk;
 use super::{Snapshot, TxnOptions, millis};
 use crate::error::ClientError;
 use crate::kv::Pair;

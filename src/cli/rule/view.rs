@@ -9,7 +9,7 @@ use serde::{Serialize, Serializer};
 
 use crate::cli::key::Text;
 use crate::cli::output::{Align, table};
-use crate::cli::store::silent::silent_stores;
+use crate::cli::store::disconnected::silent_stores;
 use crate::cli::view::duration;
 
 /// All rules as placement knows them.

@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 
 use super::attempt::check_size;
 use super::cache::Route;
-use super::fence::{Fence, unknown};
+use super::dedup::{Fence, unknown};
 use super::request::{Effect, RegionRequest};
 use super::{Attempts, Failure, KvClient, MAX_CONCURRENT_REGIONS};
 use crate::error::ClientError;

@@ -8,7 +8,7 @@ use esker_rpc::proto::{esker as wire, metapb};
 use indicatif::HumanBytes;
 use tokio::time::sleep;
 
-use super::silent::{disconnected, silent_stores};
+use super::disconnected::{disconnected, silent_stores};
 use crate::cli::error::CliError;
 use crate::cli::output::{note, progress};
 
