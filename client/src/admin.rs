@@ -36,7 +36,11 @@ pub use members::{
 pub use region::{CHANGE_ATTEMPTS, SplitAt};
 pub use replicas::Scattered;
 pub use store::StoreAdmin;
-pub use unsafe_recovery::{Losses, LostMajority, Recovered};
+pub use unsafe_recovery::{LostMajority, Recovered, UnsafeRecoveryPlan};
+
+/// The former name of [`UnsafeRecoveryPlan`].
+#[deprecated(since = "0.2.0", note = "use `UnsafeRecoveryPlan`")]
+pub type Losses = UnsafeRecoveryPlan;
 
 /// Regions asked for in one request.
 const REGION_PAGE: u32 = 1_024;

@@ -43,6 +43,7 @@
 #![warn(missing_docs)]
 
 pub mod admin;
+mod deprecated;
 pub mod error;
 pub mod kv;
 pub mod placement;

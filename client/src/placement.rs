@@ -106,14 +106,14 @@ impl PlacementClient {
         endpoints: Vec<String>,
         deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::connect_as_of(Dialer::default(), endpoints, None, deadline).await
+        Self::connect_with_dialer(Dialer::default(), endpoints, None, deadline).await
     }
 
     /// As [`connect_within`](Self::connect_within), for a caller that has belonged to a cluster
     /// before. The caller names that cluster to the members, so a member that has lost its memory
     /// learns that there was one. The members that answer may belong to another cluster all the
     /// same.
-    pub async fn connect_as_of(
+    pub async fn connect_with_dialer(
         dialer: Dialer,
         endpoints: Vec<String>,
         cluster: Option<u64>,
@@ -131,7 +131,10 @@ impl PlacementClient {
 
     /// The same client, which gets its timestamps by a function call while one of these members leads.
     #[must_use]
-    pub fn beside(&self, members: impl IntoIterator<Item = Arc<dyn LocalOracle>>) -> Self {
+    pub fn with_local_oracles(
+        &self,
+        members: impl IntoIterator<Item = Arc<dyn LocalOracle>>,
+    ) -> Self {
         PlacementClient { shared: Arc::clone(&self.shared), local: members.into_iter().collect() }
     }
 

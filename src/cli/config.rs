@@ -99,7 +99,7 @@ impl ConfigArguments {
         };
         let admin = self.cluster.admin().await?;
         let is_set = change.is_some();
-        let answer = admin.placement().scheduling(change).await?;
+        let answer = admin.placement().configure_scheduling(change).await?;
         if !answer.refusal.is_empty() {
             return Err(CliError::Server(answer.refusal.into()));
         }

@@ -162,7 +162,7 @@ impl RuleArguments {
             .map_err(|malformed| CliError::Server(malformed.into()))?;
         if is_check {
             let silent = disconnected(&admin.placement().store_states().await?);
-            let knows_all = admin.placement().map_faults().await?.holes.is_empty();
+            let knows_all = admin.placement().check_region_map().await?.holes.is_empty();
             let regions = admin.regions().await?.into_iter().map(|found| found.region);
             rules.check(silent, &regions.collect::<Vec<_>>(), knows_all);
         }

@@ -82,7 +82,7 @@ impl SchedulerArguments {
             }
             SchedulerCommand::Resume { name } => Some(Change::Resume(name)),
         };
-        let answer = self.cluster.admin().await?.placement().scheduling(change).await?;
+        let answer = self.cluster.admin().await?.placement().configure_scheduling(change).await?;
         if !answer.refusal.is_empty() {
             return Err(CliError::Server(answer.refusal.into()));
         }

@@ -228,7 +228,7 @@ impl StoreArguments {
             StoreCommand::Show { id } => id,
             StoreCommand::Drain { id, wait, cancel } => {
                 let how = if cancel { Retirement::Cancel } else { Retirement::Drain };
-                admin.retire_store(id, how, None).await?;
+                admin.decommission_store(id, how, None).await?;
                 if wait {
                     drain::wait(&admin, id).await?;
                 }
@@ -236,19 +236,19 @@ impl StoreArguments {
             }
             StoreCommand::Remove { id, force } => {
                 let how = if force { Retirement::Force } else { Retirement::Remove };
-                admin.retire_store(id, how, None).await?;
+                admin.decommission_store(id, how, None).await?;
                 drain::wait(&admin, id).await?;
                 id
             }
             StoreCommand::Replace { id, by } => {
-                admin.retire_store(id, Retirement::Replace, by).await?;
+                admin.decommission_store(id, Retirement::Replace, by).await?;
                 drain::wait(&admin, id).await?;
                 id
             }
             StoreCommand::Label { id, labels, reset } => {
                 let label = |label: Label| StoreLabel { key: label.key, value: label.value };
                 let labels = labels.into_iter().map(label).collect();
-                admin.set_store(id, labels, reset).await?;
+                admin.set_store_labels(id, labels, reset).await?;
                 id
             }
             StoreCommand::Limit { id, incoming, outgoing, incoming_mib, outgoing_mib, .. } => {
@@ -285,7 +285,7 @@ impl StoreArguments {
 /// Has placement treat a store in another way than before.
 async fn treat(admin: &AdminClient, id: StoreId, change: ChangeStore) -> Result<StoreId, CliError> {
     let change = Change::Store(ChangeStore { store_id: id.0, ..change });
-    let answer = admin.placement().scheduling(Some(change)).await?;
+    let answer = admin.placement().configure_scheduling(Some(change)).await?;
     match answer.refusal.is_empty() {
         true => Ok(id),
         false => Err(CliError::Server(answer.refusal.into())),

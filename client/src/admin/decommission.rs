@@ -22,7 +22,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::Declined`] with the reason, if nothing was changed.
-    pub async fn retire_store(
+    pub async fn decommission_store(
         &self,
         store: StoreId,
         how: Retirement,
@@ -30,7 +30,7 @@ impl AdminClient {
     ) -> Result<Option<StoreId>, ClientError> {
         let began = Instant::now();
         loop {
-            let answer = self.placement.retire_store(store, how, successor).await?;
+            let answer = self.placement.decommission_store(store, how, successor).await?;
             if answer.refusal.is_empty() {
                 let successor = StoreId(answer.successor_store_id);
                 return Ok(Some(successor).filter(|store| *store != StoreId(0)));
@@ -55,17 +55,17 @@ impl AdminClient {
     }
 
     /// Sets labels of a store. See
-    /// [`PlacementClient::set_store`](crate::PlacementClient::set_store).
+    /// [`PlacementClient::set_store_labels`](crate::PlacementClient::set_store_labels).
     ///
     /// # Errors
     /// [`ClientError::Declined`] with the reason, if nothing was changed.
-    pub async fn set_store(
+    pub async fn set_store_labels(
         &self,
         store: StoreId,
         labels: Vec<metapb::StoreLabel>,
         reset: bool,
     ) -> Result<(), ClientError> {
-        let answer = self.placement.set_store(store, labels, reset).await?;
+        let answer = self.placement.set_store_labels(store, labels, reset).await?;
         accepted(format!("store {store} was not changed"), answer.refusal)
     }
 

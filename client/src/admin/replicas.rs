@@ -100,7 +100,7 @@ impl AdminClient {
     /// # Errors
     /// [`ClientError::NoReplica`] and [`ClientError::NoStore`] for a store from which nothing can move,
     /// and [`ClientError::NoSuchRegion`].
-    pub async fn moves(
+    pub async fn plan_moves(
         &self,
         region: RegionId,
         moves: &[(StoreId, StoreId)],

@@ -59,7 +59,7 @@ pub struct LostMajority {
 
 /// What the loss of stores has done to the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Losses {
+pub struct UnsafeRecoveryPlan {
     /// The regions that have lost their majority, in the order of their keys.
     pub regions: Vec<LostMajority>,
     /// The keys of which no replica is left, in their order.
@@ -76,7 +76,7 @@ pub struct Recovered {
     /// The regions that go on, as they were before.
     pub regions: Vec<LostMajority>,
     /// What is lost now. If regions are among it, the recovery is to be repeated.
-    pub left: Losses,
+    pub left: UnsafeRecoveryPlan,
     /// Why the last region was refused of which a store refused the recovery.
     pub refusal: Option<ClientError>,
 }
@@ -114,7 +114,10 @@ impl AdminClient {
     /// [`ClientError::StoreLives`] for a lost store that was heard of within the last 10 s,
     /// [`ClientError::NoStore`] for one that does not exist, and [`ClientError::NoAnswer`] if one
     /// of the other stores does not answer.
-    pub async fn losses(&self, lost: &[StoreId]) -> Result<Losses, ClientError> {
+    pub async fn plan_unsafe_recovery(
+        &self,
+        lost: &[StoreId],
+    ) -> Result<UnsafeRecoveryPlan, ClientError> {
         let states = self.placement.store_states().await?;
         let mut left: Vec<&metapb::Store> = Vec::new();
         for state in &states {
@@ -137,7 +140,7 @@ impl AdminClient {
         }
         let replicas = try_join_all(left.iter().map(|store| self.replicas(store))).await?;
         let stores = left.iter().map(|store| StoreId(store.id)).collect();
-        Ok(Losses { stores, ..assess(replicas.into_iter().flatten().collect()) })
+        Ok(UnsafeRecoveryPlan { stores, ..assess(replicas.into_iter().flatten().collect()) })
     }
 
     /// All replicas on a store.
@@ -177,7 +180,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::PlacementRefused`] if one of them lives, or if no store would be left.
-    pub async fn give_up_stores(&self, lost: &[StoreId]) -> Result<(), ClientError> {
+    pub async fn remove_failed_stores(&self, lost: &[StoreId]) -> Result<(), ClientError> {
         let until = Instant::now() + REMOVE_WITHIN;
         loop {
             match self.placement.remove_stores(lost).await {
@@ -192,19 +195,19 @@ impl AdminClient {
     }
 
     /// Takes the stores `lost` out of the cluster, which are lost for good, and has every region go on that
-    /// has lost its majority with them. `before` is what [`AdminClient::losses`] found of them. The regions
+    /// has lost its majority with them. `before` is what [`AdminClient::plan_unsafe_recovery`] found of them. The regions
     /// have leaders a few election timeouts later, and placement gives them new replicas. Takes some
     /// seconds at least. The call may be repeated.
     ///
     /// # Errors
-    /// Those of [`AdminClient::give_up_stores`] and [`AdminClient::losses`].
+    /// Those of [`AdminClient::remove_failed_stores`] and [`AdminClient::plan_unsafe_recovery`].
     pub async fn recover_regions(
         &self,
         lost: &[StoreId],
-        before: &Losses,
+        before: &UnsafeRecoveryPlan,
     ) -> Result<Recovered, ClientError> {
         if !lost.is_empty() {
-            self.give_up_stores(lost).await?;
+            self.remove_failed_stores(lost).await?;
         }
         let ids = |regions: &[LostMajority]| -> Vec<RegionId> {
             regions.iter().map(|lost| lost.region.id).collect()
@@ -213,7 +216,7 @@ impl AdminClient {
         // A region that was being split or moved when the stores were asked only looked lost.
         sleep(LOOK_AGAIN_AFTER).await;
         let mut known = ids(&before.regions);
-        let mut left = self.losses(lost).await?;
+        let mut left = self.plan_unsafe_recovery(lost).await?;
         for _ in 0..ROUNDS {
             if left.regions.is_empty() {
                 break;
@@ -233,13 +236,13 @@ impl AdminClient {
                     }
                 }
             }
-            left = self.losses(lost).await?;
+            left = self.plan_unsafe_recovery(lost).await?;
         }
         Ok(Recovered { regions, left, refusal })
     }
 
     /// Has a region go on without its lost replicas. `stores` are all that are not lost. The lost ones must have been
-    /// [given up](Self::give_up_stores) before. The region has a leader a few election timeouts
+    /// [given up](Self::remove_failed_stores) before. The region has a leader a few election timeouts
     /// later, and placement gives it new replicas. The call may be repeated.
     ///
     /// # Errors
@@ -317,7 +320,7 @@ impl AdminClient {
 }
 
 /// What a cluster has lost of which these are all replicas.
-fn assess(replicas: Vec<Replica>) -> Losses {
+fn assess(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     let mut by_region: HashMap<RegionId, Vec<Replica>> = HashMap::new();
     for replica in replicas {
         by_region.entry(replica.region.id).or_default().push(replica);
@@ -352,7 +355,7 @@ fn assess(replicas: Vec<Replica>) -> Losses {
         }
     }
     lost.sort_by(|a, b| a.region.range.start().cmp(b.region.range.start()));
-    Losses { regions: lost, keys: gaps(&held), witnessed, stores: Vec::new() }
+    UnsafeRecoveryPlan { regions: lost, keys: gaps(&held), witnessed, stores: Vec::new() }
 }
 
 /// The region as the newest of its replicas has it.
@@ -484,7 +487,7 @@ mod tests {
     }
 
     /// The lost regions, and the stores from which they go on.
-    fn found(losses: &Losses) -> Vec<(u64, u64)> {
+    fn found(losses: &UnsafeRecoveryPlan) -> Vec<(u64, u64)> {
         losses.regions.iter().map(|lost| (lost.region.id.0, lost.store.0)).collect()
     }
 

@@ -245,7 +245,7 @@ impl super::KvClient {
     /// # Errors
     /// Why there is no reply.
     #[doc(hidden)]
-    pub async fn ask_store(&self, store: StoreId, request: Request) -> Result<Reply, String> {
+    pub async fn send_to_store(&self, store: StoreId, request: Request) -> Result<Reply, String> {
         let connection =
             self.shared.remote.connection(store).await.map_err(|error| error.reason())?;
         connection.send(request, &AtomicBool::new(false)).await.map_err(|error| error.reason())

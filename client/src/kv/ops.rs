@@ -251,7 +251,7 @@ impl KvClient {
     /// Up to `limit` pairs in descending order, from below `start` (exclusive; empty means the last
     /// key) down to `end` (inclusive). To go on after `limit` pairs, begin at the last key, which
     /// is not returned again. Otherwise as [`scan`](Self::scan).
-    pub async fn reverse_scan(
+    pub async fn scan_reverse(
         &self,
         start: impl Into<Bytes>,
         end: impl Into<Bytes>,

@@ -348,12 +348,12 @@ impl PlacementClient {
     /// # async fn example(placement: PlacementClient) -> Result<(), ClientError> {
     /// // No replica moves for balance in the next ten minutes.
     /// let pause = PauseSchedulers { name: "balance-region".into(), for_ms: 600_000 };
-    /// let answer = placement.scheduling(Some(Change::Pause(pause))).await?;
+    /// let answer = placement.configure_scheduling(Some(Change::Pause(pause))).await?;
     /// assert_eq!(answer.refusal, "");
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn scheduling(
+    pub async fn configure_scheduling(
         &self,
         change: Option<Change>,
     ) -> Result<SchedulingResponse, ClientError> {
@@ -483,7 +483,7 @@ impl PlacementClient {
     /// What is wrong with placement's map of the regions: keys for which it knows no region, regions that no
     /// leader reports any more, and regions that are reported with the keys of others. Only Esker's placement
     /// driver answers this.
-    pub async fn map_faults(&self) -> Result<MapFaultsResponse, ClientError> {
+    pub async fn check_region_map(&self) -> Result<MapFaultsResponse, ClientError> {
         call!(self, PlacementAdminClient::map_faults, MapFaultsRequest {}).await
     }
 

@@ -151,7 +151,7 @@ impl Snapshot {
     }
 
     /// Up to `limit` pairs in descending order, from below `from` (exclusive; empty means the last
-    /// key) down to `to` (inclusive), as [`KvClient::reverse_scan`](crate::KvClient::reverse_scan).
+    /// key) down to `to` (inclusive), as [`KvClient::scan_reverse`](crate::KvClient::scan_reverse).
     pub async fn scan_reverse(
         &self,
         from: impl Into<Bytes>,

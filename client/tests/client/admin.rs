@@ -174,11 +174,13 @@ async fn a_replica_moves_when_nothing_else_is_being_done_to_its_region() {
         ..one_region()
     };
     let (admin, script) = serve(script).await;
-    let moves = admin.moves(RegionId(2), &[(StoreId(1), StoreId(4))]).await.expect("it is there");
+    let moves =
+        admin.plan_moves(RegionId(2), &[(StoreId(1), StoreId(4))]).await.expect("it is there");
     admin.change_replicas(RegionId(2), &moves, PATIENCE).await.expect("it is free at last");
     assert_eq!(stores_of(&admin, 2).await, [2, 3, 4]);
     assert_eq!(script.lock().changes, 2);
-    let error = admin.moves(RegionId(2), &[(StoreId(1), StoreId(4))]).await.expect_err("it moved");
+    let error =
+        admin.plan_moves(RegionId(2), &[(StoreId(1), StoreId(4))]).await.expect_err("it moved");
     assert!(error.to_string().ends_with("choose one of 2, 3, 4"), "{error}");
 }
 
@@ -207,7 +209,7 @@ async fn a_store_is_asked_to_leave_again_only_if_the_reason_against_it_may_pass(
     let (admin, script) =
         serve(Script { plan_refusals: [unheard, needed].into(), ..one_region() }).await;
     let successor = Some(StoreId(5));
-    let replace = || admin.retire_store(StoreId(4), wire::Retirement::Replace, successor);
+    let replace = || admin.decommission_store(StoreId(4), wire::Retirement::Replace, successor);
     let refused = replace().await.expect_err("the second reason does not pass");
     assert_eq!(refused.to_string(), format!("store 4 stays as it is: {}", needed.0));
     assert_eq!(script.lock().changes, 2);

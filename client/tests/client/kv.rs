@@ -129,11 +129,11 @@ async fn scans_cross_regions_in_both_directions_and_stop_where_they_are_told() {
     assert_eq!(client.scan("b", "c", 100).await.expect("read"), []);
     assert_eq!(client.scan("h", "h", 100).await.expect("read"), []);
     assert_eq!(client.scan("", "", 0).await.expect("read"), []);
-    assert_eq!(client.reverse_scan("", "", 100).await.expect("read"), reversed);
-    assert_eq!(client.reverse_scan("", "", 2).await.expect("read"), reversed[..2]);
-    assert_eq!(client.reverse_scan("u", "e", 100).await.expect("read"), reversed[2..5]);
-    assert_eq!(client.reverse_scan("m", "", 100).await.expect("read"), reversed[3..]);
-    assert_eq!(client.reverse_scan("a", "", 100).await.expect("read"), []);
+    assert_eq!(client.scan_reverse("", "", 100).await.expect("read"), reversed);
+    assert_eq!(client.scan_reverse("", "", 2).await.expect("read"), reversed[..2]);
+    assert_eq!(client.scan_reverse("u", "e", 100).await.expect("read"), reversed[2..5]);
+    assert_eq!(client.scan_reverse("m", "", 100).await.expect("read"), reversed[3..]);
+    assert_eq!(client.scan_reverse("a", "", 100).await.expect("read"), []);
 }
 
 #[tokio::test]
@@ -529,7 +529,7 @@ async fn no_operation_waits_for_a_silent_placement_longer_than_its_deadline() {
             Box::pin(async { client.compare_and_swap("a", None, "1").await.map(|_| ()) })
         }),
         ("scan", Box::pin(async { client.scan("a", "f", 9).await.map(|_| ()) })),
-        ("scan", Box::pin(async { client.reverse_scan("f", "a", 9).await.map(|_| ()) })),
+        ("scan", Box::pin(async { client.scan_reverse("f", "a", 9).await.map(|_| ()) })),
         ("batch get", Box::pin(async { client.batch_get(keys(&six())).await.map(|_| ()) })),
         ("batch put", Box::pin(client.batch_put(six()))),
         ("delete range", Box::pin(client.delete_range("a", "f"))),

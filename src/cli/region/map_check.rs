@@ -10,7 +10,7 @@ use crate::cli::view::duration;
 /// Says on standard error what is wrong with placement's map, if anything is. A placement driver of an older
 /// release cannot say.
 pub async fn note_faults(admin: &AdminClient) {
-    if let Ok(faults) = admin.placement().map_faults().await {
+    if let Ok(faults) = admin.placement().check_region_map().await {
         for line in lines(&faults) {
             note(&line);
         }

@@ -1,7 +1,7 @@
 //! `esker region recover`: regions go on that have lost the majority of their replicas for good.
 
 use clap::Args;
-use esker_client::admin::{Losses, LostMajority, Recovered};
+use esker_client::admin::{LostMajority, Recovered, UnsafeRecoveryPlan};
 use esker_client::{AdminClient, ClientError};
 use esker_model::{KeyRange, StoreId};
 use esker_rpc::convert::end_key;
@@ -68,7 +68,7 @@ struct KeyLoss {
 
 impl RecoverArguments {
     pub async fn execute(self, admin: &AdminClient, json: bool) -> Result<(), CliError> {
-        let found = admin.losses(&self.lost_stores).await.map_err(not_asked)?;
+        let found = admin.plan_unsafe_recovery(&self.lost_stores).await.map_err(not_asked)?;
         let is_whole = found.regions.is_empty() && found.keys.is_empty();
         let recovery = match self.yes && !is_whole {
             true => self.recover(admin, found).await?,
@@ -83,7 +83,11 @@ impl RecoverArguments {
         Ok(())
     }
 
-    async fn recover(&self, admin: &AdminClient, before: Losses) -> Result<Recovery, CliError> {
+    async fn recover(
+        &self,
+        admin: &AdminClient,
+        before: UnsafeRecoveryPlan,
+    ) -> Result<Recovery, CliError> {
         let recovered = admin.recover_regions(&self.lost_stores, &before).await;
         let Recovered { regions, left, refusal } = recovered.map_err(not_asked)?;
         if !left.regions.is_empty() {

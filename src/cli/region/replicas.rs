@@ -143,7 +143,7 @@ impl MoveArguments {
             return Err(CliError::Unpaired { from: self.from.len(), to: self.to.len() });
         }
         let moves: Vec<_> = self.from.into_iter().zip(self.to).collect();
-        let changes = admin.moves(self.id, &moves).await?;
+        let changes = admin.plan_moves(self.id, &moves).await?;
         change(admin, self.id, changes, json).await
     }
 }

@@ -26,8 +26,8 @@ answered!(
 impl PlacementClient {
     /// Has a store leave the cluster, or stay after all, and returns when that is noted, or why it is not.
     /// `successor` is the store that gets what this one has, where another takes its place.
-    /// [`AdminClient::retire_store`](crate::AdminClient::retire_store) also waits for what passes soon.
-    pub async fn retire_store(
+    /// [`AdminClient::decommission_store`](crate::AdminClient::decommission_store) also waits for what passes soon.
+    pub async fn decommission_store(
         &self,
         store: StoreId,
         how: Retirement,
@@ -44,7 +44,7 @@ impl PlacementClient {
 
     /// Sets labels of a store, which win over those of its start. One without a value takes the label away.
     /// With `reset`, those that were set before are forgotten.
-    pub async fn set_store(
+    pub async fn set_store_labels(
         &self,
         store: StoreId,
         labels: Vec<StoreLabel>,
