@@ -211,7 +211,7 @@ impl TxnClient {
         keys: Vec<Bytes>,
         make: impl Fn(Vec<Bytes>) -> R,
     ) -> Result<Vec<(Vec<Bytes>, R::Response)>, ClientError> {
-        let spread = self.kv.size_distribution(keys, |key| key, key_size, make).await;
+        let spread = self.kv.spread(keys, |key| key, key_size, make).await;
         match spread.error {
             Some(error) => Err(error),
             None => {

@@ -447,7 +447,7 @@ impl Machine {
     ) -> Result<Box<On>, StoreError> {
         // What happens after the power has gone has not happened.
         if !self.disk.is_dark() {
-            match self.audit.admit(id, data.mark().map_or(0, |mark| mark.log_sequence)) {
+            match self.audit.admit(id, data.stamp().map_or(0, |mark| mark.log_sequence)) {
                 Ok(true) => around.journal.count("stores rejoined"),
                 Ok(false) => {}
                 Err(what) => {

@@ -89,7 +89,7 @@ pub async fn introduce(
         None => data.open_engines(options)?,
     };
     if identity.is_new {
-        data.found(ident, lineage, &engines)?;
+        data.bootstrap(ident, lineage, &engines)?;
     } else {
         // Before any count is increased: a copy that is refused again and again must not come
         // closer to what the cluster has seen.
@@ -185,7 +185,7 @@ async fn check_memory(
     let known = stores.into_iter().find(|store| store.id == ident.store_id);
     // A store that was removed learns that when it introduces itself.
     let Some(known) = known.and_then(|known| known.esker_memory) else { return Ok(()) };
-    let Some(mark) = data.mark() else { return Ok(()) };
+    let Some(mark) = data.stamp() else { return Ok(()) };
     let is_whole = known.lineage == mark.lineage
         && known.generation <= mark.generation
         && known.log_sequence <= log.sequence();

@@ -172,7 +172,7 @@ impl MemberDirectory {
 
     /// How far the member's memory has come, if the directory was used.
     pub fn memory(&self) -> Option<MemberMemory> {
-        let (group, mark) = (self.adoption.as_ref()?.record.group, self.data.mark()?);
+        let (group, mark) = (self.adoption.as_ref()?.record.group, self.data.stamp()?);
         Some(memory(group, &mark, self.engines.log.sequence()))
     }
 
@@ -215,7 +215,7 @@ impl MemberDirectory {
         if self.adoption.is_none() {
             record.write(&self.data)?;
             let ident = Ident { cluster_id: record.group, store_id: me.0 };
-            self.data.found(ident, rand::random(), &self.engines)?;
+            self.data.bootstrap(ident, rand::random(), &self.engines)?;
         }
         // A founder that was never started has promised nothing, and may begin anew.
         if record.is_founder(adoption.me) && !self.data.was_started() {

@@ -42,11 +42,11 @@ pub enum StorageError {
     /// The request is for another cluster, which perhaps had this address before.
     OtherCluster { asked: u64, here: u64 },
     /// There is no room for the answer, because clients do not take theirs.
-    NoRoom,
+    QuotaExceeded,
     /// The engine cannot read data that it should hold.
     Engine(EngineError),
     /// Stored data makes no sense.
-    Damaged(String),
+    Corrupt(String),
 }
 
 impl From<RequestError> for StorageError {

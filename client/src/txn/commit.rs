@@ -187,11 +187,7 @@ impl<'a> Commit<'a> {
             let size = |mutation: &Mutation| {
                 key_size(&mutation.key) + mutation.value.len() + self.primary.len()
             };
-            let spread = self
-                .client
-                .kv
-                .size_distribution(left, |mutation| &mutation.key, size, request)
-                .await;
+            let spread = self.client.kv.spread(left, |mutation| &mutation.key, size, request).await;
             let locks;
             (left, locks) = self.note_prewrites(spread, progress)?;
             if left.is_empty() {

@@ -223,7 +223,7 @@ impl Locks {
         let size = |key: &Bytes| key_size(key) + call.primary.len();
         let asked = Instant::now();
         let Spread { answered, lost, mut error } =
-            self.client.kv.size_distribution(keys, |key| key, size, request).await;
+            self.client.kv.spread(keys, |key| key, size, request).await;
         let has_queued = asked.elapsed() >= wait / 2;
         call.is_lost |= !lost.is_empty();
         let (mut locks, mut is_behind) = (Vec::new(), None);

@@ -150,7 +150,7 @@ impl Machine {
         if data.ident().is_none() {
             record.write(&data).map_err(|error| said(&error))?;
             let ident = Ident { cluster_id: record.group, store_id: store.0 };
-            data.found(ident, rand::random(), &engines).map_err(|error| said(&error))?;
+            data.bootstrap(ident, rand::random(), &engines).map_err(|error| said(&error))?;
         }
         if record.is_founder(me) && !data.was_started() {
             bootstrap_region(&engines.kv, &engines.log, store, &parts::first_region(&record))

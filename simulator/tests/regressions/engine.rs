@@ -20,7 +20,7 @@ fn start(directory: &Path) -> Result<(), DirError> {
     let mut data = DataDir::open(directory, Kind::Store)?;
     let engines = data.open_engines(&options)?;
     if data.ident().is_none() {
-        data.found(Ident { cluster_id: 7, store_id: 3 }, 11, &engines)?;
+        data.bootstrap(Ident { cluster_id: 7, store_id: 3 }, 11, &engines)?;
     }
     data.begin(&engines)?;
     Ok(())

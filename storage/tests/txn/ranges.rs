@@ -35,11 +35,11 @@ fn no_cut_lies_among_the_versions_of_a_key() {
     }
     let (storage, records) = (c.storage(1), c.stored(1, Cf::Write));
     let whole = ["a", "b", "exactly8"].map(|key| memcomparable::encode(key.as_bytes()));
-    assert_eq!(cuts(storage.store(), &s.region, records.clone()), whole);
+    assert_eq!(split_keys(storage.store(), &s.region, records.clone()), whole);
     let among = storage.split_at(s.region.id, s.region.epoch, vec![records[3].clone()]);
     assert!(format!("{:?}", c.run(among)).contains("among the versions"));
     // The first key of a region is no place to cut it.
-    assert!(cuts(storage.store(), &c.split("exactly8").1.region, records).is_empty());
+    assert!(split_keys(storage.store(), &c.split("exactly8").1.region, records).is_empty());
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn raw_keys_that_extend_an_encoded_key_are_split_unless_that_key_has_records() {
         s.ok(RawPutRequest { key, ..raw_put("", 0) });
     }
     c.put("users", "1");
-    let found = cuts(storage.store(), &s.region, vec![raw("orders", "2"), raw("users", "2")]);
+    let found = split_keys(storage.store(), &s.region, vec![raw("orders", "2"), raw("users", "2")]);
     assert_eq!(found, [raw("orders", "2"), raw("users", "")]);
     assert!(format!("{:?}", split(raw("users", "2"))).contains("among the versions"));
     assert_eq!(split(raw("orders", "2")).unwrap().len(), 2);
@@ -76,7 +76,7 @@ fn raw_boundaries_are_fenced_until_the_cluster_version_allows_rounding() {
     let (c, s) = Stores::with(1, |config| config.features = FeatureGate::new(ClusterVersion::V0_1));
     let (storage, raw) = (c.storage(1), keys(&["chunks/1", "chunks/2"]));
     c.commit(&[put("a", "1"), put("z", "1")]);
-    let fenced = cuts(storage.store(), &s.region, raw.clone());
+    let fenced = split_keys(storage.store(), &s.region, raw.clone());
     assert_eq!(fenced[1..3], raw);
     assert!([0, 3].iter().all(|at| memcomparable::is_encoded(&fenced[*at])), "{fenced:?}");
     let extended = Bytes::from([&memcomparable::encode(b"orders")[..], b"2"].concat());
@@ -85,7 +85,7 @@ fn raw_boundaries_are_fenced_until_the_cluster_version_allows_rounding() {
     assert!(split().is_err());
 
     storage.store().features().advance(ClusterVersion::V0_2);
-    assert_eq!(cuts(storage.store(), &s.region, raw.clone()), raw);
+    assert_eq!(split_keys(storage.store(), &s.region, raw.clone()), raw);
     assert_eq!(split().unwrap().len(), 2);
 }
 
