@@ -22,6 +22,7 @@
 //! nothing of consensus, storage or scheduling. Those layers use it, and it calls them through
 //! traits.
 
+pub mod admission;
 pub mod backoff;
 pub mod boundaries;
 pub mod channel;
@@ -37,4 +38,5 @@ pub mod text;
 pub mod transport;
 pub mod version;
 
+pub use admission::quota;
 pub use text::display_key;
