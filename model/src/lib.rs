@@ -40,6 +40,8 @@ pub mod version;
 
 pub use clock::{Clock, SystemClock};
 pub use compat::{PeerFields, RegionFields};
+#[doc(hidden)]
+pub use esker_raft::mix;
 pub use esker_raft::{LogIndex, PeerId, Term, Time};
 pub use id::{MemberId, RegionId, StoreId};
 pub use key::{EmptyRange, KeyRange};

@@ -168,6 +168,7 @@ mod group;
 mod liveness;
 mod log;
 mod message;
+pub mod mix;
 mod peer_set;
 mod progress;
 pub mod quorum;

@@ -1,7 +1,9 @@
-//! Random numbers from a seed. The state is eight bytes per group, so that
-//! thousands of sleeping groups do not each carry a generator's table.
+//! A seeded random number generator. The state is eight bytes per group, so that thousands of
+//! quiescent groups do not each carry a generator's table.
 
-/// Sebastiano Vigna's SplitMix64.
+use crate::mix::{GOLDEN_GAMMA, splitmix64};
+
+/// The generator SplitMix64.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);
 
@@ -11,11 +13,9 @@ impl Random {
     }
 
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        let output = splitmix64(self.0);
+        self.0 = self.0.wrapping_add(GOLDEN_GAMMA);
+        output
     }
 
     /// A random number below `bound`, which must not be zero. The bias of the

@@ -95,11 +95,4 @@ impl Ready {
         self.role = None;
         self.log_failure = None;
     }
-
-    /// Whether anything has to be written before `messages_after_persist` may be sent and
-    /// [`crate::Group::persisted`] may be called.
-    #[must_use]
-    pub fn needs_write(&self) -> bool {
-        self.hard_state.is_some() || !self.entries.is_empty()
-    }
 }

@@ -10,6 +10,7 @@ use super::role::{Candidate, Follower, Role};
 use crate::config::{Config, MAX_PRIORITY_WAIT, WITNESS_WAIT};
 use crate::log::LogReader;
 use crate::message::{CommitPoint, Message, MessageBody};
+use crate::mix;
 use crate::quorum::{self, Tally};
 use crate::types::{LogIndex, PeerId, Term, Time};
 
@@ -173,14 +174,13 @@ impl<R: LogReader> Group<R> {
         if bug!(SplitCrossingPreVotes) {
             return false;
         }
-        /// Any odd number without a pattern spreads ids that follow each other.
-        const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
+
         let Role::Candidate(Candidate { pre: true, votes, .. }) = &self.role else { return false };
         // It has answered this peer's request, so it asks for another reason.
         let has_answered = votes.iter().any(|(peer, _)| *peer == rival);
         let (index, term) = self.log.last();
         let order = |peer: PeerId| {
-            let number = (peer.0 ^ self.me.group.0).wrapping_mul(ODD);
+            let number = mix::fibonacci(peer.0 ^ self.me.group.0);
             // A witness would only hand over.
             (!self.configuration.is_witness(peer), number)
         };
