@@ -399,14 +399,14 @@ impl MessageBody {
                 out.push(13);
                 put_commit(out, *commit);
             }
-            MessageBody::Rest { last, last_term, node, stamp } => {
+            MessageBody::Quiesce { last, last_term, node, stamp } => {
                 out.push(14);
                 put_number(out, last.0);
                 put_number(out, last_term.0);
                 put_number(out, *node);
                 put_stamp(out, *stamp);
             }
-            MessageBody::RestReply { node, number, stamp } => {
+            MessageBody::QuiesceReply { node, number, stamp } => {
                 out.push(15);
                 put_number(out, *node);
                 put_number(out, *number);
@@ -468,13 +468,13 @@ impl MessageBody {
             11 => MessageBody::ReadIndexReply { batch: input.number()?, index: input.index()? },
             12 => MessageBody::TransferRequest { target: input.peer()? },
             13 => MessageBody::Commit { commit: input.commit_point()? },
-            14 => MessageBody::Rest {
+            14 => MessageBody::Quiesce {
                 last: input.index()?,
                 last_term: input.term()?,
                 node: input.number()?,
                 stamp: input.stamp()?,
             },
-            15 => MessageBody::RestReply {
+            15 => MessageBody::QuiesceReply {
                 node: input.number()?,
                 number: input.number()?,
                 stamp: input.stamp()?,

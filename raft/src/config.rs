@@ -8,10 +8,10 @@ use crate::configuration::ConfigError;
 
 /// How many election timeouts the least preferred candidate waits before the
 /// usual random one.
-pub const MAX_PRIORITY_WAIT: u32 = 4;
+pub const MAX_PRIORITY_DELAY_TIMEOUTS: u32 = 4;
 
 /// How many election timeouts a witness waits at least, so that a peer with data goes first.
-pub const WITNESS_WAIT: u32 = 1;
+pub const WITNESS_DELAY_TIMEOUTS: u32 = 1;
 
 /// Settings that the groups of a node share. All peers of a group should agree on the times and on
 /// `check_quorum`. Leases rely on that agreement, also while a new value is being rolled out.

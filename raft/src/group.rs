@@ -24,7 +24,7 @@ use bytes::Bytes;
 use esker_mutants::bug;
 
 pub use leader::ProposeError;
-pub use quiesce::Rest;
+pub use quiesce::QuiescentLease;
 pub use step::StepError;
 pub use transfer::TransferError;
 
@@ -234,11 +234,11 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Sets how willing this peer is to lead. With zero, the default, or more, it campaigns as
-    /// usual. Below zero it waits that many election timeouts longer, up to [`MAX_PRIORITY_WAIT`],
+    /// usual. Below zero it waits that many election timeouts longer, up to [`MAX_PRIORITY_DELAY_TIMEOUTS`],
     /// so that others go first. Without [`Config::pre_vote`] an impatient peer that cannot win may
     /// keep raising the term of one that could.
     ///
-    /// [`MAX_PRIORITY_WAIT`]: crate::MAX_PRIORITY_WAIT
+    /// [`MAX_PRIORITY_DELAY_TIMEOUTS`]: crate::MAX_PRIORITY_WAIT
     pub fn set_priority(&mut self, priority: i32) {
         if priority == self.priority {
             return;
@@ -420,8 +420,8 @@ impl<R: LogReader> Group<R> {
     /// The bytes of entries that this group has in memory although they can be read back: they are
     /// durable here, and committed.
     #[must_use]
-    pub fn spare_bytes(&self) -> usize {
-        self.log.spare_bytes()
+    pub fn evictable_bytes(&self) -> usize {
+        self.log.evictable_bytes()
     }
 
     /// Drops the oldest of these entries, until there are no more than so many bytes of them. For a
@@ -457,7 +457,7 @@ impl<R: LogReader> Group<R> {
         if bug!(KeepSupportAfterWake) {
             return self.hear_nodes();
         }
-        if self.is_at_rest() || self.bond.is_some() {
+        if self.is_quiescent() || self.bond.is_some() {
             self.hear_nodes();
         }
     }

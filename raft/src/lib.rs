@@ -53,7 +53,7 @@
 //! bound ([`Group::lease_until`]).
 //!
 //! **Rest.** A group with nothing to do sends nothing, if the driver's nodes tell each other that they
-//! are alive ([`Group::rest_on`]). Its leader keeps its lease.
+//! are alive ([`Group::enable_quiescence`]). Its leader keeps its lease.
 //!
 //! **Durability.** A vote, an acknowledgement and a candidacy are promises, and are sent only when
 //! what they promise is on disk. Replication waits for no disk: a leader sends entries while it
@@ -179,12 +179,18 @@ mod ready;
 mod types;
 
 pub use codec::DecodeError;
-pub use config::{Config, MAX_PRIORITY_WAIT, WITNESS_WAIT};
+pub use config::{Config, MAX_PRIORITY_DELAY_TIMEOUTS, WITNESS_DELAY_TIMEOUTS};
 pub use configuration::{ConfigError, Configuration, MAX_PEERS};
 pub use entries::{Entries, Iter};
-pub use group::{Group, ProposeError, Rest, Restored, SnapshotOutcome, StepError, TransferError};
-pub use liveness::{Kept, Liveness, News, Promise, Promises, SharedLiveness};
-pub use log::{LogReadError, LogReader, MAX_APPLYING_BYTES, MAX_COMMITTED_BYTES, UNAPPLIED_CACHES};
+pub use group::{
+    Group, ProposeError, QuiescentLease, Restored, SnapshotOutcome, StepError, TransferError,
+};
+pub use liveness::{
+    Liveness, LivenessChanges, SharedLiveness, Support, SupportStatus, SupportTracker,
+};
+pub use log::{
+    LogReadError, LogReader, MAX_APPLYING_BYTES, MAX_COMMITTED_BYTES, MAX_UNAPPLIED_CACHE_FACTOR,
+};
 pub use message::{AppendOutcome, CommitPoint, Message, MessageBody, Stamp};
 pub use peer_set::PeerSet;
 pub use progress::{Progress, ProgressState};
@@ -193,5 +199,5 @@ pub use ready::{Ready, ReadyNumber, RoleChange, RoleKind};
 
 pub use types::{
     ChangeStep, ConfChange, Entry, GroupId, HardState, Identity, LeaveJoint, LogIndex,
-    MAX_INDEX_LEAP, MAX_TERM_LEAP, Payload, PeerId, SnapshotMeta, Term, Time,
+    MAX_INDEX_JUMP, MAX_TERM_JUMP, Payload, PeerId, SnapshotMeta, Term, Time,
 };

@@ -21,7 +21,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(60 * 60);
 /// a leader on the other elects anybody else for one election timeout after each beat. The number
 /// stays the same for as long as the promise was never broken, and none is used twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Promise {
+pub struct Support {
     /// The other node: the one that promised to a leader, the one that was promised to a follower.
     pub node: u64,
     /// What it is called.
@@ -30,28 +30,28 @@ pub struct Promise {
 
 /// What became of a promise that this node gave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kept {
+pub enum SupportStatus {
     /// It binds. The last beat came at this time, less than an election timeout ago.
-    Since(Time),
+    Active(Time),
     /// It binds nobody any more. The last beat that counted came at this time.
-    Until(Time),
+    Withdrawn(Time),
 }
 
 /// How a group learns of the beats between nodes. The driver calls [`Group::tick`](crate::Group::tick)
-/// for each group that has a [`Promise`] of or to a node when that node falls silent, or breaks its
+/// for each group that has a [`Support`] of or to a node when that node falls silent, or breaks its
 /// promise.
 pub trait Liveness: Debug + Send + Sync {
     /// This node, as others call it in their promises.
     fn node(&self) -> u64;
     /// The number of the promise that this node gives to another. `None` if it has heard no beat of it
     /// for an election timeout.
-    fn promise_to(&self, node: u64, now: Time) -> Option<u64>;
+    fn support_for(&self, node: u64, now: Time) -> Option<u64>;
     /// What became of a promise that this node gave. One that is older than an election timeout at `now`
     /// is broken by this call, if not before.
-    fn kept(&self, given: Promise, now: Time) -> Kept;
+    fn support_status(&self, given: Support, now: Time) -> SupportStatus;
     /// When the newest beat was sent that was answered under this very promise. `None` if there is none,
     /// or if the newest answer has another number.
-    fn answered(&self, got: Promise) -> Option<Time>;
+    fn last_acked(&self, got: Support) -> Option<Time>;
 }
 
 /// As all groups of a node share it. Thin, because there may be many thousands of them.
@@ -62,16 +62,16 @@ impl<T: Liveness> Liveness for Arc<T> {
         (**self).node()
     }
 
-    fn promise_to(&self, node: u64, now: Time) -> Option<u64> {
-        (**self).promise_to(node, now)
+    fn support_for(&self, node: u64, now: Time) -> Option<u64> {
+        (**self).support_for(node, now)
     }
 
-    fn kept(&self, given: Promise, now: Time) -> Kept {
-        (**self).kept(given, now)
+    fn support_status(&self, given: Support, now: Time) -> SupportStatus {
+        (**self).support_status(given, now)
     }
 
-    fn answered(&self, got: Promise) -> Option<Time> {
-        (**self).answered(got)
+    fn last_acked(&self, got: Support) -> Option<Time> {
+        (**self).last_acked(got)
     }
 }
 
@@ -96,7 +96,7 @@ impl<T: Liveness> Liveness for Arc<T> {
 /// assert_eq!(two.kept(Promise { node: 1, number }, Time(20)), Kept::Since(Time(10)));
 /// ```
 #[derive(Debug)]
-pub struct Promises {
+pub struct SupportTracker {
     start: u64,
     timeout: Duration,
     others: BTreeMap<u64, Other>,
@@ -146,19 +146,19 @@ impl Got {
 
 /// What a driver has to do about the other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct News {
+pub struct LivenessChanges {
     /// A promise of or to them was broken, or they are back. Groups at rest with them are to get a tick.
     pub changed: Vec<u64>,
     /// They are to be asked for beats.
     pub missed: Vec<u64>,
 }
 
-impl Promises {
+impl SupportTracker {
     /// For a node that starts now. `start` is higher than for every earlier start of the node. `timeout` is
     /// the election timeout of all groups.
     #[must_use]
     pub fn new(start: u64, timeout: Duration) -> Self {
-        Promises { start, timeout, others: BTreeMap::new(), given: 0 }
+        SupportTracker { start, timeout, others: BTreeMap::new(), given: 0 }
     }
 
     /// The number of this start, which this node's beats name.
@@ -169,7 +169,7 @@ impl Promises {
 
     /// A beat of another node came, from this start of it. Returns the number of the promise to answer with;
     /// `None` if a later start was heard before. `now` was read when the beat was here.
-    pub fn hear(&mut self, node: u64, start: u64, now: Time) -> Option<u64> {
+    pub fn on_heartbeat(&mut self, node: u64, start: u64, now: Time) -> Option<u64> {
         /// Promises of one start that have numbers of their own: one a second for a century.
         const EACH: u64 = 1 << 32;
         let other = self.others.entry(node).or_default();
@@ -195,7 +195,14 @@ impl Promises {
     }
 
     /// Another node has answered the beat that this start of this node sent at `sent`.
-    pub fn answer(&mut self, node: u64, start: u64, sent: Time, number: u64, now: Time) {
+    pub fn on_heartbeat_reply(
+        &mut self,
+        node: u64,
+        start: u64,
+        sent: Time,
+        number: u64,
+        now: Time,
+    ) {
         let Some(other) = self.others.get_mut(&node) else { return };
         if let Some(got) = &mut other.got
             && start == self.start
@@ -208,18 +215,18 @@ impl Promises {
     }
 
     /// Another node wants beats: leaders here would rest with followers there.
-    pub fn want(&mut self, node: u64, now: Time) {
+    pub fn add_recipient(&mut self, node: u64, now: Time) {
         self.others.entry(node).or_default().got.get_or_insert(Got::nothing(now));
     }
 
     /// The nodes to send beats to.
-    pub fn wanted(&self) -> impl Iterator<Item = u64> + '_ {
+    pub fn recipients(&self) -> impl Iterator<Item = u64> + '_ {
         self.others.iter().filter(|(_, other)| other.got.is_some()).map(|(node, _)| *node)
     }
 
-    /// Whether another node does not answer beats any more, as of the last call of [`Promises::news`]. From
+    /// Whether another node does not answer beats any more, as of the last call of [`SupportTracker::take_changes`]. From
     /// now on it is sent some, although it has not asked: it may have been lost before this node started.
-    pub fn is_silent(&mut self, node: u64, now: Time) -> bool {
+    pub fn check_silence(&mut self, node: u64, now: Time) -> bool {
         let got = &mut self.others.entry(node).or_default().got;
         let got = got.get_or_insert(Got::nothing(now));
         got.asked = got.asked.max(now);
@@ -233,8 +240,8 @@ impl Promises {
     }
 
     /// What has changed since the last call. To be asked about as often as beats are sent.
-    pub fn news(&mut self, now: Time) -> News {
-        let mut news = News::default();
+    pub fn take_changes(&mut self, now: Time) -> LivenessChanges {
+        let mut news = LivenessChanges::default();
         let timeout = self.timeout;
         self.others.retain(|node, other| {
             if other.given.as_ref().is_some_and(|given| now >= given.heard + timeout) {
@@ -261,9 +268,9 @@ impl Promises {
         news
     }
 
-    /// When [`Promises::news`] will have some if no node says anything until then.
+    /// When [`SupportTracker::take_changes`] will have some if no node says anything until then.
     #[must_use]
-    pub fn next_news(&self) -> Option<Time> {
+    pub fn next_change(&self) -> Option<Time> {
         if self.others.values().any(|other| other.news) {
             return Some(Time(0));
         }
@@ -275,8 +282,8 @@ impl Promises {
         ends.flatten().min().map(|last| last + self.timeout)
     }
 
-    /// See [`Liveness::promise_to`].
-    pub fn promise_to(&mut self, node: u64, now: Time) -> Option<u64> {
+    /// See [`Liveness::support_for`].
+    pub fn support_for(&mut self, node: u64, now: Time) -> Option<u64> {
         let other = self.others.entry(node).or_default();
         let holds = |given: &&Given| now < given.heard + self.timeout;
         let number = other.given.as_ref().filter(holds).map(|given| given.number);
@@ -284,21 +291,23 @@ impl Promises {
         number
     }
 
-    /// See [`Liveness::kept`].
-    pub fn kept(&mut self, given: Promise, now: Time) -> Kept {
-        let Some(other) = self.others.get_mut(&given.node) else { return Kept::Until(Time(0)) };
+    /// See [`Liveness::support_status`].
+    pub fn support_status(&mut self, given: Support, now: Time) -> SupportStatus {
+        let Some(other) = self.others.get_mut(&given.node) else {
+            return SupportStatus::Withdrawn(Time(0));
+        };
         if let Some(held) = other.given.as_ref().filter(|held| held.number == given.number) {
             if now < held.heard + self.timeout {
-                return Kept::Since(held.heard);
+                return SupportStatus::Active(held.heard);
             }
             other.break_promise();
         }
-        Kept::Until(other.heard_until)
+        SupportStatus::Withdrawn(other.heard_until)
     }
 
-    /// See [`Liveness::answered`].
+    /// See [`Liveness::last_acked`].
     #[must_use]
-    pub fn answered(&self, got: Promise) -> Option<Time> {
+    pub fn last_acked(&self, got: Support) -> Option<Time> {
         let held = self.others.get(&got.node)?.got.as_ref()?;
         if bug!(RenewLeaseAcrossSupportEpochs) {
             return Some(held.sent);
@@ -328,48 +337,51 @@ mod tests {
 
     #[test]
     fn an_answer_to_an_earlier_start_or_from_the_future_hides_no_later_one() {
-        let mut node = Promises::new(2, TIMEOUT);
-        node.want(9, second(0));
-        node.answer(9, 1, second(1), 7, second(1));
-        node.answer(9, 2, second(500), 7, second(1));
-        node.answer(9, 2, second(1), 8, second(1));
-        assert_eq!(node.answered(Promise { node: 9, number: 7 }), None);
-        assert_eq!(node.answered(Promise { node: 9, number: 8 }), Some(second(1)));
+        let mut node = SupportTracker::new(2, TIMEOUT);
+        node.add_recipient(9, second(0));
+        node.on_heartbeat_reply(9, 1, second(1), 7, second(1));
+        node.on_heartbeat_reply(9, 2, second(500), 7, second(1));
+        node.on_heartbeat_reply(9, 2, second(1), 8, second(1));
+        assert_eq!(node.last_acked(Support { node: 9, number: 7 }), None);
+        assert_eq!(node.last_acked(Support { node: 9, number: 8 }), Some(second(1)));
     }
 
     #[test]
     fn a_node_that_fell_silent_is_news_once_and_is_forgotten_later() {
-        let mut node = Promises::new(1, TIMEOUT);
-        let number = node.hear(9, 1, second(0));
-        node.want(9, second(0));
-        assert_eq!(node.news(second(0)), News::default());
-        assert_eq!(node.next_news(), Some(second(1)));
-        assert!(!node.is_silent(9, second(0)));
-        assert_eq!(node.news(second(1)).changed, [9]);
-        assert!(node.is_silent(9, second(1)));
-        assert_eq!((node.news(second(2)), node.next_news()), (News::default(), None));
-        assert_eq!(node.promise_to(9, second(2)), None);
-        assert_eq!(node.news(second(2)).missed, [9]);
-        assert_ne!(node.hear(9, 1, second(3)), number);
-        node.news(second(10_000));
-        assert_eq!(node.wanted().count(), 0);
+        let mut node = SupportTracker::new(1, TIMEOUT);
+        let number = node.on_heartbeat(9, 1, second(0));
+        node.add_recipient(9, second(0));
+        assert_eq!(node.take_changes(second(0)), LivenessChanges::default());
+        assert_eq!(node.next_change(), Some(second(1)));
+        assert!(!node.check_silence(9, second(0)));
+        assert_eq!(node.take_changes(second(1)).changed, [9]);
+        assert!(node.check_silence(9, second(1)));
+        assert_eq!(
+            (node.take_changes(second(2)), node.next_change()),
+            (LivenessChanges::default(), None)
+        );
+        assert_eq!(node.support_for(9, second(2)), None);
+        assert_eq!(node.take_changes(second(2)).missed, [9]);
+        assert_ne!(node.on_heartbeat(9, 1, second(3)), number);
+        node.take_changes(second(10_000));
+        assert_eq!(node.recipients().count(), 0);
     }
 
     #[test]
     fn a_node_that_was_lost_before_this_one_started_is_found_silent() {
-        let mut node = Promises::new(1, TIMEOUT);
-        assert!(!node.is_silent(9, second(0)), "it may answer yet");
-        assert_eq!(node.wanted().collect::<Vec<_>>(), [9]);
-        assert_eq!(node.news(second(1)).changed, [9]);
+        let mut node = SupportTracker::new(1, TIMEOUT);
+        assert!(!node.check_silence(9, second(0)), "it may answer yet");
+        assert_eq!(node.recipients().collect::<Vec<_>>(), [9]);
+        assert_eq!(node.take_changes(second(1)).changed, [9]);
         for now in [3_000, 6_000, 9_000].map(second) {
-            assert!(node.is_silent(9, now));
-            assert_eq!(node.news(now), News::default());
+            assert!(node.check_silence(9, now));
+            assert_eq!(node.take_changes(now), LivenessChanges::default());
         }
         // It is back.
-        node.answer(9, 1, second(9_000), 7, second(9_001));
-        assert_eq!(node.news(second(9_001)).changed, [9]);
-        assert!(!node.is_silent(9, second(9_001)));
-        node.news(second(20_000));
-        assert_eq!(node.wanted().count(), 0);
+        node.on_heartbeat_reply(9, 1, second(9_000), 7, second(9_001));
+        assert_eq!(node.take_changes(second(9_001)).changed, [9]);
+        assert!(!node.check_silence(9, second(9_001)));
+        node.take_changes(second(20_000));
+        assert_eq!(node.recipients().count(), 0);
     }
 }

@@ -28,7 +28,7 @@ pub const MAX_APPLYING_BYTES: usize = 64 << 20;
 
 /// Entries that are durable and not applied stay in memory up to this many times
 /// [`crate::Config::max_entry_cache_bytes`]. Beyond that they are read back from the disk.
-pub const UNAPPLIED_CACHES: usize = 8;
+pub const MAX_UNAPPLIED_CACHE_FACTOR: usize = 8;
 
 /// The driver's log, lent to the core for entries it no longer holds.
 pub trait LogReader {
@@ -521,12 +521,12 @@ impl<R: LogReader> Log<R> {
         while self.cache.bytes() > self.max_cache_bytes && self.cache.drop_first(done) {}
         // If applying is slow, entries are dropped that can be read back from the disk.
         let durable = self.persisted.min(self.commit);
-        let most = self.max_cache_bytes.saturating_mul(UNAPPLIED_CACHES);
+        let most = self.max_cache_bytes.saturating_mul(MAX_UNAPPLIED_CACHE_FACTOR);
         while self.cache.bytes() > most && self.cache.drop_first(durable) {}
     }
 
     /// Bytes of the cache that can be read back from the disk.
-    pub fn spare_bytes(&self) -> usize {
+    pub fn evictable_bytes(&self) -> usize {
         let durable = self.persisted.min(self.commit);
         self.cache.bytes() - self.cache.bytes_between(durable, self.last.0)
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::entries::Entries;
 use crate::types::{
-    GroupId, LogIndex, MAX_INDEX_LEAP, MAX_TERM_LEAP, PeerId, SnapshotMeta, Term, Time,
+    GroupId, LogIndex, MAX_INDEX_JUMP, MAX_TERM_JUMP, PeerId, SnapshotMeta, Term, Time,
 };
 
 /// One message between two peers of a group.
@@ -127,7 +127,7 @@ pub enum MessageBody {
     },
     /// The sender still leads, and will rest if the receiver does: see
     /// `docs/design/quiescence.md`. Only for a follower that has the leader's whole log.
-    Rest {
+    Quiesce {
         /// The end of the log, which is committed.
         last: LogIndex,
         /// The term of the entry there.
@@ -139,7 +139,7 @@ pub enum MessageBody {
     },
     /// The sender still follows, and rests from now on. One that does not rest replies as to a
     /// heartbeat.
-    RestReply {
+    QuiesceReply {
         /// The follower's node.
         node: u64,
         /// The number of the promise that this node gives the leader's.
@@ -197,7 +197,7 @@ impl MessageBody {
                 | MessageBody::VoteReply { .. }
                 | MessageBody::AppendReply { .. }
                 | MessageBody::HeartbeatReply { .. }
-                | MessageBody::RestReply { .. }
+                | MessageBody::QuiesceReply { .. }
                 | MessageBody::ReadIndexReply { .. }
         )
     }
@@ -240,11 +240,11 @@ impl Message {
                 }
             },
             MessageBody::Heartbeat { commit, .. } => ((*commit, Term(0)), none),
-            MessageBody::Rest { last, last_term, .. } => ((*last, *last_term), none),
+            MessageBody::Quiesce { last, last_term, .. } => ((*last, *last_term), none),
             MessageBody::InstallSnapshot { meta, .. } => ((meta.index, meta.term), none),
             MessageBody::ReadIndexReply { index, .. } => ((*index, Term(0)), none),
             MessageBody::HeartbeatReply { .. }
-            | MessageBody::RestReply { .. }
+            | MessageBody::QuiesceReply { .. }
             | MessageBody::TimeoutNow
             | MessageBody::ReadIndex { .. }
             | MessageBody::TransferRequest { .. } => (none, none),
@@ -254,11 +254,11 @@ impl Message {
         // The limits also bound the number that this peer would go on counting from. A peer that
         // was led to the highest of all numbers could not count on, and no reply to it would be
         // possible.
-        let highest_term = Term(known.0.0.saturating_add(MAX_TERM_LEAP)).min(Term::MAX);
+        let highest_term = Term(known.0.0.saturating_add(MAX_TERM_JUMP)).min(Term::MAX);
         if terms > highest_term {
             return Some(("term", terms.0));
         }
-        let highest_index = LogIndex(known.1.0.saturating_add(MAX_INDEX_LEAP)).min(LogIndex::MAX);
+        let highest_index = LogIndex(known.1.0.saturating_add(MAX_INDEX_JUMP)).min(LogIndex::MAX);
         (indexes > highest_index).then_some(("index", indexes.0))
     }
 }

@@ -78,7 +78,7 @@ pub(crate) struct Follow {
     acked_round: u64,
     /// An append without entries is due. The reply would reveal that earlier appends were lost.
     ping: bool,
-    /// The peer gets no entries for now: see [`Group::spare`](crate::Group::spare).
+    /// The peer gets no entries for now: see [`Group::pause_replication`](crate::Group::pause_replication).
     spared: bool,
 }
 
@@ -294,7 +294,7 @@ impl Follow {
         self.spared
     }
 
-    pub fn spare(&mut self, spared: bool) {
+    pub fn set_paused(&mut self, spared: bool) {
         self.spared = spared;
     }
 

@@ -71,14 +71,14 @@ impl fmt::Display for LogIndex {
 /// every 100 ms for 13 years makes fewer terms than this. If a false message leads a peer this far
 /// ahead, the peer still brings its group along, since the others accept its replies. A message
 /// with a higher term is refused, and nothing is lost.
-pub const MAX_TERM_LEAP: u64 = 1 << 32;
+pub const MAX_TERM_JUMP: u64 = 1 << 32;
 
 /// How far beyond the end of its log a peer accepts an index. Each index is an entry, and a hundred
 /// thousand each second for 89 years are fewer than this.
-pub const MAX_INDEX_LEAP: u64 = 1 << 48;
+pub const MAX_INDEX_JUMP: u64 = 1 << 48;
 
 impl Term {
-    /// The highest term that is accepted from another peer at all; see also [`MAX_TERM_LEAP`].
+    /// The highest term that is accepted from another peer at all; see also [`MAX_TERM_JUMP`].
     /// Adding to it does not overflow.
     pub const MAX: Term = Term(u64::MAX >> 1);
 
@@ -96,7 +96,7 @@ impl Term {
 }
 
 impl LogIndex {
-    /// The highest index that is accepted from another peer at all: see [`MAX_INDEX_LEAP`].
+    /// The highest index that is accepted from another peer at all: see [`MAX_INDEX_JUMP`].
     pub const MAX: LogIndex = LogIndex(u64::MAX >> 1);
 
     /// The index after this one.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_raft::{
     AppendOutcome, Config, Configuration, Entry, Group, HardState, Identity, LogIndex,
-    MAX_APPLYING_BYTES, Message, MessageBody, Payload, PeerId, Restored, RoleKind, Stamp, Term,
-    Time, UNAPPLIED_CACHES,
+    MAX_APPLYING_BYTES, MAX_UNAPPLIED_CACHE_FACTOR, Message, MessageBody, Payload, PeerId,
+    Restored, RoleKind, Stamp, Term, Time,
 };
 use esker_raft_simulator::driver::{Borrowed, Disk, GROUP, Machine};
 
@@ -182,7 +182,7 @@ fn what_is_durable_and_not_applied_is_not_all_kept() {
         alone.propose(Time(1), Bytes::from(vec![7; ENTRY])).expect("it leads, and commits");
     }
     let kept = HELD.load(Ordering::Relaxed) - held;
-    let limit = bench.config.max_entry_cache_bytes * UNAPPLIED_CACHES + 4 * ENTRY;
+    let limit = bench.config.max_entry_cache_bytes * MAX_UNAPPLIED_CACHE_FACTOR + 4 * ENTRY;
     println!("of 1024 MiB, {} MiB were handed out and {} MiB kept", handed_out >> 20, kept >> 20);
     assert!(handed_out <= MAX_APPLYING_BYTES + 2 * ENTRY, "{handed_out} bytes were handed out");
     assert!(kept <= limit, "{kept} bytes are kept");

@@ -1,7 +1,7 @@
 //! What stores say to each other instead of the heartbeats of regions at rest: see
 //! `docs/design/quiescence.md`. In the same way a store says that its disk is full: see [`crate::space`].
 //!
-//! The protocol of regions at rest is in [`Promises`]. Here it gets a clock, a lock and a way to the
+//! The protocol of regions at rest is in [`SupportTracker`]. Here it gets a clock, a lock and a way to the
 //! other stores. Beats are taken and answered on the thread that received them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use esker_model::{Clock, StoreId};
-use esker_raft::{Kept, Liveness, Promise, Promises, Time};
+use esker_raft::{Liveness, Support, SupportStatus, SupportTracker, Time};
 use parking_lot::Mutex;
 
 use crate::envelope::{Address, Content, Envelope};
@@ -51,7 +51,7 @@ pub struct Beats {
     /// A beat is on its way through the workers.
     under_way: AtomicBool,
     /// With stores that the cluster knows.
-    promises: Mutex<Promises>,
+    promises: Mutex<SupportTracker>,
     space: Arc<Space>,
 }
 
@@ -62,7 +62,7 @@ impl std::fmt::Debug for Beats {
 }
 
 impl Beats {
-    /// For a store that starts now: see [`Promises::new`].
+    /// For a store that starts now: see [`SupportTracker::new`].
     pub fn new(
         store: StoreId,
         start: u64,
@@ -72,7 +72,7 @@ impl Beats {
         space: Arc<Space>,
     ) -> Self {
         let outbox = Arc::downgrade(outbox);
-        let promises = Mutex::new(Promises::new(start, timeout));
+        let promises = Mutex::new(SupportTracker::new(start, timeout));
         Beats { store, clock, outbox, under_way: AtomicBool::new(false), promises, space }
     }
 
@@ -86,16 +86,16 @@ impl Beats {
         let mut promises = self.promises.lock();
         match beat {
             Beat::Alive { start, sent } => {
-                let number = promises.hear(from.0, start, now);
+                let number = promises.on_heartbeat(from.0, start, now);
                 drop(promises);
                 if let Some(number) = number {
                     self.send(from, Beat::Promised { start, sent, number });
                 }
             }
             Beat::Promised { start, sent, number } => {
-                promises.answer(from.0, start, sent, number, now);
+                promises.on_heartbeat_reply(from.0, start, sent, number, now);
             }
-            Beat::Missed => promises.want(from.0, now),
+            Beat::Missed => promises.add_recipient(from.0, now),
             Beat::Full => self.space.hear(from, now),
         }
     }
@@ -115,7 +115,7 @@ impl Beats {
     pub fn finish(&self, now: Time) {
         let (start, wanted): (u64, Vec<_>) = {
             let promises = self.promises.lock();
-            (promises.start(), promises.wanted().collect())
+            (promises.start(), promises.recipients().collect())
         };
         for store in wanted {
             self.send(StoreId(store), Beat::Alive { start, sent: now });
@@ -126,7 +126,7 @@ impl Beats {
     /// Asks for beats that are missed here. Returns the stores of or to which a promise was broken since
     /// the last call, and those that are back: regions at rest with them are to look whether they still can.
     pub fn look(&self, now: Time) -> Vec<StoreId> {
-        let news = self.promises.lock().news(now);
+        let news = self.promises.lock().take_changes(now);
         for store in news.missed {
             self.send(StoreId(store), Beat::Missed);
         }
@@ -136,12 +136,12 @@ impl Beats {
     /// When [`look`](Self::look) has something to say again, if no store says anything until then. Before
     /// the next beat, it is that a store has fallen silent.
     pub fn next_look(&self) -> Option<Time> {
-        self.promises.lock().next_news()
+        self.promises.lock().next_change()
     }
 
     /// Whether another store does not answer any more, as of the last look. It is sent beats from now on.
     pub fn is_silent(&self, now: Time, store: StoreId) -> bool {
-        self.promises.lock().is_silent(store.0, now)
+        self.promises.lock().check_silence(store.0, now)
     }
 
     /// The same for a store that is sent beats already.
@@ -155,15 +155,15 @@ impl Liveness for Beats {
         self.store.0
     }
 
-    fn promise_to(&self, node: u64, now: Time) -> Option<u64> {
-        self.promises.lock().promise_to(node, now)
+    fn support_for(&self, node: u64, now: Time) -> Option<u64> {
+        self.promises.lock().support_for(node, now)
     }
 
-    fn kept(&self, given: Promise, now: Time) -> Kept {
-        self.promises.lock().kept(given, now)
+    fn support_status(&self, given: Support, now: Time) -> SupportStatus {
+        self.promises.lock().support_status(given, now)
     }
 
-    fn answered(&self, got: Promise) -> Option<Time> {
-        self.promises.lock().answered(got)
+    fn last_acked(&self, got: Support) -> Option<Time> {
+        self.promises.lock().last_acked(got)
     }
 }

@@ -213,7 +213,7 @@ impl Consensus {
             && message.from == address.from.id
             && message.to == address.to.id;
         let is_of_sender = match &message.body {
-            MessageBody::Rest { node, .. } | MessageBody::RestReply { node, .. } => {
+            MessageBody::Quiesce { node, .. } | MessageBody::QuiesceReply { node, .. } => {
                 *node == address.from.store.0
             }
             _ => true,

@@ -200,7 +200,7 @@ impl Peer {
             why: e.to_string(),
         })?;
         if shared.config.idle_regions_rest {
-            group.rest_on(shared.liveness.clone());
+            group.enable_quiescence(shared.liveness.clone());
         }
         // Only what is found at the start of a store has entries.
         let has_entries = raft_state.last > raft_state.truncated.0;
@@ -347,7 +347,7 @@ impl Peer {
 
     /// Whether this peer sends nothing and expects nothing.
     pub fn rests(&self) -> bool {
-        self.group.is_at_rest()
+        self.group.is_quiescent()
     }
 
     pub fn term(&self) -> Term {
@@ -410,7 +410,7 @@ impl Peer {
                     && sees_commits =>
             {
                 self.delegate.publish_lease(self.applied.term, until);
-                self.delegate.rest(self.group.rest());
+                self.delegate.rest(self.group.quiescent_lease());
             }
             _ => self.delegate.withdraw_lease(),
         }

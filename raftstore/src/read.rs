@@ -27,7 +27,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use esker_engine::{Cf, EngineError, KvIter, KvSnapshot};
 use esker_model::{Epoch, KeyRange, Region, StoreId};
-use esker_raft::{PeerId, Rest, Term, Time};
+use esker_raft::{PeerId, QuiescentLease, Term, Time};
 
 pub use self::delegates::{Led, ReadDelegates};
 pub use self::position::Position;
@@ -66,7 +66,7 @@ pub struct ReadDelegate {
 /// The lease of a leader at rest, which goes on without its worker.
 #[derive(Debug)]
 struct LeaseAtRest {
-    rest: Rest,
+    rest: QuiescentLease,
     /// The end of the lease at the last look. Nanoseconds on the store's clock.
     until: AtomicU64,
 }
@@ -204,11 +204,11 @@ impl ReadDelegate {
     }
 
     /// What the lease rests on besides, from now on. Only the region's worker calls this.
-    pub fn rest(&self, rest: Option<Rest>) {
+    pub fn rest(&self, rest: Option<QuiescentLease>) {
         let before = self.rest.load();
         let is_same = match (&*before, &rest) {
             (None, None) => true,
-            (Some(before), Some(rest)) => before.rest.is_same(rest),
+            (Some(before), Some(rest)) => before.rest.has_same_support(rest),
             _ => false,
         };
         if !is_same {
@@ -493,7 +493,7 @@ mod tests {
 
     use esker_engine::{EngineOptions, KvEngine, MemoryEnv};
     use esker_model::RegionId;
-    use esker_raft::{Kept, Liveness, Promise};
+    use esker_raft::{Liveness, Support, SupportStatus};
 
     use super::*;
 
@@ -552,15 +552,15 @@ mod tests {
             1
         }
 
-        fn promise_to(&self, _: u64, _: Time) -> Option<u64> {
+        fn support_for(&self, _: u64, _: Time) -> Option<u64> {
             None
         }
 
-        fn kept(&self, _: Promise, now: Time) -> Kept {
-            Kept::Until(now)
+        fn support_status(&self, _: Support, now: Time) -> SupportStatus {
+            SupportStatus::Withdrawn(now)
         }
 
-        fn answered(&self, _: Promise) -> Option<Time> {
+        fn last_acked(&self, _: Support) -> Option<Time> {
             None
         }
     }
@@ -577,7 +577,7 @@ mod tests {
             delegate.lease_read(snapshot, &context, later).is_some()
         };
         assert!(!read(&|| ()), "it has run out");
-        delegate.rest(Some(Rest::alone(Arc::new(Box::new(Silence)))));
+        delegate.rest(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
         assert!(read(&|| ()));
         assert!(!read(&|| delegate.rest(None)));
     }

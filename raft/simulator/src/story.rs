@@ -328,7 +328,8 @@ impl Story {
 
     fn tell_lease(&mut self, id: PeerId) -> Outcome {
         let group = self.running(id)?.group.as_ref();
-        let at_rest = group.and_then(|group| group.rest()).map(|rest| rest.lease_until());
+        let at_rest =
+            group.and_then(|group| group.quiescent_lease()).map(|rest| rest.lease_until());
         let lease = group.and_then(|group| group.lease_until()).max(at_rest);
         let world = self.world()?;
         let now = world.at(id).map_or_else(Default::default, |at| world.local(at));

@@ -343,18 +343,18 @@ impl World {
         match step {
             // One whose driver is busy does not live, as far as others can tell.
             BeatStep::Sent if self.held[at].is_none() => {
-                promises.want(to.0, now);
+                promises.add_recipient(to.0, now);
                 beat.sent = Some((promises.start(), now));
             }
             BeatStep::Sent => {}
             BeatStep::Heard => {
                 let Some((start, sent)) = beat.sent else { return };
-                let number = promises.hear(from.0, start, now);
+                let number = promises.on_heartbeat(from.0, start, now);
                 beat.answer = number.map(|number| (start, sent, number));
             }
             BeatStep::Answered => {
                 if let Some((start, sent, number)) = beat.answer {
-                    promises.answer(to.0, start, sent, number, now);
+                    promises.on_heartbeat_reply(to.0, start, sent, number, now);
                 }
             }
         }

@@ -7,7 +7,7 @@ use esker_mutants::bug;
 
 use super::Group;
 use super::role::{Candidate, Follower, Role};
-use crate::config::{Config, MAX_PRIORITY_WAIT, WITNESS_WAIT};
+use crate::config::{Config, MAX_PRIORITY_DELAY_TIMEOUTS, WITNESS_DELAY_TIMEOUTS};
 use crate::log::LogReader;
 use crate::message::{CommitPoint, Message, MessageBody};
 use crate::mix;
@@ -105,7 +105,7 @@ impl<R: LogReader> Group<R> {
             // time before its next attempt. Otherwise an impatient peer that cannot win could keep
             // ahead of a patient one.
             (false, false) => self.deadline_after(0),
-            (_, true) => self.deadline_after(WITNESS_WAIT),
+            (_, true) => self.deadline_after(WITNESS_DELAY_TIMEOUTS),
         };
         self.drop_role(Role::Candidate(Candidate { pre, votes, deadline }));
     }
@@ -348,8 +348,12 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn election_deadline(&mut self) -> Time {
-        let patience = self.priority.min(0).unsigned_abs().min(MAX_PRIORITY_WAIT);
-        self.deadline_after(if self.is_witness() { patience.max(WITNESS_WAIT) } else { patience })
+        let patience = self.priority.min(0).unsigned_abs().min(MAX_PRIORITY_DELAY_TIMEOUTS);
+        self.deadline_after(if self.is_witness() {
+            patience.max(WITNESS_DELAY_TIMEOUTS)
+        } else {
+            patience
+        })
     }
 
     /// A random deadline after one to one and a half election timeouts, plus `waits` more.

@@ -288,13 +288,13 @@ impl<R: LogReader> Group<R> {
     /// Sends these peers no entries and no snapshots from now on, and all others what they lack. Their
     /// nodes have no room for more. They still get heartbeats, and are asked where their logs agree. The
     /// driver has to leave enough others to decide: see [`quorum::tally`]. A new leader spares nobody.
-    pub fn spare(&mut self, peers: &[PeerId]) {
+    pub fn pause_replication(&mut self, peers: &[PeerId]) {
         let Role::Leader(leader) = &mut self.role else { return };
         let mut is_any_free = false;
         for (peer, follow) in &mut leader.follows {
             let is_spared = peers.contains(peer);
             is_any_free |= follow.is_spared() && !is_spared;
-            follow.spare(is_spared);
+            follow.set_paused(is_spared);
         }
         leader.replicate |= is_any_free;
     }

@@ -10,7 +10,7 @@ use esker_mutants::bug;
 
 use super::Group;
 use super::role::Role;
-use crate::liveness::{Kept, Promise, SharedLiveness};
+use crate::liveness::{SharedLiveness, Support, SupportStatus};
 use crate::log::LogReader;
 use crate::message::{Message, MessageBody, Stamp};
 use crate::progress::Follow;
@@ -25,7 +25,7 @@ pub(super) struct Bond {
     /// The term of that leader.
     term: Term,
     /// What this node promises the leader's.
-    promise: Promise,
+    promise: Support,
     /// When the leader asked, by its own clock. What it sent later, it sent awake.
     since: Time,
 }
@@ -36,22 +36,22 @@ pub(super) struct AskedToRest {
     /// When that was.
     at: Time,
     /// What the nodes of the followers that agreed have promised.
-    promises: Vec<(PeerId, Promise)>,
+    promises: Vec<(PeerId, Support)>,
     /// Enough have agreed.
     pub has_begun: bool,
 }
 
 impl AskedToRest {
-    fn promise(&self, peer: PeerId) -> Option<Promise> {
+    fn promise(&self, peer: PeerId) -> Option<Support> {
         self.promises.iter().find(|(other, _)| *other == peer).map(|(_, promise)| *promise)
     }
 }
 
 /// What the lease of a leader at rest rests on.
 #[derive(Clone, Debug)]
-pub struct Rest {
+pub struct QuiescentLease {
     /// The promises of the voters that are bound to this leader.
-    promises: Vec<Promise>,
+    promises: Vec<Support>,
     /// How many of them are a majority with the leader.
     needed: usize,
     /// How long a lease lasts from when a beat was sent.
@@ -59,11 +59,11 @@ pub struct Rest {
     liveness: SharedLiveness,
 }
 
-impl Rest {
+impl QuiescentLease {
     /// That of a leader that is the only voter.
     #[must_use]
-    pub fn alone(liveness: SharedLiveness) -> Rest {
-        Rest { promises: Vec::new(), needed: 0, lease: Duration::ZERO, liveness }
+    pub fn sole_voter(liveness: SharedLiveness) -> QuiescentLease {
+        QuiescentLease { promises: Vec::new(), needed: 0, lease: Duration::ZERO, liveness }
     }
 
     /// The end of the time in which the leader may serve reads from its own state, as the nodes know it
@@ -75,49 +75,50 @@ impl Rest {
             return Time(u64::MAX);
         }
         let mut sent: Vec<Time> =
-            self.promises.iter().filter_map(|promise| self.liveness.answered(*promise)).collect();
+            self.promises.iter().filter_map(|promise| self.liveness.last_acked(*promise)).collect();
         sent.sort_unstable_by(|a, b| b.cmp(a));
         sent.get(self.needed - 1).map_or(Time(0), |sent| *sent + self.lease)
     }
 
     /// Whether a promise counts for a lease at this time. That is the same for all groups of a node.
     #[must_use]
-    pub fn counts(&self, promise: Promise, now: Time) -> bool {
-        self.liveness.answered(promise).is_some_and(|sent| now < sent + self.lease)
+    pub fn is_current(&self, promise: Support, now: Time) -> bool {
+        self.liveness.last_acked(promise).is_some_and(|sent| now < sent + self.lease)
     }
 
-    /// Promises that [count](Self::counts) now, and keep the lease for as long as they all do. `None` where
+    /// Promises that [count](Self::is_current) now, and keep the lease for as long as they all do. `None` where
     /// there are too few.
     #[must_use]
-    pub fn majority(&self, now: Time) -> Option<Vec<Promise>> {
-        let counting = self.promises.iter().copied().filter(|promise| self.counts(*promise, now));
+    pub fn majority(&self, now: Time) -> Option<Vec<Support>> {
+        let counting =
+            self.promises.iter().copied().filter(|promise| self.is_current(*promise, now));
         Some(counting.take(self.needed).collect::<Vec<_>>()).filter(|all| all.len() == self.needed)
     }
 
     /// Whether the two rest on the same.
     #[must_use]
-    pub fn is_same(&self, other: &Rest) -> bool {
+    pub fn has_same_support(&self, other: &QuiescentLease) -> bool {
         (&self.promises, self.needed) == (&other.promises, other.needed)
     }
 }
 
 impl<R: LogReader> Group<R> {
     /// Lets this group rest when it has nothing to do, on what the nodes say to each other.
-    pub fn rest_on(&mut self, liveness: SharedLiveness) {
+    pub fn enable_quiescence(&mut self, liveness: SharedLiveness) {
         self.liveness = Some(liveness);
     }
 
     /// While this leader rests: what its lease rests on. As with [`Group::lease_until`], an earlier
     /// result must not be used any more when the messages of the next Ready are sent.
     #[must_use]
-    pub fn rest(&self) -> Option<Rest> {
+    pub fn quiescent_lease(&self) -> Option<QuiescentLease> {
         let Role::Leader(leader) = &self.role else { return None };
         let rest = leader.rest.as_ref().filter(|rest| rest.has_begun)?;
         // The lease's other conditions hold for as long as it rests.
         self.lease_until()?;
         let voters = &self.configuration.voters;
         let bound = rest.promises.iter().filter(|(peer, _)| voters.contains(peer));
-        Some(Rest {
+        Some(QuiescentLease {
             promises: bound.map(|(_, promise)| *promise).collect(),
             needed: voters.len() / 2,
             lease: self.config.lease(),
@@ -127,7 +128,7 @@ impl<R: LogReader> Group<R> {
 
     /// Whether this peer expects no message, and sends none.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         match &self.role {
             Role::Leader(leader) => leader.rests(),
             Role::Follower(_) => self.bond.is_some(),
@@ -137,7 +138,7 @@ impl<R: LogReader> Group<R> {
 
     /// Moves this peer's clock to `now`, and takes what the nodes have said to each other, but acts on no
     /// deadline. After that [`Group::progress`] is as of now, also for a leader at rest.
-    pub fn hear(&mut self, now: Time) {
+    pub fn advance_clock(&mut self, now: Time) {
         self.advance(now);
     }
 
@@ -145,14 +146,14 @@ impl<R: LogReader> Group<R> {
     /// for an election timeout. [`Group::tick`] wakes the leader to take them along. A driver that knows
     /// that their nodes are away may leave that until they are back.
     #[must_use]
-    pub fn left_out(&self, now: Time) -> Vec<PeerId> {
+    pub fn followers_without_support(&self, now: Time) -> Vec<PeerId> {
         let Role::Leader(leader) = &self.role else { return Vec::new() };
         let Some(rest) = leader.rest.as_ref().filter(|rest| rest.has_begun) else {
             return Vec::new();
         };
         let answers = |peer: PeerId| {
             let promise = rest.promise(peer).zip(self.liveness.as_ref());
-            let heard = promise.and_then(|(promise, liveness)| liveness.answered(promise));
+            let heard = promise.and_then(|(promise, liveness)| liveness.last_acked(promise));
             heard.is_some_and(|sent| now - sent < self.config.election_timeout)
         };
         let others = leader.follows.iter().map(|(peer, _)| *peer);
@@ -161,7 +162,7 @@ impl<R: LogReader> Group<R> {
 
     /// Tells a new leader that the node of a follower has not answered for an election timeout. The leader rests
     /// without that follower, and does not send heartbeats for another election timeout to find out the same.
-    pub fn is_away(&mut self, peer: PeerId) {
+    pub fn mark_silent(&mut self, peer: PeerId) {
         let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         if let Role::Leader(leader) = &mut self.role
             && peer != self.me.peer
@@ -181,7 +182,7 @@ impl<R: LogReader> Group<R> {
             bug!(KeepSupportAfterWake, counts = true);
             for (peer, promise) in rest.promises.iter().filter(|_| counts) {
                 if let (Some(sent), Some(follow)) =
-                    (liveness.answered(*promise), leader.follow_mut(*peer))
+                    (liveness.last_acked(*promise), leader.follow_mut(*peer))
                 {
                     follow.heard_beat(sent);
                 }
@@ -190,9 +191,11 @@ impl<R: LogReader> Group<R> {
         }
         let Some(bond) = &self.bond else { return };
         let timeout = self.config.election_timeout;
-        match liveness.kept(bond.promise, self.now) {
-            Kept::Since(heard) => self.loyal_until = self.loyal_until.max(heard + timeout),
-            Kept::Until(heard) => {
+        match liveness.support_status(bond.promise, self.now) {
+            SupportStatus::Active(heard) => {
+                self.loyal_until = self.loyal_until.max(heard + timeout)
+            }
+            SupportStatus::Withdrawn(heard) => {
                 self.bond = None;
                 self.loyal_until = self.loyal_until.max(heard + timeout);
                 // Counted from the last beat, so that the campaigns after the loss of a node are spread.
@@ -246,7 +249,7 @@ impl<R: LogReader> Group<R> {
         for (to, follow) in leader.follows.iter_mut().filter(|(to, _)| *to != from) {
             let body = if now - follow.last_ack() < timeout {
                 follow.told_commit(last);
-                MessageBody::Rest { last, last_term, node, stamp }
+                MessageBody::Quiesce { last, last_term, node, stamp }
             } else {
                 MessageBody::Heartbeat { commit: follow.match_index().min(last), stamp }
             };
@@ -267,11 +270,12 @@ impl<R: LogReader> Group<R> {
         self.learn_from_heartbeat(from, last)?;
         let has_all = self.installing.is_none() && self.log.last() == (last, last_term);
         let promised = self.liveness.as_ref().filter(|_| has_all);
-        let Some(number) = promised.and_then(|liveness| liveness.promise_to(node, self.now)) else {
+        let Some(number) = promised.and_then(|liveness| liveness.support_for(node, self.now))
+        else {
             self.answer_as_follower(from, MessageBody::HeartbeatReply { stamp });
             return Ok(());
         };
-        let promise = Promise { node, number };
+        let promise = Support { node, number };
         let term = self.term;
         // Where an older question comes late, the newer one counts.
         let before = self.bond.take().filter(|bond| (bond.leader, bond.term) == (from, term));
@@ -282,12 +286,12 @@ impl<R: LogReader> Group<R> {
         }
         self.shrink();
         let node = self.liveness.as_ref().map_or(0, |liveness| liveness.node());
-        self.answer_as_follower(from, MessageBody::RestReply { node, number, stamp });
+        self.answer_as_follower(from, MessageBody::QuiesceReply { node, number, stamp });
         Ok(())
     }
 
     /// A follower rests from now on, if this is the answer to the last question.
-    pub(super) fn on_rest_reply(&mut self, from: PeerId, promise: Promise, stamp: Stamp) {
+    pub(super) fn on_rest_reply(&mut self, from: PeerId, promise: Support, stamp: Stamp) {
         self.on_heartbeat_reply(from, stamp);
         let Role::Leader(leader) = &mut self.role else { return };
         let is_member = leader.follow(from).is_some();
@@ -400,7 +404,7 @@ impl<R: LogReader> Group<R> {
             }
             MessageBody::Append { stamp, .. }
             | MessageBody::Heartbeat { stamp, .. }
-            | MessageBody::Rest { stamp, .. } => {
+            | MessageBody::Quiesce { stamp, .. } => {
                 let is_later = stamp.sent > bond.since;
                 bug!(EndSupportOnOldMessage, is_later = true);
                 message.term == bond.term && is_later

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::Group;
 use super::role::Role;
-use crate::liveness::Promise;
+use crate::liveness::Support;
 use crate::log::LogReader;
 use crate::message::{Message, MessageBody, Stamp};
 use crate::types::{GroupId, Identity, LogIndex, PeerId, Term, Time};
@@ -181,7 +181,7 @@ impl<R: LogReader> Group<R> {
             MessageBody::Append { .. }
             | MessageBody::Commit { .. }
             | MessageBody::Heartbeat { .. }
-            | MessageBody::Rest { .. }
+            | MessageBody::Quiesce { .. }
             | MessageBody::InstallSnapshot { .. } => {
                 MessageBody::HeartbeatReply { stamp: Stamp::default() }
             }
@@ -209,7 +209,7 @@ impl<R: LogReader> Group<R> {
             MessageBody::Append { .. }
             | MessageBody::Commit { .. }
             | MessageBody::Heartbeat { .. }
-            | MessageBody::Rest { .. }
+            | MessageBody::Quiesce { .. }
             | MessageBody::InstallSnapshot { .. } => {
                 self.become_follower(message.term, Some(message.from));
                 true
@@ -256,12 +256,12 @@ impl<R: LogReader> Group<R> {
                 self.on_heartbeat_reply(from, stamp);
                 self.wake_for(from);
             }
-            MessageBody::Rest { last, last_term, node, stamp } => {
+            MessageBody::Quiesce { last, last_term, node, stamp } => {
                 self.hear_leader(from)?;
                 self.on_rest(from, (last, last_term), node, stamp)?;
             }
-            MessageBody::RestReply { node, number, stamp } => {
-                self.on_rest_reply(from, Promise { node, number }, stamp);
+            MessageBody::QuiesceReply { node, number, stamp } => {
+                self.on_rest_reply(from, Support { node, number }, stamp);
             }
             MessageBody::InstallSnapshot { meta, data } => {
                 self.hear_leader(from)?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_raft::{
     AppendOutcome, ChangeStep, CommitPoint, ConfChange, Config, ConfigError, Configuration,
-    DecodeError, Entry, Group, GroupId, HardState, Identity, LogIndex, MAX_INDEX_LEAP,
-    MAX_TERM_LEAP, Message, MessageBody, Payload, PeerId, ProposeError, Restored, RoleKind,
+    DecodeError, Entry, Group, GroupId, HardState, Identity, LogIndex, MAX_INDEX_JUMP,
+    MAX_TERM_JUMP, Message, MessageBody, Payload, PeerId, ProposeError, Restored, RoleKind,
     SnapshotMeta, Stamp, StepError, Term, Time,
 };
 use esker_raft_simulator::driver::{Borrowed, Disk, GROUP, Machine};
@@ -166,7 +166,7 @@ fn numbers_that_would_overflow_are_refused() {
 
 #[test]
 fn a_term_that_no_election_can_have_reached_ends_no_group() {
-    let furthest = TERM.0 + MAX_TERM_LEAP;
+    let furthest = TERM.0 + MAX_TERM_JUMP;
     let of_every_kind = |term: u64| {
         let (last_term, commit) = (TERM, CommitPoint::default());
         let last_index = LogIndex(9);
@@ -179,8 +179,8 @@ fn a_term_that_no_election_can_have_reached_ends_no_group() {
             snapshot(9, members(&[1, 2])),
             MessageBody::TimeoutNow,
             MessageBody::HeartbeatReply { stamp: Stamp::default() },
-            MessageBody::Rest { last: LogIndex(5), last_term, node: 2, stamp: Stamp::default() },
-            MessageBody::RestReply { node: 2, number: 1, stamp: Stamp::default() },
+            MessageBody::Quiesce { last: LogIndex(5), last_term, node: 2, stamp: Stamp::default() },
+            MessageBody::QuiesceReply { node: 2, number: 1, stamp: Stamp::default() },
         ]
         .map(|body| message(body, term))
     };
@@ -208,10 +208,10 @@ fn a_term_that_no_election_can_have_reached_ends_no_group() {
 
 #[test]
 fn an_index_that_no_log_can_have_reached_is_refused() {
-    let furthest = 5 + MAX_INDEX_LEAP;
+    let furthest = 5 + MAX_INDEX_JUMP;
     for index in [furthest + 1, LogIndex::MAX.0, u64::MAX] {
         let heartbeat = MessageBody::Heartbeat { commit: LogIndex(index), stamp: Stamp::default() };
-        let rest = MessageBody::Rest {
+        let rest = MessageBody::Quiesce {
             last: LogIndex(index),
             last_term: TERM,
             node: 2,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_raft::{
     AppendOutcome, ChangeStep, CommitPoint, ConfChange, Config, Configuration, Entry, GroupId,
-    HardState, LeaveJoint, LogIndex, MAX_INDEX_LEAP, MAX_TERM_LEAP, Message, MessageBody, Payload,
+    HardState, LeaveJoint, LogIndex, MAX_INDEX_JUMP, MAX_TERM_JUMP, Message, MessageBody, Payload,
     PeerId, PeerSet, RoleKind, SnapshotMeta, SnapshotOutcome, Stamp, Term, Time,
 };
 use esker_raft_simulator::driver::{Disk, EntryLog, Event, GROUP, Machine, Node, Settings};
@@ -43,8 +43,8 @@ enum Lie {
     Commit { commit: (Near, Near) },
     Heartbeat { commit: Near, sent: i64, round: u64 },
     HeartbeatReply { sent: i64, round: u64 },
-    Rest { last: (Near, Near), sent: i64 },
-    RestReply { number: u64, sent: i64 },
+    Quiesce { last: (Near, Near), sent: i64 },
+    QuiesceReply { number: u64, sent: i64 },
     Snapshot { index: (Near, Near), members: Configuration },
     TimeoutNow,
     ReadIndex { batch: u64 },
@@ -83,12 +83,12 @@ fn near() -> impl Strategy<Value = Near> {
 
 /// The numbers at which refusal begins, and at which counting on would overflow.
 const EDGES: &[u64] = &[
-    MAX_TERM_LEAP - 1,
-    MAX_TERM_LEAP,
-    MAX_TERM_LEAP + 1,
-    MAX_INDEX_LEAP - 1,
-    MAX_INDEX_LEAP,
-    MAX_INDEX_LEAP + 1,
+    MAX_TERM_JUMP - 1,
+    MAX_TERM_JUMP,
+    MAX_TERM_JUMP + 1,
+    MAX_INDEX_JUMP - 1,
+    MAX_INDEX_JUMP,
+    MAX_INDEX_JUMP + 1,
     (1 << 63) - 1,
     1 << 63,
     u64::MAX - 1,
@@ -164,8 +164,8 @@ fn lie() -> impl Strategy<Value = Lie> {
         2 => point().prop_map(|commit| Lie::Commit { commit }),
         3 => (near(), sent(), 0..4u64).prop_map(|(commit, sent, round)| Lie::Heartbeat { commit, sent, round }),
         3 => (sent(), 0..4u64).prop_map(|(sent, round)| Lie::HeartbeatReply { sent, round }),
-        2 => (point(), sent()).prop_map(|(last, sent)| Lie::Rest { last, sent }),
-        2 => (0..3u64, sent()).prop_map(|(number, sent)| Lie::RestReply { number, sent }),
+        2 => (point(), sent()).prop_map(|(last, sent)| Lie::Quiesce { last, sent }),
+        2 => (0..3u64, sent()).prop_map(|(number, sent)| Lie::QuiesceReply { number, sent }),
         2 => (point(), members()).prop_map(|(index, members)| Lie::Snapshot { index, members }),
         1 => Just(Lie::TimeoutNow),
         1 => (0..3u64).prop_map(|batch| Lie::ReadIndex { batch }),
@@ -304,12 +304,12 @@ impl Witnessed {
             Lie::HeartbeatReply { sent, round } => {
                 MessageBody::HeartbeatReply { stamp: self.stamp(sent, round) }
             }
-            Lie::Rest { last, sent } => {
+            Lie::Quiesce { last, sent } => {
                 let CommitPoint { index: last, term: last_term } = self.point_of(last);
-                MessageBody::Rest { last, last_term, node: 2, stamp: self.stamp(sent, 0) }
+                MessageBody::Quiesce { last, last_term, node: 2, stamp: self.stamp(sent, 0) }
             }
-            Lie::RestReply { number, sent } => {
-                MessageBody::RestReply { node: 2, number, stamp: self.stamp(sent, 0) }
+            Lie::QuiesceReply { number, sent } => {
+                MessageBody::QuiesceReply { node: 2, number, stamp: self.stamp(sent, 0) }
             }
             Lie::Snapshot { index, members: configuration } => {
                 let CommitPoint { index, term } = self.point_of(index);

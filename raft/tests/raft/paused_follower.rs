@@ -73,7 +73,7 @@ impl Leader {
 #[test]
 fn a_peer_that_is_spared_gets_no_entries_and_all_that_it_lacks_afterwards() {
     let mut leader = Leader::new();
-    leader.0.spare(&[PeerId(3)]);
+    leader.0.pause_replication(&[PeerId(3)]);
     for index in 7..10 {
         leader.0.propose(NOW, Bytes::from_static(b"x")).expect("a leader proposes");
         assert_eq!(leader.appends(), [(2, 1)]);
@@ -83,6 +83,6 @@ fn a_peer_that_is_spared_gets_no_entries_and_all_that_it_lacks_afterwards() {
     assert_eq!(leader.0.commit_index(), LogIndex(9), "the others decide");
     leader.hear(3, MessageBody::HeartbeatReply { stamp: STAMP });
     assert_eq!(leader.appends(), [(3, 0)], "it is asked, and gets nothing");
-    leader.0.spare(&[]);
+    leader.0.pause_replication(&[]);
     assert_eq!(leader.appends(), [(3, 3)]);
 }

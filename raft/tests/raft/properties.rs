@@ -126,10 +126,10 @@ fn body() -> impl Strategy<Value = MessageBody> {
         (index(), stamp()).prop_map(|(commit, stamp)| MessageBody::Heartbeat { commit, stamp }),
         stamp().prop_map(|stamp| MessageBody::HeartbeatReply { stamp }),
         (index(), term(), any::<u64>(), stamp()).prop_map(|(last, last_term, node, stamp)| {
-            MessageBody::Rest { last, last_term, node, stamp }
+            MessageBody::Quiesce { last, last_term, node, stamp }
         }),
         (any::<u64>(), any::<u64>(), stamp())
-            .prop_map(|(node, number, stamp)| MessageBody::RestReply { node, number, stamp }),
+            .prop_map(|(node, number, stamp)| MessageBody::QuiesceReply { node, number, stamp }),
         (index(), term(), configuration(), bytes()).prop_map(
             |(index, term, configuration, data)| MessageBody::InstallSnapshot {
                 meta: Box::new(SnapshotMeta { index, term, configuration }),

@@ -81,9 +81,9 @@ impl Peer {
                 spared.pop();
             }
         }
-        self.group.spare(&spared);
+        self.group.pause_replication(&spared);
         if bug!(ReplicateToFullDisk) {
-            self.group.spare(&[]);
+            self.group.pause_replication(&[]);
         }
         self.spared = spared.into();
     }

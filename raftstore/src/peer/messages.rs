@@ -5,7 +5,7 @@ use std::time::Instant;
 use esker_model::{Peer as PeerMeta, Region, StoreId};
 use esker_mutants::bug;
 use esker_raft::{
-    LogIndex, MAX_INDEX_LEAP, Message, MessageBody, PeerId, Progress, ProgressState,
+    LogIndex, MAX_INDEX_JUMP, Message, MessageBody, PeerId, Progress, ProgressState,
     SnapshotOutcome, StepError, Time,
 };
 use esker_rpc::repeat::Repeated;
@@ -39,7 +39,7 @@ impl Peer {
             Ok(()) => {
                 // Others than the leader have nothing to say of it, and nobody has applied
                 // what no log can hold yet.
-                let possible = self.group.last_index().0.saturating_add(MAX_INDEX_LEAP);
+                let possible = self.group.last_index().0.saturating_add(MAX_INDEX_JUMP);
                 if self.group.leader() == Some(sender.id) {
                     self.members.is_led();
                     self.tell_again();
@@ -181,7 +181,7 @@ impl Peer {
     /// Another region wants a part of this one's range, which it cannot have while both exist. A peer that
     /// rests may have missed its removal.
     pub fn is_in_the_way(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
-        if self.group.is_at_rest() && !self.is_leader() && self.members.must_ask(now, false) {
+        if self.group.is_quiescent() && !self.is_leader() && self.members.must_ask(now, false) {
             self.ask_for_membership(out);
             outbox.replica_strays(self.id);
         }

@@ -73,7 +73,7 @@ impl Peer {
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.
         self.publish_lease();
-        let rests = self.group.is_at_rest();
+        let rests = self.group.is_quiescent();
         if rests != self.resting.is_some() {
             self.resting = rests.then(|| Resting::begin(&shared.rests));
             self.reads.shrink();
@@ -190,11 +190,11 @@ impl Peer {
 
     /// Keeps no more of the log in memory than the other regions leave.
     pub(super) fn keep_to_memory(&mut self) {
-        let mut spare = self.group.spare_bytes();
+        let mut spare = self.group.evictable_bytes();
         let allowance = usize::try_from(self.cached.allowance()).unwrap_or(usize::MAX);
         if spare > allowance {
             self.group.trim_cache(allowance);
-            spare = self.group.spare_bytes();
+            spare = self.group.evictable_bytes();
         }
         self.cached.set(spare as u64);
     }
@@ -240,7 +240,7 @@ impl Peer {
     pub fn give_way(&mut self, now: Time, led: &mut HashMap<StoreId, Led>) -> bool {
         self.yield_elections(true);
         // A leader at rest may not know yet which followers are gone.
-        self.group.hear(now);
+        self.group.advance_clock(now);
         if self.life != Life::Serving || !self.is_leader() {
             return false;
         }
@@ -294,7 +294,7 @@ impl Peer {
                 self.reports.begin_to_lead();
                 for peer in &self.descriptor.peers {
                     if shared.beats.has_fallen_silent(peer.store) {
-                        self.group.is_away(peer.id);
+                        self.group.mark_silent(peer.id);
                     }
                 }
                 self.delegate.take_read_load();

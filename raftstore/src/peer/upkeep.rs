@@ -17,7 +17,7 @@ impl Peer {
         if self.is_destroying() {
             return None;
         }
-        let (leads, rests) = (self.leads(), self.group.is_at_rest());
+        let (leads, rests) = (self.leads(), self.group.is_quiescent());
         let deadlines = [
             self.group.next_deadline(),
             leads.then(|| self.reports.deadline()),
@@ -35,7 +35,7 @@ impl Peer {
     /// Whether this peer asks seldom whether it is still a member. Learners do not campaign when they are
     /// awake, either. They are few, and removed more often than others.
     fn is_patient(&self) -> bool {
-        self.group.is_at_rest() && !self.is_learner()
+        self.group.is_quiescent() && !self.is_learner()
     }
 
     pub fn tick(&mut self, now: Time) {
@@ -45,7 +45,7 @@ impl Peer {
     /// The same for a peer that has something to do anyway. A leader that has no reason to wake rests on.
     pub fn look_after(&mut self, now: Time, beats: &Beats) {
         match self.sleeps(now, beats) {
-            true => self.group.hear(now),
+            true => self.group.advance_clock(now),
             false => self.tick(now),
         }
     }
@@ -53,10 +53,11 @@ impl Peer {
     /// Whether this leader rests, a majority answers, and whoever it has left out is on a store that does
     /// not. Then there is nobody to wake for.
     pub fn sleeps(&self, now: Time, beats: &Beats) -> bool {
-        let Some(rest) = self.group.rest() else { return false };
+        let Some(rest) = self.group.quiescent_lease() else { return false };
         let is_away =
             |peer: PeerId| self.meta_of(peer).is_some_and(|peer| beats.is_silent(now, peer.store));
-        rest.lease_until() > now && self.group.left_out(now).into_iter().all(is_away)
+        rest.lease_until() > now
+            && self.group.followers_without_support(now).into_iter().all(is_away)
     }
 
     /// Whether this peer, which does not lead, may be bound to a leader on that store.
@@ -130,7 +131,7 @@ impl Peer {
                 self.group.compacted(index, term);
             }
         }
-        let asks = self.group.is_at_rest() || self.is_learner();
+        let asks = self.group.is_quiescent() || self.is_learner();
         if asks && self.members.must_ask(now, self.is_patient()) {
             self.ask_for_membership(out);
         }

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use esker_model::{LogIndex, Region, RegionId, StoreId};
-use esker_raft::{Promise, Rest, Time};
+use esker_raft::{QuiescentLease, Support, Time};
 use parking_lot::Mutex;
 
 use super::ReadDelegates;
@@ -72,9 +72,9 @@ pub struct LeaderWatch {
     unheard: Option<Arc<Unheard>>,
     /// What the next look is at: regions that have changed, and leaders that do not rest.
     awake: BTreeSet<RegionId>,
-    resting: BTreeMap<RegionId, (Arc<Region>, Vec<Promise>)>,
+    resting: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
     /// The regions that rest on each promise, and the rest of any of them, which knows how long it counts.
-    promises: BTreeMap<Promise, (Rest, BTreeSet<RegionId>)>,
+    promises: BTreeMap<Support, (QuiescentLease, BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
     /// How many of those each store leads.
     led: BTreeMap<StoreId, usize>,
@@ -108,7 +108,7 @@ impl LeaderWatch {
         };
         let mut woken = Vec::new();
         for (promise, (rest, regions)) in &self.promises {
-            if !rest.counts(*promise, now) {
+            if !rest.is_current(*promise, now) {
                 woken.extend(regions);
             }
         }
@@ -168,7 +168,7 @@ impl LeaderWatch {
         }
     }
 
-    fn let_rest(&mut self, region: &Arc<Region>, rest: &Rest, now: Time) {
+    fn let_rest(&mut self, region: &Arc<Region>, rest: &QuiescentLease, now: Time) {
         let Some(promises) = rest.majority(now) else {
             self.awake.insert(region.id);
             return;
@@ -213,7 +213,7 @@ mod tests {
         replica.set_leader(Some(StoreId(1)));
         replica.set_committed(LogIndex(5));
         replica.publish_lease(Term(5), Time(1));
-        replica.rest(Some(Rest::alone(Arc::new(Box::new(Silence)))));
+        replica.rest(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
         replica
     }
 

@@ -201,8 +201,9 @@ fn a_heartbeat_is_taken_although_entries_have_used_up_the_room_for_messages() {
     let entries = to_store_2(
         |body| matches!(body, MessageBody::Append { entries, .. } if !entries.is_empty()),
     );
-    let heartbeat =
-        to_store_2(|body| matches!(body, MessageBody::Heartbeat { .. } | MessageBody::Rest { .. }));
+    let heartbeat = to_store_2(|body| {
+        matches!(body, MessageBody::Heartbeat { .. } | MessageBody::Quiesce { .. })
+    });
     // They come again, before the worker has taken the first.
     let machine = cluster.machines.get_mut(&StoreId(2)).unwrap();
     let store = machine.store.as_mut().unwrap();
@@ -222,7 +223,7 @@ fn a_heartbeat_is_taken_although_entries_have_used_up_the_room_for_messages() {
         meant.count()
     };
     let is_reply = |body: &MessageBody| {
-        matches!(body, MessageBody::HeartbeatReply { .. } | MessageBody::RestReply { .. })
+        matches!(body, MessageBody::HeartbeatReply { .. } | MessageBody::QuiesceReply { .. })
     };
     assert_eq!(replies(is_reply), 1);
     assert_eq!(replies(|body| matches!(body, MessageBody::AppendReply { .. })), 1);

@@ -3,21 +3,21 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use esker_raft::{Kept, Liveness, PeerId, Promise, Promises, Time};
+use esker_raft::{Liveness, PeerId, Support, SupportStatus, SupportTracker, Time};
 
 /// One node's part.
 #[derive(Debug)]
 pub struct Beats {
     node: PeerId,
-    promises: Mutex<Promises>,
+    promises: Mutex<SupportTracker>,
 }
 
 impl Beats {
     pub fn new(node: PeerId, start: u64, timeout: Duration) -> Beats {
-        Beats { node, promises: Mutex::new(Promises::new(start, timeout)) }
+        Beats { node, promises: Mutex::new(SupportTracker::new(start, timeout)) }
     }
 
-    pub fn promises(&self) -> MutexGuard<'_, Promises> {
+    pub fn promises(&self) -> MutexGuard<'_, SupportTracker> {
         // A violated promise of the core panics, and is told as such.
         self.promises.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -28,15 +28,15 @@ impl Liveness for Beats {
         self.node.0
     }
 
-    fn promise_to(&self, node: u64, now: Time) -> Option<u64> {
-        self.promises().promise_to(node, now)
+    fn support_for(&self, node: u64, now: Time) -> Option<u64> {
+        self.promises().support_for(node, now)
     }
 
-    fn kept(&self, given: Promise, now: Time) -> Kept {
-        self.promises().kept(given, now)
+    fn support_status(&self, given: Support, now: Time) -> SupportStatus {
+        self.promises().support_status(given, now)
     }
 
-    fn answered(&self, got: Promise) -> Option<Time> {
-        self.promises().answered(got)
+    fn last_acked(&self, got: Support) -> Option<Time> {
+        self.promises().last_acked(got)
     }
 }

@@ -124,7 +124,7 @@ impl Node {
         if let (true, Some(group)) = (self.settings.rests, &mut self.group) {
             let timeout = self.settings.config.election_timeout;
             let beats = Arc::new(Beats::new(self.id, self.incarnations + 1, timeout));
-            group.rest_on(Arc::new(Box::new(beats.clone())));
+            group.enable_quiescence(Arc::new(Box::new(beats.clone())));
             self.beats = Some(beats);
         }
     }
@@ -202,7 +202,7 @@ impl Node {
 
     pub fn tick(&mut self, now: Time) {
         if let Some(beats) = &self.beats {
-            beats.promises().news(now);
+            beats.promises().take_changes(now);
         }
         self.group().tick(now);
     }
@@ -238,20 +238,20 @@ impl Node {
     /// Whether the peer may serve a read without a message at this moment.
     pub fn has_lease(&self, now: Time) -> bool {
         let Some(group) = &self.group else { return false };
-        let at_rest = group.rest().is_some_and(|rest| now < rest.lease_until());
+        let at_rest = group.quiescent_lease().is_some_and(|rest| now < rest.lease_until());
         at_rest || group.lease_until().is_some_and(|until| now < until)
     }
 
     /// Whether this peer leads, and has come to rest since the last call.
     pub fn has_come_to_rest(&mut self) -> bool {
-        let rests = self.leads() && self.group.as_ref().is_some_and(Group::is_at_rest);
+        let rests = self.leads() && self.group.as_ref().is_some_and(Group::is_quiescent);
         let rested = std::mem::replace(&mut self.rests, rests);
         rests && !rested
     }
 
     /// When this peer needs its next tick.
     pub fn next_deadline(&self) -> Option<Time> {
-        let news = self.beats.as_ref().and_then(|beats| beats.promises().next_news());
+        let news = self.beats.as_ref().and_then(|beats| beats.promises().next_change());
         [self.group.as_ref()?.next_deadline(), news].into_iter().flatten().min()
     }
 

@@ -163,8 +163,8 @@ pub fn message(message: &Message) -> String {
         MessageBody::Heartbeat { commit, .. } => format!("heartbeat, committed {commit}"),
         MessageBody::Commit { commit } => format!("committed {}@{}", commit.index, commit.term),
         MessageBody::HeartbeatReply { .. } => "still with you".into(),
-        MessageBody::Rest { last, .. } => format!("rest, committed {last}"),
-        MessageBody::RestReply { number, .. } => {
+        MessageBody::Quiesce { last, .. } => format!("rest, committed {last}"),
+        MessageBody::QuiesceReply { number, .. } => {
             format!("at rest, promise {}.{}", number >> 32, *number as u32)
         }
         MessageBody::InstallSnapshot { meta, .. } => {
