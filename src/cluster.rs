@@ -23,8 +23,8 @@ use crate::node::migration::{self, Folder};
 use crate::node::{
     Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of,
 };
-use crate::server::book::Members;
-use crate::server::neighbours::Neighbours;
+use crate::placement_member::registry::Members;
+use crate::store::local_transport::Neighbours;
 
 /// The most stores of `esker playground`. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;

@@ -49,7 +49,9 @@ mod compat;
 pub mod error;
 pub mod node;
 #[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
-mod server;
+mod placement_member;
+#[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
+mod store;
 mod version;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
@@ -67,23 +69,25 @@ pub mod playground {
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod parts {
-    pub use crate::server::admin::AdminService;
-    pub use crate::server::book::{MemberBook, Members};
-    pub use crate::server::bootstrap::{Introduced, Newcomer, introduce};
-    pub use crate::server::cutter::Cutter;
-    pub use crate::server::founding::{Adoption, Candidate, Record, founded, nonce};
-    pub use crate::server::heartbeats;
-    pub use crate::server::known_stores::KnownStores;
-    pub use crate::server::late::LateStore;
-    pub use crate::server::link::ClusterLink;
-    pub use crate::server::lock_resolver::ClientResolver;
-    pub use crate::server::member::{MemberState, first_region, member_of, store_config, store_of};
-    pub use crate::server::newcomer::{FoundingService, LateMember};
-    pub use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, RegionLeader};
-    pub use crate::server::pages::DiskSpace;
-    pub use crate::server::rejoin::introduce_or_rejoin;
-    pub use crate::server::space;
-    pub use crate::server::upgrade::VersionFollower;
+    pub use crate::placement_member::bootstrap::{Adoption, Candidate, Record, founded, nonce};
+    pub use crate::placement_member::join::{FoundingService, LateMember};
+    pub use crate::placement_member::lock_resolver::ClientResolver;
+    pub use crate::placement_member::registry::{MemberBook, Members};
+    pub use crate::placement_member::state::{
+        MemberState, first_region, member_of, store_config, store_of,
+    };
+    pub use crate::store::admin::AdminService;
+    pub use crate::store::bootstrap::{Introduced, Newcomer, introduce};
+    pub use crate::store::heartbeats;
+    pub use crate::store::http::DiskSpace;
+    pub use crate::store::known_stores::KnownStores;
+    pub use crate::store::link::ClusterLink;
+    pub use crate::store::outbox::{Audience, MAX_WAITING_REPORTS, RegionLeader};
+    pub use crate::store::rejoin::introduce_or_rejoin;
+    pub use crate::store::space;
+    pub use crate::store::split_checker::Cutter;
+    pub use crate::store::store_slot::LateStore;
+    pub use crate::store::upgrade::VersionFollower;
 }
 
 /// Keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` turn into it.

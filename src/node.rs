@@ -6,11 +6,12 @@
 
 pub(crate) mod address;
 mod config;
-mod damage;
+mod corruption;
+mod critical_task;
 pub(crate) mod descriptors;
+mod health;
 pub(crate) mod migration;
 mod start;
-mod vital;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,11 +27,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::Error;
-use crate::server::book::Members;
-use crate::server::health::Health;
-use crate::server::late::LateStore;
-use crate::server::neighbours::Neighbours;
-use crate::server::traffic::Traffic;
+use crate::node::health::Health;
+use crate::placement_member::registry::Members;
+use crate::store::local_transport::Neighbours;
+use crate::store::raft_ingress::Traffic;
+use crate::store::store_slot::LateStore;
 
 pub use address::{Address, AddressError, AddressesError};
 pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};

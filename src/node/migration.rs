@@ -24,9 +24,9 @@ pub(super) use self::top_region::split_off as split_off_top_region;
 use super::{Address, tag_of};
 use crate::Error;
 use crate::error::{Cause, ErrorKind};
-use crate::server::book::Members;
-use crate::server::founding;
-use crate::server::member::store_of;
+use crate::placement_member::bootstrap;
+use crate::placement_member::registry::Members;
+use crate::placement_member::state::store_of;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of the staged engines' memtables and block cache.
@@ -218,7 +218,7 @@ fn members_record(migration: &Migration, now: &Members, join: &[String]) -> Resu
     let Some(founders) = [now.clone(), as_typed(now, join)].into_iter().find(is_owner) else {
         return Err(Error::OtherMembers { path: migration.path().to_owned() });
     };
-    let mut record = founding::founded(&founders, &BTreeMap::new());
+    let mut record = bootstrap::founded(&founders, &BTreeMap::new());
     (record.group, record.join) = (owner.cluster_id, now.tag);
     let text =
         toml::to_string(&record).map_err(|error| Error::Internal { reason: error.to_string() })?;

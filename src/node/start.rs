@@ -30,27 +30,29 @@ use tonic::service::Routes;
 use super::address::{self, Address};
 use super::descriptors::{self, Share};
 use super::migration::{self, Folder};
-use super::{Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, damage, vital};
+use super::{
+    Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, corruption, critical_task,
+};
 use crate::Error;
 use crate::cluster;
-use crate::server::admin::AdminService;
-use crate::server::assembly::{OpenStore, Plan};
-use crate::server::book::Members;
-use crate::server::bootstrap::Introduced;
-use crate::server::cutter::Cutter;
-use crate::server::founding::{self, Adoption, Candidate};
-use crate::server::health::{Health, Part};
-use crate::server::known_stores::KnownStores;
-use crate::server::late::LateStore;
-use crate::server::link::ClusterLink;
-use crate::server::lock_resolver::ClientResolver;
-use crate::server::member::{MemberDirectory, MemberStore};
-use crate::server::newcomer::{FoundingService, Known, LateMember};
-use crate::server::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
-use crate::server::recall::{self, Recall};
-use crate::server::traffic::Traffic;
-use crate::server::upgrade::VersionFollower;
-use crate::server::{bootstrap, heartbeats, pages, rejoin, space};
+use crate::node::health::{Health, Part};
+use crate::placement_member::bootstrap::{self as member_bootstrap, Adoption, Candidate};
+use crate::placement_member::join::{FoundingService, Known, LateMember};
+use crate::placement_member::lock_resolver::ClientResolver;
+use crate::placement_member::registry::Members;
+use crate::placement_member::stale_dir::{self, Recall};
+use crate::placement_member::state::{MemberDirectory, MemberStore};
+use crate::store::admin::AdminService;
+use crate::store::assembly::{OpenStore, Plan};
+use crate::store::bootstrap::Introduced;
+use crate::store::known_stores::KnownStores;
+use crate::store::link::ClusterLink;
+use crate::store::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
+use crate::store::raft_ingress::Traffic;
+use crate::store::split_checker::Cutter;
+use crate::store::store_slot::LateStore;
+use crate::store::upgrade::VersionFollower;
+use crate::store::{bootstrap, heartbeats, http, rejoin, space};
 
 /// How long one search for placement lasts before it is logged and repeated.
 const PLACEMENT_SEARCH: Duration = Duration::from_secs(10);
@@ -256,9 +258,9 @@ impl Newcomer {
             late.open(state);
             let id = handle.store_id().0;
             let damaged = slot.clone();
-            let watch = vital::spawn(
+            let watch = critical_task::spawn(
                 "watching for damage",
-                damage::watch(handle, folder, (health, Part::Placement), move || {
+                corruption::watch(handle, folder, (health, Part::Placement), move || {
                     traffic.remove(id);
                     let member = damaged.upgrade().and_then(|slot| slot.lock().take());
                     if let Some(member) = member {
@@ -291,17 +293,17 @@ impl Newcomer {
             if !others.is_empty() {
                 let needed = member.others_needed(&members)?;
                 let is_last = || announced.is_last();
-                recall::check(&name, &others, &memory, &folder, needed, is_last).await?;
+                stale_dir::check(&name, &others, &memory, &folder, needed, is_last).await?;
             }
             return open(member, &members, &adoption);
         }
-        let (nonce, lost) = founding::nonce(member.data())?;
+        let (nonce, lost) = member_bootstrap::nonce(member.data())?;
         announced.is_empty(lost, is_used);
         let listen_until = match is_findable {
-            true => tokio::time::Instant::now() + founding::FIRST_START,
+            true => tokio::time::Instant::now() + member_bootstrap::FIRST_START,
             false => tokio::time::Instant::now(),
         };
-        starting.tasks.push(vital::spawn("the placement member", async move {
+        starting.tasks.push(critical_task::spawn("the placement member", async move {
             let (members, dialer) = (&members, Dialer::default());
             let directory = &folder;
             let candidate = Candidate { members, dialer, nonce, directory, listen_until };
@@ -354,7 +356,7 @@ fn serve(
         .add_service(FoundingServer::new(FoundingService(member.clone())))
         .add_service(starting.health.clone().into_server());
     let mut http =
-        pages::router(starting.address.clone(), store, member.clone(), pages::collected_metrics());
+        http::router(starting.address.clone(), store, member.clone(), http::collected_metrics());
     if let Some(state) = member {
         let mut placement = PlacementConfig::new(state.name());
         placement.schedule = config.schedule();
@@ -374,9 +376,9 @@ fn serve(
         http = http.merge(placement.http());
         starting.oracle = Some(Arc::new(OwnOracle(placement.local_timestamps())));
         let collecting = placement.collect_garbage(ClientResolver::new(Dialer::default()));
-        starting.tasks.push(vital::spawn("garbage collection", collecting));
+        starting.tasks.push(critical_task::spawn("garbage collection", collecting));
         let driver = placement.run();
-        starting.tasks.push(vital::spawn("placement", async move {
+        starting.tasks.push(critical_task::spawn("placement", async move {
             if let Err(error) = driver.await {
                 // What the members agreed on cannot be read. Going on could give out ids and
                 // timestamps twice.
@@ -387,7 +389,7 @@ fn serve(
         }));
     }
     let mut stopped = starting.shutdown.subscribe();
-    starting.server = Some(vital::spawn("the server of this node", async move {
+    starting.server = Some(critical_task::spawn("the server of this node", async move {
         let shutdown = async move {
             let _ = stopped.wait_for(|stop| *stop).await;
         };
@@ -484,20 +486,22 @@ async fn open_store(
         neighbours: builder.neighbours.clone(),
     };
     let store = OpenStore::open(plan, &data, engines, &node.traffic)?;
-    node.tasks.push(vital::spawn("following the cluster version", versions.run()));
+    node.tasks.push(critical_task::spawn("following the cluster version", versions.run()));
     let handle = store.handle().clone();
     let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
-    let upkeep =
-        vital::spawn("the upkeep of the store's data", storage.clone().run_background_tasks());
+    let upkeep = critical_task::spawn(
+        "the upkeep of the store's data",
+        storage.clone().run_background_tasks(),
+    );
     let end_upkeep = upkeep.abort_handle();
     node.tasks.push(upkeep);
     node.store_service.open(Arc::new(storage.clone()));
     let folder = data.path().to_owned();
-    let free = move || pages::disk_space(&folder);
+    let free = move || http::disk_space(&folder);
     let watching = space::watch(handle.clone(), free.clone());
-    node.tasks.push(vital::spawn("watching the disk's space", watching));
+    node.tasks.push(critical_task::spawn("watching the disk's space", watching));
     let (slot, traffic, service) =
         (node.store.clone(), node.traffic.clone(), node.store_service.clone());
     // Blocks.
@@ -516,13 +520,13 @@ async fn open_store(
     let reports = heartbeats::run(handle.clone(), placement, waiting_reports, free, memory, cutter);
     let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);
-    node.tasks.push(vital::spawn("reporting to placement", reports));
+    node.tasks.push(critical_task::spawn("reporting to placement", reports));
     node.health.set(Part::Store, true);
     node.store_id = Some(StoreId(ident.store_id));
     let directory = data.path().to_owned();
     let health = (node.health.clone(), Part::Store);
-    let watching = damage::watch(handle, directory, health, stop);
-    node.tasks.push(vital::spawn("watching for damage", watching));
+    let watching = corruption::watch(handle, directory, health, stop);
+    node.tasks.push(critical_task::spawn("watching for damage", watching));
     node.directory = Some(data);
     Ok(())
 }

@@ -10,7 +10,7 @@ use esker_raftstore::StoreHandle;
 use esker_rpc::proto::pdpb::SplitReason;
 use tokio::time::{sleep, timeout};
 
-use crate::server::cutter::Cutter;
+use crate::store::split_checker::Cutter;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);

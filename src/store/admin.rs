@@ -21,8 +21,8 @@ use esker_rpc::proto::metapb::{RegionEpoch, Store};
 use esker_storage::{Storage, StorageError};
 use tonic::{Request, Response, Status};
 
-use super::late::{LateStore, not_open};
-use super::pages::disk_space;
+use super::http::disk_space;
+use super::store_slot::{LateStore, not_open};
 
 /// Replicas in one answer.
 const REPLICA_PAGE: usize = 1_024;

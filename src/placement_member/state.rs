@@ -1,9 +1,9 @@
 //! The placement driver's replicated state: one region, never split, on a store of
 //! its own beside the data.
 //!
-//! Who the members are is in [`super::book`], and how the group is founded in [`super::founding`]. How
+//! Who the members are is in [`super::registry`], and how the group is founded in [`super::bootstrap`]. How
 //! members are added, removed and replaced is in [`super::membership`], and what happens when most of them
-//! are lost in [`super::recovering`].
+//! are lost in [`super::unsafe_recovery`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,15 +27,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::assembly::{OpenStore, Plan};
-use super::book::{MemberBook, Members, Sources, given_up, info, with_prefix};
-use super::founding::{Adoption, MEMBERS, Record};
-use super::neighbours::Neighbours;
-use super::outbox::{Audience, MemberAddresses, RegionLeader};
-use super::recall;
-use super::traffic::Traffic;
+use super::bootstrap::{Adoption, MEMBERS, Record};
+use super::registry::{MemberBook, Members, Sources, given_up, info, with_prefix};
+use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
+use crate::store::assembly::{OpenStore, Plan};
+use crate::store::local_transport::Neighbours;
+use crate::store::outbox::{Audience, MemberAddresses, RegionLeader};
+use crate::store::raft_ingress::Traffic;
 
 /// The one region.
 pub const REGION: RegionId = RegionId(1);
@@ -223,7 +223,7 @@ impl MemberDirectory {
             bootstrap_region(kv, log, me, &first_region(record))?;
         }
         let mark = self.data.begin(&self.engines)?;
-        super::founding::forget_nonce(&self.data)?;
+        super::bootstrap::forget_nonce(&self.data)?;
         let book = Arc::new(MemberBook::new(members.clone(), record.clone()));
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let last_leader = leaders.clone();
@@ -247,7 +247,7 @@ impl MemberDirectory {
             self.data.path().to_owned(),
             last_leader,
         ));
-        tasks.spawn(recall::keep_telling(book.clone(), move || {
+        tasks.spawn(stale_dir::keep_telling(book.clone(), move || {
             Some(memory(group, &mark, told.store()?.log_sequence()))
         }));
         let directory = Some(self.data.path().to_owned());
@@ -486,7 +486,9 @@ impl ReplicatedState for MemberState {
     }
 
     fn seal(&self, floor: ClusterVersion) -> bool {
-        self.directory.as_deref().is_none_or(|directory| super::upgrade::seal(directory, floor))
+        self.directory
+            .as_deref()
+            .is_none_or(|directory| crate::store::upgrade::seal(directory, floor))
     }
 
     fn hand_over(&self) -> BoxFuture<'static, ()> {

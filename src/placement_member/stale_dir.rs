@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::book::MemberBook;
-use super::founding::{ASK_AGAIN, ASK_AGAIN_AT_MOST, ask};
+use super::bootstrap::{ASK_AGAIN, ASK_AGAIN_AT_MOST, ask};
+use super::registry::MemberBook;
 use crate::Error;
 
 const FILE: &str = "PEERS";

@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
-use super::cutter::{Cause, Cutter};
+use super::http::DiskSpace;
 use super::outbox::{MAX_WAITING_REPORTS, Report};
-use super::pages::DiskSpace;
-use super::strays;
+use super::split_checker::{Cause, Cutter};
+use super::stale_peers;
 
 /// How often a store reports that it is alive.
 const STORE_HEARTBEAT: Duration = Duration::from_secs(5);
@@ -61,8 +61,8 @@ pub async fn run(
     let mut alive = tokio::time::interval(STORE_HEARTBEAT);
     // These tasks end with this one, because no one needs reports of a store that has ended.
     let mut saying = JoinSet::new();
-    let (strays, waiting) = mpsc::channel(strays::MAX_WAITING_STRAYS);
-    saying.spawn(strays::run(store.clone(), placement.clone(), waiting));
+    let (strays, waiting) = mpsc::channel(stale_peers::MAX_WAITING_STRAYS);
+    saying.spawn(stale_peers::run(store.clone(), placement.clone(), waiting));
     let left = Arc::new(Notify::new());
     // A store that stops because its data is damaged no longer reports regions. But as long as its
     // node lives it reports the damage.

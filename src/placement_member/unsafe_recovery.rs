@@ -23,10 +23,10 @@ use esker_rpc::proto::esker::GroupMember;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::book::give_up;
-use super::founding;
-use super::member::{MemberState, REGION, mutation, store_of};
-use super::newcomer::LateMember;
+use super::bootstrap;
+use super::join::LateMember;
+use super::registry::give_up;
+use super::state::{MemberState, REGION, mutation, store_of};
 
 /// How long the member may take to open its store when it need not wait any more.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
@@ -104,7 +104,7 @@ pub async fn recover(
 
 /// Whether the member is there, with its directory.
 async fn lives(other: &GroupMember, group: u64) -> bool {
-    let stage = founding::ask(&Dialer::default(), &other.address, None).await;
+    let stage = bootstrap::ask(&Dialer::default(), &other.address, None).await;
     stage.is_some_and(|stage| {
         stage.name == other.name && stage.group.is_some_and(|found| found.id == group)
     })

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
-use super::book::Members;
+use super::registry::Members;
 use crate::Error;
 
 const FOUNDING: &str = "FOUNDING";

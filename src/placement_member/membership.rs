@@ -8,7 +8,7 @@
 //! 2. the nonce is recorded under a new id, which lets the node take that id;
 //! 3. the new id becomes a learner, and gets the data;
 //! 4. it gets a vote: that of the member that it replaces, in one joint change, so that there are never
-//!    fewer live voters than before, or one of its own ([`votes`]);
+//!    fewer live voters than before, or one of its own ([`voters`](mod@voters));
 //! 5. the id that it replaces is removed.
 //!
 //! Who is removed loses its vote in the same way, and hands over first if it leads.
@@ -25,10 +25,10 @@ use esker_rpc::version::sync_member;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::book::{dismiss, record_member};
-use super::founding;
-use super::member::{MemberState, REGION, store_of};
-use super::votes::{self, MAX_MEMBERS, Seated, seated};
+use super::bootstrap;
+use super::registry::{dismiss, record_member};
+use super::state::{MemberState, REGION, store_of};
+use super::voters::{self, MAX_MEMBERS, Seated, seated};
 use crate::node::Address;
 
 /// How long a node that has just been started may take to offer its member.
@@ -185,10 +185,10 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
     for member in leaving {
         let (status, members) = present(state, dialer).await?;
         let keep = |why| refused(format!("{name} cannot be removed: {why}"));
-        let successor = votes::successor(&members, member.id).map_err(keep)?;
+        let successor = voters::successor(&members, member.id).map_err(keep)?;
         if member.id == status.peer.id.0 {
             // A lone voter has nobody else to hand over to.
-            if let Some(successor) = successor.filter(|_| votes::voters(&members) == 1) {
+            if let Some(successor) = successor.filter(|_| voters::voters(&members) == 1) {
                 change(state, vec![PeerChange::AddVoter(seat(successor))]).await?;
             }
             hand_over_to(state, None).await?;
@@ -234,7 +234,7 @@ fn seat(id: u64) -> Seat {
 }
 
 fn voters(status: &RegionStatus) -> u32 {
-    u32::try_from(votes::voters(&seated(status))).unwrap_or(u32::MAX)
+    u32::try_from(voters::voters(&seated(status))).unwrap_or(u32::MAX)
 }
 
 fn unknown(state: &MemberState, name: &str) -> Refusal {
@@ -274,7 +274,7 @@ async fn present(
 ) -> Result<(RegionStatus, Vec<Seated>), Refusal> {
     let group = state.book().record().group;
     let asked = state.book().others().into_iter().map(|other| async move {
-        let stage = founding::ask(dialer, &other.address, None).await?;
+        let stage = bootstrap::ask(dialer, &other.address, None).await?;
         stage.group.is_some_and(|found| found.id == group).then_some(other.id)
     });
     let present: Vec<u64> = join_all(asked).await.into_iter().flatten().collect();
@@ -298,7 +298,7 @@ async fn stage(
     let deadline = Instant::now() + STARTED_WITHIN;
     loop {
         leading(state).await?;
-        let Some(stage) = founding::ask(dialer, address, None).await else {
+        let Some(stage) = bootstrap::ask(dialer, address, None).await else {
             return Err(refused(format!(
                 "{name} at {address} does not answer; start it with an empty directory first"
             )));
@@ -420,7 +420,7 @@ async fn leave(state: &MemberState, member: &GroupMember) -> Result<(), Refusal>
 /// many vote.
 async fn finish(state: &MemberState, dialer: &Dialer) -> Result<u32, Refusal> {
     let (_, members) = present(state, dialer).await?;
-    let promoted = votes::promoted(&members);
+    let promoted = voters::promoted(&members);
     if !promoted.is_empty() {
         let changes = promoted.into_iter().map(|id| PeerChange::AddVoter(seat(id)));
         change(state, changes.collect()).await?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use esker_engine::DataDir;
 use esker_raftstore::StoreHandle;
 
-use crate::server::health::{Health, Part};
+use crate::node::health::{Health, Part};
 
 /// How long a damaged store may take to hand its regions over. The remaining regions then elect a
 /// leader by themselves.

@@ -8,9 +8,9 @@ use esker_model::{StoreId, SystemClock};
 use esker_raftstore::{Parts, RunningStore, Store, StoreConfig, StoreHandle};
 use esker_rpc::transport::{AddressResolver, RaftTransport};
 
-use super::neighbours::{Neighbours, Place};
+use super::local_transport::{Neighbours, Place};
 use super::outbox::{Audience, Events, NodeOutbox};
-use super::traffic::Traffic;
+use super::raft_ingress::Traffic;
 use crate::Error;
 
 /// What differs between the two stores of a node.

@@ -75,7 +75,7 @@ impl VersionFollower {
 
 /// Makes releases below `floor` refuse a directory, and returns whether that is durable. It blocks its
 /// caller, because it writes only one small file in an upgrade.
-pub(super) fn seal(directory: &Path, floor: ClusterVersion) -> bool {
+pub(crate) fn seal(directory: &Path, floor: ClusterVersion) -> bool {
     static FAILURES: Mutex<Repeated> = Mutex::new(Repeated::new());
     let Some((_, format)) = SEALED_FORMATS.into_iter().find(|(version, _)| *version == floor)
     else {

@@ -12,10 +12,10 @@ use esker_rpc::transport::{
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
-use super::book::MemberBook;
-use super::cutter::Cause;
 use super::known_stores::KnownStores;
-use super::neighbours::Neighbours;
+use super::local_transport::Neighbours;
+use super::split_checker::Cause;
+use crate::placement_member::registry::MemberBook;
 
 /// Reports that may wait for placement. A report that does not fit is made again later.
 pub const MAX_WAITING_REPORTS: usize = 16 << 10;
@@ -25,9 +25,9 @@ pub const MAX_WAITING_REPORTS: usize = 16 << 10;
 pub enum Report {
     Region(Box<RegionReport>),
     Split(Vec<Region>),
-    /// Not for placement, but for the store's own [`Cutter`](super::cutter::Cutter).
+    /// Not for placement, but for the store's own [`Cutter`](super::split_checker::Cutter).
     ToBeCut(Cause),
-    /// A replica whose region is to be [looked up](super::strays).
+    /// A replica whose region is to be [looked up](super::stale_peers).
     Stray(RegionId),
 }
 
@@ -90,7 +90,7 @@ impl Audience {
     pub fn knows_store(&self, store: StoreId) -> bool {
         match self {
             Audience::Placement(_, stores) => stores.knows(store),
-            Audience::Member(_) => super::member::is_member_store(store),
+            Audience::Member(_) => crate::placement_member::state::is_member_store(store),
         }
     }
 
@@ -98,7 +98,7 @@ impl Audience {
     pub fn is_stranger(&self, store: StoreId) -> bool {
         match self {
             Audience::Placement(_, stores) => stores.is_stranger(store),
-            Audience::Member(_) => !super::member::is_member_store(store),
+            Audience::Member(_) => !crate::placement_member::state::is_member_store(store),
         }
     }
 }

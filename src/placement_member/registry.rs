@@ -18,8 +18,8 @@ use esker_rpc::proto::esker::GroupMember;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::founding::Record;
-use super::member::{REGION, complain, member_of};
+use super::bootstrap::Record;
+use super::state::{REGION, complain, member_of};
 
 /// The prefix of the records of members that came after the founders, by their ids. They are beside
 /// the placement driver's own keys.

@@ -14,8 +14,8 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
 
-use super::late::LateStore;
-use super::newcomer::LateMember;
+use super::store_slot::LateStore;
+use crate::placement_member::join::LateMember;
 
 /// How full the file system of a directory is; zeros if the system does not report it.
 pub fn disk_space(directory: &Path) -> DiskSpace {

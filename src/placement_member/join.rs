@@ -23,12 +23,12 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::book::Members;
-use super::founding::Record;
-use super::member::MemberState;
+use super::bootstrap::Record;
 use super::membership::{self, Changed, Refusal};
-use super::recall::Recall;
-use super::recovering::{self, Survivor};
+use super::registry::Members;
+use super::stale_dir::Recall;
+use super::state::MemberState;
+use super::unsafe_recovery::{self, Survivor};
 use crate::Error;
 
 /// The state of this node's member, which may not be open yet.
@@ -389,7 +389,8 @@ impl Founding for FoundingService {
         let member = self.0.clone().ok_or_else(none)?;
         let RecoverMemberRequest { lost, carry_out } = request.into_inner();
         // It goes on if the caller hangs up, so that it is not left half done.
-        let work = tokio::spawn(async move { recovering::recover(&member, lost, carry_out).await });
+        let work =
+            tokio::spawn(async move { unsafe_recovery::recover(&member, lost, carry_out).await });
         let outcome = work.await.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(match outcome {
             Ok(Survivor { name, silent }) => {

@@ -1,0 +1,16 @@
+//! A node's placement member: the replicated state of the placement driver, and the membership
+//! protocol of its Raft group.
+//!
+//! Operators' commands and other members' probes flow in, and a [`state::MemberState`] for
+//! `esker-placement` flows out. A group is bootstrapped only once, and a member that has lost durable
+//! state never votes under its old id.
+
+pub mod bootstrap;
+pub mod join;
+pub mod lock_resolver;
+mod membership;
+pub mod registry;
+pub mod stale_dir;
+pub mod state;
+mod unsafe_recovery;
+mod voters;
