@@ -83,7 +83,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
 async fn room_to_start(directory: &Path) {
     const NEEDED: u64 = 256 << 20;
     const LOOK_AGAIN: Duration = Duration::from_secs(5);
-    while pages::disk_space(directory).available < NEEDED {
+    while http::disk_space(directory).available < NEEDED {
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
