@@ -1,0 +1,221 @@
+//! The settings mechanism that node settings, cluster settings and command-line flags share.
+//!
+//! A [`Spec`] is one row of a table of settings. Text flows in as an operator typed it, and a whole
+//! number in the row's [`Unit`] flows out. A bare number always counts in that unit, and no value is
+//! rounded.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// The most characters of a rejected value that its error repeats.
+const MAX_ECHOED_CHARS: usize = 64;
+/// With these two bounds no sum of a duration's terms comes near an overflow.
+const MAX_DURATION_BYTES: usize = 64;
+const MAX_DURATION_DIGITS: usize = 12;
+
+/// What a setting's value counts, and so what may be typed in place of a bare number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    /// Things, or parts of a whole: only a number.
+    Count,
+    /// 1 or 0: also `true` and `false`.
+    Bool,
+    /// Bytes: also a size such as `64KiB`.
+    Bytes,
+    /// 2²⁰ bytes: also a size such as `2GiB`.
+    Mib,
+    /// Milliseconds: also a duration such as `7d`.
+    Millis,
+}
+
+impl Unit {
+    /// The value of `text` in this unit; `None` if it is malformed or no whole number of the unit.
+    pub fn parse(self, text: &str) -> Option<u64> {
+        let exactly = |amount: u128, unit: u128| {
+            u64::try_from(amount / unit).ok().filter(|_| amount.is_multiple_of(unit))
+        };
+        parse_number(text).or_else(|| match self {
+            Unit::Count => None,
+            Unit::Bool => parse_bool(text).map(u64::from),
+            Unit::Bytes => parse_size(text),
+            Unit::Mib => exactly(parse_size(text)?.into(), 1 << 20),
+            Unit::Millis => exactly(parse_duration(text)?.as_nanos(), 1_000_000),
+        })
+    }
+}
+
+/// One setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Spec {
+    /// As operators type it. Its end names the unit of a bare number: `-mib`, `-ms`, `-percent`.
+    pub name: &'static str,
+    /// Deprecated names that are still read.
+    pub aliases: &'static [&'static str],
+    pub unit: Unit,
+    /// The supported values.
+    pub range: RangeInclusive<u64>,
+    /// For the manual, in one sentence.
+    pub description: &'static str,
+}
+
+/// A value that a setting does not accept.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{name} = {value} is out of range: it is a whole number from {low} to {high}")]
+pub struct OutOfRange {
+    pub name: &'static str,
+    /// As it was typed, but short and on one line.
+    pub value: String,
+    pub low: u64,
+    pub high: u64,
+}
+
+impl Spec {
+    /// A setting without aliases.
+    pub const fn new(
+        name: &'static str,
+        unit: Unit,
+        range: RangeInclusive<u64>,
+        description: &'static str,
+    ) -> Spec {
+        assert!(*range.start() <= *range.end(), "a setting accepts some value");
+        Spec { name, aliases: &[], unit, range, description }
+    }
+
+    /// The setting with these deprecated names.
+    #[must_use]
+    pub const fn with_aliases(mut self, aliases: &'static [&'static str]) -> Spec {
+        self.aliases = aliases;
+        self
+    }
+
+    /// The entry of this setting's name and aliases that equals `name`.
+    pub fn spelling(&self, name: &str) -> Option<&'static str> {
+        self.aliases.iter().copied().chain([self.name]).find(|known| *known == name)
+    }
+
+    /// Whether `name` is this setting's name or one of its aliases.
+    pub fn is_named(&self, name: &str) -> bool {
+        self.spelling(name).is_some()
+    }
+
+    /// The value of `text`.
+    ///
+    /// # Errors
+    /// When it is malformed or outside the range.
+    pub fn parse(&self, text: &str) -> Result<u64, OutOfRange> {
+        let value = self.unit.parse(text).filter(|value| self.range.contains(value));
+        value.ok_or_else(|| self.out_of_range(text))
+    }
+
+    /// The error for `text`.
+    pub fn out_of_range(&self, text: &str) -> OutOfRange {
+        let printable = |typed: char| if typed.is_control() { ' ' } else { typed };
+        OutOfRange {
+            name: self.name,
+            value: text.chars().take(MAX_ECHOED_CHARS).map(printable).collect(),
+            low: *self.range.start(),
+            high: *self.range.end(),
+        }
+    }
+
+    /// This setting's row in the manual's reference, against which tests check that table.
+    pub fn reference_row(&self, default: u64) -> String {
+        let Spec { name, range, description, .. } = self;
+        format!("| `{name}` | {default} | {} to {} | {description} |", range.start(), range.end())
+    }
+}
+
+/// Parses a whole decimal number.
+pub fn parse_number(text: &str) -> Option<u64> {
+    text.parse().ok()
+}
+
+/// Parses `true` or `false`, in any case.
+pub fn parse_bool(text: &str) -> Option<bool> {
+    text.trim().to_ascii_lowercase().parse().ok()
+}
+
+/// Parses a whole number with a unit from `B` to `TiB`, in any case, into bytes. As in TiKV's
+/// configuration, `MB` means `MiB`.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let text = text.trim().to_ascii_lowercase();
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+    let shift = match unit.trim_start() {
+        "b" => 0,
+        "kib" | "kb" => 10,
+        "mib" | "mb" => 20,
+        "gib" | "gb" => 30,
+        "tib" | "tb" => 40,
+        _ => return None,
+    };
+    parse_number(number)?.checked_mul(1 << shift)
+}
+
+/// Parses whole numbers with the units `ms`, `s`, `m`, `h` and `d`, in any case, such as `1h30m`.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    // `humantime` alone would read `10M` as ten months, and `1 2h` as twelve hours.
+    let text = text.trim().to_ascii_lowercase();
+    let is_number = |part: &str| {
+        part.trim_start_matches('0').len() <= MAX_DURATION_DIGITS
+            && part.bytes().all(|byte| byte.is_ascii_digit())
+    };
+    let is_unit = |part: &str| matches!(part, "" | "ms" | "s" | "m" | "h" | "d");
+    let is_well_formed = text.len() <= MAX_DURATION_BYTES
+        && text.ends_with(char::is_alphabetic)
+        && text.split(char::is_alphabetic).map(str::trim).all(is_number)
+        && text.split(char::is_numeric).map(str::trim).all(is_unit);
+    is_well_formed.then(|| humantime::parse_duration(&text).ok())?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_a_bare_number_or_a_form_of_its_unit() {
+        for (unit, text, value) in [
+            (Unit::Count, "7", 7),
+            (Unit::Bool, "true", 1),
+            (Unit::Bool, "False", 0),
+            (Unit::Bool, "1", 1),
+            (Unit::Bytes, "4KiB", 4_096),
+            (Unit::Mib, "64", 64),
+            (Unit::Mib, "64MiB", 64),
+            (Unit::Mib, "2 GB", 2_048),
+            (Unit::Millis, "250", 250),
+            (Unit::Millis, "7d", 604_800_000),
+            (Unit::Millis, "1d 2 h", 93_600_000),
+            (Unit::Millis, "10M0s", 600_000),
+            (Unit::Millis, "1s5ms", 1_005),
+        ] {
+            assert_eq!(unit.parse(text), Some(value), "{text}");
+        }
+    }
+
+    #[test]
+    fn malformed_inexact_and_overflowing_values_are_rejected() {
+        for (unit, texts) in [
+            (Unit::Count, &["", "-1", "2.5", "true", "1s", "1MiB"][..]),
+            (Unit::Bool, &["yes", "1s"]),
+            (Unit::Mib, &["512KiB", "1.5GiB", "MiB", "1s", "99999999999TiB"]),
+            (Unit::Millis, &["1us", "1.5h", "1y", "1 2h", "1h30", "m", "-1s", "1MiB", "1é"]),
+            (Unit::Millis, &["18446744073709551615s1000ms", "999999999999d"]),
+        ] {
+            for text in texts {
+                assert_eq!(unit.parse(text), None, "{text}");
+            }
+        }
+        assert_eq!([parse_duration("0"), parse_duration("3600")], [None, None]);
+    }
+
+    #[test]
+    fn a_setting_has_aliases_and_reports_its_range_on_one_line() {
+        let spec = Spec::new("wait-ms", Unit::Millis, 1..=1_000, "").with_aliases(&["old-ms"]);
+        assert!(spec.is_named("wait-ms") && spec.is_named("old-ms") && !spec.is_named("wait"));
+        assert_eq!(spec.parse("1s"), Ok(1_000));
+        assert_eq!(
+            spec.parse("2s\n").map_err(|error| error.to_string()),
+            Err("wait-ms = 2s  is out of range: it is a whole number from 1 to 1000".to_owned())
+        );
+    }
+}
