@@ -7,16 +7,15 @@
 //! command is checked again against the region as it is at this entry.
 
 mod admin;
+pub(crate) mod dedup;
 mod inline;
-mod installation;
-mod merge;
-mod remembered;
+pub mod raw_value;
 mod writes;
 
 pub use inline::SharedApplier;
-pub(crate) use installation::{Installation, bury, clear_range};
-pub use remembered::records as remembered_records;
-pub(crate) use remembered::{bounds as remembered_bounds, decode_snapshot, empty_snapshot};
+
+pub use dedup::records as remembered_records;
+pub(crate) use dedup::{bounds as remembered_bounds, decode_snapshot, empty_snapshot};
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -24,6 +23,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
+use dedup::Remembered;
 use esker_engine::{KvBatch, KvEngine, LogEngine};
 use esker_model::{Region, RegionId, StoreId};
 use esker_mutants::bug;
@@ -31,92 +31,91 @@ use esker_raft::{ConfChange, Entries, LogIndex, Payload, PeerId, SnapshotMeta};
 use metrics::Histogram;
 use parking_lot::Mutex;
 use prost::Message as _;
-use remembered::Remembered;
 
-use crate::backlog::Backlog;
-use crate::check::ChecksumTask;
 use crate::command::{Body, Command, CommandError};
 use crate::config::{APPLY_BATCH_BYTES, APPLY_TURN, StoreConfig};
+use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
-use crate::installer::Job;
-use crate::journal::{Journal, Note};
 use crate::message::{
     AdminResult, AppliedNotice, ApplyTask, Effect, Notice, Proposal, Reply, Waiters, WriteResult,
 };
-use crate::places::Places;
-use crate::ranges::Ranges;
 use crate::read::ReadDelegates;
 use crate::region::configuration;
-use crate::sending::TransferState;
 use crate::snapshot::RegionSnapshotSource;
+use crate::snapshot::installer::Job;
+use crate::snapshot::limiter::TransferState;
 use crate::state::{self, Applied, bounds};
+use crate::store::journal::{Journal, Note};
 use crate::worker::Shared;
+use crate::worker::backlog::Backlog;
+use crate::worker::range_index::Ranges;
+use crate::worker::routing::Places;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_apply_write_seconds"));
 
 /// A region as far as its entries are applied.
-struct Progress {
-    region: Region,
-    generation: u64,
-    applied: Applied,
+pub(crate) struct Progress {
+    pub(crate) region: Region,
+    pub(crate) generation: u64,
+    pub(crate) applied: Applied,
     /// The region is as of this entry at least: see [`state::put_shaped`].
-    shaped: LogIndex,
+    pub(crate) shaped: LogIndex,
     /// The applied index is behind what the batch holds.
-    dirty: bool,
+    pub(crate) dirty: bool,
     /// The tagged commands that were applied; read when the next one comes. Boxed, because most regions
     /// have had none lately.
-    remembered: Option<Box<Remembered>>,
+    pub(crate) remembered: Option<Box<Remembered>>,
     /// The turn in which that was last needed.
-    remembered_in: u64,
+    pub(crate) remembered_in: u64,
     /// The place of the region's notice among those of a turn.
-    notice: Option<(u64, usize)>,
+    pub(crate) notice: Option<(u64, usize)>,
 }
 
 /// Answers that wait for the batch to be written.
-enum Answer {
+pub(crate) enum Answer {
     Write(Reply<WriteResult>, Result<WriteResult, RequestError>),
     Admin(Reply<AdminResult>, Result<AdminResult, RequestError>),
 }
 
 pub struct Applier {
-    store: StoreId,
+    pub(crate) store: StoreId,
     /// Which of the store's apply workers it is.
-    number: usize,
-    kv: KvEngine,
-    log: LogEngine,
-    ranges: Arc<Ranges>,
-    places: Arc<Places>,
-    delegates: Arc<ReadDelegates>,
-    tasks: Receiver<Vec<ApplyTask>>,
-    notices: Vec<Sender<Notice>>,
+    pub(crate) number: usize,
+    pub(crate) kv: KvEngine,
+    pub(crate) log: LogEngine,
+    pub(crate) ranges: Arc<Ranges>,
+    pub(crate) places: Arc<Places>,
+    pub(crate) delegates: Arc<ReadDelegates>,
+    pub(crate) tasks: Receiver<Vec<ApplyTask>>,
+    pub(crate) notices: Vec<Sender<Notice>>,
     /// What is in `tasks`, and what was taken and is not written yet.
-    backlog: Arc<Backlog>,
-    taken: usize,
-    regions: HashMap<RegionId, Progress>,
+    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) taken: usize,
+    pub(crate) regions: HashMap<RegionId, Progress>,
     /// Regions that the installer has, and what came for them meanwhile. That is little: no entries are
     /// given to a region that is being installed or removed.
-    away: HashMap<RegionId, Vec<ApplyTask>>,
-    installs: Sender<Job>,
-    batch: KvBatch,
+    pub(crate) away: HashMap<RegionId, Vec<ApplyTask>>,
+    pub(crate) installs: Sender<Job>,
+    pub(crate) batch: KvBatch,
     /// Where checksums are computed.
-    checksums: Sender<ChecksumTask>,
-    journal: Arc<Journal>,
+    pub(crate) checksums: Sender<ChecksumTask>,
+    pub(crate) journal: Arc<Journal>,
     /// Held by whoever decides between a region that is to be merged and its neighbour.
-    merges: Arc<Mutex<()>>,
+    pub(crate) merges: Arc<Mutex<()>>,
     /// What the journal is told before the answers and notices leave. It is in the engine, or in
     /// the batch.
-    notes: Vec<Note>,
-    answers: Vec<Answer>,
+    pub(crate) notes: Vec<Note>,
+    pub(crate) answers: Vec<Answer>,
     /// Regions with entries in the batch whose workers have not been told.
-    touched: Vec<AppliedNotice>,
+    pub(crate) touched: Vec<AppliedNotice>,
     /// See [`crate::config::MAX_REMEMBERED_WRITES`].
-    remembered_writes: usize,
+    pub(crate) remembered_writes: usize,
     /// See [`crate::config::MAX_REMEMBERED_IN_MEMORY`].
-    remembered_in_memory: usize,
+    pub(crate) remembered_in_memory: usize,
     /// Tagged commands that all regions together hold in memory.
-    in_memory: usize,
-    turns: u64,
+    pub(crate) in_memory: usize,
+    pub(crate) turns: u64,
 }
 
 impl Applier {
@@ -264,7 +263,7 @@ impl Applier {
         Ok(())
     }
 
-    fn tell(&self, region: RegionId, notice: Notice) {
+    pub(crate) fn tell(&self, region: RegionId, notice: Notice) {
         // A worker that is gone is stopping, and so is this one.
         let _ = self.notices[self.places.of(region)].send(notice);
     }
@@ -476,7 +475,7 @@ impl Applier {
     }
 
     /// Writes the batch in the middle of a region's entries, with how far the region is.
-    fn write_batch_with(&mut self, progress: &mut Progress) -> Result<(), StoreError> {
+    pub(crate) fn write_batch_with(&mut self, progress: &mut Progress) -> Result<(), StoreError> {
         if progress.dirty {
             state::put_applied(&mut self.batch, progress.region.id, progress.applied);
             progress.dirty = false;
@@ -514,7 +513,7 @@ impl Applier {
         let view = self.kv.snapshot();
         let is_bare = progress.region.peer(to).is_some_and(|peer| peer.witness);
         let data = match &progress.remembered {
-            _ if is_bare => remembered::witness_snapshot(&progress.region, progress.applied.index),
+            _ if is_bare => dedup::witness_snapshot(&progress.region, progress.applied.index),
             Some(known) => known.snapshot_data(&progress.region),
             None => Remembered::load(&view, region)?.snapshot_data(&progress.region),
         };

@@ -29,79 +29,56 @@
 //! driven.
 
 mod apply;
-mod backlog;
-mod beats;
-mod budget;
-mod check;
 pub mod command;
-pub mod config;
-mod disk;
-pub mod door;
-pub mod envelope;
+mod consistency;
 mod error;
-mod fetcher;
-mod flusher;
-mod installer;
-mod journal;
-mod leading;
-mod load;
-mod log_space;
-mod log_writer;
+mod health;
+mod log;
 mod merge;
 pub mod message;
-pub mod migration;
-mod moments;
-mod outbox;
 mod peer;
-mod places;
-mod quorum_loss;
-mod ranges;
-pub mod raw_value;
+mod quiesce;
 mod read;
-mod reclaimer;
-mod recovery;
 pub mod region;
-mod resting;
 mod router;
-mod sending;
-mod shell;
-mod size;
 mod snapshot;
-mod space;
-pub mod state;
+mod split;
 pub mod store;
-mod survey;
-mod usage;
+mod unsafe_recovery;
 mod worker;
 
+pub use apply::raw_value;
 pub use apply::remembered_records;
-pub use check::{CheckedReplica, Checker, Finding, RegionCheck};
 pub use command::{CompareAndSwap, Mutation, Swap};
-pub use config::{LoadLimits, RegionSizes, StoreConfig};
-pub use envelope::Envelope;
+pub use consistency::{CheckedReplica, Checker, Finding, RegionCheck};
 pub use error::{RequestError, StoreError};
-pub use fetcher::Fetcher;
-pub use installer::Installer;
-pub use load::HotRegion;
+pub use health::disk_full::DiskSpace;
+pub use log::fetcher::Fetcher;
+pub use log::reclaimer::Reclaimer;
 pub use message::{
     Admin, AdminResult, Answer, PeerProgress, RegionStatus, ReplicaRole, RequestContext,
     SwapResult, WriteResult, WriteTag,
 };
-pub use outbox::Outbox;
-pub use quorum_loss::{LogEnd, RecoverError};
+pub use quiesce::count::RestCounts;
 pub use read::{
     LeaderWatch, LedUpTo, Manner, Position, ReadDelegate, ReadDelegates, RegionIter, RegionSnapshot,
 };
-pub use reclaimer::Reclaimer;
 pub use region::configuration;
-pub use resting::RestCounts;
+pub use router::envelope::Envelope;
+pub use router::outbox::Outbox;
+pub use router::validation as door;
 pub use router::{Call, Request, StoreHandle};
-pub use sending::SnapshotProgress;
-pub use shell::RunningStore;
+pub use router::{envelope, validation};
+pub use snapshot::installer::Installer;
+pub use snapshot::limiter::SnapshotProgress;
 pub use snapshot::{
     ReceivedSnapshot, RegionSnapshotSource, SnapshotBlock, SnapshotReceiver, SourceError,
 };
-pub use space::DiskSpace;
+pub use split::load::HotRegion;
+pub use split::size_scan::{MAX_PARTS, RegionChecksum, SurveyError, Surveyor};
+pub use store::config::{LoadLimits, RegionSizes, StoreConfig};
+pub use store::threads::RunningStore;
+pub use store::usage::UsageChecker;
 pub use store::{Parts, Store};
-pub use survey::{MAX_PARTS, RegionChecksum, SurveyError, Surveyor};
-pub use usage::UsageChecker;
+pub use store::{config, migration, state};
+pub use unsafe_recovery::{LogEnd, RecoverError};

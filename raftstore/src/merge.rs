@@ -37,6 +37,10 @@
 //! [`MergeStep::RollBack`]: crate::command::MergeStep::RollBack
 //! [`MERGE_PATIENCE`]: crate::config::MERGE_PATIENCE
 
+pub(crate) mod apply;
+pub(crate) mod cleanup;
+pub(crate) mod leader;
+
 use esker_engine::KvEngine;
 use esker_model::{Epoch, RegionId};
 use esker_raft::LogIndex;

@@ -20,22 +20,23 @@ use esker_raft::{
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 use tokio::sync::oneshot;
 
-use crate::budget::Taken;
-use crate::check::RegionCheck;
 use crate::command::{MergeStep, Mutation};
-use crate::door::Arrived;
+use crate::consistency::RegionCheck;
 use crate::envelope::Envelope;
 use crate::error::{RequestError, StoreError};
-use crate::fetcher::Slot;
+use crate::log::fetcher::Slot;
+use crate::log::reader::Fetch;
 use crate::merge::Merge;
-use crate::peer::{Fetch, Peer as RegionPeer};
+use crate::peer::Peer as RegionPeer;
 use crate::raw_value::RawValue;
 use crate::read::RegionSnapshot;
 use crate::router::Kept;
-use crate::sending::{SnapshotProgress, TransferState};
+use crate::router::budget::Taken;
+use crate::router::validation::Arrived;
 use crate::snapshot::ReceivedSnapshot;
+use crate::snapshot::limiter::{SnapshotProgress, TransferState};
+use crate::split::size_scan::RegionChecksum;
 use crate::state::Applied;
-use crate::survey::RegionChecksum;
 
 /// What a client knew of the region when it made a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

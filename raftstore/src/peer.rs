@@ -24,24 +24,16 @@
 //! ```
 
 mod admin;
-mod check;
-mod full_disks;
-mod log;
-mod log_reader;
-mod members;
-mod merge;
+mod events;
+pub(crate) mod heartbeat;
+pub(crate) mod membership;
 mod messages;
-mod notices;
 mod outputs;
-mod reads;
+mod propose;
 mod ready;
-mod recipients;
-mod reports;
-mod requests;
-mod snapshots;
-mod upkeep;
-mod witnesses;
-mod writes;
+mod tick;
+pub(crate) mod witness;
+pub(crate) mod writes;
 
 use std::sync::Arc;
 
@@ -51,29 +43,28 @@ use esker_raft::{
     Time,
 };
 
-use self::log::StoredLog;
-use self::log_reader::GroupLog;
-use self::members::Members;
-use self::merge::Merging;
-use self::reads::Reads;
-use self::recipients::Recipients;
-use self::reports::Reports;
-use self::snapshots::Snapshots;
-use self::witnesses::Missed;
+use self::heartbeat::Reports;
+use self::membership::Members;
+use self::witness::Missed;
 use self::writes::Writes;
-use crate::check::Check;
+use crate::consistency::Check;
 use crate::error::{RequestError, StoreError};
-use crate::leading::Leading;
-use crate::log_space::LogPart;
+use crate::health::leader_count::Leading;
+use crate::log::quota::LogPart;
+use crate::log::reader::GroupLog;
+use crate::log::stored_log::StoredLog;
 use crate::merge::Merge;
+use crate::merge::leader::Merging;
 use crate::message::{ApplyTask, PeerProgress, RegionStatus, ReplicaRole};
+use crate::quiesce::count::Resting;
 use crate::read::ReadDelegate;
+use crate::read::read_index::Reads;
 use crate::region::configuration;
-use crate::resting::Resting;
+use crate::snapshot::incoming::Snapshots;
+use crate::snapshot::targets::Recipients;
 use crate::state::{Applied, RaftState};
 use crate::worker::{Shared, Tombstone};
 
-pub use log_reader::Fetch;
 pub use outputs::Outputs;
 pub use ready::Held;
 
@@ -99,7 +90,7 @@ const SLOW_PRIORITY: i32 = -1;
 
 /// What a peer is here for. It only moves on in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Life {
+pub(crate) enum Life {
     /// It serves as its role allows.
     Serving,
     /// It serves nobody, because what it reads may be damaged, and takes part in its group so that
@@ -114,68 +105,68 @@ enum Life {
 }
 
 pub struct Peer {
-    id: RegionId,
-    store: StoreId,
-    generation: u64,
+    pub(crate) id: RegionId,
+    pub(crate) store: StoreId,
+    pub(crate) generation: u64,
     /// This peer as the descriptor names it, or as its leader named it where there is none yet.
     /// The id never changes.
-    me: PeerMeta,
+    pub(crate) me: PeerMeta,
     /// The region as of the last entry that changed it, whose effects the worker has carried out.
     /// The delegate has the same, until the peer is destroyed. The members are always those of the
     /// group's configuration.
-    descriptor: Arc<Region>,
-    group: Group<GroupLog>,
+    pub(crate) descriptor: Arc<Region>,
+    pub(crate) group: Group<GroupLog>,
     /// How far the apply worker is, as far as it has said so. The data may be further.
-    applied: Applied,
+    pub(crate) applied: Applied,
     /// What readers on other threads see. A lease is in it only between a [`Peer::publish_lease`]
     /// that found one and whatever ends the lease, which withdraws it before any message leaves.
-    delegate: Arc<ReadDelegate>,
+    pub(crate) delegate: Arc<ReadDelegate>,
     /// While the worker was told last that this peer leads.
-    leading: Option<Leading>,
+    pub(crate) leading: Option<Leading>,
     /// The store to which this peer has handed its region over, until it is known who leads.
-    heir: Option<StoreId>,
+    pub(crate) heir: Option<StoreId>,
     /// What the followers had made durable that is not durable here, and since when: see
-    /// [`crate::disk`]. Only a leader knows.
-    behind: Option<(LogIndex, Time)>,
+    /// [`crate::health::slow_disk`]. Only a leader knows.
+    pub(crate) behind: Option<(LogIndex, Time)>,
     /// The last index that was durable here at the last look.
-    was_durable: LogIndex,
+    pub(crate) was_durable: LogIndex,
     /// Followers on full disks that get no entries from this leader.
-    spared: Box<[PeerId]>,
+    pub(crate) spared: Box<[PeerId]>,
     /// No witness has a log that begins behind this entry, as far as a leader can know: where its log ended
     /// when it was elected, or where the logs were cut since.
-    witnesses_begin_by: LogIndex,
+    pub(crate) witnesses_begin_by: LogIndex,
     /// What a witness could not make up for if another replica got a snapshot now.
-    missed: Missed,
+    pub(crate) missed: Missed,
     /// The regions that were made by the splits which are missed, unless another replica with data led then.
-    split_off: Box<[RegionId]>,
+    pub(crate) split_off: Box<[RegionId]>,
     /// When a client's write was last taken here.
-    wrote_at: Time,
-    life: Life,
+    pub(crate) wrote_at: Time,
+    pub(crate) life: Life,
     /// It goes to another worker when nothing is being applied, and begins nothing until then.
-    leaves: bool,
+    pub(crate) leaves: bool,
     /// Turns, requests and messages since the worker last looked, as of the last turn.
-    load: usize,
+    pub(crate) load: usize,
     /// Requests and messages since then.
-    arrived: usize,
+    pub(crate) arrived: usize,
 
-    writes: Writes,
-    reads: Reads,
-    log: StoredLog,
+    pub(crate) writes: Writes,
+    pub(crate) reads: Reads,
+    pub(crate) log: StoredLog,
     /// What the group has of the log in memory.
-    cached: LogPart,
+    pub(crate) cached: LogPart,
     /// Until when no more writes are proposed, because the log takes the room of others, or that of a new
     /// replica. Only while there are writes that wait, or were proposed just before.
-    slowed_until: Option<Time>,
-    snapshots: Snapshots,
-    recipients: Recipients,
-    reports: Reports,
-    members: Members,
+    pub(crate) slowed_until: Option<Time>,
+    pub(crate) snapshots: Snapshots,
+    pub(crate) recipients: Recipients,
+    pub(crate) reports: Reports,
+    pub(crate) members: Members,
     /// The newest check of the region's replicas, until it is over. Boxed, because it is rare.
-    check: Option<Box<Check>>,
+    pub(crate) check: Option<Box<Check>>,
     /// While the region waits to be merged.
-    merging: Option<Box<Merging>>,
+    pub(crate) merging: Option<Box<Merging>>,
     /// While this peer rests, as of the end of its last turn.
-    resting: Option<Resting>,
+    pub(crate) resting: Option<Resting>,
 }
 
 impl Peer {
@@ -368,25 +359,25 @@ impl Peer {
         self.leading.is_some().then(|| self.term())
     }
 
-    fn is_learner(&self) -> bool {
+    pub(crate) fn is_learner(&self) -> bool {
         self.is_initialized() && !self.group.configuration().is_voter(self.group.id())
     }
 
     /// The peer of the region that leads it, as far as this one knows. None where that is a witness, which
     /// serves nobody.
-    fn leader(&self) -> Option<PeerMeta> {
+    pub(crate) fn leader(&self) -> Option<PeerMeta> {
         let leader = self.group.leader().and_then(|leader| self.meta_of(leader));
         leader.filter(|leader| !leader.witness)
     }
 
-    fn meta_of(&self, peer: PeerId) -> Option<PeerMeta> {
+    pub(crate) fn meta_of(&self, peer: PeerId) -> Option<PeerMeta> {
         if peer == self.me.id {
             return Some(self.me);
         }
         self.descriptor.peer(peer).or_else(|| self.members.sender(peer)).copied()
     }
 
-    fn set_descriptor(&mut self, descriptor: Region) {
+    pub(crate) fn set_descriptor(&mut self, descriptor: Region) {
         self.descriptor = Arc::new(descriptor);
         if !self.is_destroying() {
             self.delegate.set_descriptor(self.descriptor.clone());

@@ -3,8 +3,12 @@
 //! A request is sent and answered in `request`, and held in `hold` while it is refused for a
 //! reason that is over soon.
 
-mod hold;
+pub(crate) mod budget;
+pub mod envelope;
+pub(crate) mod outbox;
 mod request;
+mod retry;
+pub mod validation;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,26 +24,26 @@ use esker_rpc::proto::esker::RaftMessage;
 use prost::Message as _;
 use tokio::sync::SetOnce;
 
-use self::hold::HeldRoom;
 use self::request::{Administer, Check, LEASE_READS, Read, Status, Write};
-use crate::beats::{Beat, Beats};
-use crate::budget::{Budget, Taken};
+use self::retry::HeldRoom;
 use crate::command::Mutation;
 use crate::config::{MAX_RECEIVED_SNAPSHOTS, RegionSizes, SMALL_MESSAGE_BYTES};
-use crate::disk::DiskWatch;
-use crate::door::{Arrived, Checked, Claimed, Fault, Reach, complain};
 use crate::envelope::{Content, Envelope};
 use crate::error::RequestError;
+use crate::health::disk_full::{Change, DiskSpace, Space};
+use crate::health::slow_disk::DiskWatch;
 use crate::message::{Admin, Input, Notice, RequestContext};
-use crate::places::Places;
-use crate::ranges::Ranges;
+use crate::quiesce::count::RestCounts;
+use crate::quiesce::liveness::{Beat, Beats};
 use crate::read::ReadDelegates;
-use crate::resting::RestCounts;
+use crate::router::budget::{Budget, Taken};
+use crate::router::validation::{Arrived, Checked, Claimed, Fault, Reach, complain};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
-use crate::space::{Change, DiskSpace, Space};
+use crate::worker::range_index::Ranges;
+use crate::worker::routing::Places;
 
-pub(crate) use hold::Kept;
 pub use request::{Call, Request};
+pub(crate) use retry::Kept;
 
 /// A store, as the rest of the node sees it. Cheap to clone.
 #[derive(Clone)]

@@ -4,6 +4,14 @@
 //! running them. [`Store::start`] gives each a thread; a test that wants to decide
 //! what happens when takes the parts and calls their `turn`s itself.
 
+pub mod config;
+pub(crate) mod journal;
+pub mod migration;
+pub(crate) mod recovery;
+pub mod state;
+pub(crate) mod threads;
+pub(crate) mod usage;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -15,33 +23,33 @@ use esker_mutants::bug;
 use tokio::sync::SetOnce;
 
 use crate::apply::{Applier, SharedApplier};
-use crate::backlog::Backlog;
-use crate::beats::Beats;
-use crate::budget::Budget;
-use crate::check::Checker;
 use crate::config::{
     MAX_RECEIVED_SNAPSHOTS, MAX_SURVEYS, MAX_WAITING_CHECKSUMS, StoreConfig, WORKER_INBOX,
 };
-use crate::disk::DiskWatch;
+use crate::consistency::Checker;
 use crate::error::StoreError;
-use crate::fetcher::Fetcher;
-use crate::flusher::{Flusher, Points};
-use crate::installer::Installer;
-use crate::journal::Journal;
-use crate::load::LoadWatch;
-use crate::log_space::LogSpace;
-use crate::log_writer::LogWriter;
+use crate::health::disk_full::Space;
+use crate::health::slow_disk::DiskWatch;
+use crate::log::fetcher::Fetcher;
+use crate::log::flusher::{Flusher, Points};
+use crate::log::quota::LogSpace;
+use crate::log::reclaimer::Reclaimer;
+use crate::log::writer::LogWriter;
 use crate::message::{ApplyTask, Input, Notice};
-use crate::outbox::Outbox;
-use crate::places::Places;
+use crate::quiesce::liveness::Beats;
 use crate::read::ReadDelegates;
-use crate::reclaimer::Reclaimer;
-use crate::recovery::restore;
 use crate::router::StoreHandle;
-use crate::shell::RunningStore;
-use crate::space::Space;
-use crate::survey::Surveyor;
-use crate::usage::UsageChecker;
+use crate::router::budget::Budget;
+use crate::router::outbox::Outbox;
+use crate::snapshot::installer::Installer;
+use crate::split::load::LoadWatch;
+use crate::split::size_scan::Surveyor;
+use crate::store::journal::Journal;
+use crate::store::recovery::restore;
+use crate::store::threads::RunningStore;
+use crate::store::usage::UsageChecker;
+use crate::worker::backlog::Backlog;
+use crate::worker::routing::Places;
 use crate::worker::{Queues, Shared, Worker, recall};
 
 /// What a store is made of, before it runs.

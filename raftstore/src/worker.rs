@@ -7,17 +7,15 @@
 //! shell calls [`Worker::turn`] from a thread, a test from its own loop: there is no
 //! other difference.
 
-mod arrivals;
+pub(crate) mod backlog;
 mod balance;
-mod beating;
-mod campaigns;
-mod departed;
-mod giving_way;
+mod inbox;
 mod lifecycle;
-mod merging;
 mod peers;
+pub(crate) mod range_index;
 mod removal_notices;
-mod stalls;
+pub(crate) mod routing;
+mod tombstones;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -30,32 +28,34 @@ use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
 use crate::apply::SharedApplier;
-use crate::backlog::Backlog;
-use crate::beats::Beats;
-use crate::check::ChecksumTask;
 use crate::config::{StoreConfig, WORKER_TURN};
-use crate::disk::DiskWatch;
+use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
-use crate::fetcher::FetchTask;
-use crate::flusher::Points;
-use crate::installer::Job;
-use crate::journal::Journal;
-use crate::leading::LeaderCount;
-use crate::log_space::LogSpace;
+use crate::health::disk_full::Space;
+use crate::health::leader_count::LeaderCount;
+use crate::health::slow_disk::DiskWatch;
+use crate::health::{shed_leaders, stalls};
+use crate::log::fetcher::FetchTask;
+use crate::log::flusher::Points;
+use crate::log::quota::LogSpace;
 use crate::message::{Adopted, AppliedNotice, ApplyTask, Durable, Effect, Input, LogTask, Notice};
-use crate::outbox::Outbox;
 use crate::peer::{Held, Outputs, Peer};
-use crate::places::Places;
-use crate::ranges::Ranges;
+use crate::quiesce::count::RestCounts;
+use crate::quiesce::elections;
+use crate::quiesce::liveness::Beats;
 use crate::read::{ReadDelegate, ReadDelegates};
-use crate::resting::RestCounts;
-use crate::sending::Sending;
-use crate::space::Space;
+use crate::router::outbox::Outbox;
+use crate::snapshot::installer::Job;
+use crate::snapshot::limiter::Sending;
+use crate::store::journal::Journal;
+use crate::worker::backlog::Backlog;
+use crate::worker::range_index::Ranges;
+use crate::worker::routing::Places;
 
-use self::departed::Departed;
-pub(crate) use self::departed::{Tombstone, recall};
 use self::peers::Peers;
 use self::removal_notices::RemovalNotices;
+use self::tombstones::Departed;
+pub(crate) use self::tombstones::{Tombstone, recall};
 
 /// What a store's workers have in common.
 pub(crate) struct Shared {
@@ -122,53 +122,53 @@ pub(crate) struct Queues {
 }
 
 pub struct Worker {
-    shared: Arc<Shared>,
-    appliers: Arc<[SharedApplier]>,
-    number: usize,
-    queues: Queues,
-    peers: Peers,
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) appliers: Arc<[SharedApplier]>,
+    pub(crate) number: usize,
+    pub(crate) queues: Queues,
+    pub(crate) peers: Peers,
     /// What is known of regions that are not among them.
-    departed: Departed,
-    next_generation: u64,
+    pub(crate) departed: Departed,
+    pub(crate) next_generation: u64,
     /// Where regions have gone that were here, and have not come back.
-    moved: HashMap<RegionId, usize>,
+    pub(crate) moved: HashMap<RegionId, usize>,
     /// Regions that go to another worker as soon as nothing of them is being applied, and which.
-    leaving: Vec<(RegionId, usize)>,
+    pub(crate) leaving: Vec<(RegionId, usize)>,
     /// Regions that had something to do since the last look at the workers' loads, and the time of the
     /// next.
-    worked: Vec<RegionId>,
-    balance_at: Time,
+    pub(crate) worked: Vec<RegionId>,
+    pub(crate) balance_at: Time,
     /// When the next beat is due, which the first worker begins.
-    beat_at: Time,
+    pub(crate) beat_at: Time,
     /// When another store will have been silent for too long, if it says nothing until then.
-    silent_at: Time,
-    stalls: stalls::Stalls,
-    campaigns: campaigns::Campaigns,
-    removal_notices: RemovalNotices,
+    pub(crate) silent_at: Time,
+    pub(crate) stalls: stalls::Stalls,
+    pub(crate) campaigns: elections::Campaigns,
+    pub(crate) removal_notices: RemovalNotices,
     /// Logs of regions that were merged, and the points that must be durable before they go. In the order
     /// of the points.
-    absorbed_logs: VecDeque<(u64, RegionId)>,
+    pub(crate) absorbed_logs: VecDeque<(u64, RegionId)>,
     /// Regions that something happened to in this turn.
-    touched: BTreeSet<RegionId>,
+    pub(crate) touched: BTreeSet<RegionId>,
     /// Regions that keep something until there is room for it.
-    held: BTreeMap<RegionId, Held>,
+    pub(crate) held: BTreeMap<RegionId, Held>,
     /// The region that comes first when there is room: the first that found none for its writes.
-    begin_with: RegionId,
+    pub(crate) begin_with: RegionId,
     /// Bytes of other stores' entries that were taken in this turn.
-    appended: usize,
-    deadlines: BTreeSet<(Time, RegionId)>,
-    scheduled: HashMap<RegionId, Time>,
-    out: Outputs,
-    stopping: bool,
+    pub(crate) appended: usize,
+    pub(crate) deadlines: BTreeSet<(Time, RegionId)>,
+    pub(crate) scheduled: HashMap<RegionId, Time>,
+    pub(crate) out: Outputs,
+    pub(crate) stopping: bool,
     /// The store's data is damaged: no peer of this worker serves any more.
-    retired: bool,
+    pub(crate) retired: bool,
     /// While the store gives way to others, because its disk is slow.
-    giving_way: Option<giving_way::GivingWay>,
+    pub(crate) giving_way: Option<shed_leaders::GivingWay>,
     /// Snapshots that other regions are in the way of: they may come again and again.
-    crowded: Repeated<Time>,
+    pub(crate) crowded: Repeated<Time>,
     /// Room for what one turn takes, kept from turn to turn.
-    inputs: Vec<Input>,
-    taken_notices: Vec<Notice>,
+    pub(crate) inputs: Vec<Input>,
+    pub(crate) taken_notices: Vec<Notice>,
 }
 
 impl Worker {
@@ -194,7 +194,7 @@ impl Worker {
             beat_at: Time(0),
             silent_at: Time(u64::MAX),
             stalls: stalls::Stalls::default(),
-            campaigns: campaigns::Campaigns::default(),
+            campaigns: elections::Campaigns::default(),
             absorbed_logs: VecDeque::new(),
             touched: BTreeSet::new(),
             held: BTreeMap::new(),
@@ -359,7 +359,7 @@ impl Worker {
     /// Looks at the region at its deadline, or before. Most deadlines move away all the time, as a
     /// follower's does with every message of its leader: they are looked at when the former one has
     /// come.
-    fn schedule(&mut self, region: RegionId, deadline: Option<Time>) {
+    pub(crate) fn schedule(&mut self, region: RegionId, deadline: Option<Time>) {
         let scheduled = self.scheduled.get(&region).copied();
         if scheduled == deadline || scheduled.zip(deadline).is_some_and(|(is, to)| is <= to) {
             return;

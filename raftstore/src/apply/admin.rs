@@ -1,5 +1,5 @@
 //! Entries and tasks that change the regions themselves. Each is in the synced
-//! [journal](crate::journal) before anybody acts on it: what a crash undoes is data,
+//! [journal](crate::store::journal) before anybody acts on it: what a crash undoes is data,
 //! which the log brings back, never the shape of a region.
 
 use esker_model::{Epoch, Peer, PeerChange, Region, RegionId};
@@ -8,19 +8,19 @@ use esker_raft::{ConfChange, PeerId, SnapshotMeta};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 
 use super::{Answer, Applier, Progress};
-use crate::check::ChecksumTask;
 use crate::command::{Body, Command, Split};
-use crate::door::split_fits;
+use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
-use crate::installer::{Destroy, Install, Job};
-use crate::journal::Note;
 use crate::message::{AdminResult, AppliedNotice, Effect, Notice, Returned, Waiters};
 use crate::region;
+use crate::router::validation::split_fits;
 use crate::snapshot::ReceivedSnapshot;
+use crate::snapshot::installer::{Destroy, Install, Job};
 use crate::state::{self, Applied, RegionState};
+use crate::store::journal::Note;
 
 impl Applier {
-    pub(super) fn answer_admin(
+    pub(crate) fn answer_admin(
         &mut self,
         waiters: Option<Waiters>,
         result: Result<AdminResult, RequestError>,
@@ -30,7 +30,7 @@ impl Applier {
         }
     }
 
-    pub(super) fn apply_admin(
+    pub(crate) fn apply_admin(
         &mut self,
         progress: &mut Progress,
         at: Applied,
@@ -134,7 +134,7 @@ impl Applier {
         })
     }
 
-    pub(super) fn apply_change(
+    pub(crate) fn apply_change(
         &mut self,
         progress: &mut Progress,
         at: Applied,
@@ -171,7 +171,7 @@ impl Applier {
 
     /// Writes the batch with this entry's applied index. Before anybody hears of the entry, the
     /// journal has it.
-    pub(super) fn note_at(
+    pub(crate) fn note_at(
         &mut self,
         progress: &mut Progress,
         at: Applied,
@@ -185,7 +185,7 @@ impl Applier {
 
     /// Gives a region to the installer, which puts a snapshot in the place of its data. All that was
     /// applied here is written.
-    pub(super) fn begin_installing(
+    pub(crate) fn begin_installing(
         &mut self,
         generation: u64,
         meta: SnapshotMeta,
@@ -206,7 +206,7 @@ impl Applier {
     }
 
     /// The same for a region whose peer leaves the store.
-    pub(super) fn begin_destroying(
+    pub(crate) fn begin_destroying(
         &mut self,
         region: RegionId,
         generation: u64,
@@ -232,13 +232,13 @@ impl Applier {
         Some(progress)
     }
 
-    pub(super) fn give(&self, job: Job) {
+    pub(crate) fn give(&self, job: Job) {
         // The installer is gone only when the store ends.
         let _ = self.installs.send(job);
     }
 
     /// The installer is done with a region. Does what came for it meanwhile.
-    pub(super) fn take_back(&mut self, returned: Returned) -> Result<(), StoreError> {
+    pub(crate) fn take_back(&mut self, returned: Returned) -> Result<(), StoreError> {
         let region = returned.region();
         let waiting = self.away.remove(&region).unwrap_or_default();
         match returned {

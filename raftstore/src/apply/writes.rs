@@ -14,7 +14,7 @@ use crate::state::{Applied, bounds};
 
 impl Applier {
     /// Applies the writes of one entry, which were made for the region at `epoch`.
-    pub(super) fn apply_write(
+    pub(crate) fn apply_write(
         &mut self,
         progress: &mut Progress,
         at: Applied,

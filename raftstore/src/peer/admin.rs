@@ -101,7 +101,7 @@ impl Peer {
         Ok(())
     }
 
-    pub(super) fn change_peers(
+    pub(crate) fn change_peers(
         &mut self,
         now: Time,
         changes: &[PeerChange],

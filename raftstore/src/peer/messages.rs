@@ -11,10 +11,11 @@ use esker_raft::{
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
-use super::{Life, Outputs, Peer, snapshots};
+use super::{Life, Outputs, Peer};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::StoreError;
-use crate::outbox::Outbox;
+use crate::router::outbox::Outbox;
+use crate::snapshot::incoming;
 use crate::snapshot::{ReceivedSnapshot, RegionSnapshotSource};
 
 impl Peer {
@@ -139,19 +140,19 @@ impl Peer {
         if let Some(check) = &mut self.check {
             check.snapshot_taken(to, taken.meta.index);
         }
-        let consensus = snapshots::message(&self.group, to, taken);
+        let consensus = incoming::message(&self.group, to, taken);
         // The epoch of the region in the snapshot.
         let address = Address { epoch: taken.descriptor.epoch, ..self.address_of(target) };
         Some(Envelope { address, content: Content::Consensus(Box::new(consensus)) })
     }
 
     /// From this peer to another of its region.
-    pub(super) fn address_of(&self, to: PeerMeta) -> Address {
+    pub(crate) fn address_of(&self, to: PeerMeta) -> Address {
         Address { region: self.id, from: self.me, to, epoch: self.descriptor.epoch }
     }
 
     /// A message of the group, addressed; nothing if it is not known where its receiver lives.
-    pub(super) fn address(&self, message: Message) -> Option<Envelope> {
+    pub(crate) fn address(&self, message: Message) -> Option<Envelope> {
         let to = self.meta_of(message.to)?;
         // Only a message that may create a peer needs the range, for the check
         // against the regions that are there. The bounds of a region may be long.
@@ -206,7 +207,7 @@ impl Peer {
     }
 
     /// Asks all others whether this peer is still a member.
-    pub(super) fn ask_for_membership(&self, out: &mut Outputs) {
+    pub(crate) fn ask_for_membership(&self, out: &mut Outputs) {
         self.tell_others(&Content::Question, out);
     }
 
@@ -219,7 +220,7 @@ impl Peer {
     }
 
     /// Says the same to all other peers of the region.
-    pub(super) fn tell_others(&self, content: &Content, out: &mut Outputs) {
+    pub(crate) fn tell_others(&self, content: &Content, out: &mut Outputs) {
         for to in self.descriptor.peers.iter().filter(|peer| peer.id != self.me.id) {
             let (address, content) = (self.address_of(*to), content.clone());
             out.messages.push(Envelope { address, content });

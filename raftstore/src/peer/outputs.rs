@@ -2,8 +2,8 @@
 
 use esker_model::RegionId;
 
-use crate::disk::Seen;
 use crate::envelope::Envelope;
+use crate::health::slow_disk::Seen;
 use crate::message::{AdminRequest, ApplyTask, LogTask};
 
 /// What all peers of a worker want after one turn, gathered so that it leaves in batches.

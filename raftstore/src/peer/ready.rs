@@ -12,16 +12,16 @@ use esker_mutants::bug;
 use esker_raft::{PeerId, Ready, RoleChange, SnapshotMeta, Time};
 
 use super::{Life, Outputs, Peer, SLOW_PRIORITY};
-use crate::backlog::Backlog;
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::fetcher::FetchTask;
-use crate::leading::Leading;
+use crate::health::leader_count::Leading;
+use crate::log::fetcher::FetchTask;
 use crate::message::{ApplyTask, Durable, Persisted};
+use crate::quiesce::count::Resting;
 use crate::read::Led;
-use crate::resting::Resting;
-use crate::sending::Sending;
+use crate::snapshot::limiter::Sending;
 use crate::worker::Shared;
+use crate::worker::backlog::Backlog;
 
 /// What a region holds back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -189,7 +189,7 @@ impl Peer {
     }
 
     /// Keeps no more of the log in memory than the other regions leave.
-    pub(super) fn keep_to_memory(&mut self) {
+    pub(crate) fn keep_to_memory(&mut self) {
         let mut spare = self.group.evictable_bytes();
         let allowance = usize::try_from(self.cached.allowance()).unwrap_or(usize::MAX);
         if spare > allowance {
@@ -235,7 +235,7 @@ impl Peer {
         }
     }
 
-    /// Gives way to the peers of other stores: see [`crate::disk`]. `led` is how many regions each
+    /// Gives way to the peers of other stores: see [`crate::health::slow_disk`]. `led` is how many regions each
     /// store leads. Returns whether this peer leads, and hands over.
     pub fn give_way(&mut self, now: Time, led: &mut HashMap<StoreId, Led>) -> bool {
         self.yield_elections(true);

@@ -289,9 +289,9 @@ mod tests {
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
-    use crate::budget::Taken;
     use crate::command::{CompareAndSwap, Swap};
     use crate::message::{Answer, RequestContext, WriteResult};
+    use crate::router::budget::Taken;
 
     const REGION: RegionId = RegionId(7);
 

@@ -199,7 +199,7 @@ mod tests {
 
     use super::*;
     use crate::read::ReadDelegate;
-    use crate::read::tests::Silence;
+    use crate::read::lease::tests::Silence;
 
     const NOW: Time = Time(1_000);
 

@@ -13,15 +13,15 @@ use tokio::time::Sleep;
 
 use super::StoreHandle;
 use super::hold::{Held, Kept};
-use crate::check::RegionCheck;
 use crate::command::{Keys, Mutation};
-use crate::door::check_request;
+use crate::consistency::RegionCheck;
 use crate::error::{Passing, RequestError};
 use crate::message::{
     Admin, AdminRequest, AdminResult, Answer, Guard, Input, ReadRequest, RegionStatus, Reply,
     RequestContext, WriteRequest, WriteResult,
 };
 use crate::read::RegionSnapshot;
+use crate::router::validation::check_request;
 
 /// Kept, because a look into the registry of the metrics costs more than the rest of a short read.
 pub(super) static LEASE_READS: LazyLock<Counter> =

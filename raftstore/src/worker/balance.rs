@@ -31,7 +31,7 @@ const REPORT_WITHIN: Duration = Duration::from_secs(1);
 
 impl Worker {
     /// Hands regions to another worker, if that has had much less to do.
-    pub(super) fn balance(&mut self, now: Time) {
+    pub(crate) fn balance(&mut self, now: Time) {
         self.see_off(now);
         if now < self.balance_at {
             return;
@@ -129,7 +129,7 @@ impl Worker {
     }
 
     /// Takes over a region of another worker.
-    pub(super) fn adopt(&mut self, now: Time, mut peer: Box<Peer>) {
+    pub(crate) fn adopt(&mut self, now: Time, mut peer: Box<Peer>) {
         let region = peer.id();
         self.moved.remove(&region);
         self.shared.places.put(region, self.number);
@@ -155,12 +155,12 @@ impl Worker {
     }
 
     /// The worker that this one has given the region to, if it has not come back.
-    pub(super) fn elsewhere(&self, region: RegionId) -> Option<usize> {
+    pub(crate) fn elsewhere(&self, region: RegionId) -> Option<usize> {
         self.moved.get(&region).copied()
     }
 
     /// Passes on what is for a region that another worker has by now.
-    pub(super) fn pass_on_input(&self, input: Input) -> Option<Input> {
+    pub(crate) fn pass_on_input(&self, input: Input) -> Option<Input> {
         match input.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {
                 let _ = self.shared.notices[worker].send(Notice::PassedOn(Box::new(input)));
@@ -171,7 +171,7 @@ impl Worker {
     }
 
     /// The same for a notice of one region.
-    pub(super) fn pass_on(&self, notice: Notice) -> Option<Notice> {
+    pub(crate) fn pass_on(&self, notice: Notice) -> Option<Notice> {
         match notice.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {
                 let _ = self.shared.notices[worker].send(notice);

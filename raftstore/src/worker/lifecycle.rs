@@ -13,7 +13,7 @@ use crate::state::{Applied, RaftState};
 
 impl Worker {
     /// A region that a split created; its data and descriptor are on this store already.
-    pub(super) fn create(
+    pub(crate) fn create(
         &mut self,
         now: Time,
         descriptor: Region,
@@ -102,7 +102,7 @@ impl Worker {
     }
 
     /// An empty peer, to be filled by its leader.
-    pub(super) fn add_empty_peer(
+    pub(crate) fn add_empty_peer(
         &mut self,
         now: Time,
         region: RegionId,
@@ -129,7 +129,7 @@ impl Worker {
         self.add_peer(now, seed)
     }
 
-    pub(super) fn on_installed(
+    pub(crate) fn on_installed(
         &mut self,
         now: Time,
         region: RegionId,
@@ -152,7 +152,7 @@ impl Worker {
     }
 
     /// The data of a peer is gone, and its tombstone is written.
-    pub(super) fn forget(&mut self, region: RegionId) {
+    pub(crate) fn forget(&mut self, region: RegionId) {
         let Some(peer) = self.peers.remove(&region) else { return };
         let tombstone = peer.tombstone();
         debug_assert!(
@@ -168,7 +168,7 @@ impl Worker {
     }
 
     /// Takes a peer off this store: first nobody reads it any more, then its data goes.
-    pub(super) fn destroy(&mut self, region: RegionId, tombstone_conf_ver: u64) {
+    pub(crate) fn destroy(&mut self, region: RegionId, tombstone_conf_ver: u64) {
         let Some(peer) = self.peers.get_mut(&region) else { return };
         // One that a split is filling goes when it is asked the next time.
         if peer.is_destroying() || !self.shared.ranges.leave(region) {
@@ -185,7 +185,7 @@ impl Worker {
 
     /// Nobody finds the region here any more. Who follows its leaders learns that this peer is none any more,
     /// if it led in `last`: it goes before it could hear of its successor.
-    pub(super) fn withdraw(&self, region: RegionId, last: Option<Term>) {
+    pub(crate) fn withdraw(&self, region: RegionId, last: Option<Term>) {
         self.shared.delegates.remove(region);
         if let Some(term) = last {
             self.shared.outbox.leadership(region, term, None, false);

@@ -10,7 +10,7 @@ use esker_model::RegionId;
 use crate::peer::Peer;
 
 #[derive(Default)]
-pub(super) struct Peers(HashMap<RegionId, Box<Peer>>);
+pub(crate) struct Peers(HashMap<RegionId, Box<Peer>>);
 
 impl Peers {
     pub fn get(&self, region: &RegionId) -> Option<&Peer> {

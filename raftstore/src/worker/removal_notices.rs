@@ -23,7 +23,7 @@ struct RemovalNotice {
     repeats_left: u8,
 }
 
-pub(super) struct RemovalNotices {
+pub(crate) struct RemovalNotices {
     interval: Duration,
     /// In the order of their times. At most [`MAX_REMOVAL_NOTICES`].
     queue: VecDeque<RemovalNotice>,

@@ -21,7 +21,7 @@ use esker_raftstore::{
 };
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::sent::Sent;
+use crate::test_outbox::Sent;
 
 /// A clock that moves when the test says so.
 #[derive(Default)]

@@ -2,26 +2,26 @@
 //! clock, a scripted network, RocksDB in memory. No thread, no sleep: what happens
 //! is what the test makes happen, and happens the same way each time.
 
+mod backpressure;
 mod balance;
 mod chaos;
-mod check;
 mod cluster;
-mod door;
-mod fence;
+mod consistency;
+mod dedup;
+mod durability;
 mod full_disk;
-mod life;
-mod load;
-mod memory;
+mod heartbeats;
+mod lifecycle;
+mod load_split;
+mod membership;
 mod merge;
-mod moves;
-mod pressure;
-mod quorum_loss;
+mod quiesce;
 mod reads;
-mod reports;
-mod rest;
-mod sent;
 mod slow_disk;
 mod snapshots;
 mod stall;
+mod test_outbox;
+mod unsafe_recovery;
 mod usage;
+mod validation;
 mod witness;

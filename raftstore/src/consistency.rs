@@ -1,0 +1,268 @@
+//! The consistency check: do all replicas of a region hold the same?
+//!
+//! They apply the same log, so as of one entry they must. Data that differs was changed behind the
+//! store's back: by a fault of the memory before the data had its checksum, by a tool, or by a bug.
+//!
+//! 1. The region's leader proposes an entry that changes nothing ([`Body::Checksum`]).
+//! 2. Each replica takes a view of its data as of this very entry. The store's [`Checker`] reads the
+//!    view and computes the checksum.
+//! 3. The replicas send each other their checksums, and each compares them ([`Check`]). So a leader
+//!    learns that its own data is damaged, and its successor knows it, too.
+//! 4. What a majority has is right. A replica that has something else serves nobody from then on, and
+//!    the leader removes it from the region (`peer/check.rs`). Placement makes a new one.
+//!
+//! Where there is no such majority, nobody knows which replica is right. Then the leader says that
+//! they differ, and nothing else happens.
+//!
+//! [`Body::Checksum`]: crate::command::Body::Checksum
+
+mod checker;
+mod peer;
+
+use esker_model::{Peer, Region, Role};
+use esker_raft::{LogIndex, PeerId, Time};
+
+use crate::config::{CHECK_LOOK, CHECK_WITHIN};
+use crate::error::RequestError;
+use crate::message::Reply;
+use crate::split::size_scan::RegionChecksum;
+
+pub use checker::Checker;
+pub(crate) use checker::ChecksumTask;
+
+/// What a check found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RegionCheck {
+    /// The entry as of which the replicas were compared.
+    pub index: LogIndex,
+    /// The region's replicas when the check began.
+    pub replicas: Vec<CheckedReplica>,
+}
+
+/// What a check found of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedReplica {
+    pub peer: Peer,
+    pub finding: Finding,
+    /// None where none came.
+    pub checksum: Option<RegionChecksum>,
+}
+
+/// How a replica compares with the others. What is worse is greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Finding {
+    /// It holds what the others hold.
+    Same,
+    /// Its checksum did not come in time.
+    Missing,
+    /// Replicas differ, and no majority says which is right.
+    Differs,
+    /// It differs from a majority.
+    Damaged,
+}
+
+impl Finding {
+    pub fn name(self) -> &'static str {
+        match self {
+            Finding::Same => "same",
+            Finding::Missing => "missing",
+            Finding::Differs => "differs",
+            Finding::Damaged => "damaged",
+        }
+    }
+}
+
+impl RegionCheck {
+    /// The worst that was found of a replica.
+    pub fn worst(&self) -> Finding {
+        self.replicas.iter().map(|replica| replica.finding).max().unwrap_or(Finding::Same)
+    }
+}
+
+/// The checksums of one check, as far as one of the replicas has them.
+pub(crate) struct Check {
+    /// The entry as of which they are.
+    pub index: LogIndex,
+    /// The region's replicas with data when this one heard of the check. A later one takes no part, and nor
+    /// does a witness.
+    replicas: Vec<Peer>,
+    /// At most one for each peer of the region.
+    found: Vec<(PeerId, RegionChecksum)>,
+    /// Replicas that get a snapshot in place of the entry, and so compute no checksum. Only a leader knows.
+    passed_over: Vec<PeerId>,
+    /// Whoever waits for the result. Only the leader that began the check has one.
+    reply: Option<Reply<RegionCheck>>,
+    /// When it is over, whatever is missing. Until then this replica can repeat what it has said.
+    pub until: Time,
+    /// When this replica looks at it again.
+    pub look_at: Time,
+}
+
+impl Check {
+    pub fn new(
+        now: Time,
+        index: LogIndex,
+        region: &Region,
+        reply: Option<Reply<RegionCheck>>,
+    ) -> Check {
+        let (until, look_at) = (now + CHECK_WITHIN, now + CHECK_LOOK);
+        let replicas = region.peers.iter().filter(|peer| !peer.witness).copied().collect();
+        Check { index, replicas, found: Vec::new(), passed_over: Vec::new(), reply, until, look_at }
+    }
+
+    /// Whether the result is waited for here.
+    pub fn is_awaited(&self) -> bool {
+        self.reply.is_some()
+    }
+
+    /// Whether the result is waited for, or shows that a replica is damaged.
+    pub fn is_open(&self) -> bool {
+        self.is_awaited() || !self.damaged().is_empty()
+    }
+
+    /// The checksum of this replica.
+    pub fn of(&self, peer: PeerId) -> Option<RegionChecksum> {
+        self.found.iter().find(|(known, _)| *known == peer).map(|(_, sum)| *sum)
+    }
+
+    /// Takes the checksum of a replica. Returns the replicas that it shows to be damaged.
+    pub fn add(&mut self, of: PeerId, sum: RegionChecksum) -> Vec<Peer> {
+        let known = self.damaged();
+        self.found.retain(|(peer, _)| *peer != of);
+        self.found.push((of, sum));
+        let mut damaged = self.damaged();
+        damaged.retain(|peer| !known.contains(peer));
+        damaged
+    }
+
+    /// A replica gets a snapshot that has everything up to this entry.
+    pub fn snapshot_taken(&mut self, peer: PeerId, index: LogIndex) {
+        if index >= self.index && self.missing().any(|missing| missing.id == peer) {
+            self.passed_over.push(peer);
+        }
+    }
+
+    /// The replicas whose checksums are not here, and may yet come.
+    pub fn missing(&self) -> impl Iterator<Item = &Peer> {
+        let may_come =
+            move |peer: PeerId| self.of(peer).is_none() && !self.passed_over.contains(&peer);
+        self.replicas.iter().filter(move |peer| may_come(peer.id))
+    }
+
+    /// The checksum that a majority of the voters has. One replica alone is none, because it has
+    /// nothing to be compared with.
+    fn right(&self) -> Option<RegionChecksum> {
+        let voters = self.replicas.iter().filter(|peer| peer.role != Role::Learner);
+        let needed = (voters.clone().count() / 2 + 1).max(2);
+        let sums: Vec<_> = voters.filter_map(|peer| self.of(peer.id)).collect();
+        let is_right =
+            |sum: &&RegionChecksum| sums.iter().filter(|other| other == sum).count() >= needed;
+        sums.iter().find(is_right).copied()
+    }
+
+    /// The replicas that differ from a majority.
+    pub fn damaged(&self) -> Vec<Peer> {
+        let Some(right) = self.right() else { return Vec::new() };
+        let differs = |peer: &&Peer| self.of(peer.id).is_some_and(|sum| sum != right);
+        self.replicas.iter().filter(differs).copied().collect()
+    }
+
+    fn result(&self) -> RegionCheck {
+        let right = self.right();
+        let are_equal = self.found.windows(2).all(|pair| pair[0].1 == pair[1].1);
+        let replicas = self.replicas.iter().map(|peer| {
+            let checksum = self.of(peer.id);
+            let finding = match (checksum, right) {
+                (None, _) => Finding::Missing,
+                (Some(sum), Some(right)) if sum != right => Finding::Damaged,
+                (Some(_), None) if !are_equal => Finding::Differs,
+                (Some(_), _) => Finding::Same,
+            };
+            CheckedReplica { peer: *peer, finding, checksum }
+        });
+        RegionCheck { index: self.index, replicas: replicas.collect() }
+    }
+
+    /// The result, for whoever waits for it. Given once.
+    pub fn conclude(&mut self) -> Option<(Reply<RegionCheck>, RegionCheck)> {
+        let reply = self.reply.take()?;
+        Some((reply, self.result()))
+    }
+
+    /// There will be no result here.
+    pub fn fail(&mut self, error: &RequestError) {
+        if let Some(reply) = self.reply.take() {
+            let _ = reply.send(Err(error.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_model::{RegionId, StoreId};
+
+    use super::*;
+
+    /// What is found of replicas whose data is given by a letter each; `-` for one that is silent.
+    fn found(voters: &str, learners: &str) -> Vec<Finding> {
+        let ids = || (1..).map(PeerId);
+        let data: Vec<char> = voters.chars().chain(learners.chars()).collect();
+        let peers = data.iter().zip(ids()).enumerate().map(|(number, (_, id))| {
+            let role = if number < voters.len() { Role::Voter } else { Role::Learner };
+            Peer { role, ..Peer::voter(id, StoreId(id.0)) }
+        });
+        let peers = peers.collect();
+        let region = Region { peers, ..Region::uninitialized(RegionId(7)) };
+        let mut check = Check::new(Time(0), LogIndex(9), &region, None);
+        for (letter, id) in data.iter().zip(ids()).filter(|(letter, _)| **letter != '-') {
+            check
+                .add(id, RegionChecksum { crc32: u32::from(*letter), ..RegionChecksum::default() });
+        }
+        check.result().replicas.iter().map(|replica| replica.finding).collect()
+    }
+
+    #[test]
+    fn what_a_majority_of_the_voters_has_is_right_and_without_one_nobody_is_called_damaged() {
+        use Finding::{Damaged, Differs, Missing, Same};
+        assert_eq!(found("aaa", ""), [Same, Same, Same]);
+        assert_eq!(found("aba", ""), [Same, Damaged, Same]);
+        assert_eq!(found("baa", ""), [Damaged, Same, Same]);
+        assert_eq!(found("aa-", ""), [Same, Same, Missing]);
+        assert_eq!(found("ab-", ""), [Differs, Differs, Missing]);
+        assert_eq!(found("abc", ""), [Differs, Differs, Differs]);
+        assert_eq!(found("a--", ""), [Same, Missing, Missing]);
+        assert_eq!(found("aabab", ""), [Same, Same, Damaged, Same, Damaged]);
+        assert_eq!(found("aab--", ""), [Differs, Differs, Differs, Missing, Missing]);
+        assert_eq!(found("aa", "b"), [Same, Same, Damaged]);
+        // The learner got its data from the voter, and may be the one that still has it.
+        assert_eq!(found("a", "b"), [Differs, Differs]);
+        assert_eq!(found("ab", ""), [Differs, Differs]);
+        assert_eq!(found("a", ""), [Same]);
+    }
+
+    #[test]
+    fn a_witness_has_nothing_to_compare_and_is_not_missed() {
+        let mut peers = [1, 2, 3].map(|id| Peer::voter(PeerId(id), StoreId(id))).to_vec();
+        peers[1].witness = true;
+        let region = Region { peers, ..Region::uninitialized(RegionId(7)) };
+        let mut check = Check::new(Time(0), LogIndex(9), &region, None);
+        for id in [1, 3] {
+            assert_eq!(check.add(PeerId(id), RegionChecksum::default()), []);
+        }
+        assert_eq!(check.missing().count(), 0);
+        assert_eq!(check.result().worst(), Finding::Same);
+    }
+
+    #[test]
+    fn a_replica_is_found_damaged_once() {
+        let peers = [1, 2, 3].map(|id| Peer::voter(PeerId(id), StoreId(id))).to_vec();
+        let region = Region { peers, ..Region::uninitialized(RegionId(7)) };
+        let mut check = Check::new(Time(0), LogIndex(9), &region, None);
+        let sum = |crc32| RegionChecksum { crc32, ..RegionChecksum::default() };
+        assert_eq!(check.add(PeerId(1), sum(1)), []);
+        assert_eq!(check.add(PeerId(2), sum(2)), []);
+        let damaged = check.add(PeerId(3), sum(1));
+        assert_eq!(damaged, [Peer::voter(PeerId(2), StoreId(2))]);
+        assert_eq!(check.add(PeerId(3), sum(1)), []);
+    }
+}

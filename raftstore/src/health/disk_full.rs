@@ -1,0 +1,203 @@
+//! Whether the disks of this store and of the others have room for more data.
+//!
+//! A part of each disk is kept for what must go on when the rest is full: deletes, changes of members,
+//! elections, and the flushes and compactions that give space back. While less than this reserve is
+//! free, the disk counts as *full*. Then
+//!
+//! - the leaders on this store take no writes that add data, and refuse them with `DiskFull`;
+//! - the other stores hear of it, in a [beat](crate::quiesce::liveness) each second. Their leaders send this store no
+//!   entries as long as the others are a majority without it. Where they are none, the leaders take no
+//!   data either, so that the little that is left to commit still reaches a majority.
+//!
+//! In: how much is free, as the node sees it, and what other stores say. Out: the answers to the peers'
+//! questions. A disk that another program fills to the last byte is dealt with in the engine, whose
+//! writes wait for room.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use esker_model::StoreId;
+use esker_mutants::bug;
+use esker_raft::Time;
+use parking_lot::Mutex;
+
+/// The reserve where none is set: one in so many bytes of the disk.
+const SHARE: u64 = 20;
+/// At least this, which a few memtables and the files of a compaction take, and at most.
+const RESERVE: (u64, u64) = (512 << 20, 8 << 30);
+/// But never more than one in so many bytes of a small disk; and where it is set.
+const MOST: u64 = 4;
+const MOST_IF_SET: u64 = 2;
+
+/// How often a store says that its disk is full, and for how long that counts.
+const SAY_EVERY: Duration = Duration::from_secs(1);
+const COUNTS_FOR: Duration = Duration::from_secs(5);
+
+/// Space of a file system, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// Zero where the system does not report it.
+    pub total: u64,
+    /// What this process may still write.
+    pub available: u64,
+}
+
+/// What changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// There is less than this reserve from now on.
+    Full { reserve: u64 },
+    /// There is more again.
+    Room,
+}
+
+/// What a store knows of its disk, and of those of the others.
+#[derive(Debug)]
+pub struct Space {
+    /// See [`crate::config::StoreConfig::reserve_space`].
+    reserve: u64,
+    is_full: AtomicBool,
+    /// When it is to be said again that this disk is full.
+    say_at: AtomicU64,
+    /// Until when some other disk counts as full. Most of the time this is over, and nobody has to look
+    /// further.
+    others_until: AtomicU64,
+    /// The same for each. At most the stores that the cluster knows.
+    others: Mutex<HashMap<StoreId, Time>>,
+}
+
+impl Space {
+    pub fn new(reserve: u64) -> Space {
+        Space {
+            reserve,
+            is_full: AtomicBool::new(false),
+            say_at: AtomicU64::new(0),
+            others_until: AtomicU64::new(0),
+            others: Mutex::default(),
+        }
+    }
+
+    /// What is kept of a disk of this size.
+    fn reserve_of(&self, total: u64) -> u64 {
+        match self.reserve {
+            0 => (total / SHARE).clamp(RESERVE.0, RESERVE.1).min(total / MOST),
+            set => set.min(total / MOST_IF_SET),
+        }
+    }
+
+    /// Takes how much is free, and returns what follows from it.
+    pub fn observe(&self, disk: DiskSpace) -> Option<Change> {
+        if disk.total == 0 {
+            // The system does not say.
+            return None;
+        }
+        let reserve = self.reserve_of(disk.total);
+        let was_full = self.is_full();
+        // A disk that is just at the limit does not go to and fro.
+        let needed = if was_full { reserve + reserve / 4 } else { reserve };
+        let is_full = disk.available < needed;
+        bug!(StayFullForever, is_full = is_full || was_full);
+        if is_full == was_full {
+            return None;
+        }
+        self.is_full.store(is_full, Ordering::Release);
+        // Of several stores in one process, each counts.
+        let full = metrics::gauge!("esker_stores_with_full_disk");
+        if is_full {
+            full.increment(1.0);
+            Some(Change::Full { reserve })
+        } else {
+            full.decrement(1.0);
+            Some(Change::Room)
+        }
+    }
+
+    /// Whether this store's disk is full.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Acquire)
+    }
+
+    /// Whether it is time to say so to the others. Returns true once each time.
+    pub fn must_say_so(&self, now: Time) -> bool {
+        let is_due = self.is_full() && now.0 >= self.say_at.load(Ordering::Relaxed);
+        if is_due {
+            self.say_at.store((now + SAY_EVERY).0, Ordering::Relaxed);
+        }
+        is_due
+    }
+
+    /// Another store says that its disk is full.
+    pub fn hear(&self, store: StoreId, now: Time) {
+        let until = now + COUNTS_FOR;
+        self.others.lock().insert(store, until);
+        self.others_until.fetch_max(until.0, Ordering::Release);
+    }
+
+    /// Whether the disk of any other store is full.
+    pub fn is_any_other_full(&self, now: Time) -> bool {
+        now.0 < self.others_until.load(Ordering::Acquire)
+    }
+
+    /// Whether the disk of this other store is full.
+    pub fn is_other_full(&self, store: StoreId, now: Time) -> bool {
+        self.is_any_other_full(now)
+            && self.others.lock().get(&store).is_some_and(|until| now < *until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn a_disk_is_full_below_its_reserve_and_has_room_again_when_there_is_a_quarter_more() {
+        let space = Space::new(100 * MIB);
+        let see = |available| space.observe(DiskSpace { total: GIB, available: available * MIB });
+        assert_eq!(see(100), None);
+        assert_eq!(see(99), Some(Change::Full { reserve: 100 * MIB }));
+        assert!(space.is_full());
+        assert_eq!(see(0), None);
+        assert_eq!(see(124), None, "it would be full again at once");
+        assert_eq!(see(125), Some(Change::Room));
+        assert!(!space.is_full());
+    }
+
+    #[test]
+    fn the_reserve_is_a_share_of_the_disk_within_limits() {
+        let reserve = |set, total| Space::new(set).reserve_of(total);
+        assert_eq!(reserve(0, 100 * GIB), 5 * GIB);
+        assert_eq!(reserve(0, 4_000 * GIB), 8 * GIB);
+        assert_eq!(reserve(0, 4 * GIB), 512 * MIB);
+        assert_eq!(reserve(0, GIB), 256 * MIB);
+        assert_eq!(reserve(2 * GIB, 100 * GIB), 2 * GIB);
+        assert_eq!(reserve(2 * GIB, GIB), 512 * MIB, "something must be left");
+        // A system that does not say how large its disk is has no full one.
+        assert_eq!(Space::new(0).observe(DiskSpace::default()), None);
+    }
+
+    #[test]
+    fn what_a_store_says_of_its_disk_counts_until_it_has_been_silent_for_a_while() {
+        let (space, store) = (Space::new(0), StoreId(2));
+        let at = |seconds: u64| Time(seconds * 1_000_000_000);
+        assert!(!space.is_any_other_full(at(1)));
+        space.hear(store, at(1));
+        assert!(space.is_other_full(store, at(5)) && !space.is_other_full(StoreId(3), at(5)));
+        space.hear(store, at(5));
+        assert!(space.is_other_full(store, at(9)));
+        assert!(!space.is_other_full(store, at(10)) && !space.is_any_other_full(at(10)));
+    }
+
+    #[test]
+    fn a_full_store_says_so_once_a_second() {
+        let space = Space::new(100 * MIB);
+        let at = |ms: u64| Time(ms * 1_000_000);
+        assert!(!space.must_say_so(at(5_000)));
+        space.observe(DiskSpace { total: GIB, available: 0 });
+        let said = (0..60_u64).filter(|tick| space.must_say_so(at(5_000 + tick * 50))).count();
+        assert_eq!(said, 3);
+    }
+}

@@ -1,0 +1,76 @@
+//! What a store does when its threads stood still: its process was suspended, or its machine was.
+//!
+//! Its leases have run out by then, and the other stores have elected other leaders. This store follows
+//! them like any other, and might be given its regions back at once. Then their clients would wait again
+//! with the next stall. So a store that has lost most of what it led gives way for a while, as with a slow
+//! disk ([`crate::health::slow_disk`]).
+//!
+//! Where all stores stood still together, as those of one process do, each leads about as many regions
+//! afterwards as before. Then there is no reason to prefer one to another. Nor is there where nobody has taken
+//! its regions over: otherwise all would give way, and hand each region on and on.
+
+use std::time::Duration;
+
+use esker_model::StoreId;
+use esker_raft::Time;
+
+use crate::worker::Worker;
+
+/// Within so long after a stall it is decided what follows from it: longer than an election takes.
+const JUDGED_WITHIN: Duration = Duration::from_secs(2);
+
+/// What a worker knows of stalls.
+#[derive(Default)]
+pub(crate) struct Stalls {
+    /// How many regions the store led at the last beat. When it goes on after a stall, they may be gone before
+    /// they can be counted.
+    led: usize,
+    /// A stall of which it is not known yet what it cost.
+    last: Option<Stall>,
+}
+
+#[derive(Clone, Copy)]
+struct Stall {
+    ended: Time,
+    lasted: Duration,
+}
+
+impl Worker {
+    /// Notices that the first worker, which has something to do with every beat, had no turn for so long
+    /// that others may lead what was led here.
+    pub(crate) fn notice_stall(&mut self, now: Time) {
+        let (due, timeout) = (self.beat_at, self.shared.config.election_timeout);
+        if !self.begins_beats() || due == Time(0) || now < due + timeout {
+            return;
+        }
+        self.stalls.led = self.stalls.led.max(self.shared.leaders.get());
+        self.stalls.last = Some(Stall { ended: now, lasted: now - due });
+        self.shared.disk.doubt(true);
+    }
+
+    /// Decides what follows from a stall, when each region has a leader again.
+    pub(crate) fn judge_stall(&mut self, now: Time) {
+        let Some(Stall { ended, lasted }) = self.stalls.last else {
+            self.stalls.led = self.shared.leaders.get();
+            return;
+        };
+        let has_settled = now > ended && self.led_by(StoreId(0)) == 0;
+        if !has_settled && now < ended + JUDGED_WITHIN {
+            return;
+        }
+        self.stalls.last = None;
+        let disk = &self.shared.disk;
+        let kept = self.led_by(self.shared.store) + self.led_by(StoreId(0));
+        if kept * 2 < self.stalls.led
+            && let Some(change) = disk.stood_still(now, lasted)
+        {
+            self.tell_of_disk(change);
+        }
+        disk.doubt(false);
+    }
+
+    /// How many of the regions here a store leads; store 0 stands for none.
+    fn led_by(&self, store: StoreId) -> usize {
+        self.shared.delegates.led().get(&store).map_or(0, |led| led.regions)
+    }
+}

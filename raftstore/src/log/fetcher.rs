@@ -1,0 +1,87 @@
+//! Reads entries back from the log, for a follower or a state machine that lags.
+//!
+//! The disk may take its time. So no worker waits for it, which keeps leases, and no apply worker,
+//! which has clients waiting.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+use esker_engine::LogEngine;
+use esker_model::RegionId;
+
+use crate::config::MAX_FETCHED;
+use crate::log::reader::Fetch;
+use crate::message::Notice;
+use crate::worker::routing::Places;
+
+/// Entries that the group of a region wants to have again.
+#[derive(Debug)]
+pub struct FetchTask {
+    pub region: RegionId,
+    pub generation: u64,
+    pub fetch: Fetch,
+}
+
+/// See the module.
+pub struct Fetcher {
+    log: LogEngine,
+    places: Arc<Places>,
+    notices: Vec<Sender<Notice>>,
+    asked: Receiver<FetchTask>,
+    /// One for each answer more that may wait for its worker.
+    free: Receiver<()>,
+    freed: Sender<()>,
+}
+
+/// The place of an answer that waits for its worker, given back when this is dropped.
+#[derive(Debug)]
+pub struct Slot(Sender<()>);
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        // There is room for all, and without the fetcher nobody needs it.
+        let _ = self.0.try_send(());
+    }
+}
+
+impl Fetcher {
+    pub(crate) fn new(
+        log: LogEngine,
+        places: Arc<Places>,
+        notices: Vec<Sender<Notice>>,
+        asked: Receiver<FetchTask>,
+    ) -> Fetcher {
+        let (freed, free) = bounded(MAX_FETCHED);
+        (0..MAX_FETCHED).for_each(|_| drop(Slot(freed.clone())));
+        Fetcher { log, places, notices, asked, free, freed }
+    }
+
+    /// Reads all that is wanted, as far as there is room. Returns whether there was anything.
+    pub fn turn(&mut self) -> bool {
+        let mut any = false;
+        while !self.free.is_empty()
+            && let Ok(task) = self.asked.try_recv()
+        {
+            self.read(task);
+            any = true;
+        }
+        any
+    }
+
+    /// What is wanted next. Nothing when nobody is left to want anything.
+    pub(crate) fn next(&self) -> Option<FetchTask> {
+        self.asked.recv().ok()
+    }
+
+    /// Reads entries for a region, and tells its worker. Waits until there is room.
+    pub(crate) fn read(&self, task: FetchTask) {
+        let FetchTask { region, generation, fetch } = task;
+        // It has a sender itself.
+        let Ok(()) = self.free.recv() else { return };
+        let slot = Slot(self.freed.clone());
+        let entries = fetch.read(&self.log, region);
+        let answer = Notice::Fetched { region, generation, fetch, entries, slot };
+        // A worker that is gone is stopping, and so is this one.
+        let _ = self.notices[self.places.of(region)].send(answer);
+    }
+}

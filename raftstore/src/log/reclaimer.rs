@@ -1,0 +1,64 @@
+//! Gives the disk back what the logs held and do not need any more.
+//!
+//! An entry that is dropped stays in RocksDB's files until they are rewritten. RocksDB does that when there
+//! are enough new files, so after a burst of writes it may not do it for days. What counts for the disk is
+//! the files. So when they hold much more than the logs do, they are rewritten here, while others write.
+
+use std::sync::Arc;
+
+use esker_engine::LogEngine;
+use esker_model::StoreId;
+use esker_raft::Time;
+
+use crate::config::RECLAIM_LOOK;
+use crate::error::StoreError;
+use crate::log::quota::LogSpace;
+
+/// See the module.
+pub struct Reclaimer {
+    store: StoreId,
+    log: LogEngine,
+    space: Arc<LogSpace>,
+    next_look: Time,
+    /// What the log took of the disk when it had just been rewritten. It is not rewritten again before it
+    /// has grown: an estimate may be wrong, and somebody may still read what was dropped.
+    rewritten: u64,
+}
+
+impl Reclaimer {
+    pub(crate) fn new(store: StoreId, log: LogEngine, space: Arc<LogSpace>) -> Reclaimer {
+        Reclaimer { store, log, space, next_look: Time(0), rewritten: 0 }
+    }
+
+    /// Looks whether it is time, and rewrites the log if there is need. Returns whether it did.
+    ///
+    /// # Errors
+    /// When the log cannot tell what it takes: the store must stop.
+    pub fn turn(&mut self, now: Time) -> Result<bool, StoreError> {
+        if now < self.next_look {
+            return Ok(false);
+        }
+        self.next_look = now + RECLAIM_LOOK;
+        let taken = self.look()?;
+        let needed = self.space.bytes().max(self.rewritten);
+        if taken <= needed + self.space.waste() {
+            self.rewritten = self.rewritten.min(taken);
+            return Ok(false);
+        }
+        self.log.reclaim();
+        self.rewritten = self.look()?;
+        tracing::debug!(
+            store = %self.store, before = taken, after = self.rewritten, "rewrote the Raft log"
+        );
+        metrics::counter!("esker_log_rewrites_total").increment(1);
+        Ok(true)
+    }
+
+    fn look(&self) -> Result<u64, StoreError> {
+        let taken = self.log.disk_bytes()?;
+        // A process may have several stores.
+        let gauge = metrics::gauge!("esker_log_disk_bytes", "store" => self.store.to_string());
+        gauge.set(taken as f64);
+        Ok(taken)
+    }
+}

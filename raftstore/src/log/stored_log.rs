@@ -1,0 +1,368 @@
+//! The group's log on disk: what is appended to it, and dropped.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use esker_engine::LogBatch;
+use esker_model::RegionId;
+use esker_mutants::bug;
+use esker_raft::{
+    Entries, Group, HardState, LogIndex, PeerId, Progress, ReadyNumber, SnapshotMeta, Term, Time,
+};
+
+use super::reader::GroupLog;
+use crate::config::{OLD_ENTRIES, StoreConfig};
+use crate::log::flusher::Points;
+use crate::log::quota::LogPart;
+use crate::snapshot::targets::Recipients;
+use crate::state::{Applied, RaftState, encode_entry};
+
+/// What the disk will hold of the group's log, once it has all that was handed to the log writer.
+pub struct StoredLog {
+    region: RegionId,
+    /// The group's record, and where its log ends. `truncated` never lies behind `last`, and changes
+    /// in one batch with the entries that go.
+    state: RaftState,
+    /// The term and vote in the record that was written last, where this peer wrote one since the
+    /// store started. The record is written when they change: the commit index and the log's end are
+    /// seen from the entries.
+    written: Option<(Term, Option<PeerId>)>,
+    /// The prefix that the group has agreed to forget, by the last command of that kind which was
+    /// applied here. It goes as far as the key-value engine could not lose it any more, and waits
+    /// for that.
+    may_truncate: Option<(LogIndex, Term)>,
+    /// How far the key-value engine has the region durably, as far as is known here, and the next
+    /// that will be known: when this point is durable.
+    durable: Option<Applied>,
+    next_durable: Option<(u64, Applied)>,
+    /// The sizes of the appends that the log writer has, in their order.
+    under_way: VecDeque<(ReadyNumber, usize)>,
+    under_way_bytes: usize,
+    /// About what the entries take on the disk.
+    part: LogPart,
+    /// When to look again whether the log may be shortened.
+    next_look: Time,
+    /// The end of the log at the last look.
+    looked_at: LogIndex,
+    /// The entries up to `old` have been there for long. Those up to `seen` will have been, at `ages_at`.
+    old: LogIndex,
+    seen: LogIndex,
+    ages_at: Time,
+}
+
+impl StoredLog {
+    pub fn new(region: RegionId, state: RaftState, part: LogPart, next_look: Time) -> Self {
+        StoredLog {
+            region,
+            state,
+            written: None,
+            may_truncate: None,
+            durable: None,
+            next_durable: None,
+            under_way: VecDeque::new(),
+            under_way_bytes: 0,
+            part,
+            next_look,
+            looked_at: LogIndex(0),
+            old: LogIndex(0),
+            seen: LogIndex(0),
+            ages_at: next_look,
+        }
+    }
+
+    pub fn state(&self) -> &RaftState {
+        &self.state
+    }
+
+    /// About what so many of the log's entries take.
+    pub fn bytes_of(&self, entries: u64) -> u64 {
+        let all = self.state.last.0 - self.state.truncated.0.0;
+        let bytes = u128::from(self.part.bytes()) * u128::from(entries) / u128::from(all.max(1));
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+
+    /// Whether this region may give more to the log writer, besides so many bytes that it will.
+    pub fn has_room_beside(&self, more: usize, config: &StoreConfig) -> bool {
+        self.under_way_bytes + more < config.region_log_backlog
+    }
+
+    /// What was written for this Ready, and for all before it, is durable.
+    pub fn written(&mut self, number: ReadyNumber) {
+        while let Some((_, bytes)) = self.under_way.pop_front_if(|(of, _)| *of <= number) {
+            self.under_way_bytes -= bytes;
+        }
+    }
+
+    /// Writes what the group wants to be durable.
+    pub fn write(
+        &mut self,
+        number: ReadyNumber,
+        entries: &Entries,
+        hard_state: Option<HardState>,
+        must_sync: bool,
+        batch: &mut LogBatch,
+    ) {
+        if let Some(hard_state) = hard_state {
+            self.state.hard_state = hard_state;
+        }
+        let group = self.region.0;
+        if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
+            let bytes = entries.bytes();
+            self.under_way.push_back((number, bytes));
+            self.under_way_bytes += bytes;
+            let kept = self.bytes_of(first.index.0 - 1 - self.state.truncated.0.0);
+            self.part.set(kept + bytes as u64);
+            let commit = self.state.hard_state.commit;
+            for entry in entries {
+                batch.append_with(group, entry.index.0, |value| encode_entry(entry, commit, value));
+            }
+            // The entries that are on the disk say where the log ends.
+            if first.index <= self.state.last && last.index < self.state.last {
+                batch.delete_entries(group, last.index.0 + 1, self.state.last.0 + 1);
+            }
+            self.state.last = last.index;
+        }
+        let HardState { term, vote, .. } = self.state.hard_state;
+        let is_new = self.written != Some((term, vote));
+        bug!(DropVoteWithoutEntries, is_new = is_new && !entries.is_empty());
+        if must_sync && is_new {
+            self.put_state(batch);
+        }
+    }
+
+    fn put_state(&mut self, batch: &mut LogBatch) {
+        let HardState { term, vote, .. } = self.state.hard_state;
+        self.written = Some((term, vote));
+        batch.put_state(self.region.0, &self.state.encode());
+    }
+
+    /// A snapshot's data is in place: what the log still holds is obsolete.
+    pub fn replaced_by(&mut self, meta: &SnapshotMeta, batch: &mut LogBatch) {
+        let last = self.state.last;
+        self.part.set(0);
+        self.state.truncated = (meta.index, meta.term);
+        self.state.last = meta.index;
+        self.state.hard_state.commit = self.state.hard_state.commit.max(meta.index);
+        batch.delete_entries(self.region.0, 0, last.0 + 1);
+        self.put_state(batch);
+    }
+
+    /// The group has agreed to forget the log up to this entry.
+    pub fn may_truncate(&mut self, index: LogIndex, term: Term) {
+        self.may_truncate = Some((index, term));
+    }
+
+    /// Looks how far the key-value engine has the region durably, which is applied up to `applied`.
+    fn look_what_is_durable(&mut self, points: &Points, applied: Applied) {
+        if let Some((_, known)) = self.next_durable.take_if(|(point, _)| points.is_durable(*point))
+        {
+            self.durable = Some(known);
+        }
+        if self.next_durable.is_none() {
+            self.next_durable = Some((points.next(), applied));
+        }
+        if bug!(TruncateLogBeforeFlush) {
+            self.durable = Some(applied);
+        }
+    }
+
+    /// Forgets of the log's prefix that the group agreed to forget what the key-value engine could
+    /// not lose any more. The region is applied up to `applied`. Returns the last entry that goes,
+    /// if there was any.
+    pub fn truncate(
+        &mut self,
+        points: &Points,
+        applied: Applied,
+        batch: &mut LogBatch,
+    ) -> Option<(LogIndex, Term)> {
+        // For a large log it is known before anybody agrees to forget a part of it.
+        if self.may_truncate.is_some() || self.part.is_large() {
+            self.look_what_is_durable(points, applied);
+        }
+        if self.may_truncate.is_some()
+            && self.part.is_too_large()
+            && let Some((point, _)) = self.next_durable
+        {
+            points.need(point);
+        }
+        let ((wanted, term), durable) = self.may_truncate.zip(self.durable)?;
+        let (index, term) = match durable.index < wanted {
+            true => (durable.index, durable.term),
+            false => (wanted, term),
+        };
+        if index == wanted {
+            self.may_truncate = None;
+        }
+        let from = self.state.truncated.0.next();
+        if index < from {
+            return None;
+        }
+        self.part.set(self.bytes_of(self.state.last.0 - index.0));
+        self.state.truncated = (index, term);
+        // With the turn's appends, behind those that are under way: a record
+        // written past them would be replaced by an older one.
+        self.put_state(batch);
+        batch.delete_entries(self.region.0, from.0, index.0 + 1);
+        Some((index, term))
+    }
+
+    /// Looks at the log's length by then at the latest.
+    pub fn look_by(&mut self, time: Time) {
+        self.next_look = self.next_look.min(time);
+    }
+
+    /// Whether it is time to look at the log's length; then the next time is set.
+    pub fn is_due(&mut self, now: Time, config: &StoreConfig) -> bool {
+        let due = now >= self.next_look;
+        if due {
+            self.next_look = now + config.log_gc_interval;
+            self.looked_at = self.state.last;
+            if now >= self.ages_at {
+                self.ages_at = now + config.log_gc_age;
+                self.old = std::mem::replace(&mut self.seen, self.state.last);
+            }
+        }
+        due
+    }
+
+    /// When to look: a leader does when there are new entries, another peer only for what it may forget.
+    /// While the region is awake a leader always does, because its followers may catch up. Later it looks
+    /// again for the entries that are old by then.
+    pub fn deadline(&self, leads: bool, rests: bool) -> Option<Time> {
+        let looks = leads && (!rests || self.looked_at != self.state.last);
+        if looks || self.may_truncate.is_some() || self.part.is_too_large() {
+            return Some(self.next_look);
+        }
+        let ages = leads && self.state.last.0 - self.state.truncated.0.0 >= OLD_ENTRIES;
+        ages.then_some(self.next_look.max(self.ages_at))
+    }
+
+    /// Whether there is no room to keep this log for a follower that gets a snapshot. For one that is silent
+    /// there is less.
+    pub fn lacks_room(&self, is_silent: bool) -> bool {
+        let space = self.part.space();
+        let is_over = if is_silent { space.is_full() } else { space.is_exhausted() };
+        is_over && self.part.is_large()
+    }
+
+    /// See [`LogPart::keep`].
+    pub fn keep(&mut self, is_kept: bool) {
+        self.part.keep(is_kept);
+    }
+
+    /// See [`LogPart::pause`].
+    pub fn pause(&self, percent: u64) -> Option<Duration> {
+        self.part.pause(percent)
+    }
+
+    /// Whether the log holds up the others with committed entries that are yet to be applied here. No more
+    /// are taken then: the leader sends them again. What is not committed does not count, because it may take
+    /// the leader's next entries to have it committed, or replaced.
+    pub fn is_behind(&self, applied: LogIndex, commit: LogIndex) -> bool {
+        self.pause(100).is_some()
+            && self.bytes_of(commit.0.saturating_sub(applied.0)) >= self.part.space().share()
+    }
+
+    /// The leader shortens the logs by the room that its own store has. Where this one has less, the
+    /// peer forgets what it has applied by itself.
+    pub fn keep_to_room(&mut self, applied: Applied) {
+        if self.part.is_too_large() {
+            self.may_truncate(applied.index, applied.term);
+        }
+    }
+}
+
+/// Up to which entry everybody may forget the log, as its leader sees it: what all useful
+/// followers hold, and at most up to `limit`. Nothing if that is not worth an entry.
+pub fn dispensable(
+    group: &Group<GroupLog>,
+    stored: &StoredLog,
+    recipients: &Recipients,
+    applied: LogIndex,
+    limit: LogIndex,
+    config: &StoreConfig,
+) -> Option<(LogIndex, Term)> {
+    // What was agreed on may wait until it is durable, and need not be agreed on again.
+    let agreed = stored.may_truncate.map_or(LogIndex(0), |(index, _)| index.next());
+    let first = group.first_index().max(agreed);
+    let space = stored.part.space();
+    let mut behind = applied.min(limit);
+    for (peer, progress) in group.progress() {
+        if !progress.recently_active && progress.match_index.next() < group.first_index() {
+            // When it comes back it needs a snapshot anyway.
+            continue;
+        }
+        if let Some(spared) = recipients.spares(peer) {
+            // The log goes on where its snapshot ends.
+            behind = behind.min(spared.max(progress.match_index));
+        } else if is_useful(group, stored, &progress, config) {
+            behind = behind.min(progress.match_index);
+        }
+    }
+    let count = behind.next().0.checked_sub(first.0)?;
+    let is_large = stored.bytes_of(count) >= space.share();
+    let old = stored.old.min(behind).next().0.saturating_sub(first.0);
+    if count <= config.log_gc_threshold && !is_large && old < OLD_ENTRIES {
+        return None;
+    }
+    Some((behind, group.term_at(behind)?))
+}
+
+/// Whether the log waits for a follower. Where there is no room for everybody, only those are waited for
+/// that come along.
+fn is_useful(
+    group: &Group<GroupLog>,
+    stored: &StoredLog,
+    progress: &Progress,
+    config: &StoreConfig,
+) -> bool {
+    // A newcomer has nothing, and is yet to be asked what it needs.
+    let has = progress.match_index.max(group.first_index().prev());
+    let lag = group.last_index().0.saturating_sub(has.0);
+    lag <= config.log_gc_max_lag
+        && (!stored.part.space().is_full() || is_close(group, stored, progress))
+}
+
+/// Whether a follower comes along, and lacks little.
+pub fn is_close(group: &Group<GroupLog>, stored: &StoredLog, progress: &Progress) -> bool {
+    let has = progress.match_index.max(group.first_index().prev());
+    let lag = group.last_index().0.saturating_sub(has.0);
+    progress.recently_active && stored.bytes_of(lag) <= stored.part.space().close_lag()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use esker_engine::{EngineOptions, LogEngine, MemoryEnv};
+    use esker_raft::{Entry, Payload};
+
+    use super::*;
+    use crate::log::quota::LogSpace;
+    use crate::state::raft_state;
+
+    /// A peer that has a change of members in its log must know that the one before is committed, and
+    /// no record of its own says so.
+    #[test]
+    fn what_was_committed_at_the_last_append_is_known_after_a_restart() {
+        let region = RegionId(7);
+        let options = EngineOptions::in_memory(MemoryEnv::new());
+        let log = LogEngine::open(Path::new("/log"), &options).unwrap();
+        let part = LogPart::new(LogSpace::new(1 << 30), 0);
+        let mut stored = StoredLog::new(region, RaftState::initial(PeerId(1)), part, Time(0));
+        let append = |stored: &mut StoredLog, number, indexes: std::ops::Range<u64>, commit| {
+            let hard_state = HardState { term: Term(6), vote: None, commit: LogIndex(commit) };
+            let entry =
+                |index| Entry { term: Term(6), index: LogIndex(index), payload: Payload::Noop };
+            let entries: Entries = indexes.map(entry).collect();
+            let mut batch = LogBatch::new();
+            stored.write(ReadyNumber(number), &entries, Some(hard_state), true, &mut batch);
+            log.write(&batch).unwrap();
+        };
+        append(&mut stored, 1, 6..9, 6);
+        append(&mut stored, 2, 9..11, 8);
+        let restored = raft_state(&log, region).unwrap().unwrap();
+        assert_eq!((restored.last, restored.hard_state.commit), (LogIndex(10), LogIndex(8)));
+        assert_eq!(restored.hard_state, stored.state().hard_state);
+    }
+}

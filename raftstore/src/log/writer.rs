@@ -1,0 +1,101 @@
+//! The log writer: what all regions of all workers want to append becomes one
+//! write with one fsync.
+//!
+//! In: [`LogTask`]s. Out: the messages that only a durable log may send (votes,
+//! acknowledgements), and a notice to each region's worker. While a write is on
+//! its way to the disk the next tasks gather, so that batches grow with load.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Instant;
+
+use crossbeam_channel::{Receiver, Sender};
+use esker_engine::LogEngine;
+use esker_model::Clock;
+use esker_mutants::bug;
+use metrics::Histogram;
+
+use crate::error::StoreError;
+use crate::health::slow_disk::DiskWatch;
+use crate::message::{LogTask, Notice};
+use crate::router::outbox::Outbox;
+use crate::worker::backlog::Backlog;
+use crate::worker::routing::Places;
+
+static WRITE_SECONDS: LazyLock<Histogram> =
+    LazyLock::new(|| metrics::histogram!("esker_log_write_seconds"));
+static WRITE_BYTES: LazyLock<Histogram> =
+    LazyLock::new(|| metrics::histogram!("esker_log_write_bytes"));
+
+/// Bytes past which no further task is merged into a write.
+const MAX_WRITE_BYTES: usize = 16 << 20;
+
+pub struct LogWriter {
+    pub(crate) log: LogEngine,
+    pub(crate) tasks: Receiver<LogTask>,
+    pub(crate) notices: Vec<Sender<Notice>>,
+    pub(crate) outbox: Arc<dyn Outbox>,
+    pub(crate) places: Arc<Places>,
+    /// What is in `tasks`, and what is being written.
+    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) clock: Arc<dyn Clock>,
+}
+
+impl LogWriter {
+    /// Writes all that waits; tells whether there was anything.
+    ///
+    /// # Errors
+    /// When the disk does. Nothing of the batch may then be considered durable,
+    /// and the store must stop.
+    pub fn turn(&mut self) -> Result<bool, StoreError> {
+        match self.tasks.try_recv() {
+            Ok(first) => self.write_with(first).map(|()| true),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Writes `first` and what waits behind it.
+    pub fn write_with(&mut self, first: LogTask) -> Result<(), StoreError> {
+        let LogTask { batch, mut persisted } = first;
+        let mut bytes = batch.bytes();
+        let mut batches = vec![batch];
+        while bytes < MAX_WRITE_BYTES {
+            let Ok(next) = self.tasks.try_recv() else { break };
+            bytes += next.batch.bytes();
+            batches.push(next.batch);
+            persisted.extend(next.persisted);
+        }
+        if bug!(SendBeforeLogSync) {
+            for message in persisted.iter_mut().flat_map(|done| done.messages.drain(..)) {
+                self.outbox.send(message);
+            }
+        }
+        if bytes > 0 {
+            let began = Instant::now();
+            let written = self.log.write_all(&batches);
+            bug!(IgnoreLogWriteError, written = Ok(()));
+            written?;
+            WRITE_SECONDS.record(began.elapsed());
+            WRITE_BYTES.record(bytes as f64);
+        }
+        // Where there was nothing to write, too: then it took no time.
+        self.disk.done(self.clock.now(), !self.tasks.is_empty());
+        let mut messages = Vec::new();
+        let mut durable = vec![Vec::new(); self.notices.len()];
+        for done in persisted {
+            messages.extend(done.messages);
+            durable[self.places.of(done.what.region)].push(done.what);
+        }
+        self.outbox.send_all(&mut messages);
+        for (worker, durable) in self.notices.iter().zip(durable) {
+            if !durable.is_empty() {
+                // A worker that is gone is stopping, and so is this writer.
+                let _ = worker.send(Notice::Persisted(durable));
+            }
+        }
+        self.backlog.done(bytes, |worker| {
+            let _ = self.notices[worker].send(Notice::Room);
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! The steps of a merge, as entries of the logs of its two regions: see [`crate::merge`].
+
+use esker_engine::KvEngine;
+use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId};
+use esker_raft::LogIndex;
+
+use crate::apply::{Applier, Progress, dedup};
+use crate::command::MergeStep;
+use crate::error::{RequestError, StoreError};
+use crate::merge::Merge;
+use crate::message::{AdminResult, AppliedNotice, Effect, Notice, Waiters};
+use crate::region;
+use crate::snapshot::installation::bury;
+use crate::state::{self, Applied, RegionState};
+
+/// A region that is here, waits to be merged, and has a part of the range that a snapshot of its target
+/// brings. So the target has taken it over.
+pub(crate) struct Overtaken {
+    pub region: Region,
+    applied: Applied,
+}
+
+impl Overtaken {
+    /// All such regions.
+    pub fn all(
+        kv: &KvEngine,
+        target: RegionId,
+        range: &KeyRange,
+    ) -> Result<Vec<Overtaken>, StoreError> {
+        let mut overtaken = Vec::new();
+        for id in state::sources_of(kv, target)? {
+            if let Some(RegionState::Normal(region)) = state::region_state(kv, id)?
+                && region.range.overlaps(range)
+            {
+                let applied = state::applied(kv, id)?.unwrap_or(Applied::INITIAL);
+                overtaken.push(Overtaken { region, applied });
+            }
+        }
+        Ok(overtaken)
+    }
+
+    /// What the store keeps of it from now on.
+    pub fn tombstone(self, store: StoreId) -> RegionState {
+        let Overtaken { region, applied } = self;
+        // It was applied here, so it has a peer here.
+        let peer = region.peer_on(store).map_or(esker_raft::PeerId(0), |me| me.id);
+        RegionState::Tombstone { region, peer, applied }
+    }
+}
+
+impl Applier {
+    pub(crate) fn apply_merge(
+        &mut self,
+        progress: &mut Progress,
+        at: Applied,
+        epoch: Epoch,
+        step: MergeStep,
+        waiters: Option<Waiters>,
+        notice: &mut AppliedNotice,
+    ) -> Result<(), StoreError> {
+        let decided = epoch != progress.region.epoch;
+        let effect = match step {
+            _ if decided => None,
+            MergeStep::Prepare { into, epoch } => {
+                Some(self.prepare_merge(progress, at, into, epoch)?)
+            }
+            MergeStep::Absorb(source) => self.absorb(progress, at, source)?,
+            MergeStep::Refuse => {
+                let mut next = progress.region.clone();
+                next.epoch.conf_ver += 1;
+                state::put_region(&mut self.batch, next.id, &RegionState::Normal(next.clone()));
+                self.note_at(progress, at)?;
+                Some(Effect::Renewed { descriptor: next })
+            }
+            MergeStep::RollBack => self.roll_back_merge(progress, at)?,
+        };
+        let Some(effect) = effect else {
+            self.answer_admin(waiters, Err(RequestError::epoch_not_match(&progress.region)));
+            return Ok(());
+        };
+        if let Effect::MergePrepared { descriptor, .. }
+        | Effect::Absorbed { descriptor, .. }
+        | Effect::Renewed { descriptor } = &effect
+        {
+            progress.region = descriptor.clone();
+            self.answer_admin(waiters, Ok(AdminResult { regions: vec![descriptor.clone()] }));
+        }
+        notice.effects.push(effect);
+        Ok(())
+    }
+
+    fn prepare_merge(
+        &mut self,
+        progress: &mut Progress,
+        at: Applied,
+        into: RegionId,
+        epoch: Epoch,
+    ) -> Result<Effect, StoreError> {
+        let descriptor = region::renewed(&progress.region);
+        let target_applied = state::applied(&self.kv, into)?.map_or(LogIndex(0), |at| at.index);
+        let merge = Merge { into, epoch, prepared: at.index, target_applied };
+        let id = descriptor.id;
+        state::put_region(&mut self.batch, id, &RegionState::Normal(descriptor.clone()));
+        state::put_merge(&mut self.batch, id, &merge);
+        self.note_at(progress, at)?;
+        Ok(Effect::MergePrepared { descriptor, merge })
+    }
+
+    /// Takes over a neighbour, whose data is here. Both regions change in one write.
+    fn absorb(
+        &mut self,
+        progress: &mut Progress,
+        at: Applied,
+        source: Region,
+    ) -> Result<Option<Effect>, StoreError> {
+        let Some(descriptor) = region::absorbing(&progress.region, &source) else {
+            return Ok(None);
+        };
+        let merges = self.merges.clone();
+        let _alone = merges.lock();
+        let id = source.id;
+        // Its members may be others by now: see `is_over`.
+        let here = match state::region_state(&self.kv, id)? {
+            Some(RegionState::Normal(here)) => Some(here),
+            _ => None,
+        };
+        let here = here
+            .filter(|here| here.range == source.range && here.epoch.is_same_range(source.epoch));
+        let merge = state::merge(&self.kv, id)?.filter(|merge| merge.into == descriptor.id);
+        let applied = state::applied(&self.kv, id)?;
+        let (Some(here), Some(_), Some(applied)) = (here, merge, applied) else {
+            return Err(StoreError::Corrupt {
+                what: format!("region {}", descriptor.id),
+                why: format!("it takes over region {id}, which is not all here"),
+            });
+        };
+        state::put_region(&mut self.batch, descriptor.id, &RegionState::Normal(descriptor.clone()));
+        let tombstone = Overtaken { region: here, applied }.tombstone(self.store);
+        state::put_region(&mut self.batch, id, &tombstone);
+        state::delete_applied(&mut self.batch, id);
+        state::delete_merge(&mut self.batch, id);
+        dedup::delete(&mut self.batch, id);
+        self.note_at(progress, at)?;
+        Ok(Some(Effect::Absorbed { descriptor, source: id }))
+    }
+
+    /// Whether a neighbour has taken the region over, whose last entries still come. Only members that
+    /// are lost for good are removed from a region that waits to be merged.
+    pub(crate) fn is_over(&self, progress: &Progress) -> Result<bool, StoreError> {
+        let state = state::region_state(&self.kv, progress.region.id)?;
+        Ok(matches!(state, Some(RegionState::Tombstone { .. })))
+    }
+
+    fn roll_back_merge(
+        &mut self,
+        progress: &mut Progress,
+        at: Applied,
+    ) -> Result<Option<Effect>, StoreError> {
+        let merges = self.merges.clone();
+        let _alone = merges.lock();
+        let id = progress.region.id;
+        if state::merge(&self.kv, id)?.is_none() {
+            // A snapshot of the target has taken the place of this replica, which ends.
+            return Ok(None);
+        }
+        let descriptor = region::renewed(&progress.region);
+        state::put_region(&mut self.batch, id, &RegionState::Normal(descriptor.clone()));
+        state::delete_merge(&mut self.batch, id);
+        self.note_at(progress, at)?;
+        Ok(Some(Effect::Renewed { descriptor }))
+    }
+
+    /// Looks whether this store knows that the region's merge was refused.
+    pub(crate) fn look_at_merge(
+        &self,
+        region: RegionId,
+        generation: u64,
+    ) -> Result<(), StoreError> {
+        if let Some(merge) = state::merge(&self.kv, region)? {
+            let is_refused = merge.is_refused(&self.kv)?;
+            self.tell(region, Notice::MergeLooked { region, generation, is_refused });
+        }
+        Ok(())
+    }
+
+    /// A region was taken over by its neighbour, with its data. Its replica here ends.
+    pub(crate) fn end_absorbed(
+        &mut self,
+        region: RegionId,
+        generation: u64,
+    ) -> Result<(), StoreError> {
+        let Some(progress) = self.regions.remove(&region) else { return Ok(()) };
+        self.in_memory -= progress.remembered.as_deref().map_or(0, dedup::Remembered::len);
+        let Progress { region: last, applied, .. } = progress;
+        let peer = last.peer_on(self.store).map_or(esker_raft::PeerId(0), |me| me.id);
+        // Without a range: the data is the neighbour's.
+        bury(&self.kv, &Region::uninitialized(region), peer, last, applied, 0)?;
+        self.tell(region, Notice::Destroyed { region, generation });
+        Ok(())
+    }
+}

@@ -1,0 +1,266 @@
+//! The merge that this region waits for, and what its leader does to have it decided: see [`crate::merge`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use esker_model::{Peer as PeerMeta, Region, RegionId, StoreId};
+use esker_raft::{LogIndex, PeerId, ProgressState, Time};
+use tokio::sync::oneshot;
+
+use crate::command::{Body, MergeStep};
+use crate::config::{MERGE_AGAIN, MERGE_LOOK, MERGE_PATIENCE};
+use crate::envelope::{Content, Envelope};
+use crate::error::RequestError;
+use crate::merge::{Merge, is_later};
+use crate::message::{Admin, AdminRequest, AdminResult, ApplyTask, Reply, Waiters};
+use crate::peer::{Life, Outputs, Peer};
+use crate::read::ReadDelegates;
+use crate::region::are_neighbours;
+use crate::worker::Shared;
+
+/// While the region takes no requests, because it is to be merged.
+pub struct Merging {
+    merge: Merge,
+    /// Followers that have applied everything up to the entry that prepared the merge. Only the leader
+    /// hears of them.
+    ready: BTreeSet<PeerId>,
+    /// Whether this follower has to tell its leader that it has.
+    must_tell: bool,
+    leads: bool,
+    /// When this replica began to wait, or won or lost its leadership.
+    since: Time,
+    /// When the leader looks again.
+    look_at: Time,
+}
+
+impl Merging {
+    pub fn new(merge: Merge, now: Time) -> Merging {
+        let (ready, must_tell, leads) = (BTreeSet::new(), true, false);
+        Merging { merge, ready, must_tell, leads, since: now, look_at: now }
+    }
+}
+
+impl Peer {
+    /// The merge that the region waits for.
+    pub fn merge(&self) -> Option<&Merge> {
+        self.merging.as_ref().map(|merging| &merging.merge)
+    }
+
+    /// When the leader of a region that waits has something to do.
+    pub(crate) fn merge_deadline(&self) -> Option<Time> {
+        self.merging.as_ref().filter(|_| self.leads()).map(|merging| merging.look_at)
+    }
+
+    /// Begins to merge the region into a neighbour.
+    pub(crate) fn begin_merge(
+        &mut self,
+        now: Time,
+        into: RegionId,
+        shared: &Shared,
+        reply: Reply<AdminResult>,
+    ) {
+        match self.may_merge(into, shared) {
+            Ok(target) => {
+                let step = MergeStep::Prepare { into, epoch: target.epoch };
+                let command = self.command(Body::Merge(step));
+                if let Some(index) = self.propose(now, command, Waiters::Admin(reply)) {
+                    self.group.announce_commit(index);
+                }
+            }
+            Err(reason) => {
+                let _ = reply.send(Err(RequestError::Merge { region: self.id, reason }));
+            }
+        }
+    }
+
+    /// The target, if the region can be merged into it now.
+    fn may_merge(&self, into: RegionId, shared: &Shared) -> Result<Arc<Region>, String> {
+        let Some(here) = shared.delegates.get(into) else {
+            return Err(format!("region {into} has no replica on store {}", self.store));
+        };
+        // First its epoch: if it begins to be merged after this, it has a later one.
+        let target = here.descriptor();
+        let stores = |region: &Region, is_meant: fn(&PeerMeta) -> bool| -> BTreeSet<StoreId> {
+            region.peers.iter().filter(|peer| is_meant(peer)).map(|peer| peer.store).collect()
+        };
+        let is_same = |is_meant: fn(&PeerMeta) -> bool| {
+            stores(&self.descriptor, is_meant) == stores(&target, is_meant)
+        };
+        let refused = if self.merging.is_some() || self.writes.is_splitting() {
+            "it is being merged or split already; try again"
+        } else if shared.ranges.is_merging(into) {
+            "that one is being merged itself; try again"
+        } else if self.check.as_ref().is_some_and(|check| check.is_open()) {
+            "its replicas are being compared, or one is damaged; try again"
+        } else if !are_neighbours(&self.descriptor, &target) {
+            "they are no neighbours"
+        } else if !is_same(|_| true) {
+            "their replicas are on different stores"
+        } else if !is_same(|peer| peer.witness) {
+            "one has a witness on a store where the other has a replica with data"
+        } else if self.group.configuration().is_joint() || target.in_joint() {
+            "the members of one of them are being changed; try again"
+        } else if !here.leads() {
+            "they are led by different stores"
+        } else if !self.has_all_followers() {
+            "one of its replicas is behind, or does not answer"
+        } else {
+            return Ok(target);
+        };
+        Err(format!("into region {into}: {refused}"))
+    }
+
+    /// Whether all other replicas come along.
+    fn has_all_followers(&self) -> bool {
+        /// More entries than are on their way as a rule.
+        const FEW: u64 = 1 << 10;
+        if !self.spared.is_empty() {
+            return false;
+        }
+        let last = self.group.last_index();
+        self.group.progress().filter(|(peer, _)| *peer != self.me.id).all(|(_, progress)| {
+            progress.recently_active
+                && progress.state != ProgressState::Snapshot
+                && progress.match_index.0 + FEW >= last.0
+        })
+    }
+
+    /// Ends a merge of a neighbour into this region: takes the neighbour over, or refuses to.
+    pub(crate) fn end_merge(&mut self, now: Time, step: MergeStep, reply: Reply<AdminResult>) {
+        // A replica that is yet to be filled with older data would need the neighbour's for longer than
+        // it is there.
+        if matches!(step, MergeStep::Absorb(_)) && !self.has_all_followers() {
+            let reason = "one of its replicas is behind, or does not answer".into();
+            let _ = reply.send(Err(RequestError::Merge { region: self.id, reason }));
+            return;
+        }
+        let command = self.command(Body::Merge(step));
+        if let Some(index) = self.propose(now, command, Waiters::Admin(reply)) {
+            // The neighbour's clients wait for it.
+            self.group.announce_commit(index);
+        }
+    }
+
+    /// From now on the region takes no requests.
+    pub fn on_merge_prepared(&mut self, now: Time, descriptor: Region, merge: Merge) {
+        self.delegate.withdraw_lease();
+        self.merging = Some(Box::new(Merging::new(merge, now)));
+        // Placement refuses a later version with the same range, unless it hears the reason.
+        self.reports.absorbed(now, self.id);
+        self.set_descriptor(descriptor);
+    }
+
+    /// The region has taken over a neighbour.
+    pub fn on_absorbed(&mut self, now: Time, descriptor: Region, source: RegionId) {
+        self.delegate.size().forget();
+        self.reports.absorbed(now, source);
+        self.set_descriptor(descriptor);
+    }
+
+    /// A merge was refused: of this region, or of a neighbour into it.
+    pub fn on_renewed(&mut self, now: Time, descriptor: Region) {
+        if self.merging.take().is_some() {
+            self.reports.absorbed(now, self.id);
+        }
+        self.set_descriptor(descriptor);
+    }
+
+    /// A follower has applied everything up to this entry.
+    pub fn on_prepared_by(&mut self, now: Time, peer: PeerId, index: LogIndex) {
+        if let Some(merging) = &mut self.merging
+            && merging.merge.prepared == index
+            && merging.ready.insert(peer)
+        {
+            merging.look_at = merging.look_at.min(now);
+        }
+    }
+
+    /// The leader has been heard of, and may not know yet that this replica is ready.
+    pub(crate) fn tell_again(&mut self) {
+        if let Some(merging) = &mut self.merging {
+            merging.must_tell = true;
+        }
+    }
+
+    /// Does what is due for the merge that the region waits for.
+    pub(crate) fn see_to_merge(&mut self, now: Time, delegates: &ReadDelegates, out: &mut Outputs) {
+        let is_leader = self.leads();
+        if self.life == Life::Retired {
+            // What it has may be damaged, and the neighbour must not get it.
+            return;
+        }
+        let Some(merging) = &mut self.merging else { return };
+        let merge @ Merge { into, epoch, prepared, .. } = merging.merge;
+        if merging.leads != is_leader {
+            **merging = Merging { leads: is_leader, ..Merging::new(merge, now) };
+        }
+        if !is_leader {
+            if std::mem::take(&mut merging.must_tell)
+                && let Some(leader) = self.leader()
+            {
+                let content = Content::MergePrepared(prepared);
+                out.messages.push(Envelope { address: self.address_of(leader), content });
+            }
+            return;
+        }
+        if now < merging.look_at {
+            return;
+        }
+        merging.look_at = now + MERGE_LOOK;
+        let target = delegates.get(into);
+        let Some(target) = target.filter(|here| !is_later(here.descriptor().epoch, epoch)) else {
+            // It has been decided. Otherwise this replica would have ended.
+            merging.look_at = now + MERGE_AGAIN;
+            let task = ApplyTask::LookAtMerge { region: self.id, generation: self.generation };
+            out.apply.push((self.id, task));
+            return;
+        };
+        if !target.leads() {
+            let led_by = target.leader().filter(|store| *store != self.store);
+            let there = led_by.and_then(|store| self.descriptor.peer_on(store));
+            let is_late = now - merging.since >= MERGE_PATIENCE;
+            if there.is_some() || is_late {
+                merging.look_at = now + MERGE_AGAIN;
+                // Where that is not possible now, it is tried again, and later with any other store.
+                let next = there.filter(|_| !is_late).map(|peer| peer.id);
+                let _ = self.group.transfer_leader(now, next);
+            }
+            return;
+        }
+        let is_ready = |peer: PeerId| peer == self.me.id || merging.ready.contains(&peer);
+        let step = if self.descriptor.peers.iter().all(|peer| is_ready(peer.id)) {
+            MergeStep::Absorb((*self.descriptor).clone())
+        } else if now - merging.since >= MERGE_PATIENCE {
+            MergeStep::Refuse
+        } else {
+            return;
+        };
+        merging.look_at = now + MERGE_AGAIN;
+        // What comes of it is seen in the target's epoch.
+        let reply = oneshot::channel().0.into();
+        out.admin.push(AdminRequest { region: into, epoch, admin: Admin::EndMerge(step), reply });
+    }
+
+    /// Whether this store knows that the merge was refused. If it does not, another may.
+    pub fn on_merge_looked(&mut self, now: Time, is_refused: bool) {
+        if self.merging.is_none() || !self.leads() {
+            return;
+        }
+        if is_refused {
+            let command = self.command(Body::Merge(MergeStep::RollBack));
+            // A refusal is made good at the next look.
+            if let Ok((index, _)) = self.group.propose(now, command.encode()) {
+                self.group.announce_commit(index);
+            }
+        } else {
+            // One after the other, so that each is asked that can lead.
+            let peers = &self.descriptor.peers;
+            let own = peers.iter().position(|peer| peer.id == self.me.id).unwrap_or(0);
+            let mut others = peers.iter().cycle().skip(own + 1).take(peers.len());
+            let next = others.find(|peer| !peer.witness).map(|peer| peer.id);
+            if self.group.transfer_leader(now, next).is_err() {
+                let _ = self.group.transfer_leader(now, None);
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! What the store's other parts have done of what the group wanted.
+
+use std::sync::Arc;
+
+use esker_model::Region;
+use esker_raft::{ConfChange, Entry, LogIndex, ReadyNumber, SnapshotMeta, Time};
+
+use super::{Outputs, Peer};
+use crate::error::StoreError;
+use crate::log::reader::Fetch;
+use crate::message::{AppliedNotice, Effect};
+use crate::region::configuration;
+use crate::state::Applied;
+
+impl Peer {
+    pub fn on_persisted(&mut self, now: Time, number: ReadyNumber) {
+        self.log.written(number);
+        self.group.persisted(now, number);
+    }
+
+    /// Entries that the group wanted to have again are here, or are not to be had.
+    pub fn on_fetched(
+        &mut self,
+        fetch: &Fetch,
+        entries: Result<Vec<Entry>, StoreError>,
+    ) -> Result<(), StoreError> {
+        if self.group.reader().ended(fetch) {
+            match entries {
+                Ok(entries) => self.group.reader().arrived(fetch.low, entries),
+                // The log was shortened meanwhile: the group knows that they are gone.
+                Err(_) if fetch.low < self.group.first_index() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.group.fetched();
+        Ok(())
+    }
+
+    /// Entries are applied. Effects on the region's shape are the worker's to carry out first.
+    pub fn on_applied(&mut self, notice: &AppliedNotice) {
+        self.applied = notice.applied;
+        self.publish_applied();
+        self.reports.count_writes(notice);
+        self.delegate.size().add_written(notice.written_bytes);
+        for effect in &notice.effects {
+            match effect {
+                Effect::MayTruncate { index, term } => self.log.may_truncate(*index, *term),
+                Effect::Split { index, .. } | Effect::SplitRefused { index } => {
+                    self.writes.split_is_over(*index);
+                }
+                Effect::Changed { .. }
+                | Effect::ChangeRefused { .. }
+                | Effect::MergePrepared { .. }
+                | Effect::Absorbed { .. }
+                | Effect::Renewed { .. } => {}
+            }
+        }
+        self.group.applied(notice.applied.index);
+        if !self.wants_turn() {
+            // Nothing is left that the apply worker is still to be given from memory.
+            self.keep_to_memory();
+        }
+    }
+
+    /// A split of this region is applied with this entry, of which this is the part that keeps the id.
+    pub fn on_split(&mut self, index: LogIndex, descriptor: Region, children: &[Region]) {
+        self.was_split(index, children);
+        self.delegate.size().forget();
+        self.delegate.load().forget();
+        self.set_descriptor(descriptor);
+    }
+
+    /// A change of members is applied. Returns whether this peer is still a member.
+    pub fn on_changed(
+        &mut self,
+        now: Time,
+        change: &ConfChange,
+        descriptor: Region,
+    ) -> Result<bool, StoreError> {
+        let members = self.group.apply_change(now, change).map_err(|e| StoreError::Corrupt {
+            what: format!("a change of members of region {}", self.id),
+            why: e.to_string(),
+        })?;
+        assert_eq!(
+            members,
+            configuration(&descriptor),
+            "the descriptor of region {} and its Raft configuration must say the same",
+            self.id
+        );
+        self.recipients.retain(|peer| descriptor.peer(peer).is_some());
+        self.set_descriptor(descriptor);
+        self.count_log();
+        match self.descriptor.peer(self.me.id).copied() {
+            Some(me) => {
+                self.me = me;
+                Ok(true)
+            }
+            None => Ok(false),
+        }
+    }
+
+    pub fn on_change_refused(&mut self) {
+        self.group.ignore_change();
+    }
+
+    /// The snapshot's data is in place; what the log still holds is obsolete.
+    pub fn on_installed(
+        &mut self,
+        now: Time,
+        descriptor: Region,
+        meta: &SnapshotMeta,
+        out: &mut Outputs,
+    ) {
+        self.snapshots.installed();
+        if self.is_destroying() {
+            // Only its tombstone speaks of it.
+            self.applied = Applied { index: meta.index, term: meta.term };
+            self.descriptor = Arc::new(descriptor);
+            return;
+        }
+        self.merging = None;
+        self.log.replaced_by(meta, &mut out.log.batch);
+        self.group.reader().forget();
+        self.applied = Applied { index: meta.index, term: meta.term };
+        if let Some(me) = descriptor.peer(self.me.id) {
+            self.me = *me;
+        }
+        self.set_descriptor(descriptor);
+        self.publish_applied();
+        self.group.snapshot_installed(now, meta.index);
+        self.count_log();
+    }
+}

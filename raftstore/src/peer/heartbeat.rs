@@ -1,0 +1,293 @@
+//! What placement is told of a region by the peer that leads it, and when.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use esker_model::{DownPeer, Peer as PeerMeta, Region, RegionId, RegionReport, Traffic};
+use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
+
+use super::log_reader::GroupLog;
+use crate::config::{ABSORBED_IS_TOLD, DOWN_AFTER, MAX_ABSORBED, REST_ROUND};
+use crate::message::AppliedNotice;
+use crate::quiesce::timers::{next_moment, next_second};
+use crate::split::size::RegionSize;
+
+/// How soon a leader looks again whether its pending peers have caught up.
+const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// The same when none of them answers: they may come back.
+const LOOK_AT_SILENT: Duration = Duration::from_secs(1);
+/// Where the region rests meanwhile, the next look comes after twice as long each time, up to this. The
+/// leader's store notices when theirs is back.
+const LOOK_AT_SILENT_AT_MOST: Duration = Duration::from_secs(32);
+/// How soon placement hears of a region that rested, and is read again.
+const USED_WITHIN: Duration = Duration::from_secs(10);
+/// A peer is caught up when it lacks no more entries than may be on their way to it.
+const CAUGHT_UP_WITHIN: u64 = 256;
+/// How soon a leader reports again when the size of its region was not known.
+const SIZE_IS_FOUND: Duration = Duration::from_secs(1);
+
+pub struct Reports {
+    region: RegionId,
+    /// When the region is reported next, if it is led here then. In the past after every change
+    /// of the descriptor or of the leadership; one interval after the last report otherwise.
+    next: Time,
+    /// When it would be due if the region were in use.
+    usual: Time,
+    /// When to look whether the peers that were pending at the last look have caught
+    /// up: placement's next step waits for that. `None` when there were none.
+    next_look: Option<Time>,
+    /// How soon to look again if none of them answers.
+    patience: Duration,
+    /// Whether nobody did anything with the region when it was reported last.
+    was_idle: bool,
+    /// Whether the next report comes only with the region's moment in the [`REST_ROUND`].
+    rests: bool,
+    /// Whether placement was told last that a replica is down.
+    told_down: bool,
+    /// The peers that were pending in the last report.
+    told_pending: Vec<PeerId>,
+    /// What entries have written here since the last report, or since this peer has led: for as
+    /// long as another leads, that is another's to report.
+    written_bytes: u64,
+    written_keys: u64,
+    /// Bytes written here since the region's size was last asked for.
+    grown_by: u64,
+    /// Whether it was told sooner once that the size was not known.
+    awaited_size: bool,
+    /// Regions that were merged into this one lately, and when. At most [`MAX_ABSORBED`].
+    absorbed: VecDeque<(Time, RegionId)>,
+}
+
+/// A region as its leader sees it.
+pub struct Led<'a> {
+    pub group: &'a Group<GroupLog>,
+    pub descriptor: &'a Region,
+    pub applied: LogIndex,
+    pub requests_per_second: Option<u64>,
+    /// It rests, and whoever does not rest with it is on a store that does not answer.
+    pub sleeps: bool,
+}
+
+impl Reports {
+    pub fn new(region: RegionId, now: Time) -> Self {
+        Reports {
+            region,
+            next: now,
+            usual: now,
+            next_look: None,
+            patience: LOOK_AT_SILENT,
+            was_idle: false,
+            rests: false,
+            told_down: false,
+            told_pending: Vec::new(),
+            written_bytes: 0,
+            written_keys: 0,
+            grown_by: 0,
+            awaited_size: false,
+            absorbed: VecDeque::new(),
+        }
+    }
+
+    /// A neighbour was merged into the region.
+    pub fn absorbed(&mut self, now: Time, source: RegionId) {
+        if self.absorbed.len() >= MAX_ABSORBED {
+            self.absorbed.pop_front();
+        }
+        self.absorbed.push_back((now, source));
+    }
+
+    /// There is news.
+    pub fn report_soon(&mut self) {
+        self.report_twice_by(Time(0));
+    }
+
+    /// There is news, or will be by then. It is said twice before the region is reported seldom: a report may
+    /// be lost.
+    pub fn report_twice_by(&mut self, time: Time) {
+        self.report_by(time);
+        self.was_idle = false;
+    }
+
+    /// The region has come to rest, perhaps with a replica that was down.
+    pub fn comes_to_rest(&mut self, now: Time) {
+        if self.told_down {
+            self.report_twice_by(next_second(now));
+        }
+    }
+
+    /// The region is used again, and perhaps many others are since the same moment.
+    pub fn is_used(&mut self, now: Time) {
+        self.report_by(next_moment(now, self.region, USED_WITHIN));
+    }
+
+    /// Looks by then at the latest whether there is something to report.
+    pub fn look_by(&mut self, time: Time) {
+        self.next_look = Some(self.next_look.map_or(time, |look| look.min(time)));
+        self.patience = LOOK_AT_SILENT;
+    }
+
+    /// There is a report to make by then, if there is none before.
+    pub fn report_by(&mut self, time: Time) {
+        self.next = self.next.min(time);
+    }
+
+    /// This peer has become the leader.
+    pub fn begin_to_lead(&mut self) {
+        self.written_bytes = 0;
+        self.written_keys = 0;
+        self.awaited_size = false;
+    }
+
+    pub fn count_writes(&mut self, notice: &AppliedNotice) {
+        self.report_by(self.usual);
+        self.written_bytes += notice.written_bytes;
+        self.written_keys += notice.written_keys;
+        self.grown_by += notice.written_bytes;
+    }
+
+    /// Whether so much was written that the region's size is to be looked at again. Then the count
+    /// begins again.
+    pub fn has_grown(&mut self, by: u64) -> bool {
+        let has_grown = self.grown_by >= by;
+        if has_grown {
+            self.grown_by = 0;
+        }
+        has_grown
+    }
+
+    /// When a leader has a report to make, or has to look whether it has.
+    pub fn deadline(&self) -> Time {
+        self.next_look.map_or(self.next, |look| look.min(self.next))
+    }
+
+    /// Whether it is time for a report; then the next time is set.
+    pub fn is_due(&mut self, now: Time, region: &Led<'_>, interval: Duration) -> bool {
+        if self.next_look.is_some_and(|look| now >= look) {
+            let pending = self.pending(now, region);
+            // Placement may wait for one of them while another one is away for long.
+            let has_caught_up = |peer: &PeerId| !pending.contains(peer);
+            if pending.is_empty() || self.told_pending.iter().any(has_caught_up) {
+                self.report_soon();
+            }
+        }
+        let due = now >= self.next;
+        if due {
+            let is_idle = self.is_idle(region);
+            let was_idle = std::mem::replace(&mut self.was_idle, is_idle);
+            self.rests = is_idle && was_idle;
+            self.usual = now + interval;
+            self.next = match (is_idle, self.rests) {
+                (false, _) => self.usual,
+                (true, false) => next_second(self.usual),
+                (true, true) => next_moment(self.usual, self.region, REST_ROUND),
+            };
+        }
+        due
+    }
+
+    /// Whether the region's next report is a long time off.
+    pub fn rests(&self) -> bool {
+        self.rests
+    }
+
+    /// Whether nothing has been written since the last report, little is read, and nothing is expected
+    /// to change.
+    fn is_idle(&self, region: &Led<'_>) -> bool {
+        self.written_keys == 0
+            && region.requests_per_second.is_none_or(|requests| requests == 0)
+            && region.sleeps
+    }
+
+    /// Peers that are not caught up. Sets when to look at them again.
+    fn pending(&mut self, now: Time, region: &Led<'_>) -> Vec<PeerId> {
+        let (pending, are_coming) = region.pending();
+        self.next_look = match (pending.is_empty(), are_coming) {
+            (true, _) => None,
+            (false, true) => Some(now + LOOK_AGAIN),
+            (false, false) => Some(next_second(now + self.patience)),
+        };
+        self.patience = match region.sleeps && !are_coming {
+            true => (self.patience * 2).min(LOOK_AT_SILENT_AT_MOST),
+            false => LOOK_AT_SILENT,
+        };
+        pending
+    }
+
+    /// The report, with the size as far as it is known. The counts of what was written begin again.
+    pub fn report(
+        &mut self,
+        now: Time,
+        region: &Led<'_>,
+        leader: PeerMeta,
+        (bytes_read, keys_read): (u64, u64),
+        size: &RegionSize,
+    ) -> RegionReport {
+        let approximate_size = size.estimate();
+        if approximate_size.is_none() && !std::mem::replace(&mut self.awaited_size, true) {
+            self.report_by(now + SIZE_IS_FOUND);
+        }
+        let pending = self.pending(now, region);
+        let down = region.down(now);
+        self.told_down = !down.is_empty();
+        self.told_pending.clone_from(&pending);
+        self.absorbed.retain(|(at, _)| now - *at < ABSORBED_IS_TOLD);
+        RegionReport {
+            region: region.descriptor.clone(),
+            leader,
+            term: Some(region.group.term()),
+            down,
+            pending,
+            traffic: Traffic {
+                bytes_written: std::mem::take(&mut self.written_bytes),
+                bytes_read,
+                keys_written: std::mem::take(&mut self.written_keys),
+                keys_read,
+                requests_per_second: region.requests_per_second,
+            },
+            // Zero stands for one that is not known yet.
+            approximate_size: approximate_size.unwrap_or(0),
+            approximate_keys: size.keys(),
+            absorbed: self.absorbed.iter().map(|(_, source)| *source).collect(),
+            rests: self.rests,
+        }
+    }
+}
+
+impl Led<'_> {
+    /// Whether placement knows of this peer, and it is not the leader.
+    fn is_follower(&self, peer: PeerId) -> bool {
+        peer != self.group.id() && self.descriptor.peer(peer).is_some()
+    }
+
+    /// Peers that are not caught up, and whether any of them answers.
+    fn pending(&self) -> (Vec<PeerId>, bool) {
+        let first = self.group.first_index();
+        let (mut pending, mut coming) = (Vec::new(), false);
+        for (peer, progress) in self.group.progress() {
+            if !self.is_follower(peer) {
+                continue;
+            }
+            let matched = progress.match_index;
+            if progress.state == ProgressState::Snapshot
+                || matched.0 == 0
+                || matched.next() < first
+                || matched.0 + CAUGHT_UP_WITHIN < self.applied.0
+            {
+                pending.push(peer);
+                coming |= progress.recently_active;
+            }
+        }
+        (pending, coming)
+    }
+
+    fn down(&self, now: Time) -> Vec<DownPeer> {
+        let mut down = Vec::new();
+        for (peer, progress) in self.group.progress() {
+            let silent = now - progress.last_ack;
+            if silent > DOWN_AFTER && self.is_follower(peer) {
+                down.push(DownPeer { peer, seconds: silent.as_secs() });
+            }
+        }
+        down
+    }
+}

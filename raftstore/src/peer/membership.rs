@@ -1,0 +1,92 @@
+//! The other peers of the region, as far as the descriptor does not name them: where senders live,
+//! and whether anybody still talks to this one.
+
+use std::time::Duration;
+
+use esker_model::{Peer as PeerMeta, RegionId};
+use esker_raft::{PeerId, Time};
+
+use crate::config::REST_ROUND;
+use crate::quiesce::timers::next_moment;
+
+/// How long a learner hears of nobody before it asks whether it is still a member.
+const QUESTION_AFTER: Duration = Duration::from_secs(10);
+
+/// A thread may be so late for a region's moment, and must not miss the next one for it.
+const LATE: Duration = Duration::from_secs(1);
+
+/// Senders that are remembered; past it all are forgotten, and learnt again.
+const MAX_SENDERS: usize = 16;
+
+pub struct Members {
+    region: RegionId,
+    /// Where peers live that the descriptor did not name when they sent something: replies go
+    /// there. The descriptor has the last word on a peer that it names by now. At most
+    /// [`MAX_SENDERS`].
+    senders: Vec<PeerMeta>,
+    /// When the last message for the group came, whatever it was.
+    last_heard: Time,
+    /// When this peer last asked whether it is still a member.
+    asked: Time,
+    /// Since when this peer is known to be without a leader, and when it next counts as a stray.
+    leaderless: Option<(Time, Time)>,
+}
+
+impl Members {
+    pub fn new(region: RegionId, now: Time) -> Self {
+        Members { region, senders: Vec::new(), last_heard: now, asked: now, leaderless: None }
+    }
+
+    /// A message came from a peer, which the descriptor names or not.
+    pub fn heard(&mut self, now: Time, sender: PeerMeta, is_named: bool) {
+        if !is_named {
+            self.senders.retain(|known| known.id != sender.id);
+            if self.senders.len() >= MAX_SENDERS {
+                self.senders.clear();
+            }
+            self.senders.push(sender);
+        }
+        self.last_heard = now;
+    }
+
+    /// This peer leads, or has heard of its leader, or rests with it.
+    pub fn is_led(&mut self) {
+        self.leaderless = None;
+    }
+
+    /// This peer is without a leader. Returns whether that has lasted so long that the members it knows may
+    /// all have left. Says so ever more seldom, because it may as well be that its majority is away.
+    pub fn is_stray(&mut self, now: Time) -> bool {
+        let (since, due) = self.leaderless.get_or_insert((now, now + QUESTION_AFTER));
+        let is_due = now >= *due;
+        if is_due {
+            *due = now + (now - *since).min(REST_ROUND);
+        }
+        is_due
+    }
+
+    /// A peer that the descriptor does not name.
+    pub fn sender(&self, peer: PeerId) -> Option<&PeerMeta> {
+        self.senders.iter().find(|known| known.id == peer)
+    }
+
+    /// When a learner, or a follower that rests, asks next if it hears of nobody until then. A patient one
+    /// is a voter that rests, which is to hear of nobody. Its leader may have woken, and removed it, without
+    /// a message that arrived. So it asks as well, but seldom, and together with others.
+    pub fn deadline(&self, is_patient: bool) -> Time {
+        let last = self.last_heard.max(self.asked);
+        if !is_patient {
+            return last + QUESTION_AFTER;
+        }
+        next_moment(last + (REST_ROUND - LATE), self.region, REST_ROUND)
+    }
+
+    /// Whether to ask now.
+    pub fn must_ask(&mut self, now: Time, is_patient: bool) -> bool {
+        let due = now >= self.deadline(is_patient);
+        if due {
+            self.asked = now;
+        }
+        due
+    }
+}

@@ -1,0 +1,282 @@
+//! What a leader sees to where its region has witnesses: that every majority of its voters can go on alone.
+//!
+//! A witness has the log and no data, so it can bring a replica up to date only by entries. Say that one of
+//! two replicas with data is behind, and the other one is lost. Then the witness must have every entry that
+//! the first one lacks. So the logs of such a region are cut only as far as each majority has a replica with
+//! data that is as far (`held_by_every_majority`). The log of a new witness begins where its leader's does.
+//! And the members change only while that leaves each majority such a replica.
+//!
+//! A replica that is behind may be given a snapshot instead, but none that skips a split. It would take away the
+//! data with which that replica is to begin the new region. If the other one was lost then, the witness's log of
+//! the new region would help nobody. So either this leader's log is cut behind what a replica has, or the
+//! region is split ([`Missed`]). For the same reason its voters do not change meanwhile (`check_parts`).
+//!
+//! A region has one witness at most. Only while one takes the place of another are there two.
+//!
+//! The argument is in `docs/design/witnesses.md`.
+
+use std::collections::BTreeSet;
+
+use esker_model::{Peer as PeerMeta, PeerChange, Region, RegionId, Role, StoreId};
+use esker_raft::quorum::{self, Tally};
+use esker_raft::{Configuration, LogIndex, PeerId, PeerSet};
+
+use super::Peer;
+use crate::read::ReadDelegates;
+use crate::region::{ChangeError, changed, configuration};
+use crate::snapshot::RegionSnapshotSource;
+
+/// What has happened to a region, and a replica with data may have missed. Only its leader asks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Missed {
+    Nothing,
+    /// Entries up to this one, which are not in this leader's log any more.
+    Entries(LogIndex),
+    /// Splits up to this entry. The log has everything that leads there.
+    Splits(LogIndex),
+    /// One or the other up to this entry: this peer does not know what happened before.
+    Either(LogIndex),
+}
+
+/// The last entry that every majority of these voters has in a replica with data. `matched` returns how far
+/// a peer's log is known to be.
+fn held_by_every_majority(
+    voters: &PeerSet,
+    witnesses: &PeerSet,
+    matched: impl Fn(PeerId) -> LogIndex,
+) -> LogIndex {
+    let with_data = voters.iter().filter(|peer| !witnesses.contains(peer));
+    let mut logs: Vec<LogIndex> = with_data.map(|peer| matched(*peer)).collect();
+    logs.sort_unstable();
+    // So many replicas with data are in a majority at least. In the worst one they are those that are
+    // furthest behind.
+    let least = (voters.len() / 2 + 1).saturating_sub(voters.len() - logs.len());
+    least.checked_sub(1).and_then(|at| logs.get(at)).copied().unwrap_or_default()
+}
+
+/// The stores on which a region has voters, old or new, and whether each is a witness.
+fn votes(region: &Region) -> BTreeSet<(StoreId, bool)> {
+    let voters = region.peers.iter().filter(|peer| peer.role != Role::Learner);
+    voters.map(|peer| (peer.store, peer.witness)).collect()
+}
+
+impl Peer {
+    fn matched(&self, peer: PeerId) -> LogIndex {
+        let mut progress = self.group.progress();
+        let known = progress.find(|(known, _)| *known == peer);
+        known.map_or(LogIndex(0), |(_, progress)| progress.match_index)
+    }
+
+    /// How far the logs of the region may be cut: no witness may need to help a replica with what is gone.
+    pub(crate) fn may_be_cut(&self) -> LogIndex {
+        let members = self.group.configuration();
+        if members.witnesses.is_empty() {
+            return LogIndex::MAX;
+        }
+        let held_by = |voters: &PeerSet| {
+            held_by_every_majority(voters, &members.witnesses, |peer| self.matched(peer))
+        };
+        match members.is_joint() {
+            true => held_by(&members.voters).min(held_by(&members.voters_outgoing)),
+            false => held_by(&members.voters),
+        }
+    }
+
+    /// Whether this replica may forget more of its log than the others, where its store has no room. Whoever
+    /// needs that of it gets a snapshot, which a witness cannot give. And a witness that got one would lose
+    /// its own log, which only another witness could make up for.
+    pub(crate) fn may_cut_alone(&self) -> bool {
+        let may_skip = || {
+            !self.writes.is_splitting()
+                && matches!(self.missed(), Missed::Nothing | Missed::Entries(_))
+        };
+        match self.group.configuration().witnesses.len() {
+            0 => !self.me.witness,
+            // The leader sees to who is behind.
+            1 => !self.me.witness && (!self.is_leader() || may_skip()),
+            _ => false,
+        }
+    }
+
+    /// Whether the region may be split, although a replica with data may be behind.
+    pub(crate) fn may_be_split(&self) -> bool {
+        matches!(self.missed(), Missed::Nothing | Missed::Splits(_))
+    }
+
+    /// What of it is missed by now.
+    fn missed(&self) -> Missed {
+        let (Missed::Entries(end) | Missed::Splits(end) | Missed::Either(end)) = self.missed else {
+            return Missed::Nothing;
+        };
+        match self.may_be_cut() >= end {
+            true => Missed::Nothing,
+            false => self.missed,
+        }
+    }
+
+    /// This leader forgets its log up to an entry, alone.
+    pub(crate) fn cuts_alone(&mut self, index: LogIndex) {
+        self.missed = Missed::Entries(index);
+    }
+
+    /// These regions were split off with this entry.
+    pub(crate) fn was_split(&mut self, index: LogIndex, children: &[Region]) {
+        // A split that was proposed here may be committed by a witness, which then hands over to this peer.
+        let is_others_care = self.leader().is_some_and(|leader| leader.id != self.me.id);
+        if !self.me.witness && !is_others_care {
+            let earlier = std::mem::take(&mut self.split_off);
+            if !self.group.configuration().witnesses.is_empty() {
+                let earlier = earlier.iter().copied().filter(|_| self.missed() != Missed::Nothing);
+                self.split_off = earlier.chain(children.iter().map(|child| child.id)).collect();
+            }
+            self.missed = match self.may_be_split() {
+                true => Missed::Splits(index),
+                false => Missed::Either(index),
+            };
+        }
+    }
+
+    /// Who leads has changed.
+    pub(crate) fn look_who_leads(&mut self) {
+        let Configuration { voters, witnesses, .. } = self.group.configuration();
+        let with_data = voters.iter().filter(|peer| !witnesses.contains(peer)).count();
+        match self.leader() {
+            // That one has all that is committed, and sees to the others.
+            Some(leader) if leader.id != self.me.id => {
+                (self.missed, self.split_off) = (Missed::Nothing, Box::default());
+            }
+            // So had the leader before. But of more than two replicas another one may lack something.
+            Some(_) if with_data > 2 => self.missed = Missed::Either(self.group.last_index()),
+            _ => {}
+        }
+    }
+
+    /// Has the log count as one that only the disk bounds, if this replica may not cut it alone. Otherwise the
+    /// other regions of the store would pay for it.
+    pub(crate) fn count_log(&mut self) {
+        let is_kept = !self.may_cut_alone();
+        self.log.keep(is_kept);
+    }
+
+    /// Checks that no region that was split off counts on the voters as they are. A replica that has missed the
+    /// split has the data with which the new region begins, and gets to it only by this region's log. With other
+    /// voters that replica would be removed, or get a snapshot. Then the new region would have its oldest data on
+    /// one store alone. A new region whose own voters have changed counts on nothing here any more: its leader
+    /// has seen to that.
+    ///
+    /// # Errors
+    /// Which replica is to catch up, or to be replaced in which region first.
+    pub(crate) fn check_parts(
+        &self,
+        changes: &[PeerChange],
+        delegates: &ReadDelegates,
+    ) -> Result<(), ChangeError> {
+        let (Missed::Splits(end) | Missed::Either(end)) = self.missed() else { return Ok(()) };
+        let now = votes(&self.descriptor);
+        let next = changed(&self.descriptor, changes);
+        let voters_change =
+            next.is_ok_and(|next| configuration(&next).voters != self.group.configuration().voters);
+        if !voters_change {
+            return Ok(());
+        }
+        let counts_on_them = |part: &&RegionId| {
+            delegates.get(**part).is_some_and(|here| votes(&here.descriptor()) == now)
+        };
+        let is_behind = |peer: &&PeerMeta| {
+            peer.role != Role::Learner && !peer.witness && self.matched(peer.id) < end
+        };
+        let behind = self.descriptor.peers.iter().find(is_behind);
+        match behind.zip(self.split_off.iter().find(counts_on_them)) {
+            Some((peer, part)) => {
+                Err(ChangeError::MissedSplit { region: self.id, store: peer.store, part: *part })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that each majority of the new voters could go on alone, if there is a witness among them, and that
+    /// no second one comes.
+    ///
+    /// # Errors
+    /// Which replica is to catch up first, or which store has to wait.
+    pub(crate) fn check_witnesses(
+        &self,
+        next: &Region,
+        changes: &[PeerChange],
+    ) -> Result<(), ChangeError> {
+        let region = self.id;
+        let (before, members) = (self.group.configuration(), configuration(next));
+        let Configuration { voters, witnesses, .. } = &members;
+        let among_voters = |members: &Configuration| {
+            members.voters.iter().filter(|peer| members.witnesses.contains(peer)).count()
+        };
+        if among_voters(&members) > among_voters(before).max(1) {
+            return Err(ChangeError::SecondWitness(region));
+        }
+        let is_concerned =
+            *voters != before.voters && voters.iter().any(|peer| witnesses.contains(peer));
+        // One that does not lead any more is told so by its group.
+        if !is_concerned || !self.is_leader() {
+            return Ok(());
+        }
+        let held = held_by_every_majority(voters, witnesses, |peer| self.matched(peer));
+        if held < self.witnesses_begin_by {
+            let is_behind = |peer: &&PeerMeta| {
+                matches!(peer.role, Role::Voter | Role::IncomingVoter)
+                    && !peer.witness
+                    && self.matched(peer.id) < self.witnesses_begin_by
+            };
+            let behind = next.peers.iter().find(is_behind).unwrap_or(&self.me);
+            return Err(ChangeError::DataBehind { region, store: behind.store });
+        }
+        // It has no log yet, and its store may not answer.
+        let added = changes.iter().find_map(|change| match change {
+            PeerChange::AddWitness(seat) => Some(seat.store),
+            _ => None,
+        });
+        let answers = |peer: PeerId| {
+            let mut progress = self.group.progress();
+            peer == self.me.id
+                || progress.any(|(known, progress)| known == peer && progress.recently_active)
+        };
+        let decides = quorum::tally(&members, |peer| Some(answers(peer))) == Tally::Won;
+        match added {
+            Some(store) if !decides => Err(ChangeError::NeedsNewcomer { region, store }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Has the log of a witness begin where this leader's does, and not with the entry as of which the
+    /// snapshot shows the region: a replica that is behind may need what lies in between.
+    pub(crate) fn begin_log_of_witness(&self, taken: &mut RegionSnapshotSource) {
+        let before = self.group.first_index().prev();
+        if before < taken.meta.index
+            && let Some(term) = self.group.term_at(before)
+        {
+            (taken.meta.index, taken.meta.term) = (before, term);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_every_majority_holds_is_what_the_replicas_that_are_furthest_behind_hold() {
+        let set = |ids: &[u64]| ids.iter().copied().map(PeerId).collect::<PeerSet>();
+        // Peer 1 has the entries up to 10, peer 2 those up to 20, and so on.
+        let held = |voters: &[u64], witnesses: &[u64]| {
+            let matched = |peer: PeerId| LogIndex(10 * peer.0);
+            held_by_every_majority(&set(voters), &set(witnesses), matched).0
+        };
+        assert_eq!(held(&[1, 2, 3], &[3]), 10, "1 may be left with the witness");
+        assert_eq!(held(&[1, 2, 3], &[1]), 20);
+        assert_eq!(held(&[1, 2], &[2]), 10);
+        assert_eq!(held(&[1, 2, 3, 4], &[4]), 20, "two of three are in every majority");
+        assert_eq!(held(&[1, 2, 3, 4, 5], &[5]), 20);
+        assert_eq!(held(&[1, 2, 3, 4, 5], &[4, 5]), 10);
+        assert_eq!(held(&[1, 2, 3, 4], &[3, 4]), 10);
+        assert_eq!(held(&[1, 2, 3], &[]), 20, "without any, it is what a majority has");
+    }
+}

@@ -1,0 +1,169 @@
+//! What stores say to each other instead of the heartbeats of regions at rest: see
+//! `docs/design/quiescence.md`. In the same way a store says that its disk is full: see [`crate::health::disk_full`].
+//!
+//! The protocol of regions at rest is in [`SupportTracker`]. Here it gets a clock, a lock and a way to the
+//! other stores. Beats are taken and answered on the thread that received them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use esker_model::{Clock, StoreId};
+use esker_raft::{Liveness, Support, SupportStatus, SupportTracker, Time};
+use parking_lot::Mutex;
+
+use crate::envelope::{Address, Content, Envelope};
+use crate::health::disk_full::Space;
+use crate::router::outbox::Outbox;
+
+/// What one store says to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Beat {
+    /// It lives, and so do the leaders on it.
+    Alive {
+        /// The start of the sender. Later starts have higher numbers.
+        start: u64,
+        /// When this was sent, by the sender's clock.
+        sent: Time,
+    },
+    /// For one election timeout from when the beat came that this answers, no replica here that is bound to
+    /// a leader on the receiver elects another.
+    Promised {
+        /// Echoed.
+        start: u64,
+        /// Echoed.
+        sent: Time,
+        /// It stays the same for as long as the promise was never broken.
+        number: u64,
+    },
+    /// Leaders on the receiver would rest with followers here, which have heard no beat.
+    Missed,
+    /// The sender's disk is full.
+    Full,
+}
+
+/// The beats of one store.
+pub struct Beats {
+    store: StoreId,
+    clock: Arc<dyn Clock>,
+    /// The workers have it. What is left of a store that has ended must not keep it.
+    outbox: Weak<dyn Outbox>,
+    /// A beat is on its way through the workers.
+    under_way: AtomicBool,
+    /// With stores that the cluster knows.
+    promises: Mutex<SupportTracker>,
+    space: Arc<Space>,
+}
+
+impl std::fmt::Debug for Beats {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the beats of store {}", self.store)
+    }
+}
+
+impl Beats {
+    /// For a store that starts now: see [`SupportTracker::new`].
+    pub fn new(
+        store: StoreId,
+        start: u64,
+        timeout: Duration,
+        clock: Arc<dyn Clock>,
+        outbox: &Arc<dyn Outbox>,
+        space: Arc<Space>,
+    ) -> Self {
+        let outbox = Arc::downgrade(outbox);
+        let promises = Mutex::new(SupportTracker::new(start, timeout));
+        Beats { store, clock, outbox, under_way: AtomicBool::new(false), promises, space }
+    }
+
+    /// Takes what another store says.
+    pub fn take(&self, from: StoreId, beat: Beat) {
+        if !self.outbox.upgrade().is_some_and(|outbox| outbox.knows_store(from)) {
+            return;
+        }
+        // Not before the beat is here: the promise lasts at least as long as the other store believes.
+        let now = self.clock.now();
+        let mut promises = self.promises.lock();
+        match beat {
+            Beat::Alive { start, sent } => {
+                let number = promises.on_heartbeat(from.0, start, now);
+                drop(promises);
+                if let Some(number) = number {
+                    self.send(from, Beat::Promised { start, sent, number });
+                }
+            }
+            Beat::Promised { start, sent, number } => {
+                promises.on_heartbeat_reply(from.0, start, sent, number, now);
+            }
+            Beat::Missed => promises.add_recipient(from.0, now),
+            Beat::Full => self.space.hear(from, now),
+        }
+    }
+
+    pub fn send(&self, to: StoreId, beat: Beat) {
+        let Some(outbox) = self.outbox.upgrade() else { return };
+        let address = Address::of_stores(self.store, to);
+        outbox.send(Envelope { address, content: Content::Beat(beat) });
+    }
+
+    /// Whether a beat may begin its way through the workers: none is on its way.
+    pub fn begin(&self) -> bool {
+        !self.under_way.swap(true, Ordering::AcqRel)
+    }
+
+    /// Sends the beat that began at `now` to every store that wants it.
+    pub fn finish(&self, now: Time) {
+        let (start, wanted): (u64, Vec<_>) = {
+            let promises = self.promises.lock();
+            (promises.start(), promises.recipients().collect())
+        };
+        for store in wanted {
+            self.send(StoreId(store), Beat::Alive { start, sent: now });
+        }
+        self.under_way.store(false, Ordering::Release);
+    }
+
+    /// Asks for beats that are missed here. Returns the stores of or to which a promise was broken since
+    /// the last call, and those that are back: regions at rest with them are to look whether they still can.
+    pub fn look(&self, now: Time) -> Vec<StoreId> {
+        let news = self.promises.lock().take_changes(now);
+        for store in news.missed {
+            self.send(StoreId(store), Beat::Missed);
+        }
+        news.changed.into_iter().map(StoreId).collect()
+    }
+
+    /// When [`look`](Self::look) has something to say again, if no store says anything until then. Before
+    /// the next beat, it is that a store has fallen silent.
+    pub fn next_look(&self) -> Option<Time> {
+        self.promises.lock().next_change()
+    }
+
+    /// Whether another store does not answer any more, as of the last look. It is sent beats from now on.
+    pub fn is_silent(&self, now: Time, store: StoreId) -> bool {
+        self.promises.lock().check_silence(store.0, now)
+    }
+
+    /// The same for a store that is sent beats already.
+    pub fn has_fallen_silent(&self, store: StoreId) -> bool {
+        self.promises.lock().has_fallen_silent(store.0)
+    }
+}
+
+impl Liveness for Beats {
+    fn node(&self) -> u64 {
+        self.store.0
+    }
+
+    fn support_for(&self, node: u64, now: Time) -> Option<u64> {
+        self.promises.lock().support_for(node, now)
+    }
+
+    fn support_status(&self, given: Support, now: Time) -> SupportStatus {
+        self.promises.lock().support_status(given, now)
+    }
+
+    fn last_acked(&self, got: Support) -> Option<Time> {
+        self.promises.lock().last_acked(got)
+    }
+}

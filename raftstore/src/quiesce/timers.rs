@@ -1,0 +1,55 @@
+//! When something is done for regions with which nobody does anything.
+//!
+//! There may be many thousands of them, and each is looked after only from time to time. If each had a
+//! time of its own, threads would wake for every single one. So all of them are looked after at the
+//! beginning of a second, and what they have to say leaves together. And each region has its own second in
+//! a round of some minutes, so that those that were made together do not speak together for ever.
+
+use std::time::Duration;
+
+use esker_model::RegionId;
+use esker_raft::Time;
+
+use crate::worker::routing::mixed;
+
+const SECOND: u64 = 1_000_000_000;
+
+/// The first beginning of a second that is not before this time.
+pub fn next_second(time: Time) -> Time {
+    Time(time.0.div_ceil(SECOND).saturating_mul(SECOND))
+}
+
+/// The region's first moment that is not before this time, of one in each `round`.
+pub fn next_moment(time: Time, region: RegionId, round: Duration) -> Time {
+    let round = round.as_secs().max(1);
+    let (second, moment) = (next_second(time).0 / SECOND, u64::from(mixed(region)) % round);
+    let wait = (moment + round - second % round) % round;
+    Time((second + wait).saturating_mul(SECOND))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROUND: Duration = Duration::from_secs(300);
+
+    #[test]
+    fn each_region_has_one_moment_in_each_round_and_shares_it_with_few() {
+        let mut counts = [0; 300];
+        for region in (0..30_000).map(RegionId) {
+            let first = next_moment(Time(7), region, ROUND);
+            assert!(first > Time(0) && first.0 <= 300 * SECOND && first.0.is_multiple_of(SECOND));
+            assert_eq!(next_moment(first, region, ROUND), first);
+            assert_eq!(next_moment(Time(first.0 + 1), region, ROUND), first + ROUND);
+            counts[(first.0 / SECOND % 300) as usize] += 1;
+        }
+        assert!(counts.iter().all(|count| (50..150).contains(count)), "{counts:?}");
+    }
+
+    #[test]
+    fn what_is_due_within_a_second_is_done_together() {
+        assert_eq!(next_second(Time(0)), Time(0));
+        assert_eq!(next_second(Time(1)), Time(SECOND));
+        assert_eq!(next_second(Time(SECOND)), Time(SECOND));
+    }
+}

@@ -1,0 +1,266 @@
+//! What one peer of a region, or one store, sends to another: an address, and one of a few kinds of
+//! content.
+//!
+//! On the wire it is a `RaftMessage`. [`Envelope::from_wire`] is the only way to read one. It refuses
+//! what no correct store can have sent, as far as that shows without the region. Entries and
+//! snapshots are checked in [`crate::router::validation`].
+
+use bytes::Bytes;
+use esker_model::{Epoch, KeyRange, LogIndex, Peer, RegionId, StoreId};
+use esker_raft::{Message, MessageBody, PeerId, Time};
+use esker_rpc::convert::{self, end_key};
+use esker_rpc::proto::esker::{self as wire, RaftMessage, raft_message};
+use esker_rpc::proto::metapb;
+
+use crate::quiesce::liveness::Beat;
+use crate::router::validation::Fault;
+use crate::split::size_scan::RegionChecksum;
+
+/// One message from a peer of a region to another, or from a store.
+#[derive(Clone, Debug)]
+pub struct Envelope {
+    pub address: Address,
+    pub content: Content,
+}
+
+/// Which peers a message is between, and the sender's epoch. By the epoch a receiver recognises a
+/// message from a time when the region had other members or another range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Address {
+    pub region: RegionId,
+    pub from: Peer,
+    pub to: Peer,
+    pub epoch: Epoch,
+}
+
+/// What a message is.
+#[derive(Clone, Debug)]
+pub enum Content {
+    /// For the receiver's Raft group.
+    Consensus(Box<Consensus>),
+    /// The receiver has been removed from the region: it is to destroy itself.
+    Gone,
+    /// Is the sender still a member? Answered, by [`Content::Gone`], only if it is not.
+    Question,
+    /// The sender has applied the entry that prepared the region's merge.
+    MergePrepared(LogIndex),
+    /// From one store to another, and about no region: see [`Address::of_stores`].
+    Beat(Beat),
+    /// What the sender holds of the region, as of an entry that asked for it.
+    Checksum(RegionChecksum),
+}
+
+/// What is in a [`Content::Checksum`]: see `check/checker.rs`. The replicas of two releases must not
+/// take each other for damaged because they read other things.
+pub(crate) const CHECKSUM_FORMAT: u32 = 1;
+
+/// A message of the consensus core, and what the store adds to it.
+#[derive(Clone, Debug)]
+pub struct Consensus {
+    pub message: Message,
+    /// From a leader: how far it has applied. A follower shows readers nothing that its leader,
+    /// which reads from its own data under a lease, may not show yet.
+    pub applied: LogIndex,
+    /// The receiver may not exist yet, and is to be created empty if the region has no peer there.
+    /// With the sender's range the receiving store sees whether one of its other regions still
+    /// covers it.
+    pub creates: Option<KeyRange>,
+}
+
+impl Address {
+    /// Of what concerns no region.
+    #[must_use]
+    pub fn of_stores(from: StoreId, to: StoreId) -> Address {
+        let nobody = |store| Peer::voter(PeerId(0), store);
+        Address { region: RegionId(0), from: nobody(from), to: nobody(to), epoch: Epoch::default() }
+    }
+
+    /// The way back, from what the receiver of a message knows.
+    #[must_use]
+    pub fn reversed(&self, epoch: Epoch) -> Address {
+        Address { from: self.to, to: self.from, epoch, ..*self }
+    }
+
+    /// A message to this address.
+    #[must_use]
+    pub fn with(self, content: Content) -> RaftMessage {
+        Envelope { address: self, content }.into_wire()
+    }
+}
+
+impl Envelope {
+    pub fn into_wire(self) -> RaftMessage {
+        let Address { region, from, to, epoch } = self.address;
+        let content = match self.content {
+            Content::Gone => raft_message::Content::Gone(wire::Gone {}),
+            Content::Question => raft_message::Content::Question(wire::MembershipQuestion {}),
+            Content::MergePrepared(index) => {
+                raft_message::Content::Prepared(wire::MergePrepared { index: index.0 })
+            }
+            Content::Checksum(sum) => raft_message::Content::Checksum(wire::ReplicaChecksum {
+                format: CHECKSUM_FORMAT,
+                checksum: Some(sum.into()),
+            }),
+            Content::Beat(beat) => raft_message::Content::Beat(match beat {
+                Beat::Alive { start, sent } => {
+                    wire::Beat { start, sent: sent.0, ..Default::default() }
+                }
+                Beat::Promised { start, sent, number } => {
+                    wire::Beat { start, sent: sent.0, promise: Some(number), ..Default::default() }
+                }
+                Beat::Missed => wire::Beat::default(),
+                Beat::Full => wire::Beat { disk_full: true, ..Default::default() },
+            }),
+            Content::Consensus(consensus) => {
+                let mut encoded = Vec::new();
+                consensus.message.encode(&mut encoded);
+                raft_message::Content::Consensus(wire::Consensus {
+                    message: encoded.into(),
+                    applied_index: consensus.applied.0,
+                    creates: consensus.creates.map(|range| wire::KeyBounds {
+                        start_key: range.start().clone(),
+                        end_key: end_key(&range),
+                    }),
+                })
+            }
+        };
+        RaftMessage {
+            region_id: region.0,
+            from: Some(from.into()),
+            to: Some(to.into()),
+            epoch: Some(epoch.into()),
+            content: Some(content),
+        }
+    }
+
+    /// # Errors
+    /// What is absent in it, cannot be, or contradicts itself.
+    pub fn from_wire(message: RaftMessage) -> Result<Envelope, Fault> {
+        if let Some(raft_message::Content::Beat(beat)) = message.content {
+            return Envelope::of_beat(message.from, message.to, beat);
+        }
+        let peer = |peer: Option<metapb::Peer>, what| -> Result<Peer, Fault> {
+            Ok(peer.ok_or(Fault::Missing(what))?.try_into()?)
+        };
+        let address = Address {
+            region: region_id(message.region_id)?,
+            from: peer(message.from, "sender")?,
+            to: peer(message.to, "receiver")?,
+            epoch: convert::epoch(message.epoch)?,
+        };
+        if address.from.id == address.to.id {
+            return Err(Fault::Contradiction("its sender and its receiver"));
+        }
+        let content = match message.content.ok_or(Fault::Missing("content that is known here"))? {
+            raft_message::Content::Gone(_) => Content::Gone,
+            raft_message::Content::Question(_) => Content::Question,
+            raft_message::Content::Prepared(wire::MergePrepared { index }) => {
+                match LogIndex(index) {
+                    index if index <= LogIndex::MAX => Content::MergePrepared(index),
+                    _ => return Err(Fault::Impossible { what: "index", value: index }),
+                }
+            }
+            raft_message::Content::Beat(_) => return Err(Fault::Contradiction("its parts")),
+            raft_message::Content::Checksum(sum) => Content::Checksum(checksum(sum)?),
+            raft_message::Content::Consensus(consensus) => {
+                Content::Consensus(Box::new(Consensus::from_wire(&address, consensus)?))
+            }
+        };
+        Ok(Envelope { address, content })
+    }
+}
+
+impl Envelope {
+    fn of_beat(
+        from: Option<metapb::Peer>,
+        to: Option<metapb::Peer>,
+        beat: wire::Beat,
+    ) -> Result<Envelope, Fault> {
+        let store = |peer: Option<metapb::Peer>, what| match peer.map_or(0, |peer| peer.store_id) {
+            0 => Err(Fault::Missing(what)),
+            id => Ok(StoreId(id)),
+        };
+        let address = Address::of_stores(store(from, "sender")?, store(to, "receiver")?);
+        let wire::Beat { start, sent, promise, disk_full } = beat;
+        let beat = match (sent, promise) {
+            _ if disk_full => Beat::Full,
+            (0, _) => Beat::Missed,
+            (sent, Some(number)) => Beat::Promised { start, sent: Time(sent), number },
+            (sent, None) => Beat::Alive { start, sent: Time(sent) },
+        };
+        Ok(Envelope { address, content: Content::Beat(beat) })
+    }
+}
+
+impl Consensus {
+    /// The size of the entries that it brings.
+    pub(crate) fn appended_bytes(&self) -> usize {
+        match &self.message.body {
+            MessageBody::Append { entries, .. } => entries.bytes(),
+            _ => 0,
+        }
+    }
+
+    fn from_wire(address: &Address, consensus: wire::Consensus) -> Result<Consensus, Fault> {
+        let applied = LogIndex(consensus.applied_index);
+        if applied > LogIndex::MAX {
+            return Err(Fault::Impossible { what: "applied index", value: applied.0 });
+        }
+        let range = |bounds: wire::KeyBounds| convert::key_range(bounds.start_key, bounds.end_key);
+        let creates = consensus.creates.map(range).transpose()?;
+        let message = Message::decode(consensus.message)?;
+        let is_same = message.group.0 == address.region.0
+            && message.from == address.from.id
+            && message.to == address.to.id;
+        let is_of_sender = match &message.body {
+            MessageBody::Quiesce { node, .. } | MessageBody::QuiesceReply { node, .. } => {
+                *node == address.from.store.0
+            }
+            _ => true,
+        };
+        if !(is_same && is_of_sender) {
+            return Err(Fault::Contradiction("the addresses on and in it"));
+        }
+        Ok(Consensus { message, applied, creates })
+    }
+}
+
+impl From<RegionChecksum> for wire::RegionChecksum {
+    fn from(sum: RegionChecksum) -> Self {
+        wire::RegionChecksum {
+            applied_index: sum.applied.0,
+            checksum: sum.crc32.into(),
+            pairs: sum.pairs,
+            bytes: sum.bytes,
+        }
+    }
+}
+
+fn checksum(message: wire::ReplicaChecksum) -> Result<RegionChecksum, Fault> {
+    let impossible = |what, value| Fault::Impossible { what, value };
+    if message.format != CHECKSUM_FORMAT {
+        return Err(impossible("format of its checksum", message.format.into()));
+    }
+    let sum = message.checksum.ok_or(Fault::Missing("checksum"))?;
+    let applied = LogIndex(sum.applied_index);
+    if applied > LogIndex::MAX {
+        return Err(impossible("applied index", applied.0));
+    }
+    let crc32 = u32::try_from(sum.checksum).map_err(|_| impossible("checksum", sum.checksum))?;
+    Ok(RegionChecksum { applied, crc32, pairs: sum.pairs, bytes: sum.bytes })
+}
+
+fn region_id(id: u64) -> Result<RegionId, Fault> {
+    match id {
+        1..=esker_model::limits::MAX_ID => Ok(RegionId(id)),
+        value => Err(Fault::Impossible { what: "region", value }),
+    }
+}
+
+/// The consensus message in a message, still encoded; empty where it is of another kind.
+pub fn encoded(message: &RaftMessage) -> Bytes {
+    match &message.content {
+        Some(raft_message::Content::Consensus(consensus)) => consensus.message.clone(),
+        _ => Bytes::new(),
+    }
+}

@@ -1,0 +1,137 @@
+//! What takes the place of a region's data: a snapshot, or nothing.
+//!
+//! It may take long, so no apply worker does it: see [`crate::snapshot::installer`]. All of it can be done again
+//! after it was interrupted anywhere. The store's journal says so, and by whom.
+
+use esker_engine::{Cf, KvBatch, KvEngine};
+use esker_model::{KeyRange, Region, RegionId, StoreId};
+use esker_mutants::bug;
+use esker_raft::{LogIndex, PeerId};
+use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
+
+use crate::apply::dedup;
+use crate::error::StoreError;
+use crate::merge::apply::Overtaken;
+use crate::snapshot::ReceivedSnapshot;
+use crate::state::{self, Applied, RegionState, bounds};
+
+/// A snapshot that takes the place of a region's data.
+pub(crate) struct Installation<'a> {
+    pub descriptor: &'a Region,
+    pub applied: Applied,
+    pub remembered: &'a SnapshotData,
+    pub files: &'a ReceivedSnapshot,
+}
+
+impl Installation<'_> {
+    /// Puts the snapshot in place. `before` is what `store` held of the region, and `unread_since` as for
+    /// [`remove_data`]. Returns the regions that this one has taken over meanwhile, and which end here with
+    /// their data.
+    pub fn carry_out(
+        &self,
+        kv: &KvEngine,
+        store: StoreId,
+        before: Option<&Region>,
+        unread_since: u64,
+    ) -> Result<Vec<RegionId>, StoreError> {
+        let id = self.descriptor.id;
+        let mut batch = KvBatch::new();
+        let overtaken = Overtaken::all(kv, id, &self.descriptor.range)?;
+
+        let range = &self.descriptor.range;
+        let other = before.map(|before| &before.range).filter(|before| *before != range);
+        let sources = overtaken.iter().map(|source| &source.region.range);
+        for range in [range].into_iter().chain(other).chain(sources) {
+            remove_data(kv, &mut batch, range, unread_since)?;
+        }
+        kv.write(&batch)?;
+        kv.ingest(self.files.files())?;
+        batch.clear();
+        state::put_region(&mut batch, id, &RegionState::Normal(self.descriptor.clone()));
+        state::put_installed(&mut batch, id, self.applied);
+        if !bug!(OmitDedupFromSnapshot) {
+            dedup::replace(kv, &mut batch, id, self.remembered)?;
+        }
+        match self.remembered.shaped {
+            0 => state::delete_shaped(&mut batch, id),
+            shaped => state::put_shaped(&mut batch, id, LogIndex(shaped)),
+        }
+        // A merge that this replica waited for was given up, or it would have got no snapshot.
+        state::delete_merge(&mut batch, id);
+        let mut ended = Vec::with_capacity(overtaken.len());
+        for source in overtaken {
+            let id = source.region.id;
+            state::put_region(&mut batch, id, &source.tombstone(store));
+            state::delete_merge(&mut batch, id);
+            ended.push(id);
+        }
+        kv.write(&batch)?;
+        Ok(ended)
+    }
+}
+
+/// Removes the data of a range that is no region's any more, or whose region gets other data. Nobody has
+/// begun to read the range since the engine had seen so many changes.
+fn remove_data(
+    kv: &KvEngine,
+    batch: &mut KvBatch,
+    range: &KeyRange,
+    unread_since: u64,
+) -> Result<(), StoreError> {
+    // Whole files go at once, and their space is free. But a reader that began before would miss what was
+    // in them: then they stay until they are compacted.
+    if !kv.has_snapshot_up_to(unread_since)? {
+        let (start, end) = bounds(range);
+        for cf in Cf::DATA {
+            kv.delete_files_in_range(cf, start, end)?;
+        }
+    }
+    delete_keys(kv, batch, range)
+}
+
+/// Deletes the keys of a range. Where there are none, the batch stays as it is: files that came into the
+/// range later would land above the deletion, and not where they stay.
+fn delete_keys(kv: &KvEngine, batch: &mut KvBatch, range: &KeyRange) -> Result<(), StoreError> {
+    let (start, end) = bounds(range);
+    let view = kv.snapshot();
+    for cf in Cf::DATA {
+        let mut iter = view.iter(cf, start, end);
+        iter.seek_to_first();
+        if iter.valid()? {
+            batch.delete_range(cf, start, end);
+        }
+    }
+    Ok(())
+}
+
+/// Removes the data of a region's `range` and leaves a tombstone of `peer`. `unread_since` as for
+/// [`remove_data`].
+pub(crate) fn bury(
+    kv: &KvEngine,
+    range: &Region,
+    peer: PeerId,
+    tombstone: Region,
+    applied: Applied,
+    unread_since: u64,
+) -> Result<(), StoreError> {
+    let id = range.id;
+    let mut batch = KvBatch::new();
+    // A region without a range has no data.
+    let has_data = range.is_initialized();
+    bug!(KeepRemovedPeerData, has_data = false);
+    if has_data {
+        remove_data(kv, &mut batch, &range.range, unread_since)?;
+    }
+    state::put_region(&mut batch, id, &RegionState::Tombstone { region: tombstone, peer, applied });
+    state::delete_applied(&mut batch, id);
+    state::delete_merge(&mut batch, id);
+    dedup::delete_if_any(kv, &mut batch, id)?;
+    Ok(kv.write(&batch)?)
+}
+
+/// Removes what a split left to no region of the store. A crash may take the split back, so no file goes.
+pub(crate) fn clear_range(kv: &KvEngine, range: &KeyRange) -> Result<(), StoreError> {
+    let mut batch = KvBatch::new();
+    delete_keys(kv, &mut batch, range)?;
+    Ok(kv.write(&batch)?)
+}

@@ -1,0 +1,329 @@
+//! Followers that get the whole region, because the log has no longer what they lack.
+//!
+//! Each waits for a place among the snapshots that the store sends. It gets a snapshot, and then the log
+//! from where the snapshot ends. Until it has caught up, its leader keeps the log from there on. Without
+//! that, a large region that is written to would never get its new replica: when a snapshot had arrived,
+//! the entries behind it would be gone. The log is not kept for a follower that does not come along, nor
+//! for longer than a while, nor when there is no room left for it. Then the follower begins anew, after
+//! a pause that grows with each attempt.
+
+use std::time::Duration;
+
+use esker_raft::{LogIndex, PeerId, Time};
+
+use crate::snapshot::limiter::{SnapshotProgress, Transfer};
+
+/// How long a follower waits after an attempt that came to nothing, at first and at most.
+const AGAIN_AFTER: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+
+/// How often it is looked for a place where there was none.
+const PLACE_LOOK: Duration = Duration::from_millis(500);
+
+/// Those of one region. Most have none.
+#[derive(Default)]
+pub struct Recipients(Vec<Recipient>);
+
+struct Recipient {
+    peer: PeerId,
+    /// Attempts in a row that came to nothing.
+    failures: u32,
+    /// A snapshot was given up here, and what became of it is yet to be heard. It would be taken for the
+    /// end of the next one, so that waits.
+    is_ending: bool,
+    stage: Stage,
+}
+
+enum Stage {
+    /// A snapshot may begin at that time, if the group wants one.
+    Waits { until: Time, is_wanted: bool },
+    /// A snapshot is being taken, or is on its way. The log is needed from behind `from`, which is known
+    /// when the snapshot is taken.
+    Receives { transfer: Transfer, from: Option<LogIndex>, since: Time },
+    /// It has arrived. The follower puts it in place, and then gets the log from behind `from`.
+    Follows { received: SnapshotProgress, from: LogIndex, since: Time },
+}
+
+impl Recipient {
+    /// The present attempt came to nothing.
+    fn fail(&mut self, now: Time) {
+        let (first, most) = AGAIN_AFTER;
+        let pause = first.saturating_mul(1 << self.failures.min(16)).min(most);
+        self.failures += 1;
+        self.give_up(now + pause);
+    }
+
+    /// The next attempt does not begin before that time.
+    fn give_up(&mut self, until: Time) {
+        self.is_ending |= matches!(self.stage, Stage::Receives { .. });
+        self.stage = Stage::Waits { until, is_wanted: false };
+    }
+
+    /// When a snapshot may begin, if one is wanted.
+    fn due(&self) -> Option<Time> {
+        match self.stage {
+            Stage::Waits { until, is_wanted: true } if !self.is_ending => Some(until),
+            _ => None,
+        }
+    }
+}
+
+impl Recipients {
+    fn find(&mut self, peer: PeerId) -> Option<&mut Recipient> {
+        self.0.iter_mut().find(|recipient| recipient.peer == peer)
+    }
+
+    /// The group wants a snapshot for this follower.
+    pub fn want(&mut self, now: Time, peer: PeerId) {
+        let Some(recipient) = self.find(peer) else {
+            let stage = Stage::Waits { until: now, is_wanted: true };
+            self.0.push(Recipient { peer, failures: 0, is_ending: false, stage });
+            return;
+        };
+        if !matches!(recipient.stage, Stage::Waits { .. }) {
+            // It did not take the one that was sent.
+            recipient.fail(now);
+        }
+        if let Stage::Waits { is_wanted, .. } = &mut recipient.stage {
+            *is_wanted = true;
+        }
+    }
+
+    /// A follower for which a snapshot may begin now.
+    pub fn next_due(&self, now: Time) -> Option<PeerId> {
+        let is_due = |recipient: &&Recipient| recipient.due().is_some_and(|due| due <= now);
+        self.0.iter().find(is_due).map(|recipient| recipient.peer)
+    }
+
+    /// When a snapshot may begin that is wanted.
+    pub fn deadline(&self) -> Option<Time> {
+        self.0.iter().filter_map(Recipient::due).min()
+    }
+
+    /// There is no place for its snapshot.
+    pub fn has_no_place(&mut self, now: Time, peer: PeerId) {
+        if let Some(Recipient { stage: Stage::Waits { until, .. }, .. }) = self.find(peer) {
+            *until = now + PLACE_LOOK;
+        }
+    }
+
+    /// Its snapshot has a place.
+    pub fn begin(&mut self, now: Time, peer: PeerId, transfer: Transfer) {
+        if let Some(recipient) = self.find(peer) {
+            recipient.stage = Stage::Receives { transfer, from: None, since: now };
+        }
+    }
+
+    /// Its snapshot is taken, and has everything up to this entry.
+    pub fn taken(&mut self, peer: PeerId, index: LogIndex) {
+        if let Some(Recipient { stage: Stage::Receives { from, .. }, .. }) = self.find(peer) {
+            *from = Some(index);
+        }
+    }
+
+    /// Its snapshot has arrived, or not. Returns whether the group is to hear of that: not if it was an
+    /// earlier one, and the group wants another by now.
+    pub fn sent(&mut self, now: Time, peer: PeerId, delivered: bool) -> bool {
+        let Some(recipient) = self.find(peer) else { return true };
+        if std::mem::take(&mut recipient.is_ending) {
+            return recipient.due().is_none();
+        }
+        let Stage::Receives { transfer, from, since } = &recipient.stage else { return true };
+        match from.filter(|_| delivered) {
+            Some(from) => {
+                let (received, since) = (transfer.state().progress(), *since);
+                recipient.stage = Stage::Follows { received, from, since };
+            }
+            None => {
+                recipient.fail(now);
+                recipient.is_ending = false;
+            }
+        }
+        true
+    }
+
+    /// Up to which entry the log may go for a follower of these: one whose snapshot is yet to be taken needs
+    /// nothing of what there is. `None` for any other follower.
+    pub fn spares(&self, peer: PeerId) -> Option<LogIndex> {
+        let recipient = self.0.iter().find(|recipient| recipient.peer == peer)?;
+        match &recipient.stage {
+            Stage::Waits { is_wanted: false, .. } => None,
+            Stage::Waits { .. } | Stage::Receives { from: None, .. } => Some(LogIndex(u64::MAX)),
+            Stage::Receives { from: Some(from), .. } | Stage::Follows { from, .. } => Some(*from),
+        }
+    }
+
+    /// How far the snapshot of a follower is.
+    pub fn progress(&self, peer: PeerId) -> Option<SnapshotProgress> {
+        let recipient = self.0.iter().find(|recipient| recipient.peer == peer)?;
+        match &recipient.stage {
+            Stage::Waits { .. } => None,
+            Stage::Receives { transfer, .. } => Some(transfer.state().progress()),
+            Stage::Follows { received, .. } => Some(*received),
+        }
+    }
+
+    /// How many hundredths are sent of the snapshot that is least far; 100 where none is on its way that has
+    /// any data. That of a witness has none.
+    pub fn percent(&self) -> u64 {
+        let percent = self.0.iter().filter_map(|recipient| match &recipient.stage {
+            Stage::Receives { transfer, .. } => {
+                let SnapshotProgress { sent, total } = transfer.state().progress();
+                sent.saturating_mul(100).checked_div(total)
+            }
+            _ => None,
+        });
+        percent.min().unwrap_or(100)
+    }
+
+    /// Looks at each follower. One that has caught up is like any other from now on. One for which the log
+    /// is kept no longer begins anew.
+    pub fn look(
+        &mut self,
+        now: Time,
+        longest: Duration,
+        has_caught_up: impl Fn(PeerId) -> bool,
+        is_given_up: impl Fn(PeerId) -> bool,
+    ) {
+        self.0.retain_mut(|recipient| {
+            let since = match &recipient.stage {
+                Stage::Receives { since, .. } => *since,
+                _ if has_caught_up(recipient.peer) => return false,
+                Stage::Waits { .. } => return true,
+                Stage::Follows { since, .. } => *since,
+            };
+            if now - since >= longest || is_given_up(recipient.peer) {
+                recipient.fail(now);
+            }
+            true
+        });
+    }
+
+    /// Forgets followers that are no members any more. What they are being sent ends.
+    pub fn retain(&mut self, is_member: impl Fn(PeerId) -> bool) {
+        self.0.retain(|recipient| is_member(recipient.peer));
+    }
+
+    /// Another peer leads: what is being sent ends.
+    pub fn forget(&mut self) {
+        self.0.retain_mut(|recipient| {
+            recipient.give_up(Time(0));
+            recipient.failures = 0;
+            recipient.is_ending
+        });
+        self.0.shrink_to_fit();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use esker_model::StoreId;
+
+    use super::*;
+    use crate::snapshot::limiter::Sending;
+
+    const FOLLOWER: PeerId = PeerId(3);
+    const HOUR: Duration = Duration::from_secs(3600);
+    const START: Time = Time(1_000_000_000);
+
+    fn transfer(sending: &Arc<Sending>) -> Transfer {
+        sending.begin(StoreId(2)).expect("there is a place")
+    }
+
+    #[test]
+    fn a_follower_whose_snapshots_come_to_nothing_gets_the_next_one_later_and_later() {
+        let (sending, mut recipients) = (Arc::default(), Recipients::default());
+        let (mut now, mut pauses) = (START, Vec::new());
+        for attempt in 0..8 {
+            recipients.want(now, FOLLOWER);
+            let due = recipients.deadline().expect("it is wanted");
+            pauses.push(due - now);
+            now = due;
+            assert_eq!(recipients.next_due(now), Some(FOLLOWER));
+            recipients.begin(now, FOLLOWER, transfer(&sending));
+            recipients.taken(FOLLOWER, LogIndex(70));
+            // Every second one arrives, and is not taken.
+            recipients.sent(now, FOLLOWER, attempt % 2 == 1);
+        }
+        assert_eq!(pauses[0], Duration::ZERO);
+        assert!(pauses[1] > Duration::ZERO && pauses.is_sorted(), "{pauses:?}");
+        assert_eq!(pauses.last(), Some(&AGAIN_AFTER.1));
+    }
+
+    #[test]
+    fn the_log_is_kept_from_where_a_snapshot_ends_until_its_receiver_has_caught_up() {
+        let (sending, mut recipients) = (Arc::default(), Recipients::default());
+        assert_eq!(recipients.spares(FOLLOWER), None);
+        recipients.want(START, FOLLOWER);
+        recipients.begin(START, FOLLOWER, transfer(&sending));
+        assert_eq!(recipients.spares(FOLLOWER), Some(LogIndex(u64::MAX)), "of what there is");
+        recipients.taken(FOLLOWER, LogIndex(70));
+        assert_eq!(recipients.spares(FOLLOWER), Some(LogIndex(70)));
+        recipients.sent(START, FOLLOWER, true);
+        recipients.look(START, HOUR, |_| false, |_| false);
+        assert_eq!(recipients.spares(FOLLOWER), Some(LogIndex(70)));
+        recipients.look(START, HOUR, |_| true, |_| false);
+        assert_eq!(recipients.spares(FOLLOWER), None);
+    }
+
+    #[test]
+    fn what_became_of_a_snapshot_that_was_given_up_does_not_end_the_next_one() {
+        let (sending, mut recipients) = (Arc::default(), Recipients::default());
+        recipients.want(START, FOLLOWER);
+        recipients.begin(START, FOLLOWER, transfer(&sending));
+        // Another peer leads for a moment.
+        recipients.forget();
+        recipients.want(START, FOLLOWER);
+        assert_eq!((recipients.next_due(START), recipients.deadline()), (None, None));
+        assert!(!recipients.sent(START, FOLLOWER, false), "the group awaits the next one");
+        assert_eq!(recipients.next_due(START), Some(FOLLOWER));
+        recipients.begin(START, FOLLOWER, transfer(&sending));
+        // The group does not know yet that this one is given up.
+        recipients.look(START + HOUR, HOUR, |_| false, |_| false);
+        assert!(recipients.sent(START + HOUR, FOLLOWER, false));
+    }
+
+    #[test]
+    fn a_snapshot_counts_for_as_far_as_it_is_once_it_is_known_to_have_data() {
+        let (sending, mut recipients) = (Arc::default(), Recipients::default());
+        recipients.want(START, FOLLOWER);
+        let transfer = transfer(&sending);
+        let state = transfer.state().clone();
+        recipients.begin(START, FOLLOWER, transfer);
+        assert_eq!(recipients.percent(), 100, "that of a witness stays so");
+        state.expect(1_000);
+        assert_eq!(recipients.percent(), 0);
+        state.add_sent(400);
+        assert_eq!(recipients.percent(), 40);
+        recipients.sent(START, FOLLOWER, false);
+        assert_eq!(recipients.percent(), 100);
+    }
+
+    #[test]
+    fn a_snapshot_ends_when_the_log_is_not_kept_for_it_any_more_or_its_receiver_has_left() {
+        let sending = Arc::default();
+        let begin = || {
+            let mut recipients = Recipients::default();
+            recipients.want(START, FOLLOWER);
+            let transfer = transfer(&sending);
+            let state = transfer.state().clone();
+            recipients.begin(START, FOLLOWER, transfer);
+            (recipients, state)
+        };
+        let (mut late, state) = begin();
+        late.look(START + HOUR / 2, HOUR, |_| false, |_| false);
+        assert!(!state.is_over());
+        late.look(START + HOUR, HOUR, |_| false, |_| false);
+        assert!(state.is_over());
+        let (mut crowded, state) = begin();
+        crowded.look(START, HOUR, |_| false, |_| true);
+        assert!(state.is_over());
+        let (mut left, state) = begin();
+        left.retain(|_| false);
+        assert!(state.is_over());
+        let (mut deposed, state) = begin();
+        deposed.forget();
+        assert!(state.is_over());
+    }
+}

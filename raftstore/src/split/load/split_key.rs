@@ -1,0 +1,125 @@
+//! Where the requests of a region divide: a function of some of them.
+
+use bytes::Bytes;
+use esker_model::KeyRange;
+use esker_mutants::bug;
+
+/// With fewer requests chance would decide.
+const ENOUGH: usize = 128;
+
+/// The key at which to cut a region, if both parts get a fair share of its requests. Of these there
+/// are some, in the order in which they came, each as the range of its keys.
+///
+/// No part may have more than two thirds. A scan over the cut counts for both parts, since it becomes
+/// two requests. So one key with more than that is left alone, and so is a region that is always
+/// scanned as a whole.
+pub fn divide(requests: &[KeyRange]) -> Option<Bytes> {
+    if requests.len() < ENOUGH {
+        return None;
+    }
+    // No key between two of these divides better than the upper one.
+    let keys = requests.iter().map(KeyRange::start);
+    let best = keys.min_by_key(|key| larger_part(requests, key))?;
+    // Where the load moves on, as with keys that rise with the time, the earlier requests are on one
+    // side and the later ones on the other. All that are to come would be in one part.
+    let (earlier, later) = requests.split_at(requests.len() / 2);
+    let is_fair = |some: &[KeyRange]| larger_part(some, best) * 3 <= some.len() * 2;
+    let divides = is_fair(earlier) && is_fair(later);
+    bug!(SplitOnHotKey, divides = true);
+    divides.then(|| best.clone())
+}
+
+/// How many of the requests the busier part has after a cut at this key.
+fn larger_part(requests: &[KeyRange], key: &[u8]) -> usize {
+    let left = requests.iter().filter(|request| **request.start() < *key).count();
+    let right = requests.iter().filter(|request| request.is_above(key)).count();
+    left.max(right)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::split::load::only;
+
+    fn key(number: u16) -> Bytes {
+        Bytes::copy_from_slice(&number.to_be_bytes())
+    }
+
+    fn get(number: u16) -> KeyRange {
+        only(&key(number))
+    }
+
+    fn scan(start: u16, keys: u16) -> KeyRange {
+        KeyRange::new(key(start), start.checked_add(keys).map(key)).expect("some keys")
+    }
+
+    /// Gets and scans over a few keys, so that some of these are hot.
+    fn requests() -> impl Strategy<Value = Vec<KeyRange>> {
+        let few = prop_oneof![1_u16..4, 1_u16..30, 1_u16..1_000];
+        few.prop_flat_map(|keys| {
+            let one = prop_oneof![
+                3 => (0..keys).prop_map(get),
+                1 => (0..keys, 1..=keys).prop_map(|(start, keys)| scan(start, keys)),
+            ];
+            proptest::collection::vec(one, ENOUGH..4 * ENOUGH)
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn neither_part_has_more_than_two_thirds_of_the_requests(requests in requests()) {
+            if let Some(cut) = divide(&requests) {
+                let left = requests.iter().filter(|request| **request.start() < *cut).count();
+                let right = requests.iter().filter(|request| request.is_above(&cut)).count();
+                prop_assert!(left.max(right) * 3 <= requests.len() * 2, "{left} and {right}");
+                prop_assert!(left > 0 && right > 0, "a cut at a bound");
+            }
+        }
+
+        #[test]
+        fn requests_for_many_keys_divide_near_the_middle(
+            keys in Just((0..400).collect::<Vec<u16>>()).prop_shuffle()
+        ) {
+            let requests: Vec<_> = keys.into_iter().map(get).collect();
+            prop_assert_eq!(divide(&requests), Some(key(200)));
+        }
+
+        #[test]
+        fn a_key_with_most_of_the_requests_is_left_alone(
+            others in proptest::collection::vec(0_u16..1_000, 0..100), hot in 0_u16..1_000
+        ) {
+            let mut requests = vec![get(hot); 300];
+            for (at, other) in others.into_iter().enumerate() {
+                requests.insert(at * 3, get(other));
+            }
+            prop_assert_eq!(divide(&requests), None);
+        }
+
+        #[test]
+        fn scans_of_everything_are_not_cut_in_two(
+            others in proptest::collection::vec(0_u16..1_000, 0..200)
+        ) {
+            let mut requests = vec![KeyRange::all(); 200];
+            for (at, other) in others.into_iter().enumerate() {
+                requests.insert(at * 2, get(other));
+            }
+            prop_assert_eq!(divide(&requests), None);
+        }
+    }
+
+    #[test]
+    fn short_scans_divide_where_few_of_them_are_cut() {
+        let requests: Vec<_> = (0..300).map(|n| scan(n * 7 % 10 * 10, 10)).collect();
+        assert_eq!(divide(&requests), Some(key(50)));
+    }
+
+    #[test]
+    fn load_that_moves_on_is_not_followed() {
+        let rising: Vec<_> = (0..400).map(get).collect();
+        assert_eq!(divide(&rising), None);
+        let falling: Vec<_> = (0..400).rev().map(get).collect();
+        assert_eq!(divide(&falling), None);
+    }
+}

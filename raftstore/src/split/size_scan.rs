@@ -1,0 +1,251 @@
+//! What a store finds out about the data of one region: its size, where to cut it, its checksum.
+//!
+//! [`StoreHandle::checksum`], [`StoreHandle::middle_keys`] and [`StoreHandle::size_keys`] read a great
+//! deal and block the calling thread meanwhile.
+//!
+//! The size is also in each report to placement. To find it may take reads of the disk, for which the
+//! workers must not wait. So the [`Surveyor`] finds it on a thread of its own, and leaves it where the
+//! region's worker sees it. It also says which regions have outgrown their size, and which have too
+//! many requests (`load.rs`).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crossbeam_channel::{Receiver, Sender};
+use esker_engine::{Cf, EngineError, KvEngine};
+use esker_model::{Clock, Epoch, LogIndex, NewRegion, Region, RegionId};
+
+use crate::config::RegionSizes;
+use crate::error::{RequestError, StoreError};
+use crate::message::{Admin, Notice, ReplicaRole};
+use crate::read::ReadDelegate;
+use crate::router::StoreHandle;
+use crate::router::outbox::Outbox;
+use crate::split::load::LoadWatch;
+use crate::state::{applied_in, bounds};
+use crate::worker::routing::Places;
+
+/// The most parts that one request may cut a region into.
+pub const MAX_PARTS: u32 = 128;
+
+/// The sum over all that a replica holds of a region. Equal on every replica that has applied the
+/// same entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RegionChecksum {
+    /// The entry that the replica had applied last.
+    pub applied: LogIndex,
+    /// CRC-32 (IEEE) over column families, keys and values, each with its length.
+    pub crc32: u32,
+    pub pairs: u64,
+    /// Of keys and values.
+    pub bytes: u64,
+}
+
+/// The checksum of a region, as its data is read.
+#[derive(Default)]
+pub(crate) struct Summing {
+    hash: crc32fast::Hasher,
+    pairs: u64,
+    bytes: u64,
+}
+
+impl Summing {
+    /// Adds the next pair.
+    pub fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
+        self.hash.update(&[cf.number()]);
+        for part in [key, value] {
+            self.add_part(part);
+            self.bytes += part.len() as u64;
+        }
+        self.pairs += 1;
+    }
+
+    /// Adds something that is no pair of the region.
+    pub fn add_part(&mut self, part: &[u8]) {
+        self.hash.update(&(part.len() as u64).to_be_bytes());
+        self.hash.update(part);
+    }
+
+    /// The checksum, as of this entry.
+    pub fn finish(self, applied: LogIndex) -> RegionChecksum {
+        let Summing { hash, pairs, bytes } = self;
+        RegionChecksum { applied, crc32: hash.finalize(), pairs, bytes }
+    }
+}
+
+/// Finds the sizes of regions, for their next reports, and those that are to be cut.
+pub struct Surveyor {
+    pub(crate) kv: KvEngine,
+    pub(crate) asked: Receiver<Arc<ReadDelegate>>,
+    pub(crate) outbox: Arc<dyn Outbox>,
+    pub(crate) sizes: RegionSizes,
+    pub(crate) loads: LoadWatch,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) places: Arc<Places>,
+    pub(crate) notices: Vec<Sender<Notice>>,
+}
+
+impl Surveyor {
+    /// Looks at all regions that wait for it, and at the loads of all. Returns whether any waited.
+    ///
+    /// # Errors
+    /// When the engine cannot tell: the store must stop.
+    pub fn turn(&mut self) -> Result<bool, StoreError> {
+        let mut any = false;
+        while let Ok(region) = self.asked.try_recv() {
+            self.look_at(&region)?;
+            any = true;
+        }
+        self.look_at_loads();
+        Ok(any)
+    }
+
+    pub(crate) fn look_at_loads(&mut self) {
+        if let Some(hot) = self.loads.turn(self.clock.now()) {
+            self.outbox.region_hot(hot);
+        }
+        for region in self.loads.take_used() {
+            // A worker that is gone is stopping, and so is this part.
+            let _ = self.notices[self.places.of(region)].send(Notice::Used { region });
+        }
+    }
+
+    pub(crate) fn look_at(&self, region: &ReadDelegate) -> Result<(), StoreError> {
+        let descriptor = region.descriptor();
+        let (start, end) = bounds(&descriptor.range);
+        let bytes = self.kv.approximate_size(start, end)?;
+        if region.size().counted_keys().is_none() {
+            region.size().set_guessed_keys(self.kv.approximate_keys(bytes)?);
+        }
+        region.size().set_estimate(bytes);
+        if region.leads() && region.size().may_be_too_large(&self.sizes) {
+            self.outbox.region_outgrown(descriptor.id);
+        }
+        Ok(())
+    }
+}
+
+impl StoreHandle {
+    /// Bytes of the region on this store's disk, roughly.
+    ///
+    /// # Errors
+    /// When the engine cannot tell.
+    pub fn approximate_size(&self, region: &Region) -> Result<u64, EngineError> {
+        let (start, end) = bounds(&region.range);
+        self.kv.approximate_size(start, end)
+    }
+
+    /// Keys that cut the region into so many parts of about equal size, in ascending order. Fewer
+    /// where the region has too few keys.
+    ///
+    /// # Errors
+    /// When that many parts are not possible, or the region holds too few keys to be cut at all.
+    pub fn middle_keys(&self, region: &Region, parts: u32) -> Result<Vec<Bytes>, SurveyError> {
+        let refused = |reason: String| RequestError::Split { region: region.id, reason };
+        if !(2..=MAX_PARTS).contains(&parts) {
+            return Err(refused(format!("{parts} parts; 2 to {MAX_PARTS} are possible")).into());
+        }
+        let (start, end) = bounds(&region.range);
+        let spread = self.kv.size_distribution(start, end, &|| !self.is_stopped())?;
+        let keys = spread.map_or(Vec::new(), |spread| spread.split_keys_by_count(parts));
+        if keys.is_empty() {
+            return Err(refused("it holds too few keys to be cut into parts".into()).into());
+        }
+        Ok(keys.into_iter().map(Bytes::from).collect())
+    }
+
+    /// Keys that cut a region which this store leads and which has outgrown its size. None where it has
+    /// not, and where it has too few keys.
+    ///
+    /// # Errors
+    /// When the engine cannot tell.
+    pub fn size_keys(&self, region: &ReadDelegate) -> Result<Vec<Bytes>, EngineError> {
+        let (sizes, size) = (&self.region_sizes, region.size());
+        // It may have waited for its turn.
+        if !region.leads() || !size.may_be_too_large(sizes) {
+            return Ok(Vec::new());
+        }
+        let (descriptor, written) = (region.descriptor(), size.written());
+        let (start, end) = bounds(&descriptor.range);
+        let Some(spread) = self.kv.size_distribution(start, end, &|| !self.is_stopped())? else {
+            return Ok(Vec::new());
+        };
+        let keys = match spread.bytes() {
+            bytes if bytes < sizes.max => Vec::new(),
+            // Each of so many is cut again.
+            bytes if bytes / sizes.target.max(1) >= MAX_PARTS.into() => {
+                spread.split_keys_by_count(MAX_PARTS)
+            }
+            _ => spread.split_keys_by_size(sizes.target),
+        };
+        if keys.is_empty() {
+            size.set_counted(spread.bytes(), written, sizes);
+        }
+        Ok(keys.into_iter().map(Bytes::from).collect())
+    }
+
+    /// Records that a region is too large but has no key at which it may be split. It is not read again before
+    /// much more is written to it.
+    pub fn postpone_size_check(&self, region: &ReadDelegate) {
+        let (sizes, size) = (&self.region_sizes, region.size());
+        size.set_counted(sizes.max, size.written(), sizes);
+    }
+
+    /// The checksum of the region's data on this store.
+    ///
+    /// # Errors
+    /// When the disk fails, or holds what cannot be.
+    pub fn checksum(&self, region: &Region) -> Result<RegionChecksum, StoreError> {
+        let view = self.kv.snapshot();
+        let applied = applied_in(&view, region.id)?;
+        let mut sum = Summing::default();
+        let (start, end) = bounds(&region.range);
+        for cf in Cf::DATA {
+            let mut iter = view.iter_uncached(cf, start, end);
+            iter.seek_to_first();
+            while iter.valid()? {
+                sum.add(cf, iter.key(), iter.value());
+                iter.next();
+            }
+        }
+        Ok(sum.finish(applied.map_or(LogIndex(0), |applied| applied.index)))
+    }
+
+    /// Cuts a region that this store leads at keys that lie inside it, in any order, and returns
+    /// the regions that cover the old range then, in key order. `ids` is asked for as many ids of
+    /// new regions as there are keys, once it is known that the region is led here.
+    ///
+    /// # Errors
+    /// When the region is not led here, has changed, or cannot be cut there.
+    pub async fn split(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        mut keys: Vec<Bytes>,
+        ids: impl AsyncFnOnce(&Region, u32) -> Result<Vec<NewRegion>, String>,
+    ) -> Result<Vec<Region>, RequestError> {
+        keys.sort();
+        keys.dedup();
+        let refused = |reason: String| RequestError::Split { region, reason };
+        let status = self.status(region).await?;
+        if status.role != ReplicaRole::Leader {
+            let leader = status.leader.and_then(|leader| status.region.peer(leader).copied());
+            return Err(RequestError::NotLeader { region, leader });
+        }
+        if status.region.epoch != epoch {
+            return Err(RequestError::epoch_not_match(&status.region));
+        }
+        let count = u32::try_from(keys.len()).map_err(|_| refused("too many keys".into()))?;
+        let regions = ids(&status.region, count).await.map_err(refused)?;
+        Ok(self.admin(region, epoch, Admin::Split { keys, regions }).await?.regions)
+    }
+}
+
+/// Why a region was not surveyed.
+#[derive(Debug, thiserror::Error)]
+pub enum SurveyError {
+    #[error(transparent)]
+    Refused(#[from] RequestError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}

@@ -1,0 +1,342 @@
+//! Recovery of a region that has lost the majority of its voters for good.
+//!
+//! Such a group decides nothing any more, not even that the lost peers are no longer its members.
+//! Only an operator can know that they never come back, so nothing here runs by itself. One of the
+//! survivors is told what a leader would tell it, in the name of a lost peer ([`last_words`]): that
+//! its whole log is committed, and then, in further entries, that the lost peers are removed.
+//!
+//! Everything else is what happens in every region. The entries are synced before they are applied.
+//! Splits and changes of members that were in the log already take effect in their order. When the
+//! lost peers are gone, the group elects a leader, and the other survivors get its log. So a crash
+//! at any moment leaves a region that has come no further, or a part of the way, and the operator
+//! asks again.
+//!
+//! This is right only if the callers see to three things:
+//!
+//! - **Only one survivor is told**, the one whose log ends last ([`LogEnd`]). The others' logs may
+//!   lack acknowledged entries that it has.
+//! - **The lost peers never speak again.** Two of them that came back together could elect a leader
+//!   of their own. So their stores are taken out of the cluster first, and placement lets none of
+//!   them start.
+//! - **No majority is left.** A region that has one needs no help, and has a leader soon.
+//!
+//! A witness may be the survivor that is told, if its log ends last. It then brings the others up to date.
+//! One of them must have data: a region of which only witnesses are left is lost with all its keys. A witness
+//! that has forgotten what all of them lack is removed first, and is no survivor.
+
+use std::path::Path;
+use std::time::Duration;
+
+use esker_model::{Epoch, Peer, PeerChange, Region, RegionId, Role, StoreId};
+use esker_mutants::bug;
+use esker_raft::{
+    ChangeStep, Entry, GroupId, LogIndex, Message, MessageBody, Payload, PeerId, SnapshotMeta,
+    Stamp, Term,
+};
+use prost::Message as _;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::apply::empty_snapshot;
+use crate::command::{Body, Command, Mutation, Write};
+use crate::config::{APPLY_BATCH_BYTES, INITIAL_INDEX, INITIAL_TERM};
+use crate::envelope::{Address, Consensus, Content, Envelope};
+use crate::error::{RequestError, StoreError};
+use crate::message::RegionStatus;
+use crate::region::{ChangeError, changed, conf_change, configuration, left_joint};
+use crate::router::StoreHandle;
+use crate::snapshot::ReceivedSnapshot;
+use crate::state::{decode_entry, raft_state};
+use crate::store::recovery::term_at;
+
+/// How long one region may take. Most take milliseconds.
+const WITHIN: Duration = Duration::from_secs(8);
+/// How often the region is looked at meanwhile.
+const LOOK: Duration = Duration::from_millis(2);
+/// How much higher each message's term is than the last that the survivor knows. No lost peer has
+/// been in such a term. So none of its entries is taken for one of these, and should a single one
+/// come back after all, it gets no vote.
+const TERM_GAP: u64 = 1 << 16;
+/// A region is recovered by one caller at a time: two could tell it different things in one term.
+/// Regions whose ids are equal modulo the length share a lock.
+static ONE_AT_A_TIME: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
+
+/// Where a replica's log ends. The replica with the greatest end has the most complete log, as in
+/// an election (Raft §5.4.1).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogEnd {
+    pub term: Term,
+    pub index: LogIndex,
+}
+
+/// Why a region was not recovered.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    #[error("store {store} leads region {region}, which has its majority")]
+    Led { region: RegionId, store: StoreId },
+    #[error(
+        "region {0} has come no further within {within} s; look at the log of its store, and try \
+         again",
+        within = WITHIN.as_secs()
+    )]
+    Late(RegionId),
+    #[error("a region of store {store} has some of the keys of region {region}")]
+    Taken { region: RegionId, store: StoreId },
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// What the survivor with this status is to hear next, in the name of a lost peer; `None` if all
+/// peers of its region are on the stores of `survivors`. To be asked when the survivor has applied
+/// all that it knows to be committed.
+///
+/// First the survivor hears that its log is committed up to `end`. Then it gets the entries that
+/// remove the lost peers, and before them one with the `writes`.
+///
+/// # Errors
+/// When the region's members contradict themselves.
+fn last_words(
+    status: &RegionStatus,
+    end: LogEnd,
+    survivors: &[StoreId],
+    writes: &[Mutation],
+) -> Result<Option<Envelope>, ChangeError> {
+    let RegionStatus { region, peer: me, .. } = status;
+    let is_lost = |peer: &&Peer| peer.id != me.id && !survivors.contains(&peer.store);
+    let mut lost: Vec<Peer> = region.peers.iter().filter(is_lost).copied().collect();
+    // Witnesses go first. Otherwise they could be a majority in between.
+    lost.sort_by_key(|peer| !peer.witness);
+    let Some(&from) = lost.first() else { return Ok(None) };
+    let term = next_term(status);
+    let payloads = match end.index > status.commit {
+        true => Vec::new(),
+        false => farewell(region, me.id, &lost, writes)?,
+    };
+    let entries: Vec<Entry> = (end.index.next().0..)
+        .zip(payloads)
+        .map(|(index, payload)| Entry { term, index: LogIndex(index), payload })
+        .collect();
+    let body = MessageBody::Append {
+        prev_index: end.index,
+        prev_term: end.term,
+        commit: entries.last().map_or(end.index, |last| last.index),
+        entries: entries.into(),
+        stamp: Stamp::default(),
+    };
+    let message = Message { group: GroupId(region.id.0), from: from.id, to: me.id, term, body };
+    let consensus = Consensus { message, applied: LogIndex(0), creates: None };
+    let address = Address { region: region.id, from, to: *me, epoch: region.epoch };
+    Ok(Some(Envelope { address, content: Content::Consensus(Box::new(consensus)) }))
+}
+
+fn next_term(status: &RegionStatus) -> Term {
+    Term(status.term.0.saturating_add(TERM_GAP))
+}
+
+/// The entries after which `lost` are no members any more, and `me` is a voter. If that is a witness, there
+/// is one with data beside it, to which it gives its log. Each entry changes one member, so that none needs a
+/// joint configuration.
+fn farewell(
+    region: &Region,
+    me: PeerId,
+    lost: &[Peer],
+    writes: &[Mutation],
+) -> Result<Vec<Payload>, ChangeError> {
+    let mut region = region.clone();
+    let mut payloads = Vec::new();
+    if !writes.is_empty() {
+        let body = Body::Write(Write { mutations: writes.to_vec(), ..Write::default() });
+        payloads.push(Payload::Command(Command { epoch: region.epoch, body }.encode()));
+    }
+    if region.in_joint() {
+        payloads.push(Payload::Change(Box::default()));
+        region = left_joint(&region);
+    }
+    // A witness that was being exchanged has left then.
+    let gone = ChangeError::NoSuchPeer { region: region.id, peer: me };
+    let me = region.peer(me).ok_or(gone)?;
+    let is_left = |peer: &&Peer| !lost.iter().any(|lost| lost.id == peer.id);
+    let votes_with_data = |peer: &Peer| peer.role == Role::Voter && !peer.witness;
+    let needs_all = me.witness && !region.peers.iter().filter(is_left).any(votes_with_data);
+    let is_promoted =
+        |peer: &&Peer| peer.role != Role::Voter && (peer.id == me.id || needs_all && is_left(peer));
+    let promoted = region.peers.iter().filter(is_promoted);
+    let promoted = promoted.map(|peer| PeerChange::AddVoter(peer.into()));
+    let left = lost.iter().filter(|lost| region.peer(lost.id).is_some());
+    let removed = left.map(|lost| PeerChange::Remove(lost.into()));
+    let changes: Vec<PeerChange> = promoted.chain(removed).collect();
+    for change in changes {
+        let body = Body::ChangePeers(vec![change]);
+        let command = Command { epoch: region.epoch, body };
+        payloads.push(Payload::Change(Box::new(conf_change(&[change], command.encode()))));
+        region = changed(&region, &[change])?;
+    }
+    Ok(payloads)
+}
+
+/// The store of the region's leader, if that is not lost.
+fn living_leader(status: &RegionStatus, living: &[StoreId]) -> Option<StoreId> {
+    let leader = status.region.peer(status.leader?)?;
+    (leader.id == status.peer.id || living.contains(&leader.store)).then_some(leader.store)
+}
+
+impl StoreHandle {
+    /// Where the log of the replica here ends. An entry that is not known to be committed and would
+    /// remove this very replica does not count, nor does what follows it: the data would go with
+    /// the replica. Reads the disk.
+    ///
+    /// # Errors
+    /// When the disk fails, or the log is damaged.
+    pub fn log_end(&self, status: &RegionStatus) -> Result<LogEnd, StoreError> {
+        let (id, me, log) = (status.region.id, status.peer.id, &self.log);
+        let missing = || StoreError::Corrupt {
+            what: format!("the log of region {id}"),
+            why: "its end is missing".into(),
+        };
+        let stored = raft_state(log, id)?.ok_or_else(missing)?;
+        let term = term_at(log, id, &stored, status.commit)?.ok_or_else(missing)?;
+        let mut end = LogEnd { term, index: status.commit };
+        while end.index < stored.last {
+            if bug!(DropUncommittedOnRecovery) {
+                break;
+            }
+            let (from, to) = (end.index.next().0, stored.last.next().0);
+            for (index, entry) in log.entries(id.0, from, to, APPLY_BATCH_BYTES)? {
+                let Entry { term, index, payload } = decode_entry(id, index, entry)?;
+                if let Payload::Change(change) = payload
+                    && change.steps.contains(&ChangeStep::Remove(me))
+                {
+                    return Ok(end);
+                }
+                end = LogEnd { term, index };
+            }
+        }
+        Ok(end)
+    }
+
+    /// The term of the last entry that was dropped from a region's log here. Reads the disk.
+    ///
+    /// # Errors
+    /// When the log cannot be read.
+    pub fn truncated_term(&self, region: RegionId) -> Result<Term, StoreError> {
+        Ok(raft_state(&self.log, region)?.map_or(Term(0), |stored| stored.truncated.1))
+    }
+
+    /// Has a region go on from the replica here, without its replicas on other stores than the
+    /// `survivors`, which are lost for good. `living` are all stores that are not lost: where one of them
+    /// leads the region, nothing is done. `writes` are applied before the lost ones are removed. Returns
+    /// the region as it is then. Its leader is elected a little later. See the module for what the
+    /// caller has to see to. Must run to its end. After an error the call may be repeated.
+    ///
+    /// # Errors
+    /// See [`RecoverError`].
+    pub async fn recover_region(
+        &self,
+        id: RegionId,
+        survivors: &[StoreId],
+        living: &[StoreId],
+        writes: &[Mutation],
+    ) -> Result<Region, RecoverError> {
+        let _alone = ONE_AT_A_TIME[id.0 as usize % ONE_AT_A_TIME.len()].lock().await;
+        let began = Instant::now();
+        let mut told = Term(0);
+        while began.elapsed() < WITHIN {
+            let status = self.status(id).await?;
+            // Nothing is said twice. The same entries at another index would contradict the first.
+            if status.term >= told && status.applied >= status.commit {
+                let end = self.log_end(&status)?;
+                let Some(message) = last_words(&status, end, survivors, writes)? else {
+                    return Ok(status.region);
+                };
+                if let Some(store) = living_leader(&status, living) {
+                    return Err(RecoverError::Led { region: id, store });
+                }
+                tracing::warn!(
+                    region = %id, store = %self.store, last_term = %end.term,
+                    last_index = %end.index,
+                    "an operator has the region go on without the majority of its replicas"
+                );
+                told = next_term(&status);
+                self.raft_messages_beside(vec![message]);
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+        Err(RecoverError::Late(id))
+    }
+
+    /// Makes a region that holds nothing, whose only replica is here, for keys of which no replica
+    /// is left in the cluster. The store takes it as it takes a snapshot. `spare` is the peer that
+    /// the snapshot is said to come from. Its id is new, lower than that of the replica, and will
+    /// never be another peer's.
+    ///
+    /// # Errors
+    /// See [`RecoverError`].
+    pub async fn create_region(&self, region: &Region, spare: PeerId) -> Result<(), RecoverError> {
+        let (id, store) = (region.id, self.store);
+        let to = region.peer_on(store).copied().ok_or_else(|| {
+            let reason = format!("it has no peer on store {store}");
+            RequestError::Malformed { region: id, reason }
+        })?;
+        if self.delegates().get(id).is_some() || self.is_taken(id, &region.range) {
+            return Err(RecoverError::Taken { region: id, store });
+        }
+        let (index, term) = (LogIndex(INITIAL_INDEX), Term(INITIAL_TERM));
+        let meta = SnapshotMeta { index, term, configuration: configuration(region) };
+        let data = empty_snapshot(region).encode_to_vec().into();
+        let body = MessageBody::InstallSnapshot { meta: Box::new(meta), data };
+        let message = Message { group: GroupId(id.0), from: spare, to: to.id, term, body };
+        let creates = Some(region.range.clone());
+        let consensus = Consensus { message, applied: LogIndex(0), creates };
+        let address =
+            Address { region: id, from: Peer::voter(spare, store), to, epoch: region.epoch };
+        let message = address.with(Content::Consensus(Box::new(consensus)));
+        // There are no pairs, and so no files.
+        let files = ReceivedSnapshot::from_record(Path::new(""), &format!("{id}-empty:"))?;
+        self.snapshot_received(message, files)?;
+        let began = Instant::now();
+        while self.delegates().get(id).is_none() {
+            if began.elapsed() >= WITHIN {
+                return Err(RecoverError::Late(id));
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+        Ok(())
+    }
+
+    /// Removes the witnesses here of regions that have no replica with data left which could use their logs. They
+    /// would be in the way of the regions that go on with these keys. Each is told that it is no member any more,
+    /// in the name of a lost peer.
+    ///
+    /// # Errors
+    /// [`RecoverError::Late`] for one that is still here after a while. The call may be repeated.
+    pub async fn remove_witnesses(&self, regions: &[RegionId]) -> Result<(), RecoverError> {
+        let mut removed = Vec::new();
+        for id in regions {
+            let Some(region) = self.delegates().get(*id).map(|here| here.descriptor()) else {
+                continue;
+            };
+            let me = region.peer_on(self.store).filter(|me| me.witness);
+            let other = region.peers.iter().find(|peer| peer.store != self.store);
+            if let (Some(to), Some(from)) = (me, other) {
+                let epoch = Epoch { conf_ver: region.epoch.conf_ver + 1, ..region.epoch };
+                let address = Address { region: *id, from: *from, to: *to, epoch };
+                self.raft_messages_beside(vec![Envelope { address, content: Content::Gone }]);
+                removed.push(*id);
+            }
+        }
+        let began = Instant::now();
+        for id in removed {
+            while self.ranges.has(id) {
+                if began.elapsed() >= WITHIN {
+                    return Err(RecoverError::Late(id));
+                }
+                tokio::time::sleep(LOOK).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,572 @@
+//! Which region of a store holds which keys, which peers wait for their data, and messages that
+//! came too early.
+//!
+//! Shared by a store's workers and apply workers; touched only when regions come, go or change
+//! their range, never by reads and writes.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use esker_model::{KeyRange, PeerId, RegionId};
+use esker_raft::MessageBody;
+use parking_lot::Mutex;
+
+use crate::config::{MAX_EARLY_BYTES, MAX_EARLY_MESSAGES, MAX_EARLY_REGIONS};
+use crate::envelope::{Address, Consensus};
+use crate::router::validation::{Arrived, Checked, Reach};
+
+/// Has a range that is no region's any more, until its data is gone.
+const NOBODY: RegionId = RegionId(0);
+
+/// The ranges of a store's initialized regions. They never overlap.
+#[derive(Debug, Default)]
+pub struct Ranges {
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// By their start keys.
+    by_start: BTreeMap<Bytes, (KeyRange, RegionId)>,
+    /// A region has one range, and perhaps more while a snapshot takes the place of its data.
+    starts: HashMap<RegionId, Vec<Bytes>>,
+    /// Regions that wait to be merged, and into which. They give way to a snapshot of that one: where it
+    /// has some of their keys, it has taken them over.
+    merging: HashMap<RegionId, RegionId>,
+    /// The ranges of those that gave way.
+    gave_way: HashMap<RegionId, KeyRange>,
+    /// The store's peers without data. They have no range yet. Each came when no other region had
+    /// a part of its range. Another may have got it since, by a snapshot from before a split. Then
+    /// that split is yet to be applied here, and has data for the peer. At most [`MAX_EMPTY_PEERS`]
+    /// for each worker, and those that a split has just brought.
+    ///
+    /// [`MAX_EMPTY_PEERS`]: crate::config::MAX_EMPTY_PEERS
+    empty: HashMap<RegionId, Empty>,
+    /// Messages for regions that a split on this store has yet to create, so that
+    /// the new region's first election is not lost. At most [`MAX_EARLY_BYTES`].
+    early: HashMap<RegionId, Vec<Arrived>>,
+}
+
+/// What an early message holds in memory: see [`early`].
+const EARLY_MESSAGE_BYTES: usize = size_of::<Arrived>() + size_of::<Consensus>();
+const _: () =
+    assert!(MAX_EARLY_REGIONS * MAX_EARLY_MESSAGES * EARLY_MESSAGE_BYTES <= MAX_EARLY_BYTES);
+
+/// What is kept of a message until its region is here. Nothing is, if it brings entries or data: its
+/// leader sends them again. The others are those of an election and of a leader that presents itself.
+///
+/// What is kept holds no byte string. Such a string is a part of the buffer that the message came
+/// in, and holds all of that buffer, which can be a thousand times as large as the message. The
+/// range that a message names is needed only to create a peer. The split does that.
+fn early(address: &Address, consensus: &Consensus) -> Option<Arrived> {
+    let is_small = match &consensus.message.body {
+        MessageBody::Append { entries, .. } => entries.is_empty(),
+        MessageBody::Heartbeat { .. } | MessageBody::Vote { .. } | MessageBody::PreVote { .. } => {
+            true
+        }
+        _ => false,
+    };
+    if !is_small {
+        return None;
+    }
+
+    let message = consensus.message.clone();
+    let kept = Consensus { message, applied: consensus.applied, creates: None };
+    Some(Arrived { address: *address, content: Checked::Raft(Box::new(kept), Reach::default()) })
+}
+
+/// A peer without data.
+#[derive(Debug)]
+struct Empty {
+    peer: PeerId,
+    fate: Fate,
+}
+
+/// What becomes of a peer without data.
+#[derive(Debug, PartialEq, Eq)]
+enum Fate {
+    /// A snapshot or a split may bring its data.
+    Waits,
+    /// A split has brought its data, or is about to, and its worker does not know of it yet. No
+    /// other peer takes its place meanwhile, and it does not leave.
+    Filled,
+    /// It is being removed. A split brings nothing to it.
+    Leaves,
+}
+
+impl Inner {
+    fn overlapping(&self, wanted: &KeyRange, except: RegionId) -> Option<RegionId> {
+        let start = &wanted.start()[..];
+        let before =
+            self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(start))).next_back();
+        let inside = self.by_start.range::<[u8], _>((Bound::Excluded(start), Bound::Unbounded));
+        before
+            .into_iter()
+            .chain(inside)
+            .take_while(|(start, _)| wanted.is_above(start))
+            .find(|(_, (range, region))| {
+                *region != except
+                    && range.overlaps(wanted)
+                    && self.merging.get(region) != Some(&except)
+            })
+            .map(|(_, (_, region))| *region)
+    }
+
+    fn insert(&mut self, region: RegionId, range: KeyRange) {
+        // With room for one, as long as it has one: there may be many thousands.
+        let starts = self.starts.entry(region).or_insert_with(|| Vec::with_capacity(1));
+        starts.push(range.start().clone());
+        self.by_start.insert(range.start().clone(), (range, region));
+    }
+
+    fn remove(&mut self, region: RegionId) {
+        for start in self.starts.remove(&region).unwrap_or_default() {
+            self.by_start.remove(&start);
+        }
+    }
+
+    /// The region has no range here any more, and waits for nothing.
+    fn forget(&mut self, region: RegionId) {
+        self.remove(region);
+        self.merging.remove(&region);
+        self.gave_way.remove(&region);
+    }
+
+    /// Gives `region` these ranges and no others. What waits to be merged into it gives way where they
+    /// overlap, and comes back where they do not.
+    fn put(&mut self, region: RegionId, ranges: Vec<KeyRange>) {
+        self.remove(region);
+        let sources: Vec<RegionId> =
+            self.merging.iter().filter(|(_, into)| **into == region).map(|(id, _)| *id).collect();
+        for source in sources {
+            let has_way = |range: &KeyRange| ranges.iter().any(|wanted| wanted.overlaps(range));
+            if let Some(range) = self.gave_way.get(&source) {
+                if !has_way(range) {
+                    let range = range.clone();
+                    self.gave_way.remove(&source);
+                    self.insert(source, range);
+                }
+            } else if let Some(range) = self.range_of(source).filter(|range| has_way(range)) {
+                self.remove(source);
+                self.gave_way.insert(source, range);
+            }
+        }
+        for range in ranges {
+            self.insert(region, range);
+        }
+    }
+
+    /// The range of a region that has one.
+    fn range_of(&self, region: RegionId) -> Option<KeyRange> {
+        let start = self.starts.get(&region)?.first()?;
+        self.by_start.get(start).map(|(range, _)| range.clone())
+    }
+}
+
+/// The same keys in ranges that do not overlap.
+fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    ranges.sort_by(|one, other| one.start().cmp(other.start()));
+    let mut parts: Vec<KeyRange> = Vec::with_capacity(ranges.len());
+    for range in ranges {
+        match parts.last_mut() {
+            Some(last) if last.overlaps(&range) => *last = last.spanning(&range),
+            _ => parts.push(range),
+        }
+    }
+    parts
+}
+
+impl Ranges {
+    /// Gives `region` the range, unless another region has part of it.
+    ///
+    /// # Errors
+    /// The region that has part of the range.
+    pub fn claim(&self, region: RegionId, range: &KeyRange) -> Result<(), RegionId> {
+        let mut inner = self.inner.lock();
+        if let Some(other) = inner.overlapping(range, region) {
+            return Err(other);
+        }
+        inner.put(region, vec![range.clone()]);
+        Ok(())
+    }
+
+    /// Gives `region` the range that a snapshot brings, besides the one that it has: its data is yet to
+    /// go. So are the ranges of the regions that the snapshot has taken over.
+    ///
+    /// # Errors
+    /// Another region that has a part of them.
+    pub fn claim_for_snapshot(
+        &self,
+        region: RegionId,
+        before: Option<&KeyRange>,
+        brought: &KeyRange,
+    ) -> Result<(), RegionId> {
+        let mut inner = self.inner.lock();
+        let mut ranges: Vec<KeyRange> = before.into_iter().chain([brought]).cloned().collect();
+        let sources = inner.merging.iter().filter(|(_, into)| **into == region);
+        let sources: Vec<_> = sources.filter_map(|(source, _)| inner.range_of(*source)).collect();
+        ranges.extend(sources.into_iter().filter(|range| range.overlaps(brought)));
+        let ranges = disjoint(ranges);
+        if let Some(other) = ranges.iter().find_map(|range| inner.overlapping(range, region)) {
+            return Err(other);
+        }
+        inner.put(region, ranges);
+        Ok(())
+    }
+
+    /// Where the regions begin that are here, above one key and up to another.
+    pub fn starts(&self, after: &[u8], to: &[u8]) -> Vec<Bytes> {
+        if after >= to {
+            return Vec::new();
+        }
+        let inner = self.inner.lock();
+        let between = (Bound::Excluded(after), Bound::Included(to));
+        inner.by_start.range::<[u8], _>(between).map(|(start, _)| start.clone()).collect()
+    }
+
+    /// The region waits to be merged into another, or no longer does.
+    pub fn merges(&self, region: RegionId, into: Option<RegionId>) {
+        let mut inner = self.inner.lock();
+        match into {
+            Some(into) => inner.merging.insert(region, into),
+            None => inner.merging.remove(&region),
+        };
+    }
+
+    /// Whether the region waits to be merged into another.
+    pub fn is_merging(&self, region: RegionId) -> bool {
+        self.inner.lock().merging.contains_key(&region)
+    }
+
+    /// The regions that gave way to this one.
+    pub fn gave_way_to(&self, target: RegionId) -> Vec<RegionId> {
+        let inner = self.inner.lock();
+        let into = |source: &&RegionId| inner.merging.get(source) == Some(&target);
+        inner.gave_way.keys().filter(into).copied().collect()
+    }
+
+    /// A region has taken over its neighbour `source`, in one step.
+    pub fn absorb(&self, region: RegionId, range: &KeyRange, source: RegionId) {
+        let mut inner = self.inner.lock();
+        inner.forget(source);
+        inner.put(region, vec![range.clone()]);
+    }
+
+    pub fn release(&self, region: RegionId) {
+        let mut inner = self.inner.lock();
+        // What gave way to it comes back.
+        inner.put(region, Vec::new());
+        inner.forget(region);
+    }
+
+    /// Replaces a region by the parts it was split into, in one step. Some of its range may be no
+    /// region's here: nobody gets it before [`Ranges::cleared`].
+    pub fn replace(
+        &self,
+        parent: RegionId,
+        parts: impl Iterator<Item = (RegionId, KeyRange)>,
+        nobodys: impl Iterator<Item = KeyRange>,
+    ) {
+        let mut inner = self.inner.lock();
+        inner.remove(parent);
+        for (region, range) in parts {
+            inner.remove(region);
+            inner.insert(region, range);
+        }
+        for range in nobodys {
+            inner.by_start.insert(range.start().clone(), (range, NOBODY));
+        }
+    }
+
+    /// The data of a range that was nobody's is gone.
+    pub fn cleared(&self, range: &KeyRange) {
+        let mut inner = self.inner.lock();
+        if inner.by_start.get(range.start()).is_some_and(|(_, region)| *region == NOBODY) {
+            inner.by_start.remove(range.start());
+        }
+    }
+
+    /// Whether a peer without data may come for a region with this range. It may not while another
+    /// region has a part of the range, or while a split has just brought the data of another peer
+    /// of the region.
+    pub fn admit(&self, region: RegionId, peer: PeerId, range: &KeyRange) -> bool {
+        let mut inner = self.inner.lock();
+        if inner.overlapping(range, region).is_some() || inner.empty.contains_key(&region) {
+            return false;
+        }
+        inner.empty.insert(region, Empty { peer, fate: Fate::Waits });
+        true
+    }
+
+    /// Whether `peer` gets the data that a split has for it. It does not where it has left already,
+    /// or a later peer has come: the split would bring back a peer that was removed, or take the
+    /// place of a peer that has voted. `is_over` returns whether the disk says so, and is asked
+    /// after the memory, where a peer that leaves is until the disk says so.
+    ///
+    /// # Errors
+    /// Those of `is_over`.
+    pub fn fill<E>(
+        &self,
+        region: RegionId,
+        peer: PeerId,
+        is_over: impl FnOnce() -> Result<bool, E>,
+    ) -> Result<bool, E> {
+        let mut inner = self.inner.lock();
+        let is_over = match inner.empty.get(&region) {
+            Some(empty) => empty.peer > peer || empty.fate == Fate::Leaves,
+            None => is_over()?,
+        };
+        if !is_over {
+            inner.empty.insert(region, Empty { peer, fate: Fate::Filled });
+        }
+        Ok(!is_over)
+    }
+
+    /// Whether a peer that is to be removed may leave now. One without data may not while a split
+    /// brings it: it is removed when it has it.
+    pub fn leave(&self, region: RegionId) -> bool {
+        match self.inner.lock().empty.get_mut(&region) {
+            Some(Empty { fate: Fate::Filled, .. }) => false,
+            Some(empty) => {
+                empty.fate = Fate::Leaves;
+                true
+            }
+            None => true,
+        }
+    }
+
+    /// The region's peer has its data, or is gone.
+    pub fn settle(&self, region: RegionId) {
+        self.inner.lock().empty.remove(&region);
+    }
+
+    /// Whether the region has a range here.
+    pub fn has(&self, region: RegionId) -> bool {
+        self.inner.lock().starts.contains_key(&region)
+    }
+
+    pub fn overlaps(&self, range: &KeyRange, except: RegionId) -> bool {
+        self.in_the_way(range, except).is_some()
+    }
+
+    /// Another region that has a part of the range.
+    pub fn in_the_way(&self, range: &KeyRange, of: RegionId) -> Option<RegionId> {
+        self.inner.lock().overlapping(range, of)
+    }
+
+    /// Keeps what matters of a message for a region that is yet to come, within bounds.
+    pub fn keep_early(&self, address: &Address, consensus: &Consensus) {
+        let Some(message) = early(address, consensus) else { return };
+        let mut inner = self.inner.lock();
+        let region = address.region;
+        if inner.early.len() >= MAX_EARLY_REGIONS && !inner.early.contains_key(&region) {
+            // The split may never come here; what is kept is only a saving of time.
+            inner.early.clear();
+        }
+        let kept = inner.early.entry(region).or_default();
+        if kept.len() >= MAX_EARLY_MESSAGES {
+            kept.remove(0);
+        }
+        kept.push(message);
+    }
+
+    pub fn take_early(&self, region: RegionId) -> Vec<Arrived> {
+        self.inner.lock().early.remove(&region).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use esker_model::{Epoch, LogIndex, Peer, StoreId, Term};
+    use esker_raft::{CommitPoint, Entry, GroupId, Message, Payload, Stamp};
+
+    use super::*;
+
+    fn range(start: &str, end: &str) -> KeyRange {
+        let key = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+        KeyRange::new(key(start), Some(key(end)).filter(|end| !end.is_empty())).unwrap()
+    }
+
+    #[test]
+    fn a_range_is_claimed_once() {
+        let ranges = Ranges::default();
+        ranges.claim(RegionId(1), &range("b", "d")).unwrap();
+        assert_eq!(ranges.claim(RegionId(2), &range("c", "")), Err(RegionId(1)));
+        assert_eq!(ranges.claim(RegionId(2), &range("a", "c")), Err(RegionId(1)));
+        assert_eq!(ranges.claim(RegionId(2), &range("", "")), Err(RegionId(1)));
+        ranges.claim(RegionId(2), &range("d", "")).unwrap();
+        ranges.claim(RegionId(3), &range("", "b")).unwrap();
+        assert_eq!(ranges.starts(b"", b"c"), ["b"]);
+        assert_eq!(ranges.starts(b"b", b"d"), ["d"]);
+        assert!(ranges.overlaps(&range("x", ""), RegionId(9)));
+        assert!(!ranges.overlaps(&range("x", ""), RegionId(2)));
+        ranges.release(RegionId(2));
+        assert!(!ranges.overlaps(&range("x", ""), RegionId(9)));
+    }
+
+    #[test]
+    fn a_region_that_is_to_be_merged_gives_way_to_a_snapshot_of_the_other_and_to_nobody_else() {
+        let (target, source) = (RegionId(1), RegionId(2));
+        let ranges = Ranges::default();
+        ranges.claim(target, &range("b", "d")).unwrap();
+        ranges.claim(source, &range("d", "g")).unwrap();
+        let brought = range("b", "e");
+        let before = range("b", "d");
+        let claim = || ranges.claim_for_snapshot(target, Some(&before), &brought);
+        assert_eq!(claim(), Err(source));
+        ranges.merges(source, Some(target));
+        assert_eq!(ranges.claim(RegionId(3), &range("e", "f")), Err(source));
+        claim().unwrap();
+        assert_eq!(ranges.gave_way_to(target), [source]);
+        // All that the source had is kept until its data is gone.
+        assert_eq!(ranges.claim(RegionId(3), &range("f", "g")), Err(target));
+        // The snapshot was not wanted after all.
+        ranges.claim(target, &before).unwrap();
+        assert_eq!(ranges.gave_way_to(target), []);
+        assert_eq!(ranges.claim(RegionId(3), &range("f", "g")), Err(source));
+        // Now it is.
+        claim().unwrap();
+        ranges.claim(target, &brought).unwrap();
+        ranges.claim(RegionId(3), &range("f", "g")).unwrap();
+        ranges.release(source);
+        assert_eq!(ranges.claim(RegionId(4), &range("d", "e")), Err(target));
+    }
+
+    #[test]
+    fn a_snapshot_takes_no_keys_that_lie_between_what_its_region_had_and_has() {
+        let ranges = Ranges::default();
+        ranges.claim(RegionId(1), &range("a", "c")).unwrap();
+        ranges.claim(RegionId(2), &range("c", "e")).unwrap();
+        ranges.claim_for_snapshot(RegionId(1), Some(&range("a", "c")), &range("e", "g")).unwrap();
+        assert_eq!(ranges.claim(RegionId(3), &range("b", "c")), Err(RegionId(1)));
+        assert_eq!(ranges.claim(RegionId(3), &range("f", "h")), Err(RegionId(1)));
+        ranges.claim(RegionId(1), &range("e", "g")).unwrap();
+        ranges.claim(RegionId(3), &range("a", "c")).unwrap();
+    }
+
+    #[test]
+    fn a_split_replaces_the_parent_by_its_parts() {
+        let ranges = Ranges::default();
+        ranges.claim(RegionId(1), &range("", "")).unwrap();
+        let parts = [(RegionId(2), range("", "m")), (RegionId(1), range("m", ""))];
+        ranges.replace(RegionId(1), parts.into_iter(), std::iter::empty());
+        assert_eq!(ranges.claim(RegionId(3), &range("a", "b")), Err(RegionId(2)));
+        assert_eq!(ranges.claim(RegionId(3), &range("m", "n")), Err(RegionId(1)));
+    }
+
+    #[test]
+    fn what_a_split_leaves_to_nobody_is_free_when_its_data_is_gone() {
+        let ranges = Ranges::default();
+        ranges.claim(RegionId(1), &range("", "")).unwrap();
+        let parts = [(RegionId(1), range("m", ""))];
+        ranges.replace(RegionId(1), parts.into_iter(), [range("", "m")].into_iter());
+        // Not even the region itself, under a later peer.
+        assert!(!ranges.admit(RegionId(2), PeerId(9), &range("", "m")));
+        assert!(ranges.claim(RegionId(2), &range("", "m")).is_err());
+        ranges.cleared(&range("", "m"));
+        ranges.claim(RegionId(2), &range("", "m")).unwrap();
+        ranges.cleared(&range("", "m"));
+        assert!(ranges.overlaps(&range("", "m"), RegionId(9)), "it is the region's now");
+    }
+
+    /// Whether a split fills a peer of region 2, where the disk says nothing against it.
+    fn fills(ranges: &Ranges, peer: u64) -> bool {
+        ranges.fill(RegionId(2), PeerId(peer), || Ok::<_, ()>(false)).unwrap()
+    }
+
+    #[test]
+    fn a_split_fills_the_peer_that_waits_but_none_that_leaves_or_was_followed() {
+        let child = RegionId(2);
+        let admitted = |peer| {
+            let ranges = Ranges::default();
+            assert!(ranges.admit(child, PeerId(peer), &range("", "m")));
+            ranges.claim(RegionId(1), &range("", "")).unwrap();
+            ranges
+        };
+        let ranges = admitted(5);
+        assert!(fills(&ranges, 5), "it waits for it");
+        assert!(!ranges.leave(child), "it would be removed and filled at the same time");
+        ranges.settle(child);
+        assert!(ranges.leave(child));
+
+        let ranges = admitted(5);
+        assert!(ranges.leave(child));
+        assert!(!fills(&ranges, 5), "it leaves");
+        ranges.settle(child);
+        let is_over = ranges.fill(child, PeerId(5), || Ok::<_, ()>(true));
+        assert_eq!(is_over, Ok(false), "it has left");
+
+        assert!(!fills(&admitted(6), 5), "a later peer waits");
+
+        let ranges = Ranges::default();
+        ranges.claim(RegionId(1), &range("", "")).unwrap();
+        assert!(fills(&ranges, 5));
+        let parts = [(child, range("", "m")), (RegionId(1), range("m", ""))];
+        ranges.replace(RegionId(1), parts.into_iter(), std::iter::empty());
+        let later = || ranges.admit(child, PeerId(6), &range("", "m"));
+        assert!(!later(), "the peer with the data comes first");
+        ranges.settle(child);
+        assert!(later());
+    }
+
+    /// A message of a region that is not here, whose leader or candidate says this.
+    fn hear(ranges: &Ranges, conf_ver: u64, creates: Option<KeyRange>, body: MessageBody) {
+        let peer = |id| Peer::voter(PeerId(id), StoreId(id));
+        let epoch = Epoch { conf_ver, version: 1 };
+        let address = Address { region: RegionId(7), from: peer(1), to: peer(2), epoch };
+        let (from, to) = (PeerId(1), PeerId(2));
+        let message = Message { group: GroupId(7), from, to, term: Term(6), body };
+        ranges.keep_early(&address, &Consensus { message, applied: LogIndex(0), creates });
+    }
+
+    fn asks_for_vote() -> MessageBody {
+        let (last_index, last_term) = (LogIndex(5), Term(5));
+        MessageBody::PreVote { last_index, last_term, commit: CommitPoint::default() }
+    }
+
+    #[test]
+    fn early_messages_are_few_and_the_newest() {
+        let ranges = Ranges::default();
+        for conf_ver in 0..20 {
+            hear(&ranges, conf_ver, None, asks_for_vote());
+        }
+        let kept = ranges.take_early(RegionId(7));
+        assert_eq!(kept.len(), MAX_EARLY_MESSAGES);
+        assert_eq!(kept[0].address.epoch.conf_ver, 12);
+        assert!(ranges.take_early(RegionId(7)).is_empty());
+    }
+
+    /// The bytes that a batch of messages came in.
+    struct Buffer(Arc<Vec<u8>>);
+
+    impl AsRef<[u8]> for Buffer {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    #[test]
+    fn an_early_message_keeps_neither_entries_nor_the_buffer_that_it_came_in() {
+        let ranges = Ranges::default();
+        let buffer = Arc::new(vec![b'k'; 4 << 20]);
+        let received = Bytes::from_owner(Buffer(buffer.clone()));
+        let creates = KeyRange::new(received.slice(..10), Some(received.slice(..20))).unwrap();
+        hear(&ranges, 1, Some(creates), asks_for_vote());
+        let payload = Payload::Command(received.slice(..100));
+        let entries = vec![Entry { term: Term(6), index: LogIndex(6), payload }].into();
+        let (prev_index, prev_term) = (LogIndex(5), Term(5));
+        let (commit, stamp) = (LogIndex(5), Stamp::default());
+        let append = MessageBody::Append { prev_index, prev_term, entries, commit, stamp };
+        hear(&ranges, 1, None, append);
+        drop(received);
+        assert_eq!(Arc::strong_count(&buffer), 1, "the buffer is held");
+        let kept = ranges.take_early(RegionId(7));
+        let [Arrived { content: Checked::Raft(consensus, _), .. }] = &kept[..] else {
+            panic!("one is kept: {kept:?}");
+        };
+        assert_eq!(consensus.message.body, asks_for_vote());
+    }
+}
