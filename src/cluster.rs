@@ -299,7 +299,7 @@ impl Cluster {
     pub async fn local_client(&self) -> Result<KvClient, Error> {
         let stores = self.nodes.iter().filter_map(Node::local_store);
         let oracles = self.nodes.iter().filter_map(Node::local_oracle);
-        Ok(KvClient::new(self.placement.beside(oracles), stores))
+        Ok(KvClient::new(self.placement.with_local_oracles(oracles), stores))
     }
 
     /// A client for transactions that reaches the nodes as [`client`](Self::client) does.

@@ -233,7 +233,10 @@ impl Node {
     /// # Errors
     /// None at present. Later versions may return errors.
     pub async fn client(&self) -> Result<KvClient, Error> {
-        Ok(KvClient::new(self.placement.beside(self.local_oracle()), self.local_store()))
+        Ok(KvClient::new(
+            self.placement.with_local_oracles(self.local_oracle()),
+            self.local_store(),
+        ))
     }
 
     /// A client for transactions that reaches the stores as [`client`](Self::client) does. Its

@@ -420,7 +420,7 @@ impl Client<'_> {
         let begun = self.history().begin_all(&start, &end, &Operation::Read(None));
         let answer = match reverse {
             false => self.client.scan(start.clone(), end.clone(), limit).await,
-            true => self.client.reverse_scan(end.clone(), start.clone(), limit).await,
+            true => self.client.scan_reverse(end.clone(), start.clone(), limit).await,
         };
         let direction = if reverse { "backwards " } else { "" };
         let what = format!("scan {direction}[{}, {}) {limit}", text(&start), text(&end));

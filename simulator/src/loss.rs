@@ -121,7 +121,7 @@ async fn operate(around: &Surroundings, lost: &[StoreId]) -> Result<(), String> 
 }
 
 async fn attempt(admin: &AdminClient, lost: &[StoreId]) -> Result<Recovered, ClientError> {
-    let before = admin.losses(lost).await?;
+    let before = admin.plan_unsafe_recovery(lost).await?;
     admin.recover_regions(lost, &before).await
 }
 

@@ -367,7 +367,8 @@ impl Machine {
                     .map_err(|error| Refusal::of(&error.into()))?;
                 let cluster = data.ident().map(|ident| ident.cluster_id);
                 let patience = Duration::from_secs(10);
-                let found = PlacementClient::connect_as_of(dialer, endpoints, cluster, patience);
+                let found =
+                    PlacementClient::connect_with_dialer(dialer, endpoints, cluster, patience);
                 let placement = found.await.map_err(|error| Refusal::of(&error.into()))?;
                 let newcomer = Newcomer { address: &address, labels: &[], replace };
                 let introduced =

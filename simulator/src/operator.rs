@@ -26,7 +26,7 @@ pub async fn connect(around: &Surroundings, host: Host) -> PlacementClient {
     loop {
         let dialer = Dialer::new(around.network.from(host));
         let endpoints = around.members.clone();
-        let found = PlacementClient::connect_as_of(dialer, endpoints, None, PATIENCE).await;
+        let found = PlacementClient::connect_with_dialer(dialer, endpoints, None, PATIENCE).await;
         match found {
             Ok(client) => return client,
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -98,7 +98,7 @@ impl Operator {
         let journal = self.around.journal.clone();
         tokio::spawn(async move {
             let client = AdminClient::new(placement);
-            let moved = match client.moves(region, &moves).await {
+            let moved = match client.plan_moves(region, &moves).await {
                 Ok(changes) => client.change_replicas(region, &changes, PATIENCE * 3).await,
                 Err(error) => Err(error),
             };

@@ -116,7 +116,7 @@ async fn send<R: Into<Request>>(
         peer: Some(leader.into()),
         ..Default::default()
     };
-    let asked = kv.ask_store(leader.store, request(Some(context)).into());
+    let asked = kv.send_to_store(leader.store, request(Some(context)).into());
     tokio::time::timeout(REQUEST_TIMEOUT, asked).await.ok()?.ok()
 }
 

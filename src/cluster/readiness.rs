@@ -54,7 +54,7 @@ async fn missing(
     goal: Goal,
 ) -> Result<Option<String>, Error> {
     // Until a region has reported, placement lists it as its last leader wrote it down.
-    let is_current = placement.map_faults().await?.holes.is_empty();
+    let is_current = placement.check_region_map().await?.holes.is_empty();
     let regions = AdminClient::new(placement.clone()).regions().await?;
     if regions.len() < FIRST_REGIONS {
         return Ok(Some(format!("{} of {FIRST_REGIONS} regions are there", regions.len())));

@@ -427,7 +427,8 @@ async fn find_placement(
     loop {
         let endpoints = endpoints.to_vec();
         let found =
-            PlacementClient::connect_as_of(Dialer::default(), endpoints, cluster, patience).await;
+            PlacementClient::connect_with_dialer(Dialer::default(), endpoints, cluster, patience)
+                .await;
         patience = PLACEMENT_SEARCH;
         match found {
             Ok(client) => return Ok(client),

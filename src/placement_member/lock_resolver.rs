@@ -22,7 +22,8 @@ impl ClientResolver {
     async fn connect(&self, address: String) -> Result<TxnClient, ClientError> {
         let dialer = self.dialer.clone();
         let placement =
-            PlacementClient::connect_as_of(dialer, vec![address], None, CONNECT_DEADLINE).await?;
+            PlacementClient::connect_with_dialer(dialer, vec![address], None, CONNECT_DEADLINE)
+                .await?;
         Ok(TxnClient::new(KvClient::new(placement, [])))
     }
 }

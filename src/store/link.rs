@@ -66,6 +66,6 @@ impl Cluster for ClusterLink {
     }
 
     fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply> {
-        asked(self.0.ask_store(store, request))
+        asked(self.0.send_to_store(store, request))
     }
 }

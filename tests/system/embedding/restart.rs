@@ -51,7 +51,7 @@ async fn change_replicas(
 
 async fn drain(cluster: &Cluster, admin: &AdminClient, node: usize) {
     let store = cluster.nodes()[node].store_id().expect("a store");
-    admin.retire_store(store, Retirement::Drain, None).await.expect("it may leave");
+    admin.decommission_store(store, Retirement::Drain, None).await.expect("it may leave");
     eventually("the store has left", PATIENCE, async || {
         let stores = admin.placement().get_stores(true).await.map_err(|error| error.to_string())?;
         if stores.iter().any(|other| other.id == store.0) {

@@ -153,7 +153,7 @@ async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_
     assert_eq!(found, [b"p/h", b"p/g"]);
     assert_eq!(keys(client.scan(prefix(), 100)).await, letters);
     // A client that begins a reverse scan in the right region.
-    let found = operator.kv().reverse_scan("p0", "p/", 3).await.expect("a reverse scan");
+    let found = operator.kv().scan_reverse("p0", "p/", 3).await.expect("a reverse scan");
     let found: Vec<_> = found.into_iter().map(|(key, _)| key).collect();
     assert_eq!(found, ["p/h", "p/g", "p/f"]);
     cluster.stop().await;

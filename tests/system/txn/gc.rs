@@ -17,7 +17,7 @@ type Outcome = Result<(), ClientError>;
 
 async fn set_life_time(placement: &PlacementClient, value: &str) -> Outcome {
     let set = ChangeSetting { name: "gc-life-time".to_owned(), value: value.to_owned() };
-    assert_eq!(placement.scheduling(Some(Change::Set(set))).await?.refusal, "");
+    assert_eq!(placement.configure_scheduling(Some(Change::Set(set))).await?.refusal, "");
     Ok(())
 }
 
