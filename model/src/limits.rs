@@ -48,7 +48,7 @@ pub const MAX_ID: u64 = u64::MAX >> 1;
 pub const MAX_EPOCH: u64 = 1 << 48;
 /// How far another store's epoch of a region may be ahead of the known one. No region has so many
 /// splits or changes of members while one of its stores is away.
-pub const MAX_EPOCH_LEAP: u64 = 1 << 32;
+pub const MAX_EPOCH_JUMP: u64 = 1 << 32;
 
 #[cfg(test)]
 mod tests {

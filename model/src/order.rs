@@ -10,33 +10,33 @@ use crate::region::{Epoch, Peer, Role};
 
 /// A replica's id and its store. What a [`Peer`] is apart from its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Seat {
+pub struct PeerLocation {
     /// The replica. A new replica has an id that was never used before.
     pub peer: PeerId,
     /// The store that holds the replica, or is to hold it.
     pub store: StoreId,
 }
 
-impl Seat {
+impl PeerLocation {
     /// The peer in this seat, with a role.
     pub fn with(self, role: Role) -> Peer {
         Peer { id: self.peer, store: self.store, role, witness: false }
     }
 }
 
-impl From<&Peer> for Seat {
-    fn from(peer: &Peer) -> Seat {
-        Seat { peer: peer.id, store: peer.store }
+impl From<&Peer> for PeerLocation {
+    fn from(peer: &Peer) -> PeerLocation {
+        PeerLocation { peer: peer.id, store: peer.store }
     }
 }
 
-impl From<Peer> for Seat {
-    fn from(peer: Peer) -> Seat {
-        Seat::from(&peer)
+impl From<Peer> for PeerLocation {
+    fn from(peer: Peer) -> PeerLocation {
+        PeerLocation::from(&peer)
     }
 }
 
-impl fmt::Display for Seat {
+impl fmt::Display for PeerLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} on store {}", self.peer, self.store)
     }
@@ -49,24 +49,24 @@ impl fmt::Display for Seat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PeerChange {
     /// Adds a voter, or promotes a learner that is already there.
-    AddVoter(Seat),
+    AddVoter(PeerLocation),
     /// Adds a learner, or demotes a voter that is already there.
-    AddLearner(Seat),
+    AddLearner(PeerLocation),
     /// Adds a witness: it votes and keeps the log, and stores no data. Only a new peer becomes one, and
     /// it stays one until it is removed.
-    AddWitness(Seat),
+    AddWitness(PeerLocation),
     /// Takes a peer out of the region, and deletes its data.
-    Remove(Seat),
+    Remove(PeerLocation),
 }
 
 impl PeerChange {
     /// The replica that is changed.
-    pub fn seat(self) -> Seat {
+    pub fn location(self) -> PeerLocation {
         match self {
-            PeerChange::AddVoter(seat)
-            | PeerChange::AddLearner(seat)
-            | PeerChange::AddWitness(seat)
-            | PeerChange::Remove(seat) => seat,
+            PeerChange::AddVoter(location)
+            | PeerChange::AddLearner(location)
+            | PeerChange::AddWitness(location)
+            | PeerChange::Remove(location) => location,
         }
     }
 }
@@ -78,7 +78,7 @@ pub enum Action {
     /// changes, it leaves the joint configuration.
     ChangePeers(Vec<PeerChange>),
     /// Makes another voter the leader.
-    TransferLeader(Seat),
+    TransferLeader(PeerLocation),
     /// Cuts the region at keys inside of it.
     Split(Vec<Bytes>),
     /// Cuts the region into two parts of about equal size.
@@ -93,7 +93,7 @@ pub enum Action {
 /// is advice. An order that no longer fits the region is dropped, and placement sees the region's
 /// state in the next report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct SchedulingCommand {
     /// The region to change.
     pub region: RegionId,
     /// The epoch that the order is for. A region with another epoch drops the order.

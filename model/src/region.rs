@@ -6,7 +6,7 @@ use esker_raft::PeerId;
 
 use crate::id::{RegionId, StoreId};
 use crate::key::KeyRange;
-use crate::limits::MAX_EPOCH_LEAP;
+use crate::limits::MAX_EPOCH_JUMP;
 
 /// How often a region changed. A command carries the epoch that it was made for, so a store notices
 /// that the region has changed since. Neither number ever falls.
@@ -179,7 +179,7 @@ pub struct NewRegion {
 /// So much is possible, and more must be known where a false description could do harm. Placement
 /// wants to hear which regions were merged into one that has grown.
 pub fn may_follow(known: &Region, newer: &Region) -> bool {
-    let leap = |old: u64, new: u64| old <= new && new - old <= MAX_EPOCH_LEAP;
+    let leap = |old: u64, new: u64| old <= new && new - old <= MAX_EPOCH_JUMP;
     let (old, new) = (known.epoch, newer.epoch);
     if !leap(old.version, new.version) {
         return false;

@@ -7,7 +7,7 @@ use crate::region::{Peer, Region};
 
 /// For how many milliseconds placement holds what it was told of a region that rests against other reports
 /// of the same keys, if nobody repeats it. Leaders repeat it every five minutes.
-pub const RESTING_CLAIM_MS: u64 = 900_000;
+pub const QUIESCENT_REPORT_TTL_MS: u64 = 900_000;
 
 /// The reads and writes of a region since its last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

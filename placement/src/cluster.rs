@@ -10,7 +10,9 @@ mod overrides;
 mod stores;
 
 use bytes::Bytes;
-use esker_model::{KeyRange, Order, PeerId, Region, RegionId, RegionReport, StoreId, Time};
+use esker_model::{
+    KeyRange, PeerId, Region, RegionId, RegionReport, SchedulingCommand, StoreId, Time,
+};
 use tracing::{debug, info};
 
 use crate::map::{
@@ -103,7 +105,7 @@ impl Cluster {
         report: RegionReport,
         now: Time,
         fresh: FreshPeer<'_>,
-    ) -> Result<Option<Order>, RefusedReport> {
+    ) -> Result<Option<SchedulingCommand>, RefusedReport> {
         let id = report.region.id;
         self.regions.advance(now);
         let last = self.regions.get(id);
@@ -175,7 +177,12 @@ impl Cluster {
     }
 
     /// Continues a region's operator, or plans one if the region needs one.
-    fn attend(&mut self, id: RegionId, now: Time, fresh: FreshPeer<'_>) -> Option<Order> {
+    fn attend(
+        &mut self,
+        id: RegionId,
+        now: Time,
+        fresh: FreshPeer<'_>,
+    ) -> Option<SchedulingCommand> {
         let report = self.regions.get(id)?.clone();
         if let Some(why) = self.lost_store_of(id, now) {
             // The operator would wait for that store until its time is over, and nothing else is
@@ -220,7 +227,8 @@ impl Cluster {
             known.is_some_and(|known| now.millis_since(known.shaped) < NOTHING_GOES_FOR_MS);
         let view = self.view(now);
         let must_go = |store| view.health(store).must_be_left();
-        let removes = |step: &Step| matches!(step, Step::Remove(seat) if !must_go(seat.store));
+        let removes =
+            |step: &Step| matches!(step, Step::Remove(location) if !must_go(location.store));
         is_new && proposed.steps().0.iter().any(removes)
     }
 
@@ -248,7 +256,7 @@ impl Cluster {
 
     /// Compares a region's operator with a report. When it has succeeded, the region is to have as many
     /// replicas from now on as a person has asked for.
-    fn proceed(&mut self, report: &RegionReport, now: Time) -> Option<Order> {
+    fn proceed(&mut self, report: &RegionReport, now: Time) -> Option<SchedulingCommand> {
         let id = report.region.id;
         let order = self.operators.on_report(report, now);
         if self.operators.get(id).is_none() {
@@ -270,7 +278,7 @@ impl Cluster {
     }
 
     /// Admits an operator that a scheduler proposes, and returns its first step.
-    fn start(&mut self, operator: Operator, now: Time) -> Option<Order> {
+    fn start(&mut self, operator: Operator, now: Time) -> Option<SchedulingCommand> {
         // A joint configuration needs two majorities, so no limit keeps a region in one.
         let leaves_joint = operator.steps().0 == [Step::LeaveJoint];
         if !leaves_joint && !self.operators.may_schedule(operator.kind) {
@@ -280,7 +288,11 @@ impl Cluster {
     }
 
     /// As [`Cluster::start`], with the reason if the operator is not admitted.
-    fn admit(&mut self, operator: Operator, now: Time) -> Result<Option<Order>, Admission> {
+    fn admit(
+        &mut self,
+        operator: Operator,
+        now: Time,
+    ) -> Result<Option<SchedulingCommand>, Admission> {
         let region = operator.region;
         let told = operator.to_string();
         if let Err(refused) = self.operators.admit(operator) {
@@ -293,7 +305,7 @@ impl Cluster {
     }
 
     /// Looks at the next part of the regions, and balances the cluster once all regions are known.
-    pub fn tick(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<Order> {
+    pub fn tick(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<SchedulingCommand> {
         self.operators.expire(now);
         self.expire_overrides(now);
         self.regions.advance(now);
@@ -332,7 +344,7 @@ impl Cluster {
         into: RegionId,
         now: Time,
         fresh: FreshPeer<'_>,
-    ) -> Result<Option<Order>, MergeError> {
+    ) -> Result<Option<SchedulingCommand>, MergeError> {
         let running = self.operators.get(region);
         if running.is_some_and(|running| running.merges_into() == Some(into)) {
             return Ok(None);
@@ -393,11 +405,13 @@ mod tests {
     use crate::map::StoreStats;
     use crate::operator::RESEND_AFTER_MS;
     use crate::testing::{report, stores};
-    use esker_model::{Action, PeerChange, Role, Seat};
+    use esker_model::{Action, PeerChange, PeerLocation, Role};
 
-    fn adds_learner_on(order: Option<Order>, store: u64) -> bool {
-        let Some(Order { action: Action::ChangePeers(changes), .. }) = order else { return false };
-        matches!(&changes[..], [PeerChange::AddLearner(seat)] if seat.store == StoreId(store))
+    fn adds_learner_on(order: Option<SchedulingCommand>, store: u64) -> bool {
+        let Some(SchedulingCommand { action: Action::ChangePeers(changes), .. }) = order else {
+            return false;
+        };
+        matches!(&changes[..], [PeerChange::AddLearner(location)] if location.store == StoreId(store))
     }
 
     fn cluster(count: u64) -> Cluster {
@@ -451,7 +465,7 @@ mod tests {
         let known = cluster.stores.get(StoreId(3)).unwrap().descriptor.clone();
         cluster.stores.put(StoreDescriptor { state: StoreState::Tombstone, ..known }, now);
         let order = cluster.heartbeat(pending, now, &mut fresh).unwrap().expect("it goes on");
-        let remove = PeerChange::Remove(Seat { peer: learner, store: StoreId(3) });
+        let remove = PeerChange::Remove(PeerLocation { peer: learner, store: StoreId(3) });
         assert_eq!(order.action, Action::ChangePeers(vec![remove]));
     }
 
@@ -461,7 +475,7 @@ mod tests {
         let region = report(1, "", "").voters(&[1, 2, 3]).build();
         let now = Time::from_millis(1);
         assert_eq!(cluster.heartbeat(region.clone(), now, &mut || None), Ok(None));
-        let to = Seat::from(region.region.peers[1]);
+        let to = PeerLocation::from(region.region.peers[1]);
         let step = Step::TransferLeader { from: StoreId(1), to };
         let reason = "it leads too few".to_owned();
         let planned = Operator::plan(&region, OperatorKind::Leader, reason, vec![step], now);

@@ -20,7 +20,9 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{Action, Clock, FeatureGate, Order, PeerId, RegionReport, StoreId, Timestamp};
+use esker_model::{
+    Action, Clock, FeatureGate, PeerId, RegionReport, SchedulingCommand, StoreId, Timestamp,
+};
 use esker_rpc::proto::pdpb;
 use metrics::Counter;
 use parking_lot::{Mutex, RwLock};
@@ -366,12 +368,17 @@ impl Lead {
     pub fn ask_split(&self, report: &RegionReport, keys: Vec<Bytes>) {
         let RegionReport { region, leader, .. } = report;
         let action = if keys.is_empty() { Action::Halve } else { Action::Split(keys) };
-        self.tell([Order { region: region.id, epoch: region.epoch, leader: *leader, action }]);
+        self.tell([SchedulingCommand {
+            region: region.id,
+            epoch: region.epoch,
+            leader: *leader,
+            action,
+        }]);
     }
 
     /// Sends orders to the leaders they are for. An order that cannot be sent is dropped. The next
     /// report of its region causes it again.
-    pub fn tell(&self, orders: impl IntoIterator<Item = Order>) {
+    pub fn tell(&self, orders: impl IntoIterator<Item = SchedulingCommand>) {
         let streams = self.streams.lock();
         for order in orders {
             let Some(stream) = streams.get(&order.leader.store) else {

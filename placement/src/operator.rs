@@ -28,8 +28,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use esker_model::{
-    Action, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, ReplicaCounts, Role, Seat,
-    StoreId, Time,
+    Action, KeyRange, Peer, PeerId, PeerLocation, Region, RegionId, RegionReport, ReplicaCounts,
+    Role, StoreId, Time,
 };
 
 /// How long the stores may take to carry out a merge when all is ready for it. They need a few seconds
@@ -228,7 +228,7 @@ impl Operator {
     /// The stores to which the operator has the region's data copied.
     fn copies(&self) -> Vec<StoreId> {
         let is_new = |step: &Step| match step {
-            Step::AddLearner(seat) => Some(seat.store),
+            Step::AddLearner(location) => Some(location.store),
             _ => None,
         };
         self.steps.iter().filter_map(is_new).collect()
@@ -240,8 +240,10 @@ impl Operator {
         let mut filled = self.copies();
         for step in &self.steps {
             match step {
-                Step::CatchUp(seat) | Step::Promote(seat) => filled.push(seat.store),
-                Step::Exchange(votes) => filled.extend(votes.promote.iter().map(|seat| seat.store)),
+                Step::CatchUp(location) | Step::Promote(location) => filled.push(location.store),
+                Step::Exchange(votes) => {
+                    filled.extend(votes.promote.iter().map(|location| location.store))
+                }
                 _ => {}
             }
         }
@@ -257,13 +259,15 @@ impl Operator {
         let leader = report.leader;
         for step in &self.steps[self.current..] {
             match step {
-                Step::AddLearner(seat) if report.region.peer(seat.peer).is_none() => {
-                    outcome.added.push(seat.store);
+                Step::AddLearner(location) if report.region.peer(location.peer).is_none() => {
+                    outcome.added.push(location.store);
                 }
-                Step::Remove(seat) if report.region.peer(seat.peer).is_some() => {
-                    outcome.removed.push(seat.store);
+                Step::Remove(location) if report.region.peer(location.peer).is_some() => {
+                    outcome.removed.push(location.store);
                 }
-                Step::Exchange(votes) if votes.demote.iter().any(|seat| seat.peer == leader.id) => {
+                Step::Exchange(votes)
+                    if votes.demote.iter().any(|location| location.peer == leader.id) =>
+                {
                     outcome.leader = votes.heir.map(|heir| heir.store).or(outcome.leader);
                 }
                 Step::TransferLeader { to, .. } | Step::Lead(to) => outcome.leader = Some(to.store),
@@ -284,9 +288,9 @@ impl Operator {
     /// The store on which the operator's next replica is added; `None` if none is left to add.
     pub fn adds_replica_on(&self) -> Option<StoreId> {
         self.steps[self.current..].iter().find_map(|step| match step {
-            Step::AddLearner(seat)
-            | Step::AddWitness(seat)
-            | Step::ExchangeWitness { add: seat, .. } => Some(seat.store),
+            Step::AddLearner(location)
+            | Step::AddWitness(location)
+            | Step::ExchangeWitness { add: location, .. } => Some(location.store),
             _ => None,
         })
     }
@@ -338,7 +342,7 @@ impl Operator {
                     None => return Advance::Wait,
                     // The checker plans anew at once. The replica that was to go leads, so it may be well again.
                     Some(_) if self.kind == OperatorKind::Replica => {
-                        let leader = Seat::from(report.leader);
+                        let leader = PeerLocation::from(report.leader);
                         let why =
                             format!("replica {leader} leads, and no other voter can take over");
                         return Advance::Ended(Status::Cancelled(why));
@@ -476,8 +480,8 @@ mod tests {
     use super::*;
     use crate::testing::{ReportBuilder, obey, peer_id, report};
 
-    fn seat(store: u64) -> Seat {
-        Seat { peer: peer_id(1, store), store: StoreId(store) }
+    fn location(store: u64) -> PeerLocation {
+        PeerLocation { peer: peer_id(1, store), store: StoreId(store) }
     }
 
     /// These voters with data, a witness on store 3, and a learner on store 4.
@@ -487,8 +491,8 @@ mod tests {
 
     /// Gives the place of the voter on store 1 to the learner. It was planned while store 2 led.
     fn replacement(kind: OperatorKind) -> Operator {
-        let votes = Exchange { promote: vec![seat(4)], demote: vec![seat(1)], heir: None };
-        let steps = vec![Step::Exchange(votes), Step::LeaveJoint, Step::Remove(seat(1))];
+        let votes = Exchange { promote: vec![location(4)], demote: vec![location(1)], heir: None };
+        let steps = vec![Step::Exchange(votes), Step::LeaveJoint, Step::Remove(location(1))];
         let planned = region(&[1, 2]).leader(2).build();
         Operator::plan(&planned, kind, "for the test".to_owned(), steps, Time(0))
     }
@@ -534,7 +538,7 @@ mod tests {
     #[test]
     fn a_witness_that_the_operator_has_added_itself_is_waited_for() {
         let three = || report(1, "", "").voters(&[1, 2, 3]);
-        let (why, steps) = ("for the test".to_owned(), vec![Step::AddWitness(seat(4))]);
+        let (why, steps) = ("for the test".to_owned(), vec![Step::AddWitness(location(4))]);
         let mut operator =
             Operator::plan(&three().build(), OperatorKind::Admin, why, steps, Time(0));
         let added = three().witness(4).pending(4).conf_ver(2).build();

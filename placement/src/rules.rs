@@ -256,19 +256,19 @@ impl Rules {
 /// Gives as many stores as possible a place in a part of a rule, and returns how many each part has got.
 /// `stores` are their labels.
 pub fn assign(parts: &[&Part], stores: &[&[Label]]) -> Vec<usize> {
-    let mut seated = vec![Vec::new(); parts.len()];
+    let mut assigned = vec![Vec::new(); parts.len()];
     for store in 0..stores.len() {
-        seat(store, parts, stores, &mut seated, &mut vec![false; parts.len()]);
+        assign(store, parts, stores, &mut assigned, &mut vec![false; parts.len()]);
     }
-    seated.iter().map(Vec::len).collect()
+    assigned.iter().map(Vec::len).collect()
 }
 
 /// Finds a place for one more store. Others may have to change to another part for that.
-fn seat(
+fn assign(
     store: usize,
     parts: &[&Part],
     stores: &[&[Label]],
-    seated: &mut [Vec<usize>],
+    assigned: &mut [Vec<usize>],
     tried: &mut [bool],
 ) -> bool {
     for (at, part) in parts.iter().enumerate() {
@@ -276,13 +276,13 @@ fn seat(
             continue;
         }
         tried[at] = true;
-        if seated[at].len() < part.count {
-            seated[at].push(store);
+        if assigned[at].len() < part.count {
+            assigned[at].push(store);
             return true;
         }
-        for place in 0..seated[at].len() {
-            if seat(seated[at][place], parts, stores, seated, tried) {
-                seated[at][place] = store;
+        for place in 0..assigned[at].len() {
+            if assign(assigned[at][place], parts, stores, assigned, tried) {
+                assigned[at][place] = store;
                 return true;
             }
         }

@@ -220,23 +220,23 @@ pub fn obey(report: &mut RegionReport, action: &Action) {
     }
     let joint = changes.len() > 1;
     for change in changes {
-        let seat = change.seat();
+        let location = change.location();
         let (role, joint_role) = match change {
             PeerChange::AddVoter(_) | PeerChange::AddWitness(_) => {
                 (Role::Voter, Role::IncomingVoter)
             }
             PeerChange::AddLearner(_) => (Role::Learner, Role::DemotingVoter),
             PeerChange::Remove(_) => {
-                region.peers.retain(|peer| peer.id != seat.peer);
+                region.peers.retain(|peer| peer.id != location.peer);
                 continue;
             }
         };
         let role = if joint { joint_role } else { role };
-        match region.peers.iter_mut().find(|peer| peer.id == seat.peer) {
+        match region.peers.iter_mut().find(|peer| peer.id == location.peer) {
             Some(peer) => peer.role = role,
             None => {
                 let witness = matches!(change, PeerChange::AddWitness(_));
-                region.peers.push(Peer { witness, ..seat.with(role) });
+                region.peers.push(Peer { witness, ..location.with(role) });
             }
         }
     }

@@ -8,8 +8,8 @@
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{
-    Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerChange, PeerId, Region, RegionId, Role, Seat,
-    Term, Timestamp,
+    Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerChange, PeerId, PeerLocation, Region, RegionId,
+    Role, Term, Timestamp,
 };
 use esker_mutants::bug;
 use esker_rpc::convert::{self, Malformed, end_key};
@@ -319,13 +319,13 @@ impl From<Mutation> for wire::Mutation {
 fn change_from(change: wire::ChangePeer) -> Result<PeerChange, CommandError> {
     let peer = change.peer.ok_or(CommandError::Missing("peer to change"))?;
     let peer = Peer::try_from(peer)?;
-    let seat = Seat::from(&peer);
+    let location = PeerLocation::from(&peer);
     match change.kind {
-        0 if peer.witness => Ok(PeerChange::AddWitness(seat)),
+        0 if peer.witness => Ok(PeerChange::AddWitness(location)),
         _ if peer.witness => Err(CommandError::Contradiction("a witness and its new role")),
-        0 => Ok(PeerChange::AddVoter(seat)),
-        1 => Ok(PeerChange::Remove(seat)),
-        2 => Ok(PeerChange::AddLearner(seat)),
+        0 => Ok(PeerChange::AddVoter(location)),
+        1 => Ok(PeerChange::Remove(location)),
+        2 => Ok(PeerChange::AddLearner(location)),
         _ => Err(CommandError::Missing("kind of change that is known here")),
     }
 }
@@ -337,7 +337,7 @@ fn change_message(change: PeerChange) -> wire::ChangePeer {
         PeerChange::AddLearner(_) => (2, Role::Learner),
     };
     let witness = matches!(change, PeerChange::AddWitness(_));
-    let peer = Peer { witness, ..change.seat().with(role) };
+    let peer = Peer { witness, ..change.location().with(role) };
     wire::ChangePeer { kind, peer: Some(peer.into()) }
 }
 
@@ -546,7 +546,7 @@ mod tests {
         ];
         let alone =
             |swap| Write { mutations: vec![Mutation::CompareAndSwap(swap)], ..Write::default() };
-        let seat = Seat { peer: PeerId(4), store: esker_model::StoreId(2) };
+        let location = PeerLocation { peer: PeerId(4), store: esker_model::StoreId(2) };
         for body in [
             Body::Write(Write::default()),
             Body::Write(Write { mutations: writes.clone(), ..Write::default() }),
@@ -560,14 +560,14 @@ mod tests {
             }),
             Body::Compact { index: LogIndex(4), term: Term(2) },
             Body::ChangePeers(vec![
-                PeerChange::AddVoter(seat),
-                PeerChange::AddLearner(seat),
-                PeerChange::Remove(seat),
+                PeerChange::AddVoter(location),
+                PeerChange::AddLearner(location),
+                PeerChange::Remove(location),
             ]),
-            Body::ChangePeers(vec![PeerChange::AddWitness(seat), PeerChange::Remove(seat)]),
+            Body::ChangePeers(vec![PeerChange::AddWitness(location), PeerChange::Remove(location)]),
             Body::Merge(MergeStep::Prepare { into: RegionId(9), epoch: Epoch::FIRST }),
             Body::Merge(MergeStep::Absorb(Region {
-                peers: vec![seat.with(Role::Voter)],
+                peers: vec![location.with(Role::Voter)],
                 ..Region::uninitialized(RegionId(9))
             })),
             Body::Merge(MergeStep::Refuse),
@@ -619,14 +619,14 @@ mod tests {
     /// that holds data.
     #[test]
     fn an_entry_that_adds_a_witness_has_a_format_of_its_own() {
-        let seat = Seat { peer: PeerId(4), store: esker_model::StoreId(2) };
+        let location = PeerLocation { peer: PeerId(4), store: esker_model::StoreId(2) };
         let of = |change| {
             let body = Body::ChangePeers(vec![change]);
             let entry = Command { epoch: Epoch::FIRST, body }.encode();
             wire::RaftCommand::decode(entry).unwrap()
         };
-        assert_eq!(of(PeerChange::AddVoter(seat)).format, FORMAT);
-        let mut message = of(PeerChange::AddWitness(seat));
+        assert_eq!(of(PeerChange::AddVoter(location)).format, FORMAT);
+        let mut message = of(PeerChange::AddWitness(location));
         assert_eq!(message.format, WITNESS_FORMAT);
         message.format = FORMAT;
         let refused = Command::decode(message.encode_to_vec().into());

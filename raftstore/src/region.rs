@@ -6,7 +6,7 @@
 //! needs.
 
 use bytes::Bytes;
-use esker_model::{Peer, PeerChange, PeerId, Region, RegionId, Role, Seat, StoreId};
+use esker_model::{Peer, PeerChange, PeerId, PeerLocation, Region, RegionId, Role, StoreId};
 use esker_raft::{ChangeStep, ConfChange, Configuration, LeaveJoint};
 
 /// The Raft configuration that the roles of the region's peers describe.
@@ -95,15 +95,15 @@ pub fn changed(region: &Region, changes: &[PeerChange]) -> Result<Region, Change
     let is_voter = |id: PeerId| region.peer(id).is_some_and(|peer| peer.role == Role::Voter);
     let moves_voter = |change: &&PeerChange| match change {
         PeerChange::AddVoter(_) | PeerChange::AddWitness(_) => true,
-        PeerChange::AddLearner(seat) | PeerChange::Remove(seat) => is_voter(seat.peer),
+        PeerChange::AddLearner(location) | PeerChange::Remove(location) => is_voter(location.peer),
     };
     let joint = changes.iter().filter(moves_voter).count() > 1;
     let voting = if joint { Role::IncomingVoter } else { Role::Voter };
     let mut next = region.clone();
     for (at, change) in changes.iter().enumerate() {
-        let seat @ Seat { peer, store } = change.seat();
+        let location @ PeerLocation { peer, store } = change.location();
         let nothing = ChangeError::NothingToDo { region: id, peer };
-        if changes[..at].iter().any(|earlier| earlier.seat().peer == peer) {
+        if changes[..at].iter().any(|earlier| earlier.location().peer == peer) {
             return Err(nothing);
         }
         let position = next.peers.iter().position(|known| known.id == peer);
@@ -122,14 +122,14 @@ pub fn changed(region: &Region, changes: &[PeerChange]) -> Result<Region, Change
             {
                 return Err(ChangeError::HoldsNoData { region: id, peer });
             }
-            (PeerChange::AddVoter(_), None) => next.peers.push(seat.with(voting)),
+            (PeerChange::AddVoter(_), None) => next.peers.push(location.with(voting)),
             (PeerChange::AddWitness(_), None) => {
-                next.peers.push(Peer { witness: true, ..seat.with(voting) });
+                next.peers.push(Peer { witness: true, ..location.with(voting) });
             }
             (PeerChange::AddVoter(_), Some(i)) if next.peers[i].role == Role::Learner => {
                 next.peers[i].role = voting;
             }
-            (PeerChange::AddLearner(_), None) => next.peers.push(seat.with(Role::Learner)),
+            (PeerChange::AddLearner(_), None) => next.peers.push(location.with(Role::Learner)),
             (PeerChange::AddLearner(_), Some(i)) if next.peers[i].role == Role::Voter => {
                 next.peers[i].role = if joint { Role::DemotingVoter } else { Role::Learner };
             }
@@ -211,10 +211,10 @@ pub fn conf_change(changes: &[PeerChange], context: Bytes) -> ConfChange {
     let steps = changes
         .iter()
         .map(|change| match change {
-            PeerChange::AddVoter(seat) => ChangeStep::AddVoter(seat.peer),
-            PeerChange::AddLearner(seat) => ChangeStep::AddLearner(seat.peer),
-            PeerChange::AddWitness(seat) => ChangeStep::AddWitness(seat.peer),
-            PeerChange::Remove(seat) => ChangeStep::Remove(seat.peer),
+            PeerChange::AddVoter(location) => ChangeStep::AddVoter(location.peer),
+            PeerChange::AddLearner(location) => ChangeStep::AddLearner(location.peer),
+            PeerChange::AddWitness(location) => ChangeStep::AddWitness(location.peer),
+            PeerChange::Remove(location) => ChangeStep::Remove(location.peer),
         })
         .collect();
     ConfChange { steps, leave: LeaveJoint::Auto, context }
@@ -226,8 +226,8 @@ mod tests {
 
     use super::*;
 
-    fn seat(id: u64) -> Seat {
-        Seat { peer: PeerId(id), store: StoreId(id) }
+    fn location(id: u64) -> PeerLocation {
+        PeerLocation { peer: PeerId(id), store: StoreId(id) }
     }
 
     fn region(peers: &[(u64, Role)]) -> Region {
@@ -235,7 +235,7 @@ mod tests {
             id: RegionId(1),
             range: KeyRange::all(),
             epoch: Epoch::FIRST,
-            peers: peers.iter().map(|(id, role)| seat(*id).with(*role)).collect(),
+            peers: peers.iter().map(|(id, role)| location(*id).with(*role)).collect(),
         }
     }
 
@@ -246,9 +246,9 @@ mod tests {
     #[test]
     fn one_change_takes_effect_at_once() {
         let one = region(&[(1, Role::Voter)]);
-        let two = changed(&one, &[PeerChange::AddLearner(seat(2))]).unwrap();
+        let two = changed(&one, &[PeerChange::AddLearner(location(2))]).unwrap();
         assert_eq!(roles(&two), [(1, Role::Voter), (2, Role::Learner)]);
-        let two = changed(&two, &[PeerChange::AddVoter(seat(2))]).unwrap();
+        let two = changed(&two, &[PeerChange::AddVoter(location(2))]).unwrap();
         assert_eq!(roles(&two), [(1, Role::Voter), (2, Role::Voter)]);
         assert_eq!(two.epoch.conf_ver, 3);
         assert!(configuration(&two).voters_outgoing.is_empty());
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn several_changes_go_through_a_joint_configuration() {
         let before = region(&[(1, Role::Voter), (2, Role::Voter), (3, Role::Learner)]);
-        let changes = [PeerChange::AddVoter(seat(3)), PeerChange::AddLearner(seat(2))];
+        let changes = [PeerChange::AddVoter(location(3)), PeerChange::AddLearner(location(2))];
         let joint = changed(&before, &changes).unwrap();
         let members = configuration(&joint);
         assert!(members.voters.contains(&PeerId(3)));
@@ -282,9 +282,9 @@ mod tests {
         use PeerChange::{AddLearner, AddVoter, AddWitness, Remove};
         type Case<'a> = (&'a [PeerChange], &'a [(u64, Role)]);
         let cases: [Case<'_>; 6] = [
-            (&[Remove(seat(3))], &[(1, Role::Voter), (2, Role::Voter), (4, Role::Learner)]),
+            (&[Remove(location(3))], &[(1, Role::Voter), (2, Role::Voter), (4, Role::Learner)]),
             (
-                &[AddWitness(seat(5))],
+                &[AddWitness(location(5))],
                 &[
                     (1, Role::Voter),
                     (2, Role::Voter),
@@ -295,20 +295,20 @@ mod tests {
             ),
             // A witness takes the place of another.
             (
-                &[AddWitness(seat(5)), Remove(seat(3))],
+                &[AddWitness(location(5)), Remove(location(3))],
                 &[(1, Role::Voter), (2, Role::Voter), (4, Role::Learner), (5, Role::Voter)],
             ),
             // And that of a replica with data, or the reverse.
             (
-                &[AddVoter(seat(4)), Remove(seat(3))],
+                &[AddVoter(location(4)), Remove(location(3))],
                 &[(1, Role::Voter), (2, Role::Voter), (4, Role::Voter)],
             ),
             (
-                &[AddVoter(seat(4)), AddLearner(seat(1))],
+                &[AddVoter(location(4)), AddLearner(location(1))],
                 &[(1, Role::Learner), (2, Role::Voter), (4, Role::Voter), (3, Role::Voter)],
             ),
             (
-                &[AddVoter(seat(4)), AddWitness(seat(5)), Remove(seat(3))],
+                &[AddVoter(location(4)), AddWitness(location(5)), Remove(location(3))],
                 &[(1, Role::Voter), (2, Role::Voter), (4, Role::Voter), (5, Role::Voter)],
             ),
         ];
@@ -339,25 +339,25 @@ mod tests {
         use PeerChange::{AddLearner, AddVoter, AddWitness, Remove};
         let region = with_witness();
         for (changes, expected) in [
-            (&[AddVoter(seat(3))][..], "is a witness and holds no data: remove it"),
-            (&[AddLearner(seat(3))][..], "is a witness and holds no data: remove it"),
-            (&[AddWitness(seat(1))][..], "holds data and becomes no witness: remove it"),
-            (&[AddWitness(seat(4))][..], "holds data and becomes no witness: remove it"),
-            (&[AddWitness(seat(3))][..], "already has that role"),
+            (&[AddVoter(location(3))][..], "is a witness and holds no data: remove it"),
+            (&[AddLearner(location(3))][..], "is a witness and holds no data: remove it"),
+            (&[AddWitness(location(1))][..], "holds data and becomes no witness: remove it"),
+            (&[AddWitness(location(4))][..], "holds data and becomes no witness: remove it"),
+            (&[AddWitness(location(3))][..], "already has that role"),
             (
-                &[AddWitness(seat(5)), AddWitness(seat(6))][..],
+                &[AddWitness(location(5)), AddWitness(location(6))][..],
                 "3 of 5 voters of region 1 would be witnesses",
             ),
             (
-                &[AddWitness(seat(5)), AddLearner(seat(2))][..],
+                &[AddWitness(location(5)), AddLearner(location(2))][..],
                 "2 of 3 voters of region 1 would be witnesses",
             ),
         ] {
             let refused = changed(&region, changes).unwrap_err().to_string();
             assert!(refused.contains(expected), "{changes:?}: {refused}");
         }
-        let two = changed(&region, &[Remove(seat(2))]).unwrap();
-        let refused = changed(&two, &[Remove(seat(1))]).unwrap_err();
+        let two = changed(&region, &[Remove(location(2))]).unwrap();
+        let refused = changed(&two, &[Remove(location(1))]).unwrap_err();
         let (region, witnesses, voters) = (RegionId(1), 1, 1);
         assert_eq!(refused, ChangeError::TooManyWitnesses { region, witnesses, voters });
     }
@@ -366,7 +366,7 @@ mod tests {
     fn the_last_voter_cannot_leave() {
         let one = region(&[(1, Role::Voter)]);
         assert_eq!(
-            changed(&one, &[PeerChange::Remove(seat(1))]),
+            changed(&one, &[PeerChange::Remove(location(1))]),
             Err(ChangeError::NoVoter(RegionId(1)))
         );
     }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use esker_model::limits::{MAX_BOUND_BYTES, MAX_EPOCH, MAX_ID, MAX_PEERS};
 use esker_model::timestamp::{LOGICAL_LIMIT, MAX_PHYSICAL};
 use esker_model::{
-    Action, DownPeer, Epoch, KeyRange, NewRegion, Order, Peer, PeerChange, PeerId, Region,
-    RegionId, RegionReport, Role, Seat, StoreId, Term, Timestamp, Traffic,
+    Action, DownPeer, Epoch, KeyRange, NewRegion, Peer, PeerChange, PeerId, PeerLocation, Region,
+    RegionId, RegionReport, Role, SchedulingCommand, StoreId, Term, Timestamp, Traffic,
 };
 use thiserror::Error;
 
@@ -157,9 +157,9 @@ impl From<&Peer> for metapb::Peer {
     }
 }
 
-impl From<Seat> for metapb::Peer {
-    fn from(seat: Seat) -> Self {
-        seat.with(Role::Voter).into()
+impl From<PeerLocation> for metapb::Peer {
+    fn from(location: PeerLocation) -> Self {
+        location.with(Role::Voter).into()
     }
 }
 
@@ -319,16 +319,16 @@ impl TryFrom<pdpb::ChangePeer> for PeerChange {
 
     fn try_from(change: pdpb::ChangePeer) -> Result<PeerChange, Malformed> {
         let peer = Peer::try_from(change.peer.ok_or(Malformed::Missing("peer to change"))?)?;
-        let seat = Seat::from(&peer);
+        let location = PeerLocation::from(&peer);
         let kind = eraftpb::ConfChangeType::try_from(change.change_type).map_err(|_| {
             let value = change.change_type.unsigned_abs().into();
             Malformed::Impossible { what: "kind of change", value }
         })?;
         Ok(match kind {
-            eraftpb::ConfChangeType::AddNode if peer.witness => PeerChange::AddWitness(seat),
-            eraftpb::ConfChangeType::AddNode => PeerChange::AddVoter(seat),
-            eraftpb::ConfChangeType::AddLearnerNode => PeerChange::AddLearner(seat),
-            eraftpb::ConfChangeType::RemoveNode => PeerChange::Remove(seat),
+            eraftpb::ConfChangeType::AddNode if peer.witness => PeerChange::AddWitness(location),
+            eraftpb::ConfChangeType::AddNode => PeerChange::AddVoter(location),
+            eraftpb::ConfChangeType::AddLearnerNode => PeerChange::AddLearner(location),
+            eraftpb::ConfChangeType::RemoveNode => PeerChange::Remove(location),
         })
     }
 }
@@ -342,21 +342,21 @@ impl From<PeerChange> for pdpb::ChangePeer {
             PeerChange::Remove(_) => (RemoveNode, Role::Voter),
         };
         let witness = matches!(change, PeerChange::AddWitness(_));
-        let peer = Peer { witness, ..change.seat().with(role) };
+        let peer = Peer { witness, ..change.location().with(role) };
         pdpb::ChangePeer { peer: Some(peer.into()), change_type: kind.into() }
     }
 }
 
-impl From<&Order> for pdpb::RegionHeartbeatResponse {
+impl From<&SchedulingCommand> for pdpb::RegionHeartbeatResponse {
     /// The sender fills in the header.
-    fn from(order: &Order) -> Self {
+    fn from(command: &SchedulingCommand) -> Self {
         let mut message = pdpb::RegionHeartbeatResponse {
-            region_id: order.region.0,
-            region_epoch: Some(order.epoch.into()),
-            target_peer: Some(order.leader.into()),
+            region_id: command.region.0,
+            region_epoch: Some(command.epoch.into()),
+            target_peer: Some(command.leader.into()),
             ..Default::default()
         };
-        match &order.action {
+        match &command.action {
             Action::ChangePeers(changes) => {
                 let changes = changes.iter().map(|change| (*change).into()).collect();
                 message.change_peer_v2 = Some(pdpb::ChangePeerV2 { changes });
@@ -392,7 +392,9 @@ impl From<&Order> for pdpb::RegionHeartbeatResponse {
 ///
 /// # Errors
 /// When the message contradicts itself, or contains an order that no store carries out.
-pub fn order(message: pdpb::RegionHeartbeatResponse) -> Result<Option<Order>, Malformed> {
+pub fn scheduling_command(
+    message: pdpb::RegionHeartbeatResponse,
+) -> Result<Option<SchedulingCommand>, Malformed> {
     let action = if let Some(split) = message.split_region {
         match (pdpb::CheckPolicy::try_from(split.policy), split.keys.is_empty()) {
             (Ok(pdpb::CheckPolicy::Usekey), false) => Action::Split(split.keys),
@@ -405,7 +407,7 @@ pub fn order(message: pdpb::RegionHeartbeatResponse) -> Result<Option<Order>, Ma
         Action::Merge(region_id("region to merge into", target.id)?)
     } else if let Some(transfer) = message.transfer_leader {
         let peer = Peer::try_from(transfer.peer.ok_or(Malformed::Missing("peer to lead"))?)?;
-        Action::TransferLeader(Seat::from(&peer))
+        Action::TransferLeader(PeerLocation::from(&peer))
     } else if let Some(several) = message.change_peer_v2 {
         let changes = several.changes.into_iter().map(PeerChange::try_from);
         Action::ChangePeers(changes.collect::<Result<_, _>>()?)
@@ -415,7 +417,7 @@ pub fn order(message: pdpb::RegionHeartbeatResponse) -> Result<Option<Order>, Ma
         return Ok(None);
     };
     let leader = message.target_peer.ok_or(Malformed::Missing("leader"))?;
-    Ok(Some(Order {
+    Ok(Some(SchedulingCommand {
         region: RegionId(message.region_id),
         epoch: epoch(message.region_epoch)?,
         leader: leader.try_into()?,
@@ -551,25 +553,32 @@ mod tests {
 
     #[test]
     fn orders_read_back_as_they_were_written() {
-        let seat = Seat { peer: PeerId(4), store: StoreId(2) };
+        let location = PeerLocation { peer: PeerId(4), store: StoreId(2) };
         for action in [
-            Action::TransferLeader(seat),
-            Action::ChangePeers(vec![PeerChange::AddVoter(seat), PeerChange::Remove(seat)]),
-            Action::ChangePeers(vec![PeerChange::AddWitness(seat), PeerChange::AddLearner(seat)]),
+            Action::TransferLeader(location),
+            Action::ChangePeers(vec![PeerChange::AddVoter(location), PeerChange::Remove(location)]),
+            Action::ChangePeers(vec![
+                PeerChange::AddWitness(location),
+                PeerChange::AddLearner(location),
+            ]),
             Action::ChangePeers(Vec::new()),
             Action::Split(vec![Bytes::from_static(b"k")]),
             Action::Halve,
             Action::Divide,
             Action::Merge(RegionId(9)),
         ] {
-            let order = Order {
+            let command = SchedulingCommand {
                 region: RegionId(7),
                 epoch: Epoch::FIRST,
                 leader: Peer::voter(PeerId(8), StoreId(1)),
                 action,
             };
-            assert_eq!(super::order((&order).into()), Ok(Some(order)));
+            assert_eq!(super::scheduling_command((&command).into()), Ok(Some(command)));
         }
-        assert_eq!(super::order(Default::default()), Ok(None), "a beat orders nothing");
+        assert_eq!(
+            super::scheduling_command(Default::default()),
+            Ok(None),
+            "a beat orders nothing"
+        );
     }
 }

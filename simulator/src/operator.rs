@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_client::{AdminClient, KvClient, PlacementClient};
-use esker_model::{PeerChange, PeerId, Region, RegionId, Role, Seat, StoreId};
+use esker_model::{PeerChange, PeerId, PeerLocation, Region, RegionId, Role, StoreId};
 use esker_raft::ProgressState;
 use esker_raftstore::{Admin, PeerProgress, StoreHandle};
 use esker_rpc::channel::Dialer;
@@ -155,9 +155,10 @@ impl Operator {
         tokio::spawn(async move {
             let Some(known) = known(&around, region) else { return };
             for change in &mut changes {
-                if let PeerChange::AddLearner(seat) | PeerChange::AddWitness(seat) = change {
-                    let Some(known) = with_id(&placement, *seat).await else { return };
-                    *seat = known;
+                if let PeerChange::AddLearner(location) | PeerChange::AddWitness(location) = change
+                {
+                    let Some(known) = with_id(&placement, *location).await else { return };
+                    *location = known;
                 }
             }
             ask(&around, &known, changes).await;
@@ -166,7 +167,7 @@ impl Operator {
 
     /// Puts one peer of a region in the place of another, step by step, as placement does it: the
     /// new one votes when it has caught up.
-    pub fn swap(&self, region: RegionId, joining: Seat, leaving: Seat) {
+    pub fn swap(&self, region: RegionId, joining: PeerLocation, leaving: PeerLocation) {
         let Some(placement) = self.placement() else { return };
         let around = self.around.clone();
         tokio::spawn(async move {
@@ -192,12 +193,12 @@ impl Operator {
 }
 
 /// The seat of a new peer with an id from placement.
-async fn with_id(placement: &PlacementClient, seat: Seat) -> Option<Seat> {
-    if seat.peer != PeerId(0) {
-        return Some(seat);
+async fn with_id(placement: &PlacementClient, location: PeerLocation) -> Option<PeerLocation> {
+    if location.peer != PeerId(0) {
+        return Some(location);
     }
     let ids = placement.alloc_id(1).await.ok()?;
-    Some(Seat { peer: PeerId(ids.start), ..seat })
+    Some(PeerLocation { peer: PeerId(ids.start), ..location })
 }
 
 /// Adds a learner, which gets a new id with each attempt: an id is drawn when the region is known,
@@ -207,14 +208,14 @@ async fn add_learner(
     around: &Surroundings,
     placement: &PlacementClient,
     region: RegionId,
-    joining: Seat,
-) -> Option<Seat> {
+    joining: PeerLocation,
+) -> Option<PeerLocation> {
     let until = tokio::time::Instant::now() + PATIENCE;
     while tokio::time::Instant::now() < until {
         if let Some(known) = known(around, region) {
-            let seat = with_id(placement, joining).await?;
-            if ask(around, &known, vec![PeerChange::AddLearner(seat)]).await {
-                return Some(seat);
+            let location = with_id(placement, joining).await?;
+            if ask(around, &known, vec![PeerChange::AddLearner(location)]).await {
+                return Some(location);
             }
         }
         tokio::time::sleep(AGAIN).await;
@@ -250,7 +251,7 @@ fn leader_of(around: &Surroundings, region: RegionId) -> Option<StoreHandle> {
 }
 
 /// Whether three voters would be left if this peer replaced one of them, by what the leader knows.
-async fn is_caught_up(around: &Surroundings, region: RegionId, joining: Seat) -> bool {
+async fn is_caught_up(around: &Surroundings, region: RegionId, joining: PeerLocation) -> bool {
     let Some(store) = leader_of(around, region) else { return false };
     let asked = tokio::time::timeout(Duration::from_secs(1), store.status(region)).await;
     let Ok(Ok(status)) = asked else { return false };
@@ -267,13 +268,13 @@ async fn ask(around: &Surroundings, known: &Region, changes: Vec<PeerChange>) ->
     let region = known.id;
     let Some(store) = leader_of(around, region) else { return false };
     // Placement removes learners that it does not need, and a peer that has left does not come back.
-    let is_member = |seat: &Seat| known.peer(seat.peer).is_some();
+    let is_member = |location: &PeerLocation| known.peer(location.peer).is_some();
     let is_possible = changes.iter().all(|change| match change {
-        PeerChange::AddLearner(seat) if changes.len() == 1 => !is_member(seat),
-        PeerChange::AddWitness(seat) => !is_member(seat),
-        PeerChange::AddLearner(seat) | PeerChange::AddVoter(seat) | PeerChange::Remove(seat) => {
-            is_member(seat)
-        }
+        PeerChange::AddLearner(location) if changes.len() == 1 => !is_member(location),
+        PeerChange::AddWitness(location) => !is_member(location),
+        PeerChange::AddLearner(location)
+        | PeerChange::AddVoter(location)
+        | PeerChange::Remove(location) => is_member(location),
     });
     if !is_possible {
         return false;

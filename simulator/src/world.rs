@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker::parts::LateStore;
-use esker_model::{PeerChange, PeerId, Region, RegionId, Role as PeerRole, Seat, StoreId};
+use esker_model::{PeerChange, PeerId, PeerLocation, Region, RegionId, Role as PeerRole, StoreId};
 use esker_raftstore::StoreHandle;
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
@@ -385,8 +385,9 @@ impl World {
                     None if free.is_empty() => None,
                     // Its id comes from placement.
                     None => {
-                        let seat = Seat { peer: PeerId(0), store: free[choice % free.len()] };
-                        Some(vec![PeerChange::AddLearner(seat)])
+                        let location =
+                            PeerLocation { peer: PeerId(0), store: free[choice % free.len()] };
+                        Some(vec![PeerChange::AddLearner(location)])
                     }
                 }
             }),
@@ -409,7 +410,7 @@ impl World {
                 let joining = match learner {
                     Some(learner) => (*learner).into(),
                     None if free.is_empty() => return,
-                    None => Seat { peer: PeerId(0), store: free[choice % free.len()] },
+                    None => PeerLocation { peer: PeerId(0), store: free[choice % free.len()] },
                 };
                 self.operator.swap(region.id, joining, leaving.into());
             }
@@ -424,7 +425,7 @@ impl World {
                         PeerChange::AddLearner(peer.into())
                     }
                 };
-                Some(vec![PeerChange::AddWitness(Seat { peer: PeerId(0), store }), leaving])
+                Some(vec![PeerChange::AddWitness(PeerLocation { peer: PeerId(0), store }), leaving])
             }),
             Fault::Check { place } => {
                 if let Some(region) = self.region_at(place) {

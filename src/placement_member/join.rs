@@ -98,7 +98,7 @@ impl LateMember {
     }
 
     /// The members, as far as this one knows them.
-    pub fn seats(&self) -> Vec<GroupMember> {
+    pub fn locations(&self) -> Vec<GroupMember> {
         match (self.state.get(), self.known.get()) {
             (Some(state), _) => state.book().members(),
             (None, Some(known)) => known.members.clone(),

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use esker_model::{ClusterVersion, PeerChange, PeerId, Role, Seat};
+use esker_model::{ClusterVersion, PeerChange, PeerId, PeerLocation, Role};
 use esker_placement::{MemberId, ReplicatedState, StateWrite, Versions};
 use esker_raftstore::region::ChangeError;
 use esker_raftstore::{Admin, RegionStatus, ReplicaRole, RequestError};
@@ -189,13 +189,13 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
         if member.id == status.peer.id.0 {
             // A lone voter has nobody else to hand over to.
             if let Some(successor) = successor.filter(|_| voters::voters(&members) == 1) {
-                change(state, vec![PeerChange::AddVoter(seat(successor))]).await?;
+                change(state, vec![PeerChange::AddVoter(location(successor))]).await?;
             }
             hand_over_to(state, None).await?;
             return Err(Refusal::NotLeader);
         }
         if let Some(successor) = successor {
-            let (takes, gives) = (seat(successor), seat(member.id));
+            let (takes, gives) = (location(successor), location(member.id));
             change(state, vec![PeerChange::AddVoter(takes), PeerChange::AddLearner(gives)]).await?;
         }
         leave(state, &member).await?;
@@ -229,8 +229,8 @@ pub async fn hand_over(state: &MemberState, name: &str) -> Result<Changed, Refus
     Ok(Changed { member, voters })
 }
 
-fn seat(id: u64) -> Seat {
-    Seat { peer: PeerId(id), store: store_of(MemberId(id)) }
+fn location(id: u64) -> PeerLocation {
+    PeerLocation { peer: PeerId(id), store: store_of(MemberId(id)) }
 }
 
 fn voters(status: &RegionStatus) -> u32 {
@@ -381,7 +381,7 @@ async fn written_down(
 async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Result<(), Refusal> {
     let is_new = leading(state).await?.region.peer(PeerId(added.id)).is_none();
     if is_new {
-        change(state, vec![PeerChange::AddLearner(seat(added.id))]).await?;
+        change(state, vec![PeerChange::AddLearner(location(added.id))]).await?;
     }
     filled(state, added.id).await?;
     // The floor may have risen before the newcomer counted as a member.
@@ -396,9 +396,9 @@ async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Res
     let role = |id: u64| status.region.peer(PeerId(id)).map(|peer| peer.role);
     let voters = gone.iter().filter(|gone| role(gone.id) == Some(Role::Voter));
     let mut swap: Vec<PeerChange> =
-        voters.map(|gone| PeerChange::AddLearner(seat(gone.id))).collect();
+        voters.map(|gone| PeerChange::AddLearner(location(gone.id))).collect();
     if !swap.is_empty() && role(added.id) == Some(Role::Learner) {
-        swap.push(PeerChange::AddVoter(seat(added.id)));
+        swap.push(PeerChange::AddVoter(location(added.id)));
     }
     if !swap.is_empty() {
         change(state, swap).await?;
@@ -413,7 +413,7 @@ async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Res
 async fn leave(state: &MemberState, member: &GroupMember) -> Result<(), Refusal> {
     let status = leading(state).await?;
     write(state, &status, vec![dismiss(member)]).await?;
-    change(state, vec![PeerChange::Remove(seat(member.id))]).await
+    change(state, vec![PeerChange::Remove(location(member.id))]).await
 }
 
 /// Gives those that stand by the votes that are due, and makes durable who the members are. Returns how
@@ -422,7 +422,7 @@ async fn finish(state: &MemberState, dialer: &Dialer) -> Result<u32, Refusal> {
     let (_, members) = present(state, dialer).await?;
     let promoted = voters::promoted(&members);
     if !promoted.is_empty() {
-        let changes = promoted.into_iter().map(|id| PeerChange::AddVoter(seat(id)));
+        let changes = promoted.into_iter().map(|id| PeerChange::AddVoter(location(id)));
         change(state, changes.collect()).await?;
     }
     let status = settled(state).await?;

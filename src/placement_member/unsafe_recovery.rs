@@ -52,7 +52,7 @@ pub async fn recover(
     let _alone = ONE_AT_A_TIME.lock().await;
     let name = member.name();
     let (me, others): (Vec<GroupMember>, Vec<GroupMember>) =
-        member.seats().into_iter().partition(|known| known.name == name);
+        member.locations().into_iter().partition(|known| known.name == name);
     let group = member.group().ok_or_else(|| {
         format!("the directory of {name} is empty; ask a member that still has its directory")
     })?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use esker_client::{ClientError, PlacementClient};
-use esker_model::{Action, Epoch, Order, PeerChange, Region, RegionId};
+use esker_model::{Action, Epoch, PeerChange, Region, RegionId, SchedulingCommand};
 use esker_raftstore::{Admin, RequestError, StoreHandle};
 use esker_rpc::proto::metapb::StoreMemory;
 use esker_rpc::proto::pdpb::SplitReason;
@@ -103,7 +103,7 @@ pub async fn run(
             },
             order = orders.recv() => match order {
                 // The store is to find out where.
-                Some(Order { region, action: Action::Halve, .. }) => {
+                Some(SchedulingCommand { region, action: Action::Halve, .. }) => {
                     if let Some(cutting) = cutter.cut(Cause::Asked(region)) {
                         saying.spawn(cutting);
                     }
@@ -199,8 +199,8 @@ fn micros(latency: Duration) -> u64 {
 /// that an absent peer never counts for a majority. A witness is new, and the region's leader sees to it
 /// that the others can decide without it. And a peer stays on its store.
 fn may_be_ordered(region: &Region, change: PeerChange) -> bool {
-    let known = region.peer(change.seat().peer);
-    let is_here = known.is_some_and(|known| known.store == change.seat().store);
+    let known = region.peer(change.location().peer);
+    let is_here = known.is_some_and(|known| known.store == change.location().store);
     match change {
         PeerChange::AddVoter(_) | PeerChange::Remove(_) => is_here,
         PeerChange::AddLearner(_) => is_here || known.is_none(),
@@ -210,8 +210,8 @@ fn may_be_ordered(region: &Region, change: PeerChange) -> bool {
 
 /// Carries out an order. An order is advice: one that no longer fits the region is dropped, and
 /// placement sees the region's state in the next report.
-fn carry_out(store: &StoreHandle, cutter: &Cutter, order: Order, faults: &Arc<Faults>) {
-    let Order { region, epoch, action, .. } = order;
+fn carry_out(store: &StoreHandle, cutter: &Cutter, order: SchedulingCommand, faults: &Arc<Faults>) {
+    let SchedulingCommand { region, epoch, action, .. } = order;
     let Some(known) = store.delegates().get(region).map(|region| region.descriptor()) else {
         return;
     };

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_model::{Order, RegionReport};
+use esker_model::{RegionReport, SchedulingCommand};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::channel;
 use esker_rpc::convert;
@@ -49,7 +49,7 @@ impl PlacementClient {
         &self,
         outgoing: mpsc::Receiver<RegionReport>,
         opened: impl Fn() + Send + Sync + 'static,
-    ) -> mpsc::Receiver<Order> {
+    ) -> mpsc::Receiver<SchedulingCommand> {
         let (steps, incoming) = mpsc::channel(MAX_WAITING_STEPS);
         tokio::spawn(run(Arc::clone(&self.shared), outgoing, steps, opened));
         incoming
@@ -66,7 +66,7 @@ enum End {
 async fn run(
     shared: Arc<Shared>,
     mut outgoing: mpsc::Receiver<RegionReport>,
-    steps: mpsc::Sender<Order>,
+    steps: mpsc::Sender<SchedulingCommand>,
     opened: impl Fn() + Send + Sync + 'static,
 ) {
     let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
@@ -137,7 +137,7 @@ async fn converse(
     shared: &Shared,
     channel: tonic::transport::Channel,
     outgoing: &mut mpsc::Receiver<RegionReport>,
-    steps: &mpsc::Sender<Order>,
+    steps: &mpsc::Sender<SchedulingCommand>,
     opened: &(impl Fn() + Send + Sync),
     mut judged: impl FnMut(Result<(), (u64, ClientError)>),
 ) -> End {
@@ -177,7 +177,7 @@ async fn converse(
                     continue;
                 }
             }
-            match convert::order(response) {
+            match convert::scheduling_command(response) {
                 Ok(Some(order)) => {
                     if steps.send(order).await.is_err() {
                         return End::Done;

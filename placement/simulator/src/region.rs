@@ -1,8 +1,8 @@
 //! A region as its stores have it, which is what placement is told of it, a little later.
 
 use esker_model::{
-    DownPeer, Epoch, KeyRange, Peer, PeerChange, PeerId, RegionId, RegionReport, Role, Seat, Term,
-    Traffic,
+    DownPeer, Epoch, KeyRange, Peer, PeerChange, PeerId, PeerLocation, RegionId, RegionReport,
+    Role, Term, Traffic,
 };
 
 use crate::agenda::Millis;
@@ -137,12 +137,12 @@ impl Region {
     }
 
     /// Changes the members as the region's group does. Returns the replicas that are to get its data.
-    pub fn change(&mut self, changes: &[PeerChange]) -> Vec<Seat> {
+    pub fn change(&mut self, changes: &[PeerChange]) -> Vec<PeerLocation> {
         let peers = &mut self.descriptor.peers;
         let votes = |change: &&PeerChange| match change {
             PeerChange::AddVoter(_) | PeerChange::AddWitness(_) => true,
-            PeerChange::AddLearner(seat) | PeerChange::Remove(seat) => {
-                peers.iter().any(|peer| peer.id == seat.peer && peer.role == Role::Voter)
+            PeerChange::AddLearner(location) | PeerChange::Remove(location) => {
+                peers.iter().any(|peer| peer.id == location.peer && peer.role == Role::Voter)
             }
         };
         let is_joint = changes.iter().filter(votes).count() > 1;
@@ -150,21 +150,21 @@ impl Region {
         let leaving = if is_joint { Role::DemotingVoter } else { Role::Learner };
         let mut new = Vec::new();
         for change in changes {
-            let seat = change.seat();
-            let known = peers.iter().position(|peer| peer.id == seat.peer);
+            let location = change.location();
+            let known = peers.iter().position(|peer| peer.id == location.peer);
             match (change, known) {
                 (PeerChange::AddVoter(_), Some(at)) => peers[at].role = voting,
                 (PeerChange::AddLearner(_), Some(at)) => peers[at].role = leaving,
                 (PeerChange::AddVoter(_), None) => {
-                    peers.push(seat.with(voting));
-                    new.push(seat);
+                    peers.push(location.with(voting));
+                    new.push(location);
                 }
                 (PeerChange::AddLearner(_), None) => {
-                    peers.push(seat.with(Role::Learner));
-                    new.push(seat);
+                    peers.push(location.with(Role::Learner));
+                    new.push(location);
                 }
                 (PeerChange::AddWitness(_), None) => {
-                    peers.push(Peer { witness: true, ..seat.with(voting) });
+                    peers.push(Peer { witness: true, ..location.with(voting) });
                 }
                 (PeerChange::Remove(_), Some(at)) if is_joint && peers[at].witness => {
                     peers[at].role = leaving;

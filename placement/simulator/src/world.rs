@@ -15,7 +15,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use bytes::Bytes;
-use esker_model::{DownPeer, Epoch, KeyRange, Order, Peer, PeerId, RegionId, Role, StoreId, Time};
+use esker_model::{
+    DownPeer, Epoch, KeyRange, Peer, PeerId, RegionId, Role, SchedulingCommand, StoreId, Time,
+};
 use esker_placement::cluster::Cluster;
 use esker_placement::map::{RefusedReport, StoreDescriptor, StoreMap, StoreState};
 use esker_placement::operator::OperatorLimits;
@@ -77,7 +79,7 @@ enum Event {
     Beat(StoreId),
     Round,
     /// The oldest order reaches its leader.
-    Order,
+    SchedulingCommand,
     /// A region leaves its joint configuration.
     Settle(RegionId),
     /// A replica has its data.
@@ -118,7 +120,7 @@ pub struct World {
     regions: Regions,
     agenda: Agenda<Event>,
     /// On their way to the regions' leaders. Each takes as long.
-    orders: VecDeque<Order>,
+    orders: VecDeque<SchedulingCommand>,
     /// The last id that was given.
     ids: u64,
     /// How often other regions have become the busy ones.
@@ -227,7 +229,7 @@ impl World {
                 Event::Report(region) => self.report(region),
                 Event::Beat(store) => self.beat(store),
                 Event::Round => self.round(),
-                Event::Order => self.obey(),
+                Event::SchedulingCommand => self.obey(),
                 Event::Settle(region) => self.settle(region),
                 Event::Filled(region, peer) => self.filled(region, peer),
                 Event::Elect(region) => self.elect(region),

@@ -1,6 +1,6 @@
 //! Runs the schedulers that balance, one after the other, and admits what they propose.
 
-use esker_model::{Order, Peer, RegionId, RegionReport, Time};
+use esker_model::{Peer, RegionId, RegionReport, SchedulingCommand, Time};
 use tracing::{info, warn};
 
 use super::{Cluster, FreshPeer};
@@ -18,7 +18,7 @@ const INFORMED_AFTER_MS: u64 = 60_000;
 impl Cluster {
     /// Runs the schedulers that are not paused. If only a part of the map were counted, leaders and replicas
     /// would move to stores that merely have not reported yet. So nothing moves before all have.
-    pub(super) fn balance(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<Order> {
+    pub(super) fn balance(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<SchedulingCommand> {
         for scheduler in self.config.tuning.end_pauses(now) {
             info!(%scheduler, "the scheduler's pause is over");
         }
@@ -88,9 +88,9 @@ impl Cluster {
         let (steps, done) = running.steps();
         let waits_for = |peer: &Peer| match steps.get(done) {
             Some(Step::AddWitness(_) | Step::ExchangeWitness { .. }) => true,
-            Some(Step::Remove(seat)) => {
-                seat.peer != peer.id
-                    && report.region.peer(seat.peer).is_some_and(|next| next.witness)
+            Some(Step::Remove(location)) => {
+                location.peer != peer.id
+                    && report.region.peer(location.peer).is_some_and(|next| next.witness)
             }
             _ => false,
         };
@@ -110,7 +110,7 @@ impl Cluster {
         regions: &[RegionId],
         now: Time,
         fresh: FreshPeer<'_>,
-    ) -> (Vec<Order>, Vec<ScatterError>) {
+    ) -> (Vec<SchedulingCommand>, Vec<ScatterError>) {
         let (changes, mut refused) = scatter::plan_each(&self.view(now), regions);
         let mut orders = Vec::new();
         for (region, changes) in changes {
@@ -139,7 +139,7 @@ impl Cluster {
 mod tests {
     use std::collections::BTreeMap;
 
-    use esker_model::{Action, PeerId, Seat, StoreId};
+    use esker_model::{Action, PeerId, PeerLocation, StoreId};
 
     use super::*;
     use crate::map::{StoreDescriptor, StoreState};
@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(ended.status, Status::Cancelled(said.to_owned()));
         // The new replica takes the place of the lost one, and store 2 keeps its own.
         let mut order = Some(order);
-        while let Some(Order { action, .. }) = order {
+        while let Some(SchedulingCommand { action, .. }) = order {
             obey(&mut region, &action);
             order = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
         }
@@ -229,9 +229,10 @@ mod tests {
         let mut region = report(1, "", "").voters(&[1, 2, 3]).build();
         region.region.peers[2].witness = true;
         cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
-        let seat = |at: usize| Seat::from(region.region.peers[at]);
-        let add = Seat { peer: PeerId(800), store: StoreId(4) };
-        let steps = vec![Step::ExchangeWitness { add, remove: seat(2) }, Step::Remove(seat(1))];
+        let location = |at: usize| PeerLocation::from(region.region.peers[at]);
+        let add = PeerLocation { peer: PeerId(800), store: StoreId(4) };
+        let steps =
+            vec![Step::ExchangeWitness { add, remove: location(2) }, Step::Remove(location(1))];
         cluster.operators.cancel(RegionId(1), "for the test", NOW);
         let operator =
             Operator::plan(&region, OperatorKind::Region, "for the test".into(), steps, NOW);
@@ -271,8 +272,10 @@ mod tests {
         let region = report(1, "", "").voters(&[1, 2, 3]).build();
         cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
         cluster.stores.mark(StoreId(3), StoreState::Tombstone, NOW);
-        let step =
-            Step::TransferLeader { from: StoreId(1), to: Seat::from(region.region.peers[1]) };
+        let step = Step::TransferLeader {
+            from: StoreId(1),
+            to: PeerLocation::from(region.region.peers[1]),
+        };
         let (kind, why) = (OperatorKind::Leader, "for the test".to_owned());
         let transfer = Operator::plan(&region, kind, why, vec![step], NOW);
         assert!(cluster.start(transfer, NOW).is_some());
@@ -287,7 +290,7 @@ mod tests {
         cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
         cluster.operators.cancel(RegionId(1), "for the test", NOW);
         cluster.stores.mark(StoreId(3), StoreState::Tombstone, NOW);
-        let step = Step::Remove(Seat::from(region.region.peers[1]));
+        let step = Step::Remove(PeerLocation::from(region.region.peers[1]));
         let (kind, why) = (OperatorKind::Admin, "for the test".to_owned());
         cluster.operators.admit(Operator::plan(&region, kind, why, vec![step], NOW)).unwrap();
         assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);

@@ -1,7 +1,7 @@
 //! What a person asks of the cluster about one region: to change its replicas, how that goes, and to end
 //! what is being done to it.
 
-use esker_model::{Order, RegionId, ReplicaChanges, ReplicaCounts, Time};
+use esker_model::{RegionId, ReplicaChanges, ReplicaCounts, SchedulingCommand, Time};
 use thiserror::Error;
 
 use super::{Cluster, FreshPeer};
@@ -29,7 +29,7 @@ pub struct MoveRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begun {
     /// The order for the region's leader, if there is one at once.
-    pub order: Option<Order>,
+    pub order: Option<SchedulingCommand>,
     /// How many replicas the region is to have afterwards.
     pub wanted: ReplicaCounts,
     /// Whether nothing was left to do.
@@ -117,7 +117,8 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use esker_model::{
-        Action, NewReplica, PeerChange, PeerId, RegionReport, ReplicaKind, Role, Seat, StoreId,
+        Action, NewReplica, PeerChange, PeerId, PeerLocation, RegionReport, ReplicaKind, Role,
+        StoreId,
     };
 
     use super::*;
@@ -157,10 +158,10 @@ mod tests {
         let again = cluster.change_replicas(&request, now, &mut fresh).unwrap();
         assert_eq!(again, Begun { order: None, ..begun.clone() });
         let mut order = begun.order;
-        let learner = Seat { peer: PeerId(901), store: StoreId(4) };
+        let learner = PeerLocation { peer: PeerId(901), store: StoreId(4) };
         let first = order.as_ref().map(|order| &order.action);
         assert_eq!(first, Some(&Action::ChangePeers(vec![PeerChange::AddLearner(learner)])));
-        while let Some(Order { action, .. }) = order {
+        while let Some(SchedulingCommand { action, .. }) = order {
             obey(&mut region, &action);
             order = cluster.heartbeat(region.clone(), now, &mut fresh).unwrap();
         }
@@ -177,7 +178,7 @@ mod tests {
         let (_, _, request) = asked();
         let now = Time::from_millis(1);
         let begun = report(1, "", "").voters(&[1, 2, 3]).with(4, Role::Learner).pending(4).build();
-        let learner = Seat::from(begun.region.peers[3]);
+        let learner = PeerLocation::from(begun.region.peers[3]);
         let mut cluster = cluster(4);
         assert_eq!(cluster.heartbeat(begun.clone(), now, &mut || None), Ok(None));
         let wanted = ReplicaCounts { voters: 4, ..ReplicaCounts::default() };

@@ -19,7 +19,7 @@
 //! report. So a single false report does no lasting harm.
 //!
 //! Of a region that nobody uses, the leader says the same twice, and then nothing for minutes. So what
-//! was repeated and says that the region rests holds for [`RESTING_CLAIM_MS`].
+//! was repeated and says that the region rests holds for [`QUIESCENT_REPORT_TTL_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -27,7 +27,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::{
-    Epoch, KeyRange, RESTING_CLAIM_MS, RegionId, RegionReport, StoreId, Time, Traffic, may_follow,
+    Epoch, KeyRange, QUIESCENT_REPORT_TTL_MS, RegionId, RegionReport, StoreId, Time, Traffic,
+    may_follow,
 };
 use thiserror::Error;
 
@@ -122,7 +123,7 @@ impl RegionMap {
     /// Whether a region was reported so recently that its report counts against others.
     fn holds(&self, known: &Known) -> bool {
         let claim = match known.report.rests {
-            true => RESTING_CLAIM_MS,
+            true => QUIESCENT_REPORT_TTL_MS,
             false => CLAIM_MS,
         };
         let is_recent = self.now.millis_since(known.history.heard) < claim;

@@ -292,7 +292,7 @@ impl Usage {
 
 #[cfg(test)]
 mod tests {
-    use esker_model::{RegionId, Seat};
+    use esker_model::{PeerLocation, RegionId};
 
     use super::*;
     use crate::operator::{OperatorSet, Step};
@@ -302,9 +302,9 @@ mod tests {
 
     /// Copies a region of so many MiB from store 1 to another one.
     fn copy(region: u64, mib: u64, to: u64, kind: OperatorKind, at_ms: u64) -> Operator {
-        let seat = Seat { peer: peer_id(region, to), store: StoreId(to) };
+        let location = PeerLocation { peer: peer_id(region, to), store: StoreId(to) };
         let report = report(region, "", "").size(mib * MIB).build();
-        let steps = vec![Step::AddLearner(seat), Step::Promote(seat)];
+        let steps = vec![Step::AddLearner(location), Step::Promote(location)];
         Operator::plan(&report, kind, "for the test".to_owned(), steps, Time::from_millis(at_ms))
     }
 
@@ -333,10 +333,10 @@ mod tests {
     fn a_replica_is_removed_also_from_a_store_from_which_as_many_leaders_move_as_may() {
         let limits = OperatorLimits { leader_per_store: 1, ..OperatorLimits::default() };
         let mut set = OperatorSet::new(limits);
-        let of = |region: u64, kind, step: fn(Seat) -> Step| {
-            let seat = Seat { peer: peer_id(region, 2), store: StoreId(2) };
+        let of = |region: u64, kind, step: fn(PeerLocation) -> Step| {
+            let location = PeerLocation { peer: peer_id(region, 2), store: StoreId(2) };
             let report = report(region, "", "").voters(&[1, 2]).build();
-            Operator::plan(&report, kind, "for the test".to_owned(), vec![step(seat)], Time(0))
+            Operator::plan(&report, kind, "for the test".to_owned(), vec![step(location)], Time(0))
         };
         set.admit(of(1, OperatorKind::Leader, Step::Lead)).unwrap();
         assert!(set.admit(of(2, OperatorKind::Leader, Step::Lead)).is_err());

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
-use esker_model::{Action, Order, RegionId, RegionReport, StoreId, Time};
+use esker_model::{Action, RegionId, RegionReport, SchedulingCommand, StoreId, Time};
 use thiserror::Error;
 
 use super::limits::{OperatorLimits, Room, Usage, part};
@@ -192,7 +192,7 @@ impl OperatorSet {
     }
 
     /// Compares a region's operator with its leader's report, and returns the order for the leader.
-    pub fn on_report(&mut self, report: &RegionReport, now: Time) -> Option<Order> {
+    pub fn on_report(&mut self, report: &RegionReport, now: Time) -> Option<SchedulingCommand> {
         let running = self.running.get_mut(&report.region.id)?;
         match running.operator.advance(report, now) {
             Advance::Wait => None,
@@ -213,7 +213,7 @@ impl OperatorSet {
                     return None;
                 }
                 running.told = Some(Told { action: action.clone(), first, last: now });
-                Some(Order {
+                Some(SchedulingCommand {
                     region: report.region.id,
                     epoch: report.region.epoch,
                     leader: report.leader,
@@ -294,15 +294,15 @@ impl OperatorSet {
 
 #[cfg(test)]
 mod tests {
-    use esker_model::{PeerChange, Seat};
+    use esker_model::{PeerChange, PeerLocation};
 
     use super::*;
     use crate::operator::{Exchange, MERGE_WITHIN_MS, Progress, Step, StoreLimits};
     use crate::testing::{peer_id, report};
     use esker_model::Role;
 
-    fn seat(region: u64, store: u64) -> Seat {
-        Seat { peer: peer_id(region, store), store: StoreId(store) }
+    fn location(region: u64, store: u64) -> PeerLocation {
+        PeerLocation { peer: peer_id(region, store), store: StoreId(store) }
     }
 
     fn set() -> OperatorSet {
@@ -314,12 +314,12 @@ mod tests {
             &report(region, "", "").build(),
             OperatorKind::Replica,
             "one replica of two".to_owned(),
-            vec![Step::AddLearner(seat(region, store)), Step::Promote(seat(region, store))],
+            vec![Step::AddLearner(location(region, store)), Step::Promote(location(region, store))],
             Time::from_millis(0),
         )
     }
 
-    fn action_of(order: Option<Order>) -> Option<Action> {
+    fn action_of(order: Option<SchedulingCommand>) -> Option<Action> {
         order.map(|order| order.action)
     }
 
@@ -334,19 +334,19 @@ mod tests {
         let empty = report(1, "", "").build();
         assert_eq!(
             action_of(set.on_report(&empty, Time::from_millis(1))),
-            Some(one(PeerChange::AddLearner(seat(1, 2))))
+            Some(one(PeerChange::AddLearner(location(1, 2))))
         );
         assert_eq!(set.on_report(&empty, Time::from_millis(2)), None, "told just now");
         assert_eq!(
             action_of(set.on_report(&empty, Time::from_millis(1 + RESEND_AFTER_MS))),
-            Some(one(PeerChange::AddLearner(seat(1, 2)))),
+            Some(one(PeerChange::AddLearner(location(1, 2)))),
             "told again, for the message may be lost"
         );
         let catching_up = report(1, "", "").with(2, Role::Learner).conf_ver(2).pending(2);
         assert_eq!(set.on_report(&catching_up.build(), Time::from_millis(3_000)), None);
         let caught_up = report(1, "", "").with(2, Role::Learner).conf_ver(2).build();
         let order = set.on_report(&caught_up, Time::from_millis(4_000)).unwrap();
-        assert_eq!(order.action, one(PeerChange::AddVoter(seat(1, 2))));
+        assert_eq!(order.action, one(PeerChange::AddVoter(location(1, 2))));
         assert_eq!(order.epoch.conf_ver, 2);
         let done = report(1, "", "").voters(&[1, 2]).conf_ver(3).build();
         assert_eq!(set.on_report(&done, Time::from_millis(5_000)), None);
@@ -390,7 +390,7 @@ mod tests {
                 &before,
                 OperatorKind::Replica,
                 "a learner that nobody needs".to_owned(),
-                vec![Step::Remove(seat(1, 4))],
+                vec![Step::Remove(location(1, 4))],
                 Time::from_millis(0),
             ))
             .unwrap();
@@ -506,7 +506,7 @@ mod tests {
     #[test]
     fn an_operator_has_more_time_for_a_large_replica() {
         let region = report(1, "", "").size(60 << 30).build();
-        let steps = vec![Step::AddLearner(seat(1, 2)), Step::Promote(seat(1, 2))];
+        let steps = vec![Step::AddLearner(location(1, 2)), Step::Promote(location(1, 2))];
         let why = "for the test".to_owned();
         let copy = Operator::plan(&region, OperatorKind::Region, why, steps, Time::from_millis(0));
         let hour = Time::from_millis(60 * 60_000);
@@ -534,15 +534,16 @@ mod tests {
 
     #[test]
     fn a_leader_is_never_removed_and_a_swap_waits_for_its_learner() {
-        let remove = Step::Remove(seat(1, 1));
+        let remove = Step::Remove(location(1, 1));
         let led = report(1, "", "").voters(&[1, 2, 3]).build();
         assert!(matches!(remove.progress(&led), Progress::Impossible(_)));
-        let (promote, demote) = (vec![seat(1, 4)], vec![seat(1, 3)]);
+        let (promote, demote) = (vec![location(1, 4)], vec![location(1, 3)]);
         let swap = Step::Exchange(Exchange { promote, demote, heir: None });
         let pending = report(1, "", "").voters(&[1, 2, 3]).with(4, Role::Learner).pending(4);
         assert_eq!(swap.progress(&pending.build()), Progress::Wait);
         let ready = report(1, "", "").voters(&[1, 2, 3]).with(4, Role::Learner);
-        let both = vec![PeerChange::AddVoter(seat(1, 4)), PeerChange::AddLearner(seat(1, 3))];
+        let both =
+            vec![PeerChange::AddVoter(location(1, 4)), PeerChange::AddLearner(location(1, 3))];
         assert_eq!(swap.progress(&ready.build()), Progress::Send(Action::ChangePeers(both)));
         let joint = report(1, "", "")
             .voters(&[1, 2])
@@ -552,6 +553,6 @@ mod tests {
         assert_eq!(swap.progress(&joint), Progress::Done);
         let leave = Progress::Send(Action::ChangePeers(Vec::new()));
         assert_eq!(Step::LeaveJoint.progress(&joint), leave);
-        assert_eq!(Step::Remove(seat(1, 3)).progress(&joint), Progress::Wait);
+        assert_eq!(Step::Remove(location(1, 3)).progress(&joint), Progress::Wait);
     }
 }

@@ -4,33 +4,35 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use esker_model::{Action, Peer, PeerChange, PeerId, RegionId, RegionReport, Role, Seat, StoreId};
+use esker_model::{
+    Action, Peer, PeerChange, PeerId, PeerLocation, RegionId, RegionReport, Role, StoreId,
+};
 
 /// One change that a region's leader is to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Adds a replica, without a vote until it has caught up.
-    AddLearner(Seat),
+    AddLearner(PeerLocation),
     /// Adds a replica that votes and keeps the log, and holds no data.
-    AddWitness(Seat),
+    AddWitness(PeerLocation),
     /// Waits until a replica has caught up. There is nothing to order for that.
-    CatchUp(Seat),
+    CatchUp(PeerLocation),
     /// Makes a caught-up learner a voter.
-    Promote(Seat),
+    Promote(PeerLocation),
     /// Makes caught-up learners voters and voters learners, in one joint change. Where as many get a vote
     /// as lose it, there are at no moment fewer voters than before. If the leader is among those that lose
     /// their vote, another voter leads first.
     Exchange(Exchange),
     /// Adds a witness and removes another, in one joint change. There is no data to copy first.
-    ExchangeWitness { add: Seat, remove: Seat },
+    ExchangeWitness { add: PeerLocation, remove: PeerLocation },
     /// Leaves the joint configuration, if the group did not leave by itself.
     LeaveJoint,
     /// Removes a replica.
-    Remove(Seat),
+    Remove(PeerLocation),
     /// Makes another voter the leader.
-    TransferLeader { from: StoreId, to: Seat },
+    TransferLeader { from: StoreId, to: PeerLocation },
     /// Makes a voter the leader, whichever leads.
-    Lead(Seat),
+    Lead(PeerLocation),
     /// Has the store that leads the region cut it where its requests divide. It takes the store some seconds to
     /// see that, and where they do not divide, it does nothing. This is an operator's only step.
     Divide,
@@ -43,11 +45,11 @@ pub enum Step {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exchange {
     /// Learners that get a vote when all of them have caught up.
-    pub promote: Vec<Seat>,
+    pub promote: Vec<PeerLocation>,
     /// Voters that become learners.
-    pub demote: Vec<Seat>,
+    pub demote: Vec<PeerLocation>,
     /// The voter that takes over from a leader that is to lose its vote, if it can.
-    pub heir: Option<Seat>,
+    pub heir: Option<PeerLocation>,
 }
 
 /// The progress of a step as of the last report.
@@ -71,14 +73,14 @@ impl Step {
     /// The stores that the step burdens.
     pub(crate) fn stores(&self) -> Vec<StoreId> {
         match self {
-            Self::AddLearner(seat)
-            | Self::AddWitness(seat)
-            | Self::CatchUp(seat)
-            | Self::Promote(seat)
-            | Self::Remove(seat)
-            | Self::Lead(seat) => vec![seat.store],
+            Self::AddLearner(location)
+            | Self::AddWitness(location)
+            | Self::CatchUp(location)
+            | Self::Promote(location)
+            | Self::Remove(location)
+            | Self::Lead(location) => vec![location.store],
             Self::Exchange(votes) => {
-                votes.promote.iter().chain(&votes.demote).map(|seat| seat.store).collect()
+                votes.promote.iter().chain(&votes.demote).map(|location| location.store).collect()
             }
             Self::ExchangeWitness { add, remove } => vec![add.store, remove.store],
             Self::LeaveJoint | Self::Divide | Self::Merge { .. } => Vec::new(),
@@ -89,12 +91,12 @@ impl Step {
     /// The stores whose replicas have to catch up, or to take over, for the step.
     pub(crate) fn counts_on(&self) -> Vec<StoreId> {
         match self {
-            Self::AddLearner(seat)
-            | Self::AddWitness(seat)
-            | Self::CatchUp(seat)
-            | Self::Promote(seat)
-            | Self::Lead(seat) => vec![seat.store],
-            Self::Exchange(votes) => votes.promote.iter().map(|seat| seat.store).collect(),
+            Self::AddLearner(location)
+            | Self::AddWitness(location)
+            | Self::CatchUp(location)
+            | Self::Promote(location)
+            | Self::Lead(location) => vec![location.store],
+            Self::Exchange(votes) => votes.promote.iter().map(|location| location.store).collect(),
             Self::ExchangeWitness { add, .. } => vec![add.store],
             Self::TransferLeader { to, .. } => vec![to.store],
             Self::LeaveJoint | Self::Remove(_) | Self::Divide | Self::Merge { .. } => Vec::new(),
@@ -104,19 +106,19 @@ impl Step {
     /// Changes the members of a region as the step does.
     pub(super) fn take_effect(&self, members: &mut BTreeMap<PeerId, Role>) {
         match self {
-            Self::AddLearner(seat) => drop(members.insert(seat.peer, Role::Learner)),
-            Self::AddWitness(seat) | Self::Promote(seat) => {
-                members.insert(seat.peer, Role::Voter);
+            Self::AddLearner(location) => drop(members.insert(location.peer, Role::Learner)),
+            Self::AddWitness(location) | Self::Promote(location) => {
+                members.insert(location.peer, Role::Voter);
             }
             Self::Exchange(votes) => {
-                members.extend(votes.promote.iter().map(|seat| (seat.peer, Role::Voter)));
-                members.extend(votes.demote.iter().map(|seat| (seat.peer, Role::Learner)));
+                members.extend(votes.promote.iter().map(|location| (location.peer, Role::Voter)));
+                members.extend(votes.demote.iter().map(|location| (location.peer, Role::Learner)));
             }
             Self::ExchangeWitness { add, remove } => {
                 members.insert(add.peer, Role::Voter);
                 members.remove(&remove.peer);
             }
-            Self::Remove(seat) => drop(members.remove(&seat.peer)),
+            Self::Remove(location) => drop(members.remove(&location.peer)),
             Self::CatchUp(_)
             | Self::LeaveJoint
             | Self::TransferLeader { .. }
@@ -130,14 +132,14 @@ impl Step {
     /// over. The learners get their votes first, and then one of them can.
     pub(super) fn detour(&self, report: &RegionReport) -> Option<Vec<Step>> {
         let Self::Exchange(votes) = self else { return None };
-        let (leader, successor) = (Seat::from(report.leader), *votes.promote.first()?);
+        let (leader, successor) = (PeerLocation::from(report.leader), *votes.promote.first()?);
         if !votes.demote.contains(&leader)
             || !votes.is_ready(report)
             || votes.heir(report).is_some()
         {
             return None;
         }
-        let others = votes.demote.iter().copied().filter(|seat| *seat != leader).collect();
+        let others = votes.demote.iter().copied().filter(|location| *location != leader).collect();
         let first = Exchange { promote: votes.promote.clone(), demote: others, heir: None };
         let last = Exchange { promote: Vec::new(), demote: vec![leader], heir: Some(successor) };
         Some(vec![Self::Exchange(first), Self::LeaveJoint, Self::Exchange(last)])
@@ -147,30 +149,30 @@ impl Step {
     pub fn progress(&self, report: &RegionReport) -> Progress {
         let region = &report.region;
         match self {
-            Self::AddLearner(seat) => match region.peer_on(seat.store) {
-                Some(peer) if peer.id == seat.peer => Progress::Done,
-                Some(peer) => taken(seat, peer),
+            Self::AddLearner(location) => match region.peer_on(location.store) {
+                Some(peer) if peer.id == location.peer => Progress::Done,
+                Some(peer) => taken(location, peer),
                 None if region.in_joint() => Progress::Wait,
-                None => change(PeerChange::AddLearner(*seat)),
+                None => change(PeerChange::AddLearner(*location)),
             },
-            Self::AddWitness(seat) => match region.peer_on(seat.store) {
-                Some(peer) if peer.id != seat.peer => taken(seat, peer),
+            Self::AddWitness(location) => match region.peer_on(location.store) {
+                Some(peer) if peer.id != location.peer => taken(location, peer),
                 Some(peer) if report.is_caught_up(peer.id) => Progress::Done,
                 Some(_) => Progress::Wait,
                 // It votes at once, and the others must not need it for that long.
                 None if region.in_joint() || !can_decide(report, 1, &[], &[]) => Progress::Wait,
-                None => change(PeerChange::AddWitness(*seat)),
+                None => change(PeerChange::AddWitness(*location)),
             },
-            Self::CatchUp(seat) => match region.peer(seat.peer) {
-                None => gone(seat),
+            Self::CatchUp(location) => match region.peer(location.peer) {
+                None => gone(location),
                 Some(peer) if report.is_caught_up(peer.id) => Progress::Done,
                 Some(_) => Progress::Wait,
             },
-            Self::Promote(seat) => match region.peer(seat.peer).map(|peer| peer.role) {
-                None => gone(seat),
+            Self::Promote(location) => match region.peer(location.peer).map(|peer| peer.role) {
+                None => gone(location),
                 Some(Role::Voter) => Progress::Done,
-                Some(Role::Learner) if report.is_caught_up(seat.peer) && !region.in_joint() => {
-                    change(PeerChange::AddVoter(*seat))
+                Some(Role::Learner) if report.is_caught_up(location.peer) && !region.in_joint() => {
+                    change(PeerChange::AddVoter(*location))
                 }
                 Some(_) => Progress::Wait,
             },
@@ -180,18 +182,18 @@ impl Step {
                 Progress::Send(Action::ChangePeers(Vec::new()))
             }
             Self::LeaveJoint => Progress::Done,
-            Self::Remove(seat) => match region.peer(seat.peer) {
+            Self::Remove(location) => match region.peer(location.peer) {
                 None => Progress::Done,
                 // A witness leads only until it has handed over.
-                Some(peer) if report.leader.id == seat.peer && peer.witness => Progress::Wait,
-                Some(_) if report.leader.id == seat.peer => {
-                    Progress::Impossible(format!("replica {seat} leads the region"))
+                Some(peer) if report.leader.id == location.peer && peer.witness => Progress::Wait,
+                Some(_) if report.leader.id == location.peer => {
+                    Progress::Impossible(format!("replica {location} leads the region"))
                 }
                 Some(_) if region.in_joint() => Progress::Wait,
-                Some(peer) if peer.witness && !can_decide(report, 0, &[], &[*seat]) => {
+                Some(peer) if peer.witness && !can_decide(report, 0, &[], &[*location]) => {
                     Progress::Wait
                 }
-                Some(_) => change(PeerChange::Remove(*seat)),
+                Some(_) => change(PeerChange::Remove(*location)),
             },
             Self::TransferLeader { from, to } => {
                 if report.leader.id == to.peer {
@@ -218,11 +220,13 @@ impl Step {
 impl Exchange {
     fn progress(&self, report: &RegionReport) -> Progress {
         let region = &report.region;
-        let votes = |seat: &&Seat| {
-            let role = region.peer(seat.peer).map(|peer| peer.role);
+        let votes = |location: &&PeerLocation| {
+            let role = region.peer(location.peer).map(|peer| peer.role);
             matches!(role, Some(Role::Voter | Role::IncomingVoter))
         };
-        if let Some(missing) = self.promote.iter().find(|seat| region.peer(seat.peer).is_none()) {
+        if let Some(missing) =
+            self.promote.iter().find(|location| region.peer(location.peer).is_none())
+        {
             return gone(missing);
         }
         let given = self.promote.iter().filter(votes).count();
@@ -237,43 +241,51 @@ impl Exchange {
         if !self.is_ready(report) {
             return Progress::Wait;
         }
-        let leads = |seat: &Seat| seat.peer == report.leader.id;
+        let leads = |location: &PeerLocation| location.peer == report.leader.id;
         if self.demote.iter().any(leads) {
             return match self.heir(report) {
                 Some(heir) => Progress::Send(Action::TransferLeader(heir)),
                 None => Progress::Wait,
             };
         }
-        let promote = self.promote.iter().map(|seat| PeerChange::AddVoter(*seat));
-        let demote = self.demote.iter().map(|seat| PeerChange::AddLearner(*seat));
+        let promote = self.promote.iter().map(|location| PeerChange::AddVoter(*location));
+        let demote = self.demote.iter().map(|location| PeerChange::AddLearner(*location));
         Progress::Send(Action::ChangePeers(promote.chain(demote).collect()))
     }
 
     /// Whether the votes could change now, whichever voter leads.
     fn is_ready(&self, report: &RegionReport) -> bool {
         !report.region.in_joint()
-            && self.promote.iter().all(|seat| report.is_caught_up(seat.peer))
+            && self.promote.iter().all(|location| report.is_caught_up(location.peer))
             && can_decide(report, 0, &self.promote, &self.demote)
     }
 
     /// A voter that keeps its vote, and could lead at once.
-    fn heir(&self, report: &RegionReport) -> Option<Seat> {
+    fn heir(&self, report: &RegionReport) -> Option<PeerLocation> {
         let is_able = |peer: &&Peer| {
             peer.role == Role::Voter
                 && !peer.witness
                 && peer.id != report.leader.id
                 && report.is_caught_up(peer.id)
-                && !self.demote.iter().any(|seat| seat.peer == peer.id)
+                && !self.demote.iter().any(|location| location.peer == peer.id)
         };
-        let able: Vec<Seat> = report.region.peers.iter().filter(is_able).map(Seat::from).collect();
+        let able: Vec<PeerLocation> =
+            report.region.peers.iter().filter(is_able).map(PeerLocation::from).collect();
         self.heir.filter(|heir| able.contains(heir)).or_else(|| able.first().copied())
     }
 }
 
 /// Whether the voters that answer are a majority when `promote` have got a vote, `demote` have lost
 /// theirs, and so many voters were added that do not answer yet.
-fn can_decide(report: &RegionReport, unheard: usize, promote: &[Seat], demote: &[Seat]) -> bool {
-    let is_in = |seats: &[Seat], peer: &Peer| seats.iter().any(|seat| seat.peer == peer.id);
+fn can_decide(
+    report: &RegionReport,
+    unheard: usize,
+    promote: &[PeerLocation],
+    demote: &[PeerLocation],
+) -> bool {
+    let is_in = |locations: &[PeerLocation], peer: &Peer| {
+        locations.iter().any(|location| location.peer == peer.id)
+    };
     let voters = report.region.peers.iter().filter(|peer| {
         let votes = matches!(peer.role, Role::Voter | Role::IncomingVoter);
         (votes || is_in(promote, peer)) && !is_in(demote, peer)
@@ -287,7 +299,7 @@ fn can_decide(report: &RegionReport, unheard: usize, promote: &[Seat], demote: &
 }
 
 /// Has a voter lead as soon as it has caught up.
-fn lead(report: &RegionReport, to: &Seat) -> Progress {
+fn lead(report: &RegionReport, to: &PeerLocation) -> Progress {
     match report.region.peer(to.peer).map(|peer| peer.role) {
         None => gone(to),
         Some(Role::Voter) if report.is_caught_up(to.peer) => {
@@ -298,11 +310,11 @@ fn lead(report: &RegionReport, to: &Seat) -> Progress {
     }
 }
 
-fn taken(seat: &Seat, by: &Peer) -> Progress {
-    Progress::Impossible(format!("store {} already holds replica {}", seat.store, by.id))
+fn taken(location: &PeerLocation, by: &Peer) -> Progress {
+    Progress::Impossible(format!("store {} already holds replica {}", location.store, by.id))
 }
 
-fn exchange_progress(report: &RegionReport, add: &Seat, remove: &Seat) -> Progress {
+fn exchange_progress(report: &RegionReport, add: &PeerLocation, remove: &PeerLocation) -> Progress {
     let region = &report.region;
     let outgoing = region.peer(remove.peer).map(|peer| peer.role);
     match (region.peer(add.peer), outgoing) {
@@ -323,23 +335,23 @@ fn exchange_progress(report: &RegionReport, add: &Seat, remove: &Seat) -> Progre
     }
 }
 
-fn gone(seat: &Seat) -> Progress {
-    Progress::Impossible(format!("replica {seat} is gone"))
+fn gone(location: &PeerLocation) -> Progress {
+    Progress::Impossible(format!("replica {location} is gone"))
 }
 
 /// Seats in a list for people.
-fn list(seats: &[Seat]) -> String {
-    let names: Vec<_> = seats.iter().map(Seat::to_string).collect();
+fn list(locations: &[PeerLocation]) -> String {
+    let names: Vec<_> = locations.iter().map(PeerLocation::to_string).collect();
     names.join(" and ")
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AddLearner(seat) => write!(f, "add learner {seat}"),
-            Self::AddWitness(seat) => write!(f, "add witness {seat}"),
-            Self::CatchUp(seat) => write!(f, "fill {seat}"),
-            Self::Promote(seat) => write!(f, "promote {seat}"),
+            Self::AddLearner(location) => write!(f, "add learner {location}"),
+            Self::AddWitness(location) => write!(f, "add witness {location}"),
+            Self::CatchUp(location) => write!(f, "fill {location}"),
+            Self::Promote(location) => write!(f, "promote {location}"),
             Self::Exchange(Exchange { promote, demote, .. }) => match (&promote[..], &demote[..]) {
                 (_, []) => write!(f, "promote {}", list(promote)),
                 ([], _) => write!(f, "demote {}", list(demote)),
@@ -349,11 +361,11 @@ impl fmt::Display for Step {
                 write!(f, "add witness {add} and remove {remove}")
             }
             Self::LeaveJoint => f.write_str("leave the joint configuration"),
-            Self::Remove(seat) => write!(f, "remove {seat}"),
+            Self::Remove(location) => write!(f, "remove {location}"),
             Self::TransferLeader { from, to } => {
                 write!(f, "move the leader from store {from} to {to}")
             }
-            Self::Lead(seat) => write!(f, "move the leader to {seat}"),
+            Self::Lead(location) => write!(f, "move the leader to {location}"),
             Self::Divide => f.write_str("cut it where its requests divide"),
             Self::Merge { into } => write!(f, "merge into region {into}"),
         }
@@ -365,16 +377,20 @@ mod tests {
     use super::*;
     use crate::testing::{ReportBuilder, obey, peer_id, report};
 
-    fn seat(store: u64) -> Seat {
-        Seat { peer: peer_id(1, store), store: StoreId(store) }
+    fn location(store: u64) -> PeerLocation {
+        PeerLocation { peer: peer_id(1, store), store: StoreId(store) }
     }
 
-    fn seats(stores: &[u64]) -> Vec<Seat> {
-        stores.iter().copied().map(seat).collect()
+    fn locations(stores: &[u64]) -> Vec<PeerLocation> {
+        stores.iter().copied().map(location).collect()
     }
 
     fn exchange(promote: &[u64], demote: &[u64]) -> Step {
-        Step::Exchange(Exchange { promote: seats(promote), demote: seats(demote), heir: None })
+        Step::Exchange(Exchange {
+            promote: locations(promote),
+            demote: locations(demote),
+            heir: None,
+        })
     }
 
     #[test]
@@ -385,7 +401,7 @@ mod tests {
         assert_eq!(step.progress(&region), Progress::Wait, "a learner is not filled yet");
         region.pending.clear();
         // Store 2 is to lose its vote, too.
-        let order = Progress::Send(Action::TransferLeader(seat(3)));
+        let order = Progress::Send(Action::TransferLeader(location(3)));
         assert_eq!(step.progress(&region), order);
         region.leader = *region.region.peer(peer_id(1, 3)).unwrap();
         let Progress::Send(action) = step.progress(&region) else { panic!("all is ready") };
@@ -398,11 +414,12 @@ mod tests {
 
     #[test]
     fn the_chosen_heir_leads_if_it_can() {
-        let votes = Exchange { promote: Vec::new(), demote: seats(&[1]), heir: Some(seat(3)) };
+        let votes =
+            Exchange { promote: Vec::new(), demote: locations(&[1]), heir: Some(location(3)) };
         let of = |region: ReportBuilder| Step::Exchange(votes.clone()).progress(&region.build());
         let three = || report(1, "", "").voters(&[1, 2, 3]);
-        assert_eq!(of(three()), Progress::Send(Action::TransferLeader(seat(3))));
-        assert_eq!(of(three().pending(3)), Progress::Send(Action::TransferLeader(seat(2))));
+        assert_eq!(of(three()), Progress::Send(Action::TransferLeader(location(3))));
+        assert_eq!(of(three().pending(3)), Progress::Send(Action::TransferLeader(location(2))));
         assert_eq!(of(three().pending(3).pending(2)), Progress::Wait, "nobody can yet");
     }
 
@@ -426,8 +443,8 @@ mod tests {
 
     #[test]
     fn a_witness_is_added_only_where_the_others_do_not_need_it() {
-        let add = Step::AddWitness(seat(4));
-        let order = Action::ChangePeers(vec![PeerChange::AddWitness(seat(4))]);
+        let add = Step::AddWitness(location(4));
+        let order = Action::ChangePeers(vec![PeerChange::AddWitness(location(4))]);
         let three = || report(1, "", "").voters(&[1, 2, 3]);
         assert_eq!(add.progress(&three().build()), Progress::Send(order));
         assert_eq!(add.progress(&three().down(3, 30).build()), Progress::Wait);

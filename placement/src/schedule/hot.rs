@@ -239,7 +239,7 @@ fn divide(
 
 #[cfg(test)]
 mod tests {
-    use esker_model::{Seat, StoreId, Time};
+    use esker_model::{PeerLocation, StoreId, Time};
 
     use super::*;
     use crate::map::RegionMap;
@@ -392,7 +392,7 @@ mod tests {
         for id in [28, 29, 30] {
             let region = scene.regions.get(RegionId(id)).unwrap();
             let (kind, why) = (OperatorKind::Leader, "for the test".to_owned());
-            let steps = vec![Step::Lead(Seat::from(region.region.peers[0]))];
+            let steps = vec![Step::Lead(PeerLocation::from(region.region.peers[0]))];
             let moved = Operator::plan(region, kind, why, steps, scene.now);
             scene.operators.admit(moved).unwrap();
             scene.operators.cancel(RegionId(id), "for the test", scene.now);

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use esker_model::{Peer, PeerId, Region, RegionId, RegionReport, Role, Seat, StoreId};
+use esker_model::{Peer, PeerId, PeerLocation, Region, RegionId, RegionReport, Role, StoreId};
 use thiserror::Error;
 
 use super::{View, moves};
@@ -180,27 +180,28 @@ fn steps(
         return Err(MergeError::ManyWitnesses { region: here.id });
     }
     let stays = |peer: &&Peer| !peer.witness && there.peer_on(peer.store).is_some();
-    let mut voters: Vec<Seat> = here.peers.iter().filter(stays).map(Seat::from).collect();
-    let mut leaving: Vec<Seat> = leaving.into_iter().map(Seat::from).collect();
+    let mut voters: Vec<PeerLocation> =
+        here.peers.iter().filter(stays).map(PeerLocation::from).collect();
+    let mut leaving: Vec<PeerLocation> = leaving.into_iter().map(PeerLocation::from).collect();
     let mut coming: Vec<StoreId> = coming.into_iter().map(|peer| peer.store).collect();
-    let mut leader = Seat::from(report.leader);
+    let mut leader = PeerLocation::from(report.leader);
     // The new leader's replica is the first to vote, and the old one's the last to lose its vote.
     coming.sort_by_key(|store| *store != goal);
-    leaving.sort_by_key(|seat| *seat == leader);
+    leaving.sort_by_key(|location| *location == leader);
     let mut steps = Vec::new();
     let mut added = Vec::new();
     for store in coming {
-        let seat = Seat { peer: fresh_peer().ok_or(MergeError::NoId)?, store };
-        steps.push(Step::AddLearner(seat));
-        added.push(seat);
+        let location = PeerLocation { peer: fresh_peer().ok_or(MergeError::NoId)?, store };
+        steps.push(Step::AddLearner(location));
+        added.push(location);
     }
     // Only one: an operator adds nobody after a joint change, as it would not know the members' version.
     for (coming, leaving) in coming_witnesses.into_iter().zip(leaving_witnesses) {
-        let add = Seat { peer: fresh_peer().ok_or(MergeError::NoId)?, store: coming.store };
-        let exchange = Step::ExchangeWitness { add, remove: Seat::from(leaving) };
+        let add = PeerLocation { peer: fresh_peer().ok_or(MergeError::NoId)?, store: coming.store };
+        let exchange = Step::ExchangeWitness { add, remove: PeerLocation::from(leaving) };
         steps.extend([exchange, Step::LeaveJoint]);
     }
-    let mut lead = |steps: &mut Vec<Step>, to: Seat| {
+    let mut lead = |steps: &mut Vec<Step>, to: PeerLocation| {
         if leader != to {
             steps.push(Step::TransferLeader { from: leader.store, to });
             leader = to;
@@ -208,7 +209,8 @@ fn steps(
     };
     for (promote, demote) in added.into_iter().zip(&leaving) {
         if demote.peer == report.leader.id {
-            let other = voters.iter().min_by_key(|seat| (seat.store != goal, seat.store));
+            let other =
+                voters.iter().min_by_key(|location| (location.store != goal, location.store));
             let other = other.ok_or(MergeError::NoOtherLeader { region: here.id })?;
             lead(&mut steps, *other);
         }
@@ -216,7 +218,7 @@ fn steps(
         voters.push(promote);
     }
     steps.extend(leaving.into_iter().map(Step::Remove));
-    let successor = voters.iter().find(|seat| seat.store == goal);
+    let successor = voters.iter().find(|location| location.store == goal);
     lead(&mut steps, *successor.ok_or(MergeError::OtherReplicas)?);
     steps.push(Step::Merge { into: there.id });
     Ok(steps)
@@ -613,7 +615,7 @@ mod tests {
         scene.operators.admit(scene.proposal().unwrap()).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);
         let (region, why) = (on_three(1, "", "m").build(), "for the test".to_owned());
-        let away = vec![Step::Lead(Seat::from(region.region.peers[1]))];
+        let away = vec![Step::Lead(PeerLocation::from(region.region.peers[1]))];
         let moved = Operator::plan(&region, OperatorKind::Leader, why, away, scene.now);
         scene.operators.admit(moved).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);

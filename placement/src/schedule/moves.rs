@@ -17,8 +17,8 @@ use std::cmp::Ordering;
 
 use esker_model::limits::MAX_PEERS;
 use esker_model::{
-    NewReplica, Peer, PeerId, Region, RegionId, RegionReport, ReplicaChanges, ReplicaCounts,
-    ReplicaKind, Seat, StoreId,
+    NewReplica, Peer, PeerId, PeerLocation, Region, RegionId, RegionReport, ReplicaChanges,
+    ReplicaCounts, ReplicaKind, StoreId,
 };
 use thiserror::Error;
 
@@ -275,9 +275,9 @@ struct Change<'a> {
     view: &'a View<'a>,
     report: &'a RegionReport,
     /// Learners that get a vote.
-    promoted: Vec<Seat>,
+    promoted: Vec<PeerLocation>,
     /// Replicas that an earlier leader of placement has added, and that are not filled yet.
-    unfilled: Vec<Seat>,
+    unfilled: Vec<PeerLocation>,
     added: Vec<NewReplica>,
     removed: Vec<Peer>,
     leader: Option<StoreId>,
@@ -285,9 +285,9 @@ struct Change<'a> {
 
 /// Which voters lose their votes in the joint change, and which one does so later.
 struct Leaving {
-    at_once: Vec<Seat>,
+    at_once: Vec<PeerLocation>,
     /// The leader, if nobody can take over before.
-    later: Option<Seat>,
+    later: Option<PeerLocation>,
 }
 
 impl<'a> Change<'a> {
@@ -309,11 +309,11 @@ impl<'a> Change<'a> {
             };
             match ReplicaKind::from(peer) {
                 ReplicaKind::Learner if new.kind == ReplicaKind::Voter => {
-                    promoted.push(Seat::from(peer));
+                    promoted.push(PeerLocation::from(peer));
                 }
                 kind if has_begun && kind == new.kind => {
                     if kind != ReplicaKind::Voter && !report.is_caught_up(peer.id) {
-                        unfilled.push(Seat::from(peer));
+                        unfilled.push(PeerLocation::from(peer));
                     }
                 }
                 kind => return Err(MoveError::Taken { store, kind }),
@@ -349,11 +349,11 @@ impl<'a> Change<'a> {
     }
 
     /// The witness that makes place for the new one, if one moves.
-    fn moved_witness(&self) -> Option<Seat> {
+    fn moved_witness(&self) -> Option<PeerLocation> {
         let come = self.added.iter().filter(|new| new.kind == ReplicaKind::Witness).count();
         let gone: Vec<&Peer> = self.removed.iter().filter(|peer| peer.witness).collect();
         match gone[..] {
-            [one] if come == 1 => Some(Seat::from(one)),
+            [one] if come == 1 => Some(PeerLocation::from(one)),
             _ => None,
         }
     }
@@ -361,7 +361,7 @@ impl<'a> Change<'a> {
     /// The stores that get a voter with data.
     fn gains(&self) -> impl Iterator<Item = StoreId> {
         let added = self.added.iter().filter(|new| new.kind == ReplicaKind::Voter);
-        self.promoted.iter().map(|seat| seat.store).chain(added.map(|new| new.store))
+        self.promoted.iter().map(|location| location.store).chain(added.map(|new| new.store))
     }
 
     /// How many replicas the region is to have afterwards: see [`wanted`].
@@ -407,11 +407,11 @@ impl<'a> Change<'a> {
             votes.push(Vote { answers: true, ..unheard });
         }
         let leaving = self.leaving();
-        votes.retain(|vote| !leaving.at_once.iter().any(|seat| seat.store == vote.store));
+        votes.retain(|vote| !leaving.at_once.iter().any(|location| location.store == vote.store));
         votes.extend(self.gains().map(|store| Vote { store, has_data: true, answers: true }));
         check_votes(&votes)?;
         let witnesses = self.removed.iter().filter(|peer| peer.witness).map(|peer| peer.store);
-        for store in leaving.later.iter().map(|seat| seat.store).chain(witnesses) {
+        for store in leaving.later.iter().map(|location| location.store).chain(witnesses) {
             votes.retain(|vote| vote.store != store);
             check_votes(&votes)?;
         }
@@ -442,12 +442,11 @@ impl<'a> Change<'a> {
     /// Checks that the new replicas are where placement will leave them.
     fn check_places(&self, wanted: ReplicaCounts) -> Result<(), MoveError> {
         let held = |store, kind| Some(Held { store: self.view.stores.get(store)?, kind });
-        let stay =
-            self.report.region.peers.iter().filter(|peer| {
-                !self.is_removed(peer) && !self.promoted.contains(&Seat::from(**peer))
-            });
+        let stay = self.report.region.peers.iter().filter(|peer| {
+            !self.is_removed(peer) && !self.promoted.contains(&PeerLocation::from(**peer))
+        });
         let stay = stay.filter_map(|peer| held(peer.store, ReplicaKind::from(peer)));
-        let promoted = self.promoted.iter().map(|seat| (seat.store, ReplicaKind::Voter));
+        let promoted = self.promoted.iter().map(|location| (location.store, ReplicaKind::Voter));
         let come = promoted.chain(self.added.iter().map(|new| (new.store, new.kind)));
         let come = come.filter_map(|(store, kind)| held(store, kind));
         let (stay, come): (Vec<_>, Vec<_>) = (stay.collect(), come.collect());
@@ -481,18 +480,19 @@ impl<'a> Change<'a> {
 
     fn leaving(&self) -> Leaving {
         let is_voter = |peer: &&Peer| ReplicaKind::from(*peer) == ReplicaKind::Voter;
-        let mut at_once: Vec<Seat> = self.removed.iter().filter(is_voter).map(Seat::from).collect();
-        let leader = Seat::from(self.report.leader);
+        let mut at_once: Vec<PeerLocation> =
+            self.removed.iter().filter(is_voter).map(PeerLocation::from).collect();
+        let leader = PeerLocation::from(self.report.leader);
         let has_heir = self.heir().is_some() || self.gains().next().is_none();
         if has_heir || !at_once.contains(&leader) {
             return Leaving { at_once, later: None };
         }
-        at_once.retain(|seat| *seat != leader);
+        at_once.retain(|location| *location != leader);
         Leaving { at_once, later: Some(leader) }
     }
 
     /// The voter that takes over if the leader goes.
-    fn heir(&self) -> Option<Seat> {
+    fn heir(&self) -> Option<PeerLocation> {
         heir(self.view, self.report, self.leader, |peer| !self.is_removed(peer))
     }
 
@@ -504,14 +504,15 @@ impl<'a> Change<'a> {
         let (mut filled, mut witnesses) = (Vec::new(), Vec::new());
         let mut gained = self.promoted.clone();
         for new in &self.added {
-            let seat = Seat { peer: fresh_peer().ok_or(MoveError::NoId)?, store: new.store };
+            let location =
+                PeerLocation { peer: fresh_peer().ok_or(MoveError::NoId)?, store: new.store };
             match new.kind {
                 ReplicaKind::Voter => {
-                    filled.push(seat);
-                    gained.push(seat);
+                    filled.push(location);
+                    gained.push(location);
                 }
-                ReplicaKind::Learner => filled.push(seat),
-                ReplicaKind::Witness => witnesses.push(seat),
+                ReplicaKind::Learner => filled.push(location),
+                ReplicaKind::Witness => witnesses.push(location),
             }
         }
         // What is added comes first, because its ids are good for the members that there are now.
@@ -528,9 +529,10 @@ impl<'a> Change<'a> {
         let there = self.promoted.iter().chain(&self.unfilled).copied();
         steps.extend(filled.into_iter().chain(there).map(Step::CatchUp));
         let successor = gained.first().copied();
-        let present = self.report.region.peers.iter().map(Seat::from);
-        let mut seats = present.chain(gained.iter().copied());
-        let leader = self.leader.and_then(|store| seats.find(|seat| seat.store == store));
+        let present = self.report.region.peers.iter().map(PeerLocation::from);
+        let mut locations = present.chain(gained.iter().copied());
+        let leader =
+            self.leader.and_then(|store| locations.find(|location| location.store == store));
         steps.extend(exchange(gained.clone(), leaving.at_once, self.heir()));
         if let Some(last) = leaving.later {
             steps.extend(exchange(Vec::new(), vec![last], leader.or(successor)));
@@ -540,7 +542,7 @@ impl<'a> Change<'a> {
         {
             steps.push(Step::Lead(leader));
         }
-        steps.extend(self.removed.iter().map(Seat::from).map(Step::Remove));
+        steps.extend(self.removed.iter().map(PeerLocation::from).map(Step::Remove));
         Ok(steps)
     }
 }
@@ -552,7 +554,7 @@ pub(super) fn heir(
     report: &RegionReport,
     to_lead: Option<StoreId>,
     stays: impl Fn(&Peer) -> bool,
-) -> Option<Seat> {
+) -> Option<PeerLocation> {
     let is_able = |peer: &&Peer| {
         ReplicaKind::from(*peer) == ReplicaKind::Voter
             && peer.id != report.leader.id
@@ -564,11 +566,15 @@ pub(super) fn heir(
         let store = peer.store;
         (Some(store) != to_lead, view.leads_badly(store), view.regions.leader_count(store), store)
     });
-    best.map(Seat::from)
+    best.map(PeerLocation::from)
 }
 
 /// The steps that give and take votes in one change.
-pub(super) fn exchange(promote: Vec<Seat>, demote: Vec<Seat>, heir: Option<Seat>) -> Vec<Step> {
+pub(super) fn exchange(
+    promote: Vec<PeerLocation>,
+    demote: Vec<PeerLocation>,
+    heir: Option<PeerLocation>,
+) -> Vec<Step> {
     match promote.len() + demote.len() {
         0 => Vec::new(),
         1 => vec![Step::Exchange(Exchange { promote, demote, heir })],

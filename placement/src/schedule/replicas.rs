@@ -29,7 +29,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use esker_model::{Peer, PeerId, RegionReport, ReplicaKind, Role, Seat, StoreId};
+use esker_model::{Peer, PeerId, PeerLocation, RegionReport, ReplicaKind, Role, StoreId};
 use esker_mutants::bug;
 
 use self::target::Target;
@@ -118,8 +118,8 @@ fn operator(view: &View<'_>, report: &RegionReport, why: &str, steps: Vec<Step>)
     Operator::plan(report, OperatorKind::Replica, reason, steps, view.now)
 }
 
-fn seat(peer: &Peer) -> Seat {
-    Seat { peer: peer.id, store: peer.store }
+fn location(peer: &Peer) -> PeerLocation {
+    PeerLocation { peer: peer.id, store: peer.store }
 }
 
 /// A replica and the state of its store.
@@ -285,7 +285,7 @@ impl<'a> Replicas<'a> {
                 (leads_badly, !is_meant, self.view.regions.leader_count(store), store)
             })
             .map(|voter| {
-                vec![Step::TransferLeader { from: replica.peer.store, to: seat(&voter.peer) }]
+                vec![Step::TransferLeader { from: replica.peer.store, to: location(&voter.peer) }]
             })
     }
 
@@ -313,7 +313,7 @@ impl<'a> Replicas<'a> {
             return None;
         }
         let mut steps = self.lead_elsewhere(chosen)?;
-        steps.push(Step::Remove(seat(&chosen.peer)));
+        steps.push(Step::Remove(location(&chosen.peer)));
         let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
         Some(operator(self.view, self.report, &why, steps))
     }
@@ -321,7 +321,7 @@ impl<'a> Replicas<'a> {
     /// Promotes or removes an existing learner.
     fn learner(&self) -> Option<Operator> {
         if let Some(lost) = self.learners.iter().find(|learner| learner.health.must_be_left()) {
-            let steps = vec![Step::Remove(seat(&lost.peer))];
+            let steps = vec![Step::Remove(location(&lost.peer))];
             return Some(operator(
                 self.view,
                 self.report,
@@ -345,10 +345,10 @@ impl<'a> Replicas<'a> {
             && self.choose_store(ReplicaKind::Voter, bad).is_some()
         {
             let why = "a learner is on a store that does not answer";
-            let steps = vec![Step::Remove(seat(&learner.peer))];
+            let steps = vec![Step::Remove(location(&learner.peer))];
             return Some(operator(self.view, self.report, why, steps));
         }
-        let promote = seat(&learner.peer);
+        let promote = location(&learner.peer);
         if lacks_voter {
             let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
             return Some(operator(self.view, self.report, &why, vec![Step::Promote(promote)]));
@@ -373,7 +373,7 @@ impl<'a> Replicas<'a> {
         // A replica was on its way to a better place when placement changed its leader.
         let moving = self.learners.iter().find_map(|learner| {
             let worse = self.voters.iter().find(|voter| self.lies_worse_than(voter, learner))?;
-            Some((worse, self.replace(worse, seat(&learner.peer))))
+            Some((worse, self.replace(worse, location(&learner.peer))))
         });
         if let Some((worse, steps)) = moving {
             return Some(operator(self.view, self.report, &self.why_misplaced(worse), steps));
@@ -381,7 +381,7 @@ impl<'a> Replicas<'a> {
         let worth =
             |learner: &&Replica| (self.lying(learner).0, !learner.is_caught_up, learner.peer.id);
         let least = self.learners.iter().max_by_key(worth)?;
-        let steps = vec![Step::Remove(seat(&least.peer))];
+        let steps = vec![Step::Remove(location(&least.peer))];
         Some(operator(self.view, self.report, "a learner that nobody needs", steps))
     }
 
@@ -410,17 +410,17 @@ impl<'a> Replicas<'a> {
     fn missing(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let kind = self.missing_kind()?;
         let (bad, lacks_data) = (self.bad_voter(), self.lacks_data());
-        let seat = Seat { store: self.choose_store(kind, bad)?, peer: fresh_peer()? };
+        let location = PeerLocation { store: self.choose_store(kind, bad)?, peer: fresh_peer()? };
         if kind == ReplicaKind::Witness {
             let why = format!("{} voters where {} are wanted", self.voters.len(), self.wanted);
-            return Some(operator(self.view, self.report, &why, vec![Step::AddWitness(seat)]));
+            return Some(operator(self.view, self.report, &why, vec![Step::AddWitness(location)]));
         }
-        let mut steps = vec![Step::AddLearner(seat)];
+        let mut steps = vec![Step::AddLearner(location)];
         let why = if lacks_data {
-            steps.push(Step::Promote(seat));
+            steps.push(Step::Promote(location));
             format!("{} voters where {} are wanted", self.voters.len(), self.wanted)
         } else if let Some(bad) = bad {
-            steps.extend(self.replace(bad, seat));
+            steps.extend(self.replace(bad, location));
             self.why(bad)
         } else {
             format!("{} learners where {} are wanted", self.learners.len(), self.wanted_learners)
@@ -438,8 +438,8 @@ impl<'a> Replicas<'a> {
             return None;
         }
         let store = self.choose_store(ReplicaKind::Witness, Some(bad))?;
-        let add = Seat { peer: fresh_peer()?, store };
-        let exchange = Step::ExchangeWitness { add, remove: seat(&bad.peer) };
+        let add = PeerLocation { peer: fresh_peer()?, store };
+        let exchange = Step::ExchangeWitness { add, remove: location(&bad.peer) };
         let steps = vec![exchange, Step::LeaveJoint];
         Some(operator(self.view, self.report, &self.why(bad), steps))
     }
@@ -451,10 +451,10 @@ impl<'a> Replicas<'a> {
         let kind = self.kind_instead().filter(|_| self.voters.iter().all(is_well))?;
         let (witnesses, wanted) = (self.witnesses(), self.wanted_witnesses);
         let store = self.choose_store(kind, None)?;
-        let seat = Seat { peer: fresh_peer()?, store };
+        let location = PeerLocation { peer: fresh_peer()?, store };
         let steps = match kind {
-            ReplicaKind::Witness => vec![Step::AddWitness(seat)],
-            _ => vec![Step::AddLearner(seat), Step::Promote(seat)],
+            ReplicaKind::Witness => vec![Step::AddWitness(location)],
+            _ => vec![Step::AddLearner(location), Step::Promote(location)],
         };
         let why = format!("{witnesses} of its voters are witnesses, where {wanted} are wanted");
         Some(operator(self.view, self.report, &why, steps))
@@ -499,7 +499,7 @@ impl<'a> Replicas<'a> {
     fn misplaced(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let mut badly = self.lying_badly().into_iter();
         let (worse, store) = badly.find_map(|worse| Some((worse, self.better_store(worse)?)))?;
-        let (add, remove) = (Seat { peer: fresh_peer()?, store }, seat(&worse.peer));
+        let (add, remove) = (PeerLocation { peer: fresh_peer()?, store }, location(&worse.peer));
         let steps = match ReplicaKind::from(&worse.peer) {
             ReplicaKind::Witness => vec![Step::ExchangeWitness { add, remove }, Step::LeaveJoint],
             ReplicaKind::Learner => {
@@ -513,8 +513,8 @@ impl<'a> Replicas<'a> {
 
     /// The steps that give the vote of `bad` to `promote` in one joint change, and then remove
     /// `bad`. A leader for which nobody can take over keeps its vote until its successor can.
-    fn replace(&self, bad: &Replica, promote: Seat) -> Vec<Step> {
-        let demote = seat(&bad.peer);
+    fn replace(&self, bad: &Replica, promote: PeerLocation) -> Vec<Step> {
+        let demote = location(&bad.peer);
         let mut steps = match self.lead_elsewhere(bad) {
             Some(steps) => [steps, moves::exchange(vec![promote], vec![demote], None)].concat(),
             None => [

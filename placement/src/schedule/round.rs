@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use esker_model::{
-    Peer, PeerId, RegionId, RegionReport, ReplicaChanges, ReplicaKind, Seat, StoreId,
+    Peer, PeerId, PeerLocation, RegionId, RegionReport, ReplicaChanges, ReplicaKind, StoreId,
 };
 
 use super::shares::{Amounts, Goal, Measure, Shares, of_leader, of_replica, together};
@@ -156,7 +156,7 @@ impl<'a> Round<'a> {
     pub fn transfer(&mut self, transfer: Transfer<'a>, kind: OperatorKind, why: &str) {
         let Transfer { report, to, .. } = transfer;
         let (region, from) = (report.region.id, report.leader.store);
-        let step = Step::TransferLeader { from, to: Seat::from(to) };
+        let step = Step::TransferLeader { from, to: PeerLocation::from(to) };
         let reason = format!("region {region}: {why}");
         self.proposed.push(Operator::plan(report, kind, reason, vec![step], self.view.now));
         self.taken.insert(region);

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use esker_model::{Action, Order, Peer, PeerId, RegionReport, Seat, StoreId};
+use esker_model::{Action, Peer, PeerId, PeerLocation, RegionReport, SchedulingCommand, StoreId};
 
 use super::fit::Fit;
 use super::{View, heir_on, replicas};
@@ -81,7 +81,7 @@ fn lead_where_wanted(view: &View<'_>, report: &RegionReport) -> Option<Operator>
     let reason = format!(
         "region {region}: the rule `{rule}` wants its leader elsewhere than on store {from}"
     );
-    let steps = vec![Step::TransferLeader { from, to: Seat::from(to) }];
+    let steps = vec![Step::TransferLeader { from, to: PeerLocation::from(to) }];
     Some(Operator::plan(report, OperatorKind::Leader, reason, steps, view.now))
 }
 
@@ -96,14 +96,19 @@ pub(super) fn keeps_leader(view: &View<'_>, report: &RegionReport, to: StoreId) 
 }
 
 /// Orders to cut regions where a rule begins or ends. They are given again until the regions are cut.
-pub fn cuts(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<Order> {
+pub fn cuts(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<SchedulingCommand> {
     let is_at_rest = |report: &&Arc<RegionReport>| {
         !report.region.in_joint() && view.operators.concerning(report.region.id).is_none()
     };
     let cut = |report: &Arc<RegionReport>| {
         let keys = view.config.rules.cuts(&report.region.range);
         let (region, epoch, leader) = (report.region.id, report.region.epoch, report.leader);
-        (!keys.is_empty()).then(|| Order { region, epoch, leader, action: Action::Split(keys) })
+        (!keys.is_empty()).then(|| SchedulingCommand {
+            region,
+            epoch,
+            leader,
+            action: Action::Split(keys),
+        })
     };
     part.iter().filter(is_at_rest).filter_map(cut).collect()
 }

@@ -5,7 +5,7 @@ pub mod rules;
 
 use std::collections::HashSet;
 
-use esker_model::{Order, Region, RegionReport, ReplicaCounts, StoreId, Time};
+use esker_model::{Region, RegionReport, ReplicaCounts, SchedulingCommand, StoreId, Time};
 use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use esker_rpc::{convert, version};
 use thiserror::Error;
@@ -323,7 +323,7 @@ pub fn limits(message: wire::CopyLimits) -> StoreLimits {
 }
 
 /// An order for a region's leader, as a message.
-pub fn order(cluster_id: u64, order: &Order) -> pdpb::RegionHeartbeatResponse {
+pub fn order(cluster_id: u64, order: &SchedulingCommand) -> pdpb::RegionHeartbeatResponse {
     pdpb::RegionHeartbeatResponse {
         header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
         ..order.into()

@@ -314,7 +314,7 @@ mod tests {
             keys: vec![Bytes::from_static(b"m")],
             regions: vec![NewRegion { id: RegionId(7), peers: vec![PeerId(8)] }],
         };
-        let learner = esker_model::Seat { peer: PeerId(9), store: StoreId(2) };
+        let learner = esker_model::PeerLocation { peer: PeerId(9), store: StoreId(2) };
         let change = Admin::ChangePeers(vec![PeerChange::AddLearner(learner)]);
         let not_led = Err(RequestError::NotLeader { region: RegionId(1), leader: None });
         for admin in [split, change] {

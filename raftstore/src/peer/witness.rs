@@ -231,7 +231,7 @@ impl Peer {
         }
         // It has no log yet, and its store may not answer.
         let added = changes.iter().find_map(|change| match change {
-            PeerChange::AddWitness(seat) => Some(seat.store),
+            PeerChange::AddWitness(location) => Some(location.store),
             _ => None,
         });
         let answers = |peer: PeerId| {

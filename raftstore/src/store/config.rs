@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{ClusterVersion, FeatureGate, RESTING_CLAIM_MS};
+use esker_model::{ClusterVersion, FeatureGate, QUIESCENT_REPORT_TTL_MS};
 
 /// The Raft log of a region starts behind this index, in this term, on every
 /// first replica: what bootstrap and split create is "a snapshot at 5".
@@ -168,7 +168,7 @@ pub const MERGE_LOOK: Duration = Duration::from_millis(20);
 pub const MERGE_AGAIN: Duration = Duration::from_millis(200);
 /// How long a leader tells placement of a region that it took over: longer than placement holds an old
 /// report against it, also one of a region that rested.
-pub const ABSORBED_IS_TOLD: Duration = Duration::from_millis(RESTING_CLAIM_MS + 60_000);
+pub const ABSORBED_IS_TOLD: Duration = Duration::from_millis(QUIESCENT_REPORT_TTL_MS + 60_000);
 /// How many of them at most.
 pub const MAX_ABSORBED: usize = 256;
 

@@ -2,7 +2,7 @@
 //! other stores, some of them for regions that are not here, not here yet, or not
 //! here any more.
 
-use esker_model::limits::MAX_EPOCH_LEAP;
+use esker_model::limits::MAX_EPOCH_JUMP;
 use esker_model::{Epoch, Region, RegionId, may_follow};
 use esker_mutants::bug;
 use esker_raft::{CommitPoint, LogIndex, Message, MessageBody, PeerId, Time};
@@ -277,7 +277,7 @@ impl Worker {
     fn may_have_left(&self, region: RegionId, conf_ver: u64) -> bool {
         self.peers.get(&region).is_some_and(|peer| {
             let ours = peer.descriptor().epoch.conf_ver;
-            let later = conf_ver > ours && conf_ver - ours <= MAX_EPOCH_LEAP;
+            let later = conf_ver > ours && conf_ver - ours <= MAX_EPOCH_JUMP;
             later && !(peer.is_initialized() && peer.is_leader())
         })
     }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use esker_model::{
-    LogIndex, NewRegion, Peer, PeerChange, PeerId, Region, RegionId, Role, Seat, StoreId,
+    LogIndex, NewRegion, Peer, PeerChange, PeerId, PeerLocation, Region, RegionId, Role, StoreId,
 };
 use esker_raftstore::{
     Admin, AdminResult, Answer, Finding, RegionSnapshot, RequestContext, RequestError, StoreConfig,
@@ -499,9 +499,11 @@ impl Chaos {
 
     /// Adds a witness, or has another one take its place, or removes it.
     fn change_witness(&mut self, region: &Region, free: Option<u64>) -> Vec<PeerChange> {
-        let old = region.peers.iter().find(|peer| peer.witness).map(Seat::from);
-        let next =
-            free.map(|store| Seat { peer: PeerId(self.cluster.allocate()), store: StoreId(store) });
+        let old = region.peers.iter().find(|peer| peer.witness).map(PeerLocation::from);
+        let next = free.map(|store| PeerLocation {
+            peer: PeerId(self.cluster.allocate()),
+            store: StoreId(store),
+        });
         self.count("changes of witnesses");
         next.map(PeerChange::AddWitness).into_iter().chain(old.map(PeerChange::Remove)).collect()
     }
@@ -514,7 +516,7 @@ impl Chaos {
         let free = (1..=STORES).find(|store| region.peer_on(StoreId(*store)).is_none());
         let any = region.peers[self.rng.random_range(0..region.peers.len())];
         // A witness cannot become a learner.
-        let demote: fn(Seat) -> PeerChange =
+        let demote: fn(PeerLocation) -> PeerChange =
             if any.witness { PeerChange::Remove } else { PeerChange::AddLearner };
         let changes = match (learner, free) {
             _ if self.witnesses && self.rng.random_bool(0.4) => self.change_witness(&region, free),

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_engine::{Cf, EngineOptions, Environment, KvEngine, LogEngine, MemoryEnv};
 use esker_model::{
-    Clock, Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerChange, PeerId, Region, RegionId, Role,
-    Seat, StoreId, Time,
+    Clock, Epoch, KeyRange, LogIndex, NewRegion, Peer, PeerChange, PeerId, PeerLocation, Region,
+    RegionId, Role, StoreId, Time,
 };
 use esker_raftstore::envelope::Address;
 use esker_raftstore::state::bootstrap_region;
@@ -631,15 +631,15 @@ impl Cluster {
     /// Learner first, then voter, as placement does it.
     #[track_caller]
     pub fn add_replica(&mut self, region: u64, store: u64) -> Peer {
-        let seat = Seat { peer: PeerId(self.allocate()), store: StoreId(store) };
-        self.admin(region, &Admin::ChangePeers(vec![PeerChange::AddLearner(seat)]));
+        let location = PeerLocation { peer: PeerId(self.allocate()), store: StoreId(store) };
+        self.admin(region, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
         self.run_until("the learner has caught up", |cluster| {
             let Some(leader) = cluster.leader(region) else { return false };
             let Some(status) = cluster.status(leader, region) else { return false };
-            status.progress.iter().any(|p| p.peer == seat.peer && p.matched >= status.applied)
+            status.progress.iter().any(|p| p.peer == location.peer && p.matched >= status.applied)
         });
-        self.admin(region, &Admin::ChangePeers(vec![PeerChange::AddVoter(seat)]));
-        seat.with(Role::Voter)
+        self.admin(region, &Admin::ChangePeers(vec![PeerChange::AddVoter(location)]));
+        location.with(Role::Voter)
     }
 
     /// There is no data that it would have to get first.

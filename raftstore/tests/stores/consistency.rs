@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use esker_engine::{Cf, KvBatch};
-use esker_model::{Clock, LogIndex, PeerChange, PeerId, RegionId, Seat, StoreId};
+use esker_model::{Clock, LogIndex, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
 use esker_raftstore::Finding::{Damaged, Differs, Missing, Same};
 use esker_raftstore::envelope::Content;
 use esker_raftstore::{Admin, Finding, RequestContext, StoreConfig};
@@ -165,9 +165,9 @@ fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waite
     cluster.add_replica(1, 2);
     cluster.add_replica(1, 3);
     cluster.transfer(1, 1);
-    let seat = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    let location = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     cluster.slow_snapshots.insert(RegionId(1));
-    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(seat)]));
+    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
     cluster.run_until("a snapshot is under way", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
     });
@@ -175,7 +175,7 @@ fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waite
     cluster.run(TICK);
     // The snapshot from before the check is lost, and the next one has its entry.
     cluster.machines[&StoreId(1)].sent.take_snapshots(&BTreeSet::new());
-    cluster.store(1).handle.snapshot_sent(RegionId(1), seat.peer, false);
+    cluster.store(1).handle.snapshot_sent(RegionId(1), location.peer, false);
     cluster.slow_snapshots.clear();
     cluster.run(Duration::from_secs(5));
     assert!(cluster.region_on(4, 1).is_some_and(|region| region.is_initialized()));

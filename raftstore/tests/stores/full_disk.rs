@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use esker_engine::Cf;
-use esker_model::{PeerChange, RegionId, Seat, StoreId};
+use esker_model::{PeerChange, PeerLocation, RegionId, StoreId};
 use esker_raftstore::{Admin, DiskSpace, Mutation, RequestError, WriteResult};
 
 use crate::cluster::{Cluster, bytes};
@@ -124,8 +124,8 @@ fn a_replica_can_be_removed_from_a_full_store_which_gets_its_space_back() {
     fill(&mut cluster, 2);
     cluster.put("b", "1");
     let region = cluster.region_on(1, 1).unwrap();
-    let seat = Seat::from(region.peer_on(StoreId(2)).unwrap());
-    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::Remove(seat)]));
+    let location = PeerLocation::from(region.peer_on(StoreId(2)).unwrap());
+    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::Remove(location)]));
     cluster.run_until("store 2 holds nothing", |cluster| {
         cluster.region_on(2, 1).is_none() && cluster.contents(2).is_empty()
     });

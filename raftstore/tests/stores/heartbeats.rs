@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{PeerChange, PeerId, RegionId, Seat, StoreId, Traffic};
+use esker_model::{PeerChange, PeerId, PeerLocation, RegionId, StoreId, Traffic};
 use esker_raftstore::config::{REPORT_ALL_WITHIN, WORKER_INBOX};
 use esker_raftstore::{Admin, RequestContext, StoreConfig};
 
@@ -105,7 +105,7 @@ fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_aw
         cluster.put(&format!("key-{n:03}"), "value");
     }
     cluster.run(Duration::from_secs(3));
-    let new = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    let new = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     cluster.slow_snapshots.insert(RegionId(1));
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(new)]));
     let is_told = |cluster: &mut Cluster, is_pending: bool| {

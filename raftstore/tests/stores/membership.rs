@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{Peer, PeerChange, PeerId, RegionId, Role, Seat, StoreId};
+use esker_model::{Peer, PeerChange, PeerId, PeerLocation, RegionId, Role, StoreId};
 use esker_raftstore::config::REMOVAL_NOTICE_REPEATS;
 use esker_raftstore::state::{raft_state, region_state};
 use esker_raftstore::{Admin, StoreConfig};
@@ -389,7 +389,7 @@ fn split_while_a_snapshot_is_under_way(cluster: &mut Cluster) -> u64 {
         cluster.put(&format!("k{n:02}"), "v");
     }
     cluster.slow_snapshots.insert(RegionId(1));
-    let learner = Seat { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    let learner = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(learner)]));
     cluster.run_until("a snapshot is under way", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
@@ -441,7 +441,7 @@ fn a_split_that_is_applied_late_does_not_take_the_place_of_a_later_replica_and_o
     // Store 3 never hears of its first peer of the new region.
     remove(&mut cluster, child, 3);
     cluster.slow_snapshots.insert(RegionId(child));
-    let newcomer = Seat { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    let newcomer = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
     cluster.admin(child, &Admin::ChangePeers(vec![PeerChange::AddVoter(newcomer)]));
     cluster.heal();
     cluster.run(Duration::from_secs(1));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{NewRegion, PeerChange, PeerId, RegionId, Seat, StoreId};
+use esker_model::{NewRegion, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
 use esker_raftstore::config::REPORT_ALL_WITHIN;
 use esker_raftstore::envelope::{Address, Content};
 use esker_raftstore::{Admin, RequestError};
@@ -424,8 +424,8 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
         (region, to.store) == (RegionId(source), StoreId(3))
     });
     pair.cluster.slow_snapshots.insert(RegionId(target));
-    let seat = Seat { peer: PeerId(pair.cluster.allocate()), store: StoreId(3) };
-    pair.cluster.admin(target, &Admin::ChangePeers(vec![PeerChange::AddLearner(seat)]));
+    let location = PeerLocation { peer: PeerId(pair.cluster.allocate()), store: StoreId(3) };
+    pair.cluster.admin(target, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
     pair.cluster.run_until("a snapshot is under way", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(target)
     });

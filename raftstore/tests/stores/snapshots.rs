@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use esker_engine::{Cf, LsmShape};
-use esker_model::{PeerChange, PeerId, RegionId, Seat, StoreId};
+use esker_model::{PeerChange, PeerId, PeerLocation, RegionId, StoreId};
 use esker_raftstore::{Admin, StoreConfig};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -23,10 +23,10 @@ fn with_keys(config: StoreConfig, keys: &[&str], value: &str) -> Cluster {
 }
 
 /// Gives region 1 a learner on store 3. Returns when that is decided, and does not wait for its data.
-fn add_learner(cluster: &mut Cluster) -> Seat {
-    let seat = Seat { peer: PeerId(cluster.allocate()), store: StoreId(3) };
-    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(seat)]));
-    seat
+fn add_learner(cluster: &mut Cluster) -> PeerLocation {
+    let location = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
+    location
 }
 
 fn stick_installer(cluster: &mut Cluster, store: u64, stuck: bool) {
@@ -147,7 +147,7 @@ fn a_replica_that_is_removed_while_its_snapshot_is_put_in_place_goes_when_that_i
     let first = add_learner(&mut cluster);
     cluster.run_until("a snapshot has come", |cluster| cluster.snapshots_carried > before);
     // Another peer follows on the same store, whose leader speaks to it.
-    let next = Seat { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    let next = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
     let change = vec![PeerChange::Remove(first), PeerChange::AddLearner(next)];
     cluster.admin(1, &Admin::ChangePeers(change));
     cluster.run(Duration::from_secs(2));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::{LogIndex, NewRegion, Peer, PeerChange, PeerId, RegionId, Seat, StoreId};
+use esker_model::{LogIndex, NewRegion, Peer, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
 use esker_raft::MessageBody;
 use esker_raftstore::envelope::{Address, Content, Envelope};
 use esker_raftstore::{
@@ -54,7 +54,7 @@ fn is_bare(cluster: &Cluster, store: u64) {
     assert!(remembered_records(&kv, REGION).unwrap().is_empty(), "it remembers writes");
 }
 
-fn seat(cluster: &Cluster, region: u64, store: u64) -> Seat {
+fn location(cluster: &Cluster, region: u64, store: u64) -> PeerLocation {
     let descriptor = cluster.region_on(1, region).unwrap();
     descriptor.peer_on(StoreId(store)).unwrap().into()
 }
@@ -72,7 +72,7 @@ fn refusal(cluster: &mut Cluster, region: u64, asked: Admin) -> String {
 /// Gives the witness's place on one store to a new witness on another.
 #[track_caller]
 fn exchange(cluster: &mut Cluster, from: u64, to: u64) {
-    let gone = seat(cluster, 1, from);
+    let gone = location(cluster, 1, from);
     let next = Peer::witness(PeerId(cluster.allocate()), StoreId(to));
     let changes = vec![PeerChange::AddWitness(next.into()), PeerChange::Remove(gone)];
     cluster.admin(1, &Admin::ChangePeers(changes));
@@ -180,13 +180,13 @@ fn the_log_of_a_new_witness_has_what_a_replica_lacks_that_is_away() {
 fn a_change_that_could_leave_a_majority_without_data_is_refused_with_its_reason() {
     let mut cluster = with_witness(4);
     let change = |change| Admin::ChangePeers(vec![change]);
-    let (second, witness) = (seat(&cluster, 1, 2), seat(&cluster, 1, 3));
+    let (second, witness) = (location(&cluster, 1, 2), location(&cluster, 1, 3));
     let why = refusal(&mut cluster, 1, change(PeerChange::AddWitness(second)));
     assert!(why.contains("holds data and becomes no witness"), "{why}");
     let why = refusal(&mut cluster, 1, change(PeerChange::AddLearner(witness)));
     assert!(why.contains("is a witness and holds no data"), "{why}");
     leave_behind(&mut cluster);
-    let next = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    let next = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     let changes = vec![PeerChange::AddWitness(next), PeerChange::Remove(witness)];
     let why = refusal(&mut cluster, 1, Admin::ChangePeers(changes));
     assert!(why.contains("on store 2 is behind"), "{why}");
@@ -201,7 +201,7 @@ fn a_witness_is_not_added_where_the_others_could_not_decide_without_it() {
     cluster.add_replica(1, 3);
     cluster.crash(3);
     cluster.run(Duration::from_secs(2));
-    let next = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    let next = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     let change = Admin::ChangePeers(vec![PeerChange::AddWitness(next)]);
     let why = refusal(&mut cluster, 1, change);
     assert!(why.contains("could not decide before"), "{why}");
@@ -389,10 +389,10 @@ fn missed_split(cluster: &mut Cluster) -> (u64, Admin) {
 
 /// Fills a learner on store 4. Returns the change with which it takes the vote of store 2.
 fn successor(cluster: &mut Cluster, region: u64) -> Admin {
-    let new = Seat { peer: PeerId(cluster.allocate()), store: StoreId(4) };
+    let new = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     cluster.admin(region, &Admin::ChangePeers(vec![PeerChange::AddLearner(new)]));
     await_log(cluster, region, 4);
-    let old = seat(cluster, region, 2);
+    let old = location(cluster, region, 2);
     Admin::ChangePeers(vec![PeerChange::AddVoter(new), PeerChange::AddLearner(old)])
 }
 
@@ -402,7 +402,7 @@ fn a_replica_that_missed_a_split_stays_while_the_new_region_counts_on_it() {
     let (left, exchange) = missed_split(&mut cluster);
     let why = refusal(&mut cluster, 1, exchange);
     assert!(why.contains(&format!("has missed a split, and region {left} may need")), "{why}");
-    let remove = Admin::ChangePeers(vec![PeerChange::Remove(seat(&cluster, 1, 2))]);
+    let remove = Admin::ChangePeers(vec![PeerChange::Remove(location(&cluster, 1, 2))]);
     let why = refusal(&mut cluster, 1, remove);
     assert!(why.contains("has missed a split"), "{why}");
     // Store 1 is lost before store 2 has heard anything.
@@ -429,7 +429,7 @@ fn a_replica_that_missed_a_split_is_replaced_when_that_is_done_in_the_new_region
 fn a_region_gets_no_second_witness() {
     let mut cluster = with_witness(5);
     cluster.add_replica(1, 4);
-    let second = Seat { peer: PeerId(cluster.allocate()), store: StoreId(5) };
+    let second = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(5) };
     let why = refusal(&mut cluster, 1, Admin::ChangePeers(vec![PeerChange::AddWitness(second)]));
     assert!(why.contains("would have several witnesses"), "{why}");
     exchange(&mut cluster, 3, 5);
@@ -482,7 +482,7 @@ fn a_region_is_not_merged_where_a_witness_would_meet_data() {
     let mut cluster = with_witness(3);
     let [left, right] = halves(&mut cluster);
     // The left part gets data on store 3, too.
-    let witness = seat(&cluster, left, 3);
+    let witness = location(&cluster, left, 3);
     cluster.admin(left, &Admin::ChangePeers(vec![PeerChange::Remove(witness)]));
     cluster.run_until("it has left", |cluster| cluster.region_on(3, left).is_none());
     cluster.add_replica(left, 3);
@@ -520,7 +520,7 @@ fn a_witness_that_crashes_at_any_point_of_its_beginning_goes_on() {
         for is_flushed in [false, true] {
             let mut cluster = pair(3);
             let epoch = cluster.region_on(1, 1).unwrap().epoch;
-            let witness = Seat { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+            let witness = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
             let change = Admin::ChangePeers(vec![PeerChange::AddWitness(witness)]);
             let _asked = cluster.store(1).handle.admin(REGION, epoch, change).start().unwrap();
             for _ in 0..steps {

@@ -52,8 +52,9 @@ fn a_lost_voter_is_removed_only_after_its_replacement_votes() {
     let operator = replicas::check(&view, &report, &mut || Some(PeerId(777)));
     let operator = operator.expect("a store is gone");
     let (steps, _) = operator.steps();
-    let leaves =
-        steps.iter().position(|step| matches!(step, Step::Remove(seat) if seat.store == LOST));
+    let leaves = steps
+        .iter()
+        .position(|step| matches!(step, Step::Remove(location) if location.store == LOST));
     let votes = steps.iter().position(|step| matches!(step, Step::Promote(_) | Step::Exchange(_)));
     assert!(votes.expect("another votes") < leaves.expect("it leaves"));
 }

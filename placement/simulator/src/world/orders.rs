@@ -1,22 +1,23 @@
 //! What the leaders of regions do when placement orders it.
 
-use esker_model::{Action, Order, Peer, PeerId, RegionId, Role, Seat, StoreId};
+use esker_model::{Action, Peer, PeerId, PeerLocation, RegionId, Role, SchedulingCommand, StoreId};
 
 use super::{AGAIN, Event, JOINT_TAKES, MERGE_TAKES, ORDER_TAKES, SNAPSHOT_BEGINS, World, cuts};
 use crate::region::Region;
 use crate::store::Store;
 
 impl World {
-    pub(super) fn send(&mut self, orders: impl IntoIterator<Item = Order>) {
+    pub(super) fn send(&mut self, orders: impl IntoIterator<Item = SchedulingCommand>) {
         for order in orders {
             self.orders.push_back(order);
-            self.agenda.add(self.now + ORDER_TAKES, Event::Order);
+            self.agenda.add(self.now + ORDER_TAKES, Event::SchedulingCommand);
         }
     }
 
     /// A leader does what it was ordered to, unless its region has changed since.
     pub(super) fn obey(&mut self) {
-        let Some(Order { region: id, epoch, leader, action }) = self.orders.pop_front() else {
+        let Some(SchedulingCommand { region: id, epoch, leader, action }) = self.orders.pop_front()
+        else {
             return;
         };
         let Some(region) = self.regions.get_mut(id) else { return };
@@ -37,13 +38,13 @@ impl World {
             Action::ChangePeers(changes) if changes.is_empty() => region.settle(),
             Action::ChangePeers(changes) => {
                 let new = region.change(&changes);
-                region.filling.extend(new.iter().map(|seat| seat.peer));
+                region.filling.extend(new.iter().map(|location| location.peer));
                 if region.descriptor.in_joint() {
                     self.agenda.add(self.now + JOINT_TAKES, Event::Settle(id));
                 }
                 let bytes = region.bytes;
-                for seat in new {
-                    self.copy(id, leader.store, seat, bytes);
+                for location in new {
+                    self.copy(id, leader.store, location, bytes);
                 }
             }
             action @ (Action::Split(_) | Action::Halve | Action::Divide) => {
@@ -70,7 +71,7 @@ impl World {
     }
 
     /// A replica gets its data when both stores are done with the snapshots that came before.
-    fn copy(&mut self, id: RegionId, from: StoreId, to: Seat, bytes: u64) {
+    fn copy(&mut self, id: RegionId, from: StoreId, to: PeerLocation, bytes: u64) {
         let ends = [from, to.store];
         let known = ends.map(|store| self.stores.get(&store));
         let [Some(sender), Some(receiver)] = known else { return };

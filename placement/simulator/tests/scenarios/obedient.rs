@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use esker_model::{
-    Action, DownPeer, Order, Peer, PeerId, RegionId, RegionReport, Role, StoreId, Time,
+    Action, DownPeer, Peer, PeerId, RegionId, RegionReport, Role, SchedulingCommand, StoreId, Time,
 };
 use esker_placement::cluster::{Cluster, Decision};
 use esker_placement::map::{StoreState, StoreStats};
@@ -76,7 +76,7 @@ impl Obedient {
         voters.filter(|peer| !self.is_lost(peer)).count()
     }
 
-    fn heartbeat(&mut self, region: RegionId) -> Option<Order> {
+    fn heartbeat(&mut self, region: RegionId) -> Option<SchedulingCommand> {
         let mut report = self.regions[&region].clone();
         let lost = report.region.peers.iter().filter(|peer| self.is_lost(peer));
         report.down = lost.map(|peer| DownPeer { peer: peer.id, seconds: 60 }).collect();
@@ -88,7 +88,7 @@ impl Obedient {
     }
 
     /// Lets time pass, has all stores and regions report, and runs the schedulers. Returns the orders.
-    pub fn plan(&mut self) -> Vec<Order> {
+    pub fn plan(&mut self) -> Vec<SchedulingCommand> {
         self.now = self.now.plus_millis(ROUND_MS);
         let stores: Vec<_> = self.cluster.stores.iter().map(|store| store.descriptor.id).collect();
         for store in stores {
@@ -107,7 +107,7 @@ impl Obedient {
 
     /// Carries out an order and all that follow from it. No operator may leave a region with fewer live voters than
     /// it had before, unless as many remain as are wanted.
-    fn follow(&mut self, first: Order) {
+    fn follow(&mut self, first: SchedulingCommand) {
         let (region, mut action) = (first.region, first.action);
         for _ in 0..MAX_ORDERS {
             if !matches!(action, Action::ChangePeers(_) | Action::TransferLeader(_)) {

@@ -1,6 +1,6 @@
 use super::*;
 use crate::testing::{range, report};
-use esker_model::limits::MAX_EPOCH_LEAP;
+use esker_model::limits::MAX_EPOCH_JUMP;
 use proptest::prelude::*;
 
 fn ids(found: &[Arc<RegionReport>]) -> Vec<u64> {
@@ -135,8 +135,8 @@ fn a_false_range_takes_no_region_off_the_map() {
         report(2, "c", "h").version(7).absorbed(&[1]),
         report(9, "", "h").absorbed(&[1, 2]),
         // Ahead of everything that can have happened.
-        report(2, "d", "e").version(2 + MAX_EPOCH_LEAP),
-        report(2, "d", "h").conf_ver(2 + MAX_EPOCH_LEAP),
+        report(2, "d", "e").version(2 + MAX_EPOCH_JUMP),
+        report(2, "d", "h").conf_ver(2 + MAX_EPOCH_JUMP),
     ];
     for report in false_reports {
         let report = report.build();
@@ -222,9 +222,9 @@ fn what_is_repeated_of_a_region_that_rests_holds_until_it_is_reported_again() {
     map.report(late()).expect("the other was said only once");
     map.report(part()).unwrap();
     map.report(part()).unwrap();
-    map.advance(Time::from_millis(CLAIM_MS + RESTING_CLAIM_MS - 1));
+    map.advance(Time::from_millis(CLAIM_MS + QUIESCENT_REPORT_TTL_MS - 1));
     assert!(map.report(late()).is_err());
-    map.advance(Time::from_millis(CLAIM_MS + RESTING_CLAIM_MS));
+    map.advance(Time::from_millis(CLAIM_MS + QUIESCENT_REPORT_TTL_MS));
     map.report(late()).unwrap();
 }
 

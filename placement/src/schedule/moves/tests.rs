@@ -460,5 +460,8 @@ fn what_another_leader_of_placement_has_begun_goes_on_from_where_it_is() {
     // It is not done before the data is there.
     let unfilled = Scene::new(three().with(4, Role::Learner).pending(4));
     let plan = unfilled.plan(&changes(&[(4, Learner)], &[]), Some(wanted)).unwrap();
-    assert_eq!(plan.steps, [Step::CatchUp(Seat { peer: peer_id(1, 4), store: StoreId(4) })]);
+    assert_eq!(
+        plan.steps,
+        [Step::CatchUp(PeerLocation { peer: peer_id(1, 4), store: StoreId(4) })]
+    );
 }

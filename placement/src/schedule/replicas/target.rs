@@ -14,9 +14,9 @@
 use std::collections::BTreeMap;
 
 use esker_model::ReplicaKind::{Learner, Voter, Witness};
-use esker_model::{PeerId, ReplicaCounts, ReplicaKind, Seat, StoreId};
+use esker_model::{PeerId, PeerLocation, ReplicaCounts, ReplicaKind, StoreId};
 
-use super::{Replica, Replicas, seat};
+use super::{Replica, Replicas, location};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 use crate::rules::{Part, labels};
@@ -47,13 +47,13 @@ fn distance(from: Option<ReplicaKind>, to: Option<ReplicaKind>) -> i64 {
 fn after(mut placement: Placement, steps: &[Step]) -> Placement {
     for step in steps {
         match step {
-            Step::AddLearner(seat) => drop(placement.insert(seat.store, Learner)),
-            Step::AddWitness(seat) => drop(placement.insert(seat.store, Witness)),
-            Step::Promote(seat) => drop(placement.insert(seat.store, Voter)),
-            Step::Remove(seat) => drop(placement.remove(&seat.store)),
+            Step::AddLearner(location) => drop(placement.insert(location.store, Learner)),
+            Step::AddWitness(location) => drop(placement.insert(location.store, Witness)),
+            Step::Promote(location) => drop(placement.insert(location.store, Voter)),
+            Step::Remove(location) => drop(placement.remove(&location.store)),
             Step::Exchange(votes) => {
-                placement.extend(votes.promote.iter().map(|seat| (seat.store, Voter)));
-                placement.extend(votes.demote.iter().map(|seat| (seat.store, Learner)));
+                placement.extend(votes.promote.iter().map(|location| (location.store, Voter)));
+                placement.extend(votes.demote.iter().map(|location| (location.store, Learner)));
             }
             Step::ExchangeWitness { add, remove } => {
                 placement.insert(add.store, Witness);
@@ -208,7 +208,7 @@ impl<'a> Target<'a> {
             return remedy(fresh_peer);
         }
         let lacks_room = |step: &Step| match step {
-            Step::AddLearner(seat) => !view.has_room(seat.store, kind),
+            Step::AddLearner(location) => !view.has_room(location.store, kind),
             _ => false,
         };
         if self.next_steps(&mut || Some(PeerId(0)))?.iter().any(lacks_room) {
@@ -227,7 +227,7 @@ impl<'a> Target<'a> {
     /// The steps of the next operator. Votes are added before any is removed.
     fn next_steps(&self, fresh_peer: FreshPeer<'_>) -> Option<Vec<Step>> {
         let learners = || self.replicas.learners.iter();
-        let remove = |learner: &Replica| vec![Step::Remove(seat(&learner.peer))];
+        let remove = |learner: &Replica| vec![Step::Remove(location(&learner.peer))];
         let is_in_the_way = |learner: &&Replica| {
             learner.health.must_be_left() || self.goal(learner) == Some(Witness)
         };
@@ -285,12 +285,16 @@ impl<'a> Target<'a> {
     }
 
     /// The learner on a store, with the step that adds it if there is none.
-    fn learner_on(&self, store: StoreId, fresh_peer: FreshPeer<'_>) -> Option<(Seat, Vec<Step>)> {
+    fn learner_on(
+        &self,
+        store: StoreId,
+        fresh_peer: FreshPeer<'_>,
+    ) -> Option<(PeerLocation, Vec<Step>)> {
         if let Some(learner) = self.replicas.on(store) {
-            return Some((seat(&learner.peer), Vec::new()));
+            return Some((location(&learner.peer), Vec::new()));
         }
-        let seat = Seat { peer: fresh_peer()?, store };
-        Some((seat, vec![Step::AddLearner(seat)]))
+        let location = PeerLocation { peer: fresh_peer()?, store };
+        Some((location, vec![Step::AddLearner(location)]))
     }
 
     /// Adds a voter of the target, in exchange for an outgoing one where possible.
@@ -321,7 +325,7 @@ impl<'a> Target<'a> {
         // The same holds for a witness that no other witness replaces.
         if is_healthy && replicas.wanted_witnesses == 0 {
             let witness = outgoing.iter().find(|voter| self.needs_rebuild_of(voter));
-            steps.extend(witness.map(|witness| Step::Remove(seat(&witness.peer))));
+            steps.extend(witness.map(|witness| Step::Remove(location(&witness.peer))));
         }
         Some(steps)
     }
@@ -337,8 +341,8 @@ impl<'a> Target<'a> {
         if live * 2 <= staying.count() + 1 {
             return None;
         }
-        let add = Seat { peer: fresh_peer()?, store };
-        Some(match replaced.map(|old| seat(&old.peer)) {
+        let add = PeerLocation { peer: fresh_peer()?, store };
+        Some(match replaced.map(|old| location(&old.peer)) {
             Some(remove) => vec![Step::ExchangeWitness { add, remove }, Step::LeaveJoint],
             None => vec![Step::AddWitness(add)],
         })
@@ -364,17 +368,17 @@ impl<'a> Target<'a> {
         let gone = self.outgoing().into_iter().find(is_surplus)?;
         let mut steps = replicas.lead_elsewhere(gone)?;
         if self.goal(gone) == Some(Learner) && !gone.peer.witness {
-            steps.extend(moves::exchange(Vec::new(), vec![seat(&gone.peer)], None));
+            steps.extend(moves::exchange(Vec::new(), vec![location(&gone.peer)], None));
         } else {
-            steps.push(Step::Remove(seat(&gone.peer)));
+            steps.push(Step::Remove(location(&gone.peer)));
         }
         Some(steps)
     }
 
     fn add_learner(&self, fresh_peer: FreshPeer<'_>) -> Option<Vec<Step>> {
         let store = self.stores_for(Learner).find(|store| self.is_free(store))?;
-        let seat = Seat { peer: fresh_peer()?, store };
-        Some(vec![Step::AddLearner(seat), Step::CatchUp(seat)])
+        let location = PeerLocation { peer: fresh_peer()?, store };
+        Some(vec![Step::AddLearner(location), Step::CatchUp(location)])
     }
 
     /// Adds a voter for a while, so that a store which is to be rebuilt can give up its vote. The voter goes to a

@@ -216,9 +216,9 @@ pub(crate) fn check_request(admin: &Admin) -> Result<(), Fault> {
 
 fn check_peers(changes: &[PeerChange]) -> Result<(), Fault> {
     for change in changes {
-        let seat = change.seat();
-        if !IDS.contains(&seat.peer.0) || seat.store.0 == 0 {
-            return Err(Fault::Impossible { what: "peer", value: seat.peer.0 });
+        let location = change.location();
+        if !IDS.contains(&location.peer.0) || location.store.0 == 0 {
+            return Err(Fault::Impossible { what: "peer", value: location.peer.0 });
         }
     }
     if changes.len() > MAX_PEERS {

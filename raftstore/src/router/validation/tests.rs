@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::limits::MAX_EPOCH_LEAP;
+use esker_model::limits::MAX_EPOCH_JUMP;
 use esker_model::{Epoch, Peer, may_follow};
 use esker_raft::{Entry, GroupId, Message, Payload, PeerId, Stamp, Term};
 use esker_rpc::proto::esker::raft_message;
@@ -136,7 +136,7 @@ fn a_region_keeps_its_range_until_its_version_rises() {
     assert!(may_follow(&known, &region(b"d", b"p", 4)), "it was to be merged");
     assert!(may_follow(&known, &region(b"s", b"", 7)), "split and merged");
     assert!(!may_follow(&known, &region(b"d", b"p", 2)), "older");
-    assert!(!may_follow(&known, &region(b"e", b"p", 4 + MAX_EPOCH_LEAP)), "far ahead");
+    assert!(!may_follow(&known, &region(b"e", b"p", 4 + MAX_EPOCH_JUMP)), "far ahead");
 }
 
 #[test]
