@@ -24,7 +24,7 @@ use crate::node::{
     Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of,
 };
 use crate::placement_member::registry::Members;
-use crate::store::local_transport::Neighbours;
+use crate::store::local_transport::LocalTransport;
 
 /// The most stores of `esker playground`. With more, the cluster only gets slower.
 pub const MAX_STORES: u32 = 32;
@@ -209,14 +209,14 @@ impl Cluster {
             schedule_interval_ms: options.config.schedule_interval_ms.or(Some(100)),
             ..options.config.clone()
         };
-        let neighbours = Neighbours::default();
+        let local_transport = LocalTransport::default();
         let starts = listeners.into_iter().enumerate().map(|(number, (listener, address))| {
             let mut builder = Node::builder()
                 .data_dir(node_folder(&directory, number + 1))
                 .listen(address)
                 .listener(listener)
                 .max_descriptors(descriptors)
-                .neighbours(&neighbours)
+                .local_transport(&local_transport)
                 .config(config.clone());
             let join = addresses[..placements].to_vec();
             builder = match number < placements {

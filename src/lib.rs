@@ -69,24 +69,26 @@ pub mod playground {
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod parts {
-    pub use crate::placement_member::bootstrap::{Adoption, Candidate, Record, founded, nonce};
-    pub use crate::placement_member::join::{FoundingService, LateMember};
+    pub use crate::placement_member::bootstrap::{
+        GroupRecord, MemberIdentity, PendingMember, initial_group, nonce,
+    };
+    pub use crate::placement_member::join::{MemberSlot, MembershipService};
     pub use crate::placement_member::lock_resolver::ClientResolver;
-    pub use crate::placement_member::registry::{MemberBook, Members};
+    pub use crate::placement_member::registry::{MemberRegistry, Members};
     pub use crate::placement_member::state::{
         MemberState, first_region, member_of, store_config, store_of,
     };
     pub use crate::store::admin::AdminService;
-    pub use crate::store::bootstrap::{Introduced, Newcomer, introduce};
+    pub use crate::store::bootstrap::{RegisteredStore, Registration, register};
     pub use crate::store::heartbeats;
     pub use crate::store::http::DiskSpace;
     pub use crate::store::known_stores::KnownStores;
     pub use crate::store::link::ClusterLink;
-    pub use crate::store::outbox::{Audience, MAX_WAITING_REPORTS, RegionLeader};
-    pub use crate::store::rejoin::introduce_or_rejoin;
+    pub use crate::store::outbox::{MAX_WAITING_REPORTS, RegionLeader, ReportSink};
+    pub use crate::store::rejoin::register_or_rejoin;
     pub use crate::store::space;
-    pub use crate::store::split_checker::Cutter;
-    pub use crate::store::store_slot::LateStore;
+    pub use crate::store::split_checker::SplitChecker;
+    pub use crate::store::store_slot::StoreSlot;
     pub use crate::store::upgrade::VersionFollower;
 }
 

@@ -29,9 +29,9 @@ use tokio::task::JoinHandle;
 use crate::Error;
 use crate::node::health::Health;
 use crate::placement_member::registry::Members;
-use crate::store::local_transport::Neighbours;
-use crate::store::raft_ingress::Traffic;
-use crate::store::store_slot::LateStore;
+use crate::store::local_transport::LocalTransport;
+use crate::store::raft_ingress::RaftIngress;
+use crate::store::store_slot::StoreSlot;
 
 pub use address::{Address, AddressError, AddressesError};
 pub use config::{ConfigError, NodeConfig, NodeSettings, SETTINGS, Setting, SettingError};
@@ -90,7 +90,7 @@ pub struct NodeBuilder {
     members: Option<Members>,
     config: NodeConfig,
     replace: bool,
-    neighbours: Neighbours,
+    local_transport: LocalTransport,
 }
 
 // Release 1db0ae6 had these. Nothing that a builder shares is changed before it is consumed.
@@ -135,15 +135,15 @@ pub struct Node {
     store_id: Option<StoreId>,
     placement: PlacementClient,
     oracle: Option<Arc<dyn LocalOracle>>,
-    store_service: Arc<LateStore>,
+    store_service: Arc<StoreSlot>,
     health: Health,
-    traffic: Arc<Traffic>,
+    ingress: Arc<RaftIngress>,
     shutdown: watch::Sender<bool>,
     server: Option<JoinHandle<()>>,
     tasks: Vec<JoinHandle<()>>,
-    store: start::StoreSlot,
+    store: start::SharedStore,
     directory: Option<esker_engine::DataDir>,
-    member: start::MemberSlot,
+    member: start::SharedMember,
     is_member: bool,
     /// Whether the store was emptied and has left the cluster.
     departed: watch::Sender<bool>,
@@ -166,7 +166,7 @@ impl Node {
             members: None,
             config: NodeConfig::default(),
             replace: false,
-            neighbours: Neighbours::default(),
+            local_transport: LocalTransport::default(),
         }
     }
 
@@ -312,7 +312,7 @@ impl Node {
         // succeed.
         self.health.stop();
         self.shutdown.send_replace(true);
-        self.traffic.clear();
+        self.ingress.clear();
         self.store_service.close();
         for task in &self.tasks {
             task.abort();
@@ -420,8 +420,8 @@ impl NodeBuilder {
     }
 
     /// Other nodes in this process, whose stores this node's store reaches without the network.
-    pub(crate) fn neighbours(mut self, neighbours: &Neighbours) -> Self {
-        self.neighbours = neighbours.clone();
+    pub(crate) fn local_transport(mut self, local_transport: &LocalTransport) -> Self {
+        self.local_transport = local_transport.clone();
         self
     }
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker::parts::{
-    self, AdminService, Audience, ClusterLink, Cutter, Introduced, KnownStores, LateStore,
-    MAX_WAITING_REPORTS, Newcomer, VersionFollower, heartbeats,
+    self, AdminService, ClusterLink, KnownStores, MAX_WAITING_REPORTS, RegisteredStore,
+    Registration, ReportSink, SplitChecker, StoreSlot, VersionFollower, heartbeats,
 };
 use esker_client::PlacementClient;
 use esker_engine::{DataDir, EngineOptions, Engines, Kind};
@@ -70,7 +70,7 @@ pub struct Machine {
     node: Node,
     /// The node's tasks.
     tasks: JoinSet<()>,
-    pub door: Arc<LateStore>,
+    pub door: Arc<StoreSlot>,
     limits: Limits,
     audit: LogAudit,
 }
@@ -101,7 +101,7 @@ impl Refusal {
 
 struct Started {
     data: DataDir,
-    introduced: Introduced,
+    introduced: RegisteredStore,
     placement: PlacementClient,
     versions: VersionFollower,
 }
@@ -370,9 +370,9 @@ impl Machine {
                 let found =
                     PlacementClient::connect_with_dialer(dialer, endpoints, cluster, patience);
                 let placement = found.await.map_err(|error| Refusal::of(&error.into()))?;
-                let newcomer = Newcomer { address: &address, labels: &[], replace };
+                let newcomer = Registration { address: &address, labels: &[], replace };
                 let introduced =
-                    parts::introduce_or_rejoin(&mut data, &placement, &options(), newcomer)
+                    parts::register_or_rejoin(&mut data, &placement, &options(), newcomer)
                         .await
                         .map_err(|error| Refusal::of(&error))?;
                 let id = StoreId(introduced.ident.store_id);
@@ -386,10 +386,10 @@ impl Machine {
 
     fn open(&mut self, around: &Surroundings, started: Started) -> Result<(), StoreError> {
         let Started { data, introduced, placement, versions } = started;
-        let Introduced { ident, engines, memory } = introduced;
+        let RegisteredStore { ident, engines, durable_state } = introduced;
         self.replaces = false;
         let (reports, waiting) = mpsc::channel(MAX_WAITING_REPORTS);
-        let audience = Audience::Placement(reports, KnownStores::of(placement.clone()));
+        let audience = ReportSink::Placement(reports, KnownStores::of(placement.clone()));
         let id = StoreId(ident.store_id);
         let config = StoreConfig {
             features: versions.gate(),
@@ -427,8 +427,8 @@ impl Machine {
         let disk = self.space.clone();
         let space = move || disk.now();
         self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));
-        let cutter = Cutter::new(storage, placement.clone()).on_one_thread();
-        let reporting = heartbeats::run(handle, placement, waiting, space, memory, cutter);
+        let cutter = SplitChecker::new(storage, placement.clone()).on_one_thread();
+        let reporting = heartbeats::run(handle, placement, waiting, space, durable_state, cutter);
         self.tasks.spawn(async move {
             let _ = reporting.await;
         });
@@ -443,7 +443,7 @@ impl Machine {
         id: StoreId,
         data: DataDir,
         engines: Engines,
-        audience: Audience,
+        audience: ReportSink,
         config: StoreConfig,
     ) -> Result<Box<On>, StoreError> {
         // What happens after the power has gone has not happened.

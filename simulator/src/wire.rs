@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use esker::parts::{Audience, RegionLeader};
+use esker::parts::{RegionLeader, ReportSink};
 use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Peer, Region, RegionId, RegionReport, StoreId, Term};
 use esker_raft::{AppendOutcome, Message, MessageBody};
@@ -99,7 +99,7 @@ pub struct SimulatedOutbox {
     pub host: Host,
     pub life: u64,
     pub store: StoreId,
-    pub audience: Audience,
+    pub audience: ReportSink,
     pub wire: Arc<Mutex<Wire>>,
     pub network: Network,
     /// Where each store is.

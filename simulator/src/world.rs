@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker::parts::LateStore;
+use esker::parts::StoreSlot;
 use esker_model::{PeerChange, PeerId, PeerLocation, Region, RegionId, Role as PeerRole, StoreId};
 use esker_raftstore::StoreHandle;
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ pub struct Surroundings {
     /// Of the placement driver's own region.
     pub member_leaders: Arc<Mutex<Leaders>>,
     /// Where the stores of this moment answer.
-    pub doors: Arc<Mutex<BTreeMap<Host, Arc<LateStore>>>>,
+    pub doors: Arc<Mutex<BTreeMap<Host, Arc<StoreSlot>>>>,
     /// The addresses of the placement driver's members.
     pub members: Vec<String>,
     pub history: Arc<Mutex<History>>,

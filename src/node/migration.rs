@@ -218,7 +218,7 @@ fn members_record(migration: &Migration, now: &Members, join: &[String]) -> Resu
     let Some(founders) = [now.clone(), as_typed(now, join)].into_iter().find(is_owner) else {
         return Err(Error::OtherMembers { path: migration.path().to_owned() });
     };
-    let mut record = bootstrap::founded(&founders, &BTreeMap::new());
+    let mut record = bootstrap::initial_group(&founders, &BTreeMap::new());
     (record.group, record.join) = (owner.cluster_id, now.tag);
     let text =
         toml::to_string(&record).map_err(|error| Error::Internal { reason: error.to_string() })?;

@@ -36,21 +36,21 @@ use super::{
 use crate::Error;
 use crate::cluster;
 use crate::node::health::{Health, Part};
-use crate::placement_member::bootstrap::{self as member_bootstrap, Adoption, Candidate};
-use crate::placement_member::join::{FoundingService, Known, LateMember};
+use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
+use crate::placement_member::join::{Known, MemberSlot, MembershipService};
 use crate::placement_member::lock_resolver::ClientResolver;
 use crate::placement_member::registry::Members;
-use crate::placement_member::stale_dir::{self, Recall};
+use crate::placement_member::stale_dir::{self, SeenStamps};
 use crate::placement_member::state::{MemberDirectory, MemberStore};
 use crate::store::admin::AdminService;
-use crate::store::assembly::{OpenStore, Plan};
-use crate::store::bootstrap::Introduced;
+use crate::store::assembly::{OpenStore, StoreOptions};
+use crate::store::bootstrap::RegisteredStore;
 use crate::store::known_stores::KnownStores;
 use crate::store::link::ClusterLink;
-use crate::store::outbox::{Audience, MAX_WAITING_REPORTS, PlacementAddresses};
-use crate::store::raft_ingress::Traffic;
-use crate::store::split_checker::Cutter;
-use crate::store::store_slot::LateStore;
+use crate::store::outbox::{MAX_WAITING_REPORTS, PlacementAddresses, ReportSink};
+use crate::store::raft_ingress::RaftIngress;
+use crate::store::split_checker::SplitChecker;
+use crate::store::store_slot::StoreSlot;
 use crate::store::upgrade::VersionFollower;
 use crate::store::{bootstrap, heartbeats, http, rejoin, space};
 
@@ -61,10 +61,10 @@ const PLACEMENT_SEARCH: Duration = Duration::from_secs(10);
 const FIRST_PLACEMENT_SEARCH: Duration = Duration::from_secs(2);
 
 /// A running store. The code that stops the store takes it out.
-pub(super) type StoreSlot = Arc<Mutex<Option<OpenStore>>>;
+pub(super) type SharedStore = Arc<Mutex<Option<OpenStore>>>;
 
 /// The member's store, when it is open. A node that stops takes it out.
-pub(super) type MemberSlot = Arc<Mutex<Option<RunningMember>>>;
+pub(super) type SharedMember = Arc<Mutex<Option<RunningMember>>>;
 
 /// A member's store, and the task that watches it for damage.
 pub(super) struct RunningMember {
@@ -75,13 +75,13 @@ pub(super) struct RunningMember {
 /// A node that is starting. Dropping this undoes what was started.
 struct Starting {
     address: String,
-    traffic: Arc<Traffic>,
-    store_service: Arc<LateStore>,
+    ingress: Arc<RaftIngress>,
+    store_service: Arc<StoreSlot>,
     health: Health,
     shutdown: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
     server: Option<JoinHandle<()>>,
-    member: MemberSlot,
+    member: SharedMember,
     oracle: Option<Arc<dyn LocalOracle>>,
 }
 
@@ -154,7 +154,7 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     // may need the member, and the store's disk may be another one.
     let is_one_of_many = members.as_ref().is_some_and(|members| members.all.len() > 1);
     let goes_on =
-        member.as_ref().is_some_and(|member| is_one_of_many || member.adoption().is_some());
+        member.as_ref().is_some_and(|member| is_one_of_many || member.identity().is_some());
     let (data, store_failure) = match data.transpose().map_err(Error::from) {
         Ok(data) => (data, None),
         Err(error) if goes_on && error.concerns_one_store() => (None, Some(error)),
@@ -163,26 +163,27 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     let (shutdown, _) = watch::channel(false);
     let mut starting = Starting {
         address: address.clone(),
-        traffic: Arc::default(),
+        ingress: Arc::default(),
         store_service: Arc::default(),
         health: Health::new(runs_store, members.is_some()),
         shutdown,
         tasks: Vec::new(),
         server: None,
-        member: MemberSlot::default(),
+        member: SharedMember::default(),
         oracle: None,
     };
-    let late = members.clone();
-    let late = late.map(|members| Arc::new(LateMember::new(members, Dialer::default())));
-    serve(&mut starting, &directory, listener, share, late.clone(), &builder.config);
+    let member_slot = members.clone();
+    let member_slot =
+        member_slot.map(|members| Arc::new(MemberSlot::new(members, Dialer::default())));
+    serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder.config);
     let (failed, member_failed) = oneshot::channel();
-    if let (Some(members), Some(member), Some(late)) = (members, member, late) {
+    if let (Some(members), Some(member), Some(member_slot)) = (members, member, member_slot) {
         // A store that is in use, or that was in use and is damaged, has belonged to a group. Then
         // the member's empty directory does not belong to a new cluster.
         let is_used =
             store_failure.is_some() || data.as_ref().is_some_and(|data| data.ident().is_some());
-        let newcomer = Newcomer { members, member, late, is_used, is_findable, failed };
-        newcomer.start(&mut starting).await?;
+        let joining = StartingMember { members, member, member_slot, is_used, is_findable, failed };
+        joining.start(&mut starting).await?;
     }
 
     let endpoints = match builder.join.is_empty() {
@@ -202,11 +203,11 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         oracle: starting.oracle.take(),
         store_service: starting.store_service.clone(),
         health: starting.health.clone(),
-        traffic: starting.traffic.clone(),
+        ingress: starting.ingress.clone(),
         shutdown: starting.shutdown.clone(),
         server: starting.server.take(),
         tasks: std::mem::take(&mut starting.tasks),
-        store: StoreSlot::default(),
+        store: SharedStore::default(),
         directory: None,
         member: std::mem::take(&mut starting.member),
         is_member,
@@ -229,39 +230,39 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
 }
 
 /// The placement member that is starting.
-struct Newcomer {
+struct StartingMember {
     members: Members,
     member: MemberDirectory,
-    late: Arc<LateMember>,
+    member_slot: Arc<MemberSlot>,
     /// Whether the store beside it is in use.
     is_used: bool,
     /// Whether another process may have known this node's address before it started.
     is_findable: bool,
-    /// For errors after [`Newcomer::start`] has returned.
+    /// For errors after [`StartingMember::start`] has returned.
     failed: oneshot::Sender<Error>,
 }
 
-impl Newcomer {
+impl StartingMember {
     /// Starts the member. If its directory belongs to a group, this returns when the member is up,
     /// after a check that the member may go on. Otherwise the member comes up when it has learned
     /// from the other members what it is, which may take until an operator replaces it.
     async fn start(self, starting: &mut Starting) -> Result<(), Error> {
-        let Newcomer { members, member, late, is_used, is_findable, failed } = self;
+        let StartingMember { members, member, member_slot, is_used, is_findable, failed } = self;
         // A node that has ended meanwhile has no slot for the member.
-        let (slot, traffic) = (Arc::downgrade(&starting.member), starting.traffic.clone());
-        let announced = late.clone();
+        let (slot, ingress) = (Arc::downgrade(&starting.member), starting.ingress.clone());
+        let announced = member_slot.clone();
         let health = starting.health.clone();
-        let open = move |member: MemberDirectory, members: &Members, adoption: &Adoption| {
+        let open = move |member: MemberDirectory, members: &Members, identity: &MemberIdentity| {
             let folder = member.data().path().to_owned();
-            let (store, state) = member.start(members, adoption, &traffic)?;
+            let (store, state) = member.start(members, identity, &ingress)?;
             let handle = state.store().clone();
-            late.open(state);
+            member_slot.open(state);
             let id = handle.store_id().0;
             let damaged = slot.clone();
             let watch = critical_task::spawn(
                 "watching for damage",
                 corruption::watch(handle, folder, (health, Part::Placement), move || {
-                    traffic.remove(id);
+                    ingress.remove(id);
                     let member = damaged.upgrade().and_then(|slot| slot.lock().take());
                     if let Some(member) = member {
                         member.store.stop();
@@ -274,28 +275,30 @@ impl Newcomer {
             }
             Ok::<(), Error>(())
         };
-        let recall = Arc::new(Recall::open(member.data())?);
-        announced.remember(recall.clone());
+        let seen_stamps = Arc::new(SeenStamps::open(member.data())?);
+        announced.remember(seen_stamps.clone());
         let folder = member.data().path().to_owned();
-        if let (Some(adoption), Some(memory)) = (member.adoption().cloned(), member.memory()) {
-            recall.belongs_to(adoption.record.group);
+        if let (Some(identity), Some(durable_state)) =
+            (member.identity().cloned(), member.durable_state())
+        {
+            seen_stamps.belongs_to(identity.record.group);
             let name = member.name(&members).unwrap_or_else(|| members.name().to_owned());
             let group = member.group(&members)?;
             announced.is_of(Known {
-                record: adoption.record.clone(),
+                record: identity.record.clone(),
                 name: name.clone(),
                 members: group.clone(),
                 given_up: member.given_up(),
             });
             // There is no placement driver to be found without the members that this one waits for.
-            let is_other = |known: &GroupMember| known.id != adoption.me.0 && known.name != name;
+            let is_other = |known: &GroupMember| known.id != identity.me.0 && known.name != name;
             let others: Vec<GroupMember> = group.into_iter().filter(is_other).collect();
             if !others.is_empty() {
                 let needed = member.others_needed(&members)?;
                 let is_last = || announced.is_last();
-                stale_dir::check(&name, &others, &memory, &folder, needed, is_last).await?;
+                stale_dir::check(&name, &others, &durable_state, &folder, needed, is_last).await?;
             }
-            return open(member, &members, &adoption);
+            return open(member, &members, &identity);
         }
         let (nonce, lost) = member_bootstrap::nonce(member.data())?;
         announced.is_empty(lost, is_used);
@@ -306,21 +309,21 @@ impl Newcomer {
         starting.tasks.push(critical_task::spawn("the placement member", async move {
             let (members, dialer) = (&members, Dialer::default());
             let directory = &folder;
-            let candidate = Candidate { members, dialer, nonce, directory, listen_until };
+            let candidate = PendingMember { members, dialer, nonce, directory, listen_until };
             // The member offers itself only after it has listened, because of several members it
             // may be the only one that is asked.
-            let offer = async {
+            let announce = async {
                 tokio::time::sleep_until(listen_until).await;
-                announced.offer(nonce);
+                announced.announce(nonce);
                 std::future::pending::<()>().await;
             };
             let settled = tokio::select! {
-                settled = candidate.settle(|| announced.lost(&folder)) => settled,
-                () = offer => return,
+                settled = candidate.resolve(|| announced.lost(&folder)) => settled,
+                () = announce => return,
             };
-            let opened = settled.and_then(|adoption| {
-                recall.belongs_to(adoption.record.group);
-                open(member, members, &adoption)
+            let opened = settled.and_then(|identity| {
+                seen_stamps.belongs_to(identity.record.group);
+                open(member, members, &identity)
             });
             report(opened, failed);
         }));
@@ -344,16 +347,16 @@ fn serve(
     directory: &Path,
     listener: TcpListener,
     share: Share,
-    member: Option<Arc<LateMember>>,
+    member: Option<Arc<MemberSlot>>,
     config: &NodeConfig,
 ) {
     let store = starting.store_service.clone();
     let admin = AdminService { store: store.clone(), directory: directory.to_owned() };
     let service = TikvService::new(store.clone()).with_room(config.requests());
     let mut routes = Routes::new(service.into_server())
-        .add_service(TransportService::new(starting.traffic.clone()).into_server())
+        .add_service(TransportService::new(starting.ingress.clone()).into_server())
         .add_service(AdminServer::new(admin))
-        .add_service(FoundingServer::new(FoundingService(member.clone())))
+        .add_service(FoundingServer::new(MembershipService(member.clone())))
         .add_service(starting.health.clone().into_server());
     let mut http =
         http::router(starting.address.clone(), store, member.clone(), http::collected_metrics());
@@ -467,26 +470,26 @@ async fn open_store(
 ) -> Result<(), Error> {
     let placement = node.placement.clone();
     let options = EngineOptions { max_open_files: share.engine_files, ..builder.config.engine() };
-    let newcomer = bootstrap::Newcomer {
+    let registration = bootstrap::Registration {
         address: &node.address,
         labels: &builder.labels,
         replace: builder.replace,
     };
-    let Introduced { ident, engines, memory } =
-        rejoin::introduce_or_rejoin(&mut data, &placement, &options, newcomer).await?;
+    let RegisteredStore { ident, engines, durable_state } =
+        rejoin::register_or_rejoin(&mut data, &placement, &options, registration).await?;
     let (reports, waiting_reports) = mpsc::channel(MAX_WAITING_REPORTS);
     let (id, folder) = (StoreId(ident.store_id), data.path().to_owned());
     let versions = VersionFollower::start(id, placement.clone(), folder).await;
-    let plan = Plan {
+    let store_options = StoreOptions {
         store: StoreId(ident.store_id),
         cluster: ident.cluster_id,
         config: StoreConfig { features: versions.gate(), ..builder.config.store() },
         snapshot_rate: builder.config.snapshot_rate(),
         addresses: Arc::new(PlacementAddresses(placement.clone())),
-        audience: Audience::Placement(reports, KnownStores::of(placement.clone())),
-        neighbours: builder.neighbours.clone(),
+        report_sink: ReportSink::Placement(reports, KnownStores::of(placement.clone())),
+        local_transport: builder.local_transport.clone(),
     };
-    let store = OpenStore::open(plan, &data, engines, &node.traffic)?;
+    let store = OpenStore::open(store_options, &data, engines, &node.ingress)?;
     node.tasks.push(critical_task::spawn("following the cluster version", versions.run()));
     let handle = store.handle().clone();
     let link = Arc::new(ClusterLink::new(placement.clone()));
@@ -503,11 +506,11 @@ async fn open_store(
     let free = move || http::disk_space(&folder);
     let watching = space::watch(handle.clone(), free.clone());
     node.tasks.push(critical_task::spawn("watching the disk's space", watching));
-    let (slot, traffic, service) =
-        (node.store.clone(), node.traffic.clone(), node.store_service.clone());
+    let (slot, ingress, service) =
+        (node.store.clone(), node.ingress.clone(), node.store_service.clone());
     // Blocks.
     let stop = move || {
-        traffic.remove(ident.store_id);
+        ingress.remove(ident.store_id);
         service.close();
         end_upkeep.abort();
         let store = slot.lock().take();
@@ -515,10 +518,18 @@ async fn open_store(
             store.stop();
         }
     };
-    let cutter = Cutter::new(storage, placement.clone());
-    let top = migration::split_off_top_region(handle.clone(), placement.clone(), cutter.clone());
+    let split_checker = SplitChecker::new(storage, placement.clone());
+    let top =
+        migration::split_off_top_region(handle.clone(), placement.clone(), split_checker.clone());
     node.tasks.push(tokio::spawn(top));
-    let reports = heartbeats::run(handle.clone(), placement, waiting_reports, free, memory, cutter);
+    let reports = heartbeats::run(
+        handle.clone(),
+        placement,
+        waiting_reports,
+        free,
+        durable_state,
+        split_checker,
+    );
     let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);
     node.tasks.push(critical_task::spawn("reporting to placement", reports));

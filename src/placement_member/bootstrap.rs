@@ -72,7 +72,7 @@ pub struct KnownMember {
 
 /// What a group was founded with. The same on each of its founders, for ever.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct GroupRecord {
     format: u32,
     /// Distinguishes this group from every other.
     pub group: u64,
@@ -97,14 +97,14 @@ struct Waiting {
 
 /// What a member with an empty directory will be.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Adoption {
+pub struct MemberIdentity {
     pub me: MemberId,
-    pub record: Record,
+    pub record: GroupRecord,
 }
 
-impl Record {
+impl GroupRecord {
     /// Whether the member began with the group's first state, rather than empty.
-    pub fn is_founder(&self, member: MemberId) -> bool {
+    pub fn is_initial_member(&self, member: MemberId) -> bool {
         self.founders.iter().any(|founder| founder.id == member.0)
     }
 
@@ -124,9 +124,9 @@ impl Record {
     }
 
     /// The record of the group in the directory of a member that was used.
-    pub fn read(data: &DataDir) -> Result<Option<Record>, Error> {
+    pub fn read(data: &DataDir) -> Result<Option<GroupRecord>, Error> {
         let Some(record) = data.read_record(MEMBERS)? else { return Ok(None) };
-        parse(data, MEMBERS, &record, |record: &Record| record.format).map(Some)
+        parse(data, MEMBERS, &record, |record: &GroupRecord| record.format).map(Some)
     }
 
     /// Writes the record, before the directory gets its owner.
@@ -145,7 +145,7 @@ fn parse<T: for<'a> Deserialize<'a>>(
     record: &[u8],
     format: impl Fn(&T) -> u32,
 ) -> Result<T, Error> {
-    let damaged = |reason: String| Error::Record { path: data.path().join(name), reason };
+    let damaged = |reason: String| Error::GroupRecord { path: data.path().join(name), reason };
     let value: T = toml::from_slice(record).map_err(|error| damaged(error.message().to_owned()))?;
     match format(&value) {
         FORMAT => Ok(value),
@@ -182,7 +182,7 @@ pub fn forget_nonce(data: &DataDir) -> Result<(), Error> {
 }
 
 /// The group that members with these names and nonces found. Every member computes the same.
-pub fn founded(members: &Members, nonces: &BTreeMap<String, u64>) -> Record {
+pub fn initial_group(members: &Members, nonces: &BTreeMap<String, u64>) -> GroupRecord {
     let founders: Vec<KnownMember> = members
         .all
         .iter()
@@ -195,7 +195,7 @@ pub fn founded(members: &Members, nonces: &BTreeMap<String, u64>) -> Record {
         .collect();
     let text: Vec<String> =
         founders.iter().map(|founder| format!("{}={}", founder.name, founder.nonce)).collect();
-    Record {
+    GroupRecord {
         format: FORMAT,
         group: crate::node::tag_of(&text.join(",")).max(1),
         join: members.tag,
@@ -208,11 +208,11 @@ pub fn founded(members: &Members, nonces: &BTreeMap<String, u64>) -> Record {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// The member is part of a group, under a known id.
-    Adopt(Adoption),
+    Adopt(MemberIdentity),
     /// All members are new, and this is their group.
-    Found(Adoption),
+    Found(MemberIdentity),
     /// There is a group, and this member is not in it.
-    Newcomer { told_by: String },
+    MustJoin { told_by: String },
     /// Not all members have answered that they are new, with the reason for each that has not.
     /// `all_are_empty` is whether all of them have answered at least that their directories are
     /// empty. Then there is no group to hear of.
@@ -243,14 +243,14 @@ fn judge(
                     |member: &&GroupMember| founders.iter().all(|founder| founder.id != member.id);
                 let later = group.members.iter().filter(is_later).map(known).collect();
                 let (group, join) = (group.id, members.tag);
-                let record = Record { format: FORMAT, group, join, founders, later };
-                return Verdict::Adopt(Adoption { me: MemberId(me.id), record });
+                let record = GroupRecord { format: FORMAT, group, join, founders, later };
+                return Verdict::Adopt(MemberIdentity { me: MemberId(me.id), record });
             }
             None => stranger_to = Some(told_by.clone()),
         }
     }
     if let Some(told_by) = stranger_to {
-        return Verdict::Newcomer { told_by };
+        return Verdict::MustJoin { told_by };
     }
     let mut nonces = BTreeMap::from([(name.to_owned(), nonce)]);
     let (mut missing, mut all_are_empty) = (Vec::new(), true);
@@ -273,7 +273,7 @@ fn judge(
     if !missing.is_empty() {
         return Verdict::Wait { others: missing, all_are_empty };
     }
-    Verdict::Found(Adoption { me: members.me, record: founded(members, &nonces) })
+    Verdict::Found(MemberIdentity { me: members.me, record: initial_group(members, &nonces) })
 }
 
 impl From<&GroupMember> for KnownMember {
@@ -291,17 +291,17 @@ impl From<&KnownMember> for GroupMember {
 }
 
 /// The stage of one member; `None` if it does not answer in time. The request carries how far the
-/// `memory` of a member has come.
+/// `durable_state` of a member has come.
 pub async fn ask(
     dialer: &Dialer,
     address: &str,
-    memory: Option<MemberMemory>,
+    durable_state: Option<MemberMemory>,
 ) -> Option<MemberStage> {
     let asked = async {
         let hurried = |endpoint: Endpoint| endpoint.connect_timeout(ASK_WITHIN).timeout(ASK_WITHIN);
         let channel = dialer.connect_as(address, hurried).await.ok()?;
         let answer =
-            FoundingClient::new(channel).stage(MemberStageRequest { memory }).await.ok()?;
+            FoundingClient::new(channel).stage(MemberStageRequest { durable_state }).await.ok()?;
         Some(answer.into_inner())
     };
     tokio::time::timeout(ASK_WITHIN, asked).await.ok().flatten()
@@ -316,7 +316,7 @@ async fn ask_all(dialer: &Dialer, others: &[MemberInfo]) -> BTreeMap<String, Mem
 }
 
 /// A member whose directory is empty, and that looks for its group.
-pub struct Candidate<'a> {
+pub struct PendingMember<'a> {
     pub members: &'a Members,
     /// How it reaches them.
     pub dialer: Dialer,
@@ -326,13 +326,13 @@ pub struct Candidate<'a> {
     pub listen_until: Instant,
 }
 
-impl Candidate<'_> {
+impl PendingMember<'_> {
     /// Asks the other members until it is known what this member will be. `lost` returns why it
     /// cannot belong to a new group, as soon as there is a reason. Waits for as long as that takes.
     ///
     /// # Errors
     /// When this node is not new, and no other member knows of its group.
-    pub async fn settle(&self, lost: impl Fn() -> Option<Error>) -> Result<Adoption, Error> {
+    pub async fn resolve(&self, lost: impl Fn() -> Option<Error>) -> Result<MemberIdentity, Error> {
         let (name, others) = (self.members.name(), self.members.others());
         let mut pause = ASK_AGAIN;
         let mut said: Option<Instant> = None;
@@ -351,19 +351,19 @@ impl Candidate<'_> {
                 return Err(error);
             }
             let why = match verdict {
-                Verdict::Adopt(adoption) => return Ok(adoption),
-                Verdict::Found(adoption)
+                Verdict::Adopt(identity) => return Ok(identity),
+                Verdict::Found(identity)
                     if Instant::now() >= self.listen_until && lost().is_none() =>
                 {
-                    return Ok(adoption);
+                    return Ok(identity);
                 }
                 Verdict::Found(_) => "listening for an earlier group".to_owned(),
-                Verdict::Newcomer { told_by } if self.members.me.0 == 0 => format!(
+                Verdict::MustJoin { told_by } if self.members.me.0 == 0 => format!(
                     "the placement group exists, as {told_by} says, and this node is to be a new \
                      member of it: run `esker placement add NAME {}`",
                     self.members.own_address()
                 ),
-                Verdict::Newcomer { told_by } => format!(
+                Verdict::MustJoin { told_by } => format!(
                     "the placement group exists, as {told_by} says, and does not know this \
                      member: its directory {} is empty; put the directory back, or, if it is \
                      lost for good, run `esker placement replace {name}`; if this is a new member, run \
@@ -421,14 +421,14 @@ mod tests {
         judge(&members(me), &format!("placement-{me}"), nonce, &answers)
     }
 
-    fn group_of(record: &Record) -> MemberGroup {
+    fn group_of(record: &GroupRecord) -> MemberGroup {
         let members: Vec<_> = record.founders.iter().map(GroupMember::from).collect();
         MemberGroup { id: record.group, founders: members.clone(), members }
     }
 
-    fn adopted(verdict: Verdict) -> Adoption {
+    fn adopted(verdict: Verdict) -> MemberIdentity {
         match verdict {
-            Verdict::Adopt(adoption) | Verdict::Found(adoption) => adoption,
+            Verdict::Adopt(identity) | Verdict::Found(identity) => identity,
             other => panic!("{other:?}"),
         }
     }
@@ -441,7 +441,7 @@ mod tests {
         assert_eq!((one.me, two.me), (MemberId(1), MemberId(2)));
         // A slower member hears of the group from the others.
         let three = verdict(3, 33, &[member(1, &group_of(&one.record)), empty(2, 22)]);
-        assert_eq!(adopted(three), Adoption { me: MemberId(3), record: one.record });
+        assert_eq!(adopted(three), MemberIdentity { me: MemberId(3), record: one.record });
     }
 
     #[test]
@@ -458,11 +458,11 @@ mod tests {
     fn a_directory_that_was_emptied_is_a_newcomer_and_never_founds_again() {
         let group = group_of(&adopted(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record);
         let emptied = verdict(3, 34, &[member(1, &group), member(2, &group)]);
-        assert_eq!(emptied, Verdict::Newcomer { told_by: "placement-2".to_owned() });
+        assert_eq!(emptied, Verdict::MustJoin { told_by: "placement-2".to_owned() });
         // Also with only one of the other members there, and with a second one emptied.
-        assert!(matches!(verdict(3, 34, &[member(1, &group)]), Verdict::Newcomer { .. }));
+        assert!(matches!(verdict(3, 34, &[member(1, &group)]), Verdict::MustJoin { .. }));
         let two_emptied = verdict(3, 34, &[member(1, &group), empty(2, 23)]);
-        assert!(matches!(two_emptied, Verdict::Newcomer { .. }));
+        assert!(matches!(two_emptied, Verdict::MustJoin { .. }));
     }
 
     #[test]
@@ -470,13 +470,16 @@ mod tests {
         let record = adopted(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record;
         let mut group = group_of(&record);
         let address = "127.0.0.1:4".to_owned();
-        let newcomer = KnownMember { id: 4, name: "placement-3".to_owned(), nonce: 34, address };
-        group.members[2] = GroupMember::from(&newcomer);
+        let joining = KnownMember { id: 4, name: "placement-3".to_owned(), nonce: 34, address };
+        group.members[2] = GroupMember::from(&joining);
         let joined = adopted(verdict(3, 34, &[member(1, &group)]));
-        assert_eq!((joined.me, &joined.record.later[..]), (MemberId(4), &[newcomer][..]));
-        assert!(!joined.record.is_founder(joined.me) && joined.record.is_founder(MemberId(1)));
+        assert_eq!((joined.me, &joined.record.later[..]), (MemberId(4), &[joining][..]));
+        assert!(
+            !joined.record.is_initial_member(joined.me)
+                && joined.record.is_initial_member(MemberId(1))
+        );
         // A directory that is emptied once more is a newcomer again.
-        assert!(matches!(verdict(3, 35, &[member(1, &group)]), Verdict::Newcomer { .. }));
+        assert!(matches!(verdict(3, 35, &[member(1, &group)]), Verdict::MustJoin { .. }));
     }
 
     #[test]

@@ -23,16 +23,16 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use super::bootstrap::Record;
+use super::bootstrap::GroupRecord;
 use super::membership::{self, Changed, Refusal};
 use super::registry::Members;
-use super::stale_dir::Recall;
+use super::stale_dir::SeenStamps;
 use super::state::MemberState;
 use super::unsafe_recovery::{self, Survivor};
 use crate::Error;
 
 /// The state of this node's member, which may not be open yet.
-pub struct LateMember {
+pub struct MemberSlot {
     members: Members,
     dialer: Dialer,
     nonce: AtomicU64,
@@ -45,14 +45,14 @@ pub struct LateMember {
     /// Whether an operator has given up all members that do not answer.
     is_last: AtomicBool,
     /// What the member remembers of the others, when its directory is open.
-    recall: OnceLock<Arc<Recall>>,
+    seen_stamps: OnceLock<Arc<SeenStamps>>,
     state: OnceLock<Arc<MemberState>>,
     leadership: watch::Sender<Leadership>,
 }
 
 /// What the directory of a member knows before its store is open.
 pub struct Known {
-    pub record: Record,
+    pub record: GroupRecord,
     /// The member's name.
     pub name: String,
     pub members: Vec<GroupMember>,
@@ -60,10 +60,10 @@ pub struct Known {
     pub given_up: Vec<u64>,
 }
 
-impl LateMember {
+impl MemberSlot {
     /// A member that reaches the others by `dialer`.
     pub fn new(members: Members, dialer: Dialer) -> Self {
-        LateMember {
+        MemberSlot {
             members,
             dialer,
             nonce: AtomicU64::new(0),
@@ -71,7 +71,7 @@ impl LateMember {
             asked_for: AtomicU64::new(0),
             known: OnceLock::new(),
             is_last: AtomicBool::new(false),
-            recall: OnceLock::new(),
+            seen_stamps: OnceLock::new(),
             state: OnceLock::new(),
             leadership: watch::Sender::new(Leadership::default()),
         }
@@ -84,14 +84,14 @@ impl LateMember {
 
     /// The member's group; `None` while its directory is empty.
     pub fn group(&self) -> Option<u64> {
-        let of_state = self.state.get().map(|state| state.book().record().group);
+        let of_state = self.state.get().map(|state| state.registry().record().group);
         of_state.or_else(|| self.known.get().map(|known| known.record.group))
     }
 
     /// The member's name. One that is to be added has none, and answers with its address.
     pub fn name(&self) -> String {
         match (self.state.get(), self.known.get()) {
-            (Some(state), _) => state.book().me().1,
+            (Some(state), _) => state.registry().me().1,
             (None, Some(known)) => known.name.clone(),
             (None, None) => self.members.name().to_owned(),
         }
@@ -100,7 +100,7 @@ impl LateMember {
     /// The members, as far as this one knows them.
     pub fn locations(&self) -> Vec<GroupMember> {
         match (self.state.get(), self.known.get()) {
-            (Some(state), _) => state.book().members(),
+            (Some(state), _) => state.registry().members(),
             (None, Some(known)) => known.members.clone(),
             (None, None) => self.members.group(),
         }
@@ -122,19 +122,20 @@ impl LateMember {
     }
 
     /// Whether the member with this memory was given up as lost.
-    fn has_given_up(&self, memory: &MemberMemory) -> bool {
-        self.group() == Some(memory.group)
+    fn has_given_up(&self, durable_state: &MemberMemory) -> bool {
+        self.group() == Some(durable_state.group)
             && match self.state.get() {
-                Some(state) => state.book().has_given_up(memory.member),
-                None => {
-                    self.known.get().is_some_and(|known| known.given_up.contains(&memory.member))
-                }
+                Some(state) => state.registry().has_given_up(durable_state.member),
+                None => self
+                    .known
+                    .get()
+                    .is_some_and(|known| known.given_up.contains(&durable_state.member)),
             }
     }
 
     /// Lets the member answer what it remembers of others.
-    pub fn remember(&self, recall: Arc<Recall>) {
-        let _ = self.recall.set(recall);
+    pub fn remember(&self, seen_stamps: Arc<SeenStamps>) {
+        let _ = self.seen_stamps.set(seen_stamps);
     }
 
     /// Notes that the directory is empty. `lost` is a cluster that it is known to have lost, or
@@ -149,7 +150,7 @@ impl LateMember {
 
     /// Offers the member to the others, under the number of its empty directory. They may found a
     /// group with it, or admit it.
-    pub fn offer(&self, nonce: u64) {
+    pub fn announce(&self, nonce: u64) {
         self.nonce.store(nonce, Ordering::Release);
     }
 
@@ -182,8 +183,9 @@ impl LateMember {
     fn stage(&self) -> MemberStage {
         let group = match (self.state.get(), self.known.get()) {
             (Some(state), _) => {
-                let book = state.book();
-                let (id, founders, members) = (book.record().group, book.founders(), book.known());
+                let registry = state.registry();
+                let (id, founders, members) =
+                    (registry.record().group, registry.founders(), registry.known());
                 Some(MemberGroup { id, founders, members })
             }
             (None, Some(Known { record, .. })) => {
@@ -212,7 +214,7 @@ impl LateMember {
     }
 }
 
-impl ReplicatedState for LateMember {
+impl ReplicatedState for MemberSlot {
     fn write(
         &self,
         writes: Vec<StateWrite>,
@@ -273,7 +275,7 @@ impl ReplicatedState for LateMember {
 }
 
 /// The service by which members find each other. A node without a member answers that it has none.
-pub struct FoundingService(pub Option<Arc<LateMember>>);
+pub struct MembershipService(pub Option<Arc<MemberSlot>>);
 
 fn changed(outcome: Result<Changed, String>) -> Response<ChangeMemberResponse> {
     Response::new(match outcome {
@@ -284,7 +286,7 @@ fn changed(outcome: Result<Changed, String>) -> Response<ChangeMemberResponse> {
     })
 }
 
-impl FoundingService {
+impl MembershipService {
     /// Has the member that leads change the group. Returns what came of it, or a refusal for the caller.
     /// The change goes on if the caller hangs up, so that it is not left half done.
     async fn change<T, F>(
@@ -315,17 +317,19 @@ impl FoundingService {
 }
 
 #[tonic::async_trait]
-impl Founding for FoundingService {
+impl Founding for MembershipService {
     async fn stage(
         &self,
         request: Request<MemberStageRequest>,
     ) -> Result<Response<MemberStage>, Status> {
         let Some(member) = &self.0 else { return Ok(Response::new(MemberStage::default())) };
         let mut stage = member.stage();
-        if let (Some(memory), Some(recall)) = (request.into_inner().memory, member.recall.get()) {
-            stage.given_up = member.has_given_up(&memory);
-            let recall = Arc::clone(recall);
-            let heard = tokio::task::spawn_blocking(move || recall.hear(&memory)).await;
+        if let (Some(durable_state), Some(seen_stamps)) =
+            (request.into_inner().durable_state, member.seen_stamps.get())
+        {
+            stage.given_up = member.has_given_up(&durable_state);
+            let seen_stamps = Arc::clone(seen_stamps);
+            let heard = tokio::task::spawn_blocking(move || seen_stamps.hear(&durable_state)).await;
             stage.known = Some(heard.map_err(|error| Status::internal(error.to_string()))?);
         }
         Ok(Response::new(stage))

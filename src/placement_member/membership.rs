@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use super::bootstrap;
 use super::registry::{dismiss, record_member};
 use super::state::{MemberState, REGION, store_of};
-use super::voters::{self, MAX_MEMBERS, Seated, seated};
+use super::voters::{self, MAX_MEMBERS, MemberStatus, statuses};
 use crate::node::Address;
 
 /// How long a node that has just been started may take to offer its member.
@@ -87,9 +87,9 @@ pub async fn add(
     }
     let address: Address =
         address.parse().map_err(|error| refused(format!("{address}: {error}")))?;
-    let (book, address) = (state.book(), address.to_string());
+    let (registry, address) = (state.registry(), address.to_string());
     let status = settled(state).await?;
-    let group = book.group();
+    let group = registry.group();
     let known = group.iter().find(|member| member.name == name || member.address == address);
     if let Some(known) = known.filter(|known| known.name != name || known.address != address) {
         return Err(refused(format!("{} at {} is a member already", known.name, known.address)));
@@ -101,7 +101,7 @@ pub async fn add(
     let added = match (&stage.group, known) {
         // An earlier call has come so far.
         (Some(_), Some(known)) => known.clone(),
-        (Some(group), None) if group.id == book.record().group => {
+        (Some(group), None) if group.id == registry.record().group => {
             awaited(state, name, &address).ok_or_else(|| {
                 refused(format!(
                     "the node at {address} was a member before: stop it, empty its directory `placement`, \
@@ -115,9 +115,9 @@ pub async fn add(
         (None, _) => written_down(state, &status, name, &address, stage.nonce).await?,
     };
     // Newcomers have to find the founders, whatever list they were started with.
-    let unknown = book.record().founders.iter().filter(|founder| founder.address.is_empty());
+    let unknown = registry.record().founders.iter().filter(|founder| founder.address.is_empty());
     let unknown: Vec<u64> = unknown.map(|founder| founder.id).collect();
-    let founders = book.founders().into_iter().filter(|founder| unknown.contains(&founder.id));
+    let founders = registry.founders().into_iter().filter(|founder| unknown.contains(&founder.id));
     let located: Vec<StateWrite> = founders.map(|founder| record_member(&founder)).collect();
     if !located.is_empty() {
         write(state, &status, located).await?;
@@ -125,7 +125,7 @@ pub async fn add(
     enter(state, dialer, &added).await?;
     let voters = finish(state, dialer).await?;
     tracing::info!(name, %address, id = added.id, voters, "a placement member was added");
-    let now = book.group().into_iter().find(|member| member.id == added.id);
+    let now = registry.group().into_iter().find(|member| member.id == added.id);
     Ok(Changed { member: now.unwrap_or(added), voters })
 }
 
@@ -140,16 +140,16 @@ pub async fn replace(
     name: &str,
 ) -> Result<(GroupMember, GroupMember), Refusal> {
     let _alone = ONE_AT_A_TIME.lock().await;
-    let (status, book) = (settled(state).await?, state.book());
+    let (status, registry) = (settled(state).await?, state.registry());
     let mut of_name: Vec<GroupMember> =
-        book.group().into_iter().filter(|member| member.name == name).collect();
+        registry.group().into_iter().filter(|member| member.name == name).collect();
     of_name.sort_by_key(|member| member.id);
     // One that was given up as lost has left the group, and may come back, too. Then its replacement stands
     // by until another one has come.
     let old = match of_name.first() {
-        Some(first) if first.stands_by => book.lost(name).or_else(|| Some(first.clone())),
+        Some(first) if first.stands_by => registry.lost(name).or_else(|| Some(first.clone())),
         Some(first) => Some(first.clone()),
-        None => book.last_of(name),
+        None => registry.last_of(name),
     };
     let old = old.ok_or_else(|| unknown(state, name))?;
     let stage = stage(state, dialer, name, &old.address).await?;
@@ -177,10 +177,10 @@ pub async fn replace(
 pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<Changed, Refusal> {
     let _alone = ONE_AT_A_TIME.lock().await;
     settled(state).await?;
-    let book = state.book();
-    let mut leaving = book.group().into_iter().filter(|member| member.name == name).peekable();
+    let registry = state.registry();
+    let mut leaving = registry.group().into_iter().filter(|member| member.name == name).peekable();
     // An earlier call may have removed it.
-    let last = leaving.peek().cloned().or_else(|| book.last_of(name));
+    let last = leaving.peek().cloned().or_else(|| registry.last_of(name));
     let member = last.ok_or_else(|| unknown(state, name))?;
     for member in leaving {
         let (status, members) = present(state, dialer).await?;
@@ -212,7 +212,7 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
 /// Why it cannot.
 pub async fn hand_over(state: &MemberState, name: &str) -> Result<Changed, Refusal> {
     let status = settled(state).await?;
-    let (voters, members) = (voters(&status), state.book().group());
+    let (voters, members) = (voters(&status), state.registry().group());
     if name.is_empty() {
         let member = members.into_iter().find(|member| member.id == status.peer.id.0);
         hand_over_to(state, None).await?;
@@ -234,11 +234,12 @@ fn location(id: u64) -> PeerLocation {
 }
 
 fn voters(status: &RegionStatus) -> u32 {
-    u32::try_from(voters::voters(&seated(status))).unwrap_or(u32::MAX)
+    u32::try_from(voters::voters(&statuses(status))).unwrap_or(u32::MAX)
 }
 
 fn unknown(state: &MemberState, name: &str) -> Refusal {
-    let names: Vec<String> = state.book().group().into_iter().map(|member| member.name).collect();
+    let names: Vec<String> =
+        state.registry().group().into_iter().map(|member| member.name).collect();
     refused(format!("there is no member {name:?}; there are {}", names.join(", ")))
 }
 
@@ -271,9 +272,9 @@ async fn settled(state: &MemberState) -> Result<RegionStatus, Refusal> {
 async fn present(
     state: &MemberState,
     dialer: &Dialer,
-) -> Result<(RegionStatus, Vec<Seated>), Refusal> {
-    let group = state.book().record().group;
-    let asked = state.book().others().into_iter().map(|other| async move {
+) -> Result<(RegionStatus, Vec<MemberStatus>), Refusal> {
+    let group = state.registry().record().group;
+    let asked = state.registry().others().into_iter().map(|other| async move {
         let stage = bootstrap::ask(dialer, &other.address, None).await?;
         stage.group.is_some_and(|found| found.id == group).then_some(other.id)
     });
@@ -281,9 +282,9 @@ async fn present(
     let status = settled(state).await?;
     let me = status.peer.id.0;
     let is_there = |id: u64| id == me || present.contains(&id);
-    let members = seated(&status).into_iter();
-    let members =
-        members.map(|member| Seated { answers: member.answers && is_there(member.id), ..member });
+    let members = statuses(&status).into_iter();
+    let members = members
+        .map(|member| MemberStatus { answers: member.answers && is_there(member.id), ..member });
     let members = members.collect();
     Ok((status, members))
 }
@@ -345,7 +346,7 @@ async fn write(
 
 /// The newcomer that an earlier call has given an id, but did not bring into the group.
 fn awaited(state: &MemberState, name: &str, address: &str) -> Option<GroupMember> {
-    let awaited = state.book().awaited().into_iter();
+    let awaited = state.registry().awaited().into_iter();
     awaited
         .filter(|awaited| awaited.name == name && awaited.address == address)
         .max_by_key(|awaited| awaited.id)
@@ -359,14 +360,14 @@ async fn written_down(
     address: &str,
     nonce: u64,
 ) -> Result<GroupMember, Refusal> {
-    let later = state.book().later();
+    let later = state.registry().later();
     // An earlier call may have given it an id under another name, by which it knows itself already.
     let known = later.iter().find(|member| member.nonce == nonce);
     if let Some(known) = known.filter(|known| known.name == name && known.address == address) {
         return Ok(known.clone());
     }
     // Never an id that a member had before, because the votes under it are not the newcomer's.
-    let founders = state.book().record().founders.iter().map(|founder| founder.id);
+    let founders = state.registry().record().founders.iter().map(|founder| founder.id);
     let peers = status.region.peers.iter().map(|peer| peer.id.0);
     let highest = founders.chain(peers).chain(later.iter().map(|m| m.id)).max().unwrap_or(0);
     let id = known.map_or(highest + 1, |known| known.id);
@@ -389,7 +390,7 @@ async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Res
         leave(state, added).await?;
         return Err(refusal);
     }
-    let group = state.book().group().into_iter();
+    let group = state.registry().group().into_iter();
     let gone: Vec<GroupMember> =
         group.filter(|member| member.name == added.name && member.id != added.id).collect();
     let status = settled(state).await?;

@@ -1,7 +1,7 @@
 //! Who the members of the placement driver are, and where.
 //!
 //! Three things know a member: the replicated state, which has those that came after the founders; the
-//! [`Record`] of the group in this node's directory; and this node's own list. An address that was recorded
+//! [`GroupRecord`] of the group in this node's directory; and this node's own list. An address that was recorded
 //! counts more than the list, so that a node may be started with another `--join` when members have come and
 //! gone. Only members that share a process, and one that is alone, may be elsewhere with each start. Of
 //! these the list is right.
@@ -18,7 +18,7 @@ use esker_rpc::proto::esker::GroupMember;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use super::bootstrap::Record;
+use super::bootstrap::GroupRecord;
 use super::state::{REGION, complain, member_of};
 
 /// The prefix of the records of members that came after the founders, by their ids. They are beside
@@ -81,7 +81,7 @@ impl Members {
 /// What a member is known by.
 pub struct Sources<'a> {
     pub members: &'a Members,
-    pub record: &'a Record,
+    pub record: &'a GroupRecord,
     /// The replicated state, where it is open.
     pub kv: Option<&'a KvEngine>,
     /// The id that this node's member has.
@@ -105,11 +105,11 @@ impl Sources<'_> {
 
     /// The members of the group's region, as far as it was applied here.
     pub fn group(&self, region: &Region) -> Vec<GroupMember> {
-        let seated = region.peers.iter().filter_map(|peer| {
+        let statuses = region.peers.iter().filter_map(|peer| {
             let member = self.member(MemberId(peer.id.0))?;
             Some(GroupMember { stands_by: peer.role == Role::Learner, ..member })
         });
-        seated.collect()
+        statuses.collect()
     }
 
     fn located(&self, member: GroupMember) -> GroupMember {
@@ -129,18 +129,18 @@ pub fn info(member: GroupMember) -> MemberInfo {
 }
 
 /// The members, as far as this member has applied their changes.
-pub struct MemberBook {
+pub struct MemberRegistry {
     members: Members,
-    record: Record,
+    record: GroupRecord,
     /// Set while the member's store runs.
     store: ArcSwapOption<StoreHandle>,
     /// The members when this one was last one of them. Clients that still ask it find the others by this.
     last: Mutex<Vec<GroupMember>>,
 }
 
-impl MemberBook {
-    pub fn new(members: Members, record: Record) -> Self {
-        MemberBook { members, record, store: ArcSwapOption::empty(), last: Mutex::default() }
+impl MemberRegistry {
+    pub fn new(members: Members, record: GroupRecord) -> Self {
+        MemberRegistry { members, record, store: ArcSwapOption::empty(), last: Mutex::default() }
     }
 
     /// The member's store runs.
@@ -241,7 +241,7 @@ impl MemberBook {
         self.look(|known| stored.map(|member| known.located(member)).collect())
     }
 
-    pub fn record(&self) -> &Record {
+    pub fn record(&self) -> &GroupRecord {
         &self.record
     }
 

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::bootstrap::{ASK_AGAIN, ASK_AGAIN_AT_MOST, ask};
-use super::registry::MemberBook;
+use super::registry::MemberRegistry;
 use crate::Error;
 
 const FILE: &str = "PEERS";
@@ -52,7 +52,7 @@ struct Peers {
 }
 
 /// What this node's member remembers of the others.
-pub struct Recall {
+pub struct SeenStamps {
     directory: PathBuf,
     peers: Mutex<Peers>,
 }
@@ -65,7 +65,7 @@ fn may_become(known: &MemberMemory, now: &MemberMemory) -> bool {
             && known.log_sequence <= now.log_sequence
 }
 
-impl Recall {
+impl SeenStamps {
     /// Reads the file.
     ///
     /// # Errors
@@ -78,7 +78,7 @@ impl Recall {
                 Ok(peers) if peers.format == FORMAT => peers,
                 Ok(Peers { format, .. }) => {
                     let reason = format!("it has format {format}, this version reads {FORMAT}");
-                    return Err(Error::Record { path: directory.join(FILE), reason });
+                    return Err(Error::GroupRecord { path: directory.join(FILE), reason });
                 }
                 Err(error) => {
                     let (path, reason) = (directory.join(FILE), error.message().to_owned());
@@ -86,7 +86,7 @@ impl Recall {
                 }
             },
         };
-        Ok(Recall { directory, peers: Mutex::new(peers) })
+        Ok(SeenStamps { directory, peers: Mutex::new(peers) })
     }
 
     /// Remembers only the members of this group from now on.
@@ -105,8 +105,8 @@ impl Recall {
             return MemberMemory::default();
         }
         let group = told.group;
-        let place = peers.members.iter().position(|known| known.member == told.member);
-        let before = place.map(|place| peers.members[place]).map(
+        let index = peers.members.iter().position(|known| known.member == told.member);
+        let before = index.map(|index| peers.members[index]).map(
             |Known { member, lineage, generation, log_sequence }| MemberMemory {
                 group,
                 member,
@@ -119,8 +119,8 @@ impl Recall {
         if before != *told && may_become(&before, told) {
             let &MemberMemory { member, lineage, generation, log_sequence, .. } = told;
             let known = Known { member, lineage, generation, log_sequence };
-            match place {
-                Some(place) => peers.members[place] = known,
+            match index {
+                Some(index) => peers.members[index] = known,
                 None => peers.members.push(known),
             }
             // Ids grow, so the lowest was replaced longest ago.
@@ -147,19 +147,20 @@ impl Recall {
     }
 }
 
-async fn tell(others: &[GroupMember], memory: &MemberMemory) -> Vec<(String, MemberStage)> {
+async fn tell(others: &[GroupMember], durable_state: &MemberMemory) -> Vec<(String, MemberStage)> {
     let dialer = Dialer::default();
     let answers = others.iter().map(|other| async {
-        let answer = ask(&dialer, &other.address, Some(*memory)).await?;
+        let answer = ask(&dialer, &other.address, Some(*durable_state)).await?;
         // A member that is not in the group, or not yet, remembers nothing.
-        let is_of_group = answer.group.as_ref().is_some_and(|group| group.id == memory.group);
+        let is_of_group =
+            answer.group.as_ref().is_some_and(|group| group.id == durable_state.group);
         (answer.name == other.name && is_of_group).then(|| (other.name.clone(), answer))
     });
     join_all(answers).await.into_iter().flatten().collect()
 }
 
 /// Returns when `needed` of the `others` have answered that they have not seen a later memory of the member
-/// `name` than `memory`, or when `is_last` says that no more will answer.
+/// `name` than `durable_state`, or when `is_last` says that no more will answer.
 ///
 /// # Errors
 /// When a member has seen a later one, because the directory is then an older copy, or when the
@@ -167,7 +168,7 @@ async fn tell(others: &[GroupMember], memory: &MemberMemory) -> Vec<(String, Mem
 pub async fn check(
     name: &str,
     others: &[GroupMember],
-    memory: &MemberMemory,
+    durable_state: &MemberMemory,
     directory: &Path,
     needed: usize,
     is_last: impl Fn() -> bool,
@@ -175,7 +176,7 @@ pub async fn check(
     let mut waiting = Repeated::new();
     let mut pause = ASK_AGAIN;
     loop {
-        let answers = tell(others, memory).await;
+        let answers = tell(others, durable_state).await;
         for (told_by, answer) in &answers {
             if answer.given_up {
                 return Err(Error::MemberGivenUp {
@@ -184,7 +185,7 @@ pub async fn check(
                     told_by: told_by.clone(),
                 });
             }
-            if !answer.known.as_ref().is_none_or(|known| may_become(known, memory)) {
+            if !answer.known.as_ref().is_none_or(|known| may_become(known, durable_state)) {
                 return Err(Error::OlderMember {
                     path: directory.to_owned(),
                     name: name.to_owned(),
@@ -212,13 +213,16 @@ pub async fn check(
     }
 }
 
-/// Reports to the others how far the memory has come, until `memory` returns `None`.
-pub async fn keep_telling(book: Arc<MemberBook>, memory: impl Fn() -> Option<MemberMemory>) {
+/// Reports to the others how far the memory has come, until `durable_state` returns `None`.
+pub async fn keep_telling(
+    registry: Arc<MemberRegistry>,
+    durable_state: impl Fn() -> Option<MemberMemory>,
+) {
     let mut ticks = tokio::time::interval(TELL_EVERY);
     loop {
         ticks.tick().await;
-        let Some(memory) = memory() else { return };
-        tell(&book.others(), &memory).await;
+        let Some(durable_state) = durable_state() else { return };
+        tell(&registry.others(), &durable_state).await;
     }
 }
 
@@ -228,7 +232,7 @@ mod tests {
 
     use super::*;
 
-    fn memory(member: u64, generation: u64, log_sequence: u64) -> MemberMemory {
+    fn durable_state(member: u64, generation: u64, log_sequence: u64) -> MemberMemory {
         MemberMemory { group: 9, member, lineage: 5, generation, log_sequence }
     }
 
@@ -237,33 +241,39 @@ mod tests {
         let root = tempfile::tempdir().expect("a temporary directory");
         let folder = root.path().join("placement");
         let data = DataDir::open(&folder, Kind::Member).expect("an empty directory");
-        let recall = Recall::open(&data).expect("nothing is there");
-        assert_eq!(recall.hear(&memory(2, 1, 1)), MemberMemory::default(), "of no group yet");
-        recall.belongs_to(9);
-        assert_eq!(recall.hear(&memory(2, 3, 70)), MemberMemory::default());
-        for older in
-            [memory(2, 2, 80), memory(2, 3, 69), MemberMemory { lineage: 6, ..memory(2, 9, 90) }]
-        {
-            let known = recall.hear(&older);
-            assert_eq!(known, memory(2, 3, 70));
+        let seen_stamps = SeenStamps::open(&data).expect("nothing is there");
+        assert_eq!(
+            seen_stamps.hear(&durable_state(2, 1, 1)),
+            MemberMemory::default(),
+            "of no group yet"
+        );
+        seen_stamps.belongs_to(9);
+        assert_eq!(seen_stamps.hear(&durable_state(2, 3, 70)), MemberMemory::default());
+        for older in [
+            durable_state(2, 2, 80),
+            durable_state(2, 3, 69),
+            MemberMemory { lineage: 6, ..durable_state(2, 9, 90) },
+        ] {
+            let known = seen_stamps.hear(&older);
+            assert_eq!(known, durable_state(2, 3, 70));
             assert!(!may_become(&known, &older), "{older:?}");
         }
-        assert_eq!(recall.hear(&memory(2, 4, 70)), memory(2, 3, 70));
-        let again = Recall::open(&data).expect("it can be read");
+        assert_eq!(seen_stamps.hear(&durable_state(2, 4, 70)), durable_state(2, 3, 70));
+        let again = SeenStamps::open(&data).expect("it can be read");
         again.belongs_to(9);
-        assert_eq!(again.hear(&memory(2, 4, 71)), memory(2, 4, 70), "it was durable");
+        assert_eq!(again.hear(&durable_state(2, 4, 71)), durable_state(2, 4, 70), "it was durable");
         assert_eq!(
-            again.hear(&MemberMemory { group: 8, ..memory(2, 1, 1) }),
+            again.hear(&MemberMemory { group: 8, ..durable_state(2, 1, 1) }),
             MemberMemory::default()
         );
         for member in 10..200 {
-            again.hear(&memory(member, 1, 1));
+            again.hear(&durable_state(member, 1, 1));
         }
         assert_eq!(again.peers.lock().members.len(), MAX_REMEMBERED);
-        assert_eq!(again.hear(&memory(199, 1, 1)), memory(199, 1, 1));
+        assert_eq!(again.hear(&durable_state(199, 1, 1)), durable_state(199, 1, 1));
         again.belongs_to(8);
         assert_eq!(
-            again.hear(&MemberMemory { group: 8, ..memory(199, 1, 1) }),
+            again.hear(&MemberMemory { group: 8, ..durable_state(199, 1, 1) }),
             MemberMemory::default()
         );
     }

@@ -27,15 +27,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::bootstrap::{Adoption, MEMBERS, Record};
-use super::registry::{MemberBook, Members, Sources, given_up, info, with_prefix};
+use super::bootstrap::{GroupRecord, MEMBERS, MemberIdentity};
+use super::registry::{MemberRegistry, Members, Sources, given_up, info, with_prefix};
 use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
-use crate::store::assembly::{OpenStore, Plan};
-use crate::store::local_transport::Neighbours;
-use crate::store::outbox::{Audience, MemberAddresses, RegionLeader};
-use crate::store::raft_ingress::Traffic;
+use crate::store::assembly::{OpenStore, StoreOptions};
+use crate::store::local_transport::LocalTransport;
+use crate::store::outbox::{MemberAddresses, RegionLeader, ReportSink};
+use crate::store::raft_ingress::RaftIngress;
 
 /// The one region.
 pub const REGION: RegionId = RegionId(1);
@@ -76,7 +76,7 @@ pub fn is_member_store(store: StoreId) -> bool {
 pub struct MemberStore {
     store: OpenStore,
     _directory: DataDir,
-    book: Arc<MemberBook>,
+    registry: Arc<MemberRegistry>,
     /// Tasks that end with the store.
     _tasks: JoinSet<()>,
 }
@@ -86,7 +86,7 @@ pub struct MemberDirectory {
     data: DataDir,
     engines: Engines,
     /// The member's id and group, unless the directory is empty.
-    adoption: Option<Adoption>,
+    identity: Option<MemberIdentity>,
 }
 
 impl MemberDirectory {
@@ -104,12 +104,12 @@ impl MemberDirectory {
             ..EngineOptions::default()
         };
         let engines = data.open_engines(&options)?;
-        let adoption = match data.ident() {
+        let identity = match data.ident() {
             None => None,
             Some(ident) => {
-                let mut record = Record::read(&data)?
+                let mut record = GroupRecord::read(&data)?
                     .filter(|record| record.group == ident.cluster_id)
-                    .ok_or_else(|| Error::Record {
+                    .ok_or_else(|| Error::GroupRecord {
                         path: directory.join(MEMBERS),
                         reason: "it is missing, or of another group; put it back".to_owned(),
                     })?;
@@ -125,17 +125,17 @@ impl MemberDirectory {
                         record.write(&data)?;
                     }
                 }
-                Some(Adoption { me, record })
+                Some(MemberIdentity { me, record })
             }
         };
-        let directory = MemberDirectory { data, engines, adoption };
+        let directory = MemberDirectory { data, engines, identity };
         directory.check_place(members)?;
         Ok(directory)
     }
 
     /// Refuses the directory of a member that the others know at another address.
     fn check_place(&self, members: &Members) -> Result<(), Error> {
-        let Some(Adoption { me, record }) = &self.adoption else { return Ok(()) };
+        let Some(MemberIdentity { me, record }) = &self.identity else { return Ok(()) };
         let known = Sources { members, record, kv: Some(&self.engines.kv), me: *me };
         // A member that did not get its data yet may not know itself.
         let Some(found) = known.recorded(*me).filter(|found| !found.address.is_empty()) else {
@@ -155,8 +155,8 @@ impl MemberDirectory {
     /// knows none.
     pub fn group(&self, members: &Members) -> Result<Vec<GroupMember>, Error> {
         let region = region_state(&self.engines.kv, REGION)?;
-        Ok(match (&self.adoption, region) {
-            (Some(Adoption { me, record }), Some(RegionState::Normal(region))) => {
+        Ok(match (&self.identity, region) {
+            (Some(MemberIdentity { me, record }), Some(RegionState::Normal(region))) => {
                 Sources { members, record, kv: Some(&self.engines.kv), me: *me }.group(&region)
             }
             _ => members.group(),
@@ -165,20 +165,20 @@ impl MemberDirectory {
 
     /// The member's name, if the directory was used.
     pub fn name(&self, members: &Members) -> Option<String> {
-        let Adoption { me, record } = self.adoption.as_ref()?;
+        let MemberIdentity { me, record } = self.identity.as_ref()?;
         let known = Sources { members, record, kv: Some(&self.engines.kv), me: *me };
         Some(known.member(*me)?.name)
     }
 
     /// How far the member's memory has come, if the directory was used.
-    pub fn memory(&self) -> Option<MemberMemory> {
-        let (group, mark) = (self.adoption.as_ref()?.record.group, self.data.stamp()?);
-        Some(memory(group, &mark, self.engines.log.sequence()))
+    pub fn durable_state(&self) -> Option<MemberMemory> {
+        let (group, mark) = (self.identity.as_ref()?.record.group, self.data.stamp()?);
+        Some(durable_state(group, &mark, self.engines.log.sequence()))
     }
 
     /// The member's id and group, if its directory knows them.
-    pub fn adoption(&self) -> Option<&Adoption> {
-        self.adoption.as_ref()
+    pub fn identity(&self) -> Option<&MemberIdentity> {
+        self.identity.as_ref()
     }
 
     pub fn data(&self) -> &DataDir {
@@ -207,52 +207,52 @@ impl MemberDirectory {
     pub fn start(
         mut self,
         members: &Members,
-        adoption: &Adoption,
-        traffic: &Traffic,
+        identity: &MemberIdentity,
+        ingress: &RaftIngress,
     ) -> Result<(MemberStore, Arc<MemberState>), Error> {
-        let record = &adoption.record;
-        let me = store_of(adoption.me);
-        if self.adoption.is_none() {
+        let record = &identity.record;
+        let me = store_of(identity.me);
+        if self.identity.is_none() {
             record.write(&self.data)?;
             let ident = Ident { cluster_id: record.group, store_id: me.0 };
             self.data.bootstrap(ident, rand::random(), &self.engines)?;
         }
         // A founder that was never started has promised nothing, and may begin anew.
-        if record.is_founder(adoption.me) && !self.data.was_started() {
+        if record.is_initial_member(identity.me) && !self.data.was_started() {
             let Engines { kv, log } = &self.engines;
             bootstrap_region(kv, log, me, &first_region(record))?;
         }
         let mark = self.data.begin(&self.engines)?;
         super::bootstrap::forget_nonce(&self.data)?;
-        let book = Arc::new(MemberBook::new(members.clone(), record.clone()));
+        let registry = Arc::new(MemberRegistry::new(members.clone(), record.clone()));
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let last_leader = leaders.clone();
-        let plan = Plan {
+        let store_options = StoreOptions {
             store: me,
             cluster: record.group,
             config: store_config(),
             snapshot_rate: DEFAULT_SNAPSHOT_BYTES_PER_SECOND,
-            addresses: Arc::new(MemberAddresses(book.clone())),
-            audience: Audience::Member(leaders),
-            neighbours: Neighbours::default(),
+            addresses: Arc::new(MemberAddresses(registry.clone())),
+            report_sink: ReportSink::Member(leaders),
+            local_transport: LocalTransport::default(),
         };
-        let store = OpenStore::open(plan, &self.data, self.engines, traffic)?;
+        let store = OpenStore::open(store_options, &self.data, self.engines, ingress)?;
         let handle = store.handle().clone();
-        book.open(handle.clone());
-        let (group, told) = (record.group, book.clone());
+        registry.open(handle.clone());
+        let (group, told) = (record.group, registry.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(say_when_removed(
-            book.clone(),
-            record.is_founder(adoption.me),
+            registry.clone(),
+            record.is_initial_member(identity.me),
             self.data.path().to_owned(),
             last_leader,
         ));
-        tasks.spawn(stale_dir::keep_telling(book.clone(), move || {
-            Some(memory(group, &mark, told.store()?.log_sequence()))
+        tasks.spawn(stale_dir::keep_telling(registry.clone(), move || {
+            Some(durable_state(group, &mark, told.store()?.log_sequence()))
         }));
         let directory = Some(self.data.path().to_owned());
-        let state = MemberState { directory, ..MemberState::new(handle, book.clone(), leader) };
-        let store = MemberStore { store, _directory: self.data, book, _tasks: tasks };
+        let state = MemberState { directory, ..MemberState::new(handle, registry.clone(), leader) };
+        let store = MemberStore { store, _directory: self.data, registry, _tasks: tasks };
         Ok((store, Arc::new(state)))
     }
 }
@@ -265,7 +265,7 @@ impl MemberStore {
     /// Blocks until everything is on disk.
     pub fn stop(self) {
         // Connections to the other members end a little later, and ask for addresses until then.
-        self.book.close();
+        self.registry.close();
         self.store.stop();
     }
 }
@@ -274,7 +274,7 @@ impl MemberStore {
 /// the others, without an operator's notice here. `was_member` is false for a member that did not
 /// get its data yet. Nobody tells a removed member which one leads, so its `last_leader` is forgotten.
 async fn say_when_removed(
-    book: Arc<MemberBook>,
+    registry: Arc<MemberRegistry>,
     mut was_member: bool,
     folder: PathBuf,
     last_leader: watch::Sender<RegionLeader>,
@@ -284,11 +284,11 @@ async fn say_when_removed(
     let mut removed = Repeated::new();
     loop {
         ticks.tick().await;
-        let Some(store) = book.store() else { return };
+        let Some(store) = registry.store() else { return };
         let is_member = store.delegates().get(REGION).is_some();
         drop(store);
         // Also notes who the others are.
-        let members = book.members();
+        let members = registry.members();
         was_member |= is_member;
         if !was_member || is_member {
             continue;
@@ -300,7 +300,7 @@ async fn say_when_removed(
                 "this node is no placement member any more, because {} was removed or replaced: stop \
                  it, remove {}, and start it again with a --join that lists the members, which were \
                  at {} last",
-                book.me().1,
+                registry.me().1,
                 folder.display(),
                 members.join(",")
             );
@@ -308,7 +308,7 @@ async fn say_when_removed(
     }
 }
 
-fn memory(group: u64, mark: &Mark, log_sequence: u64) -> MemberMemory {
+fn durable_state(group: u64, mark: &Mark, log_sequence: u64) -> MemberMemory {
     MemberMemory {
         group,
         member: member_of(StoreId(mark.owner.store_id)).0,
@@ -319,7 +319,7 @@ fn memory(group: u64, mark: &Mark, log_sequence: u64) -> MemberMemory {
 }
 
 /// The first state of every founder.
-pub fn first_region(record: &Record) -> Region {
+pub fn first_region(record: &GroupRecord) -> Region {
     Region {
         id: REGION,
         range: KeyRange::all(),
@@ -335,7 +335,7 @@ pub fn first_region(record: &Record) -> Region {
 /// The replicated state for the placement driver.
 pub struct MemberState {
     store: StoreHandle,
-    book: Arc<MemberBook>,
+    registry: Arc<MemberRegistry>,
     leadership: watch::Receiver<Leadership>,
     /// Whether it waits for the disk on the thread of its caller.
     on_one_thread: bool,
@@ -347,7 +347,7 @@ impl MemberState {
     /// Must be called within a runtime.
     pub fn new(
         store: StoreHandle,
-        book: Arc<MemberBook>,
+        registry: Arc<MemberRegistry>,
         mut leaders: watch::Receiver<RegionLeader>,
     ) -> Self {
         let translate = |leader: &RegionLeader| Leadership {
@@ -361,7 +361,7 @@ impl MemberState {
                 sender.send_replace(translate(&leaders.borrow_and_update()));
             }
         });
-        MemberState { store, book, leadership, on_one_thread: false, directory: None }
+        MemberState { store, registry, leadership, on_one_thread: false, directory: None }
     }
 
     /// Waits for the disk on the calling thread, for a simulator that has only one.
@@ -391,8 +391,8 @@ impl MemberState {
         &self.store
     }
 
-    pub fn book(&self) -> &MemberBook {
-        &self.book
+    pub fn registry(&self) -> &MemberRegistry {
+        &self.registry
     }
 
     /// The region as this member has applied it.
@@ -478,7 +478,7 @@ impl ReplicatedState for MemberState {
     }
 
     fn members(&self) -> Vec<MemberInfo> {
-        self.book.members().into_iter().map(info).collect()
+        self.registry.members().into_iter().map(info).collect()
     }
 
     fn lease(&self) -> Option<u64> {

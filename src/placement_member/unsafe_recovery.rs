@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::bootstrap;
-use super::join::LateMember;
+use super::join::MemberSlot;
 use super::registry::give_up;
 use super::state::{MemberState, REGION, mutation, store_of};
 
@@ -44,7 +44,7 @@ pub struct Survivor {
 /// # Errors
 /// Why the member does not go on, and what to do.
 pub async fn recover(
-    member: &LateMember,
+    member: &MemberSlot,
     mut lost: Vec<String>,
     carry_out: bool,
 ) -> Result<Survivor, String> {
@@ -110,7 +110,7 @@ async fn lives(other: &GroupMember, group: u64) -> bool {
     })
 }
 
-async fn opened(member: &LateMember) -> Option<Arc<MemberState>> {
+async fn opened(member: &MemberSlot) -> Option<Arc<MemberState>> {
     let until = Instant::now() + OPEN_WITHIN;
     loop {
         if let Some(state) = member.state() {
@@ -125,7 +125,7 @@ async fn opened(member: &LateMember) -> Option<Arc<MemberState>> {
 
 async fn go_on(state: &MemberState) -> Result<(), String> {
     let (store, me) = (state.store(), state.store().store_id());
-    let group = state.book().group();
+    let group = state.registry().group();
     if group.is_empty() {
         return Err("this member never got the group's data; ask another".to_owned());
     }

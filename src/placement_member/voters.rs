@@ -16,7 +16,7 @@ pub const MAX_MEMBERS: usize = 7;
 
 /// A member as the leader knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seated {
+pub struct MemberStatus {
     pub id: u64,
     pub votes: bool,
     /// Whether the leader hears of it. One that stands by must also keep up.
@@ -24,26 +24,26 @@ pub struct Seated {
 }
 
 /// The members as the leader with this status knows them.
-pub fn seated(status: &RegionStatus) -> Vec<Seated> {
-    let seated = status.region.peers.iter().map(|peer| {
+pub fn statuses(status: &RegionStatus) -> Vec<MemberStatus> {
+    let statuses = status.region.peers.iter().map(|peer| {
         let votes = peer.role != Role::Learner;
         let answers = status.progress.iter().any(|progress| {
             let keeps_up = votes || progress.state == ProgressState::Replicate;
             progress.peer == peer.id && progress.recently_active && keeps_up
         });
-        Seated { id: peer.id.0, votes, answers: answers || peer.id == status.peer.id }
+        MemberStatus { id: peer.id.0, votes, answers: answers || peer.id == status.peer.id }
     });
-    seated.collect()
+    statuses.collect()
 }
 
 /// How many members vote.
-pub fn voters(members: &[Seated]) -> usize {
+pub fn voters(members: &[MemberStatus]) -> usize {
     members.iter().filter(|member| member.votes).count()
 }
 
 /// Those that stand by and are to get a vote now.
-pub fn promoted(members: &[Seated]) -> Vec<u64> {
-    let is_ready = |member: &&Seated| !member.votes && member.answers;
+pub fn promoted(members: &[MemberStatus]) -> Vec<u64> {
+    let is_ready = |member: &&MemberStatus| !member.votes && member.answers;
     let ready: Vec<u64> = members.iter().filter(is_ready).map(|member| member.id).collect();
     let voters = voters(members);
     let most = (voters + ready.len()).min(MAX_VOTERS);
@@ -55,15 +55,15 @@ pub fn promoted(members: &[Seated]) -> Vec<u64> {
 ///
 /// # Errors
 /// Why the member has to stay: the others could not decide without it.
-pub fn successor(members: &[Seated], leaving: u64) -> Result<Option<u64>, String> {
+pub fn successor(members: &[MemberStatus], leaving: u64) -> Result<Option<u64>, String> {
     if !members.iter().any(|member| member.id == leaving && member.votes) {
         return Ok(None);
     }
-    let others: Vec<Seated> =
+    let others: Vec<MemberStatus> =
         members.iter().copied().filter(|member| member.id != leaving).collect();
     let successor = others.iter().find(|member| !member.votes && member.answers);
     let successor = successor.map(|member| member.id);
-    let left: Vec<&Seated> =
+    let left: Vec<&MemberStatus> =
         others.iter().filter(|member| member.votes || Some(member.id) == successor).collect();
     if left.is_empty() {
         return Err("it is the only member: add another one first".to_owned());
@@ -84,13 +84,13 @@ mod tests {
     use super::*;
 
     /// Members from 1 on: `V` votes, `S` stands by, and a small letter is one that does not answer.
-    fn members(letters: &str) -> Vec<Seated> {
-        let seated = letters.chars().zip(1..).map(|(letter, id)| Seated {
+    fn members(letters: &str) -> Vec<MemberStatus> {
+        let statuses = letters.chars().zip(1..).map(|(letter, id)| MemberStatus {
             id,
             votes: letter.eq_ignore_ascii_case(&'V'),
             answers: letter.is_ascii_uppercase(),
         });
-        seated.collect()
+        statuses.collect()
     }
 
     #[test]

@@ -22,14 +22,14 @@ use esker_storage::{Storage, StorageError};
 use tonic::{Request, Response, Status};
 
 use super::http::disk_space;
-use super::store_slot::{LateStore, not_open};
+use super::store_slot::{StoreSlot, not_open};
 
 /// Replicas in one answer.
 const REPLICA_PAGE: usize = 1_024;
 
 /// Serves the `Admin` service of a node.
 pub struct AdminService {
-    pub store: Arc<LateStore>,
+    pub store: Arc<StoreSlot>,
     pub directory: PathBuf,
 }
 

@@ -8,13 +8,13 @@ use esker_model::{StoreId, SystemClock};
 use esker_raftstore::{Parts, RunningStore, Store, StoreConfig, StoreHandle};
 use esker_rpc::transport::{AddressResolver, RaftTransport};
 
-use super::local_transport::{Neighbours, Place};
-use super::outbox::{Audience, Events, NodeOutbox};
-use super::raft_ingress::Traffic;
+use super::local_transport::{Attachment, LocalTransport};
+use super::outbox::{Events, NodeOutbox, ReportSink};
+use super::raft_ingress::RaftIngress;
 use crate::Error;
 
 /// What differs between the two stores of a node.
-pub struct Plan {
+pub struct StoreOptions {
     pub store: StoreId,
     /// The id of the data's cluster, or of the placement driver's group. Stores exchange messages
     /// only within it.
@@ -25,41 +25,49 @@ pub struct Plan {
     /// Where other stores are.
     pub addresses: Arc<dyn AddressResolver>,
     /// What the store reports to.
-    pub audience: Audience,
+    pub report_sink: ReportSink,
     /// Other stores in this process.
-    pub neighbours: Neighbours,
+    pub local_transport: LocalTransport,
 }
 
 /// A store that runs, and receives messages of other stores.
 pub struct OpenStore {
     /// First, so that no neighbour holds a store that is gone.
-    place: Place,
+    attachment: Attachment,
     events: Arc<Events>,
     running: RunningStore,
 }
 
 impl OpenStore {
     /// Opens the store on its engines and gives its parts threads. From then on it receives the
-    /// messages of `traffic`. Must be called within a runtime.
+    /// messages of `ingress`. Must be called within a runtime.
     ///
     /// # Errors
     /// When the disk fails, what is on it contradicts itself, or the system refuses a thread.
     pub fn open(
-        plan: Plan,
+        store_options: StoreOptions,
         data: &DataDir,
         engines: Engines,
-        traffic: &Traffic,
+        ingress: &RaftIngress,
     ) -> Result<OpenStore, Error> {
-        let Plan { store, cluster, config, snapshot_rate, addresses, audience, neighbours } = plan;
+        let StoreOptions {
+            store,
+            cluster,
+            config,
+            snapshot_rate,
+            addresses,
+            report_sink,
+            local_transport,
+        } = store_options;
         let events = Arc::new(Events::default());
         let runtime = tokio::runtime::Handle::current();
         let transport = RaftTransport::new(addresses, store.0, cluster, runtime, events.clone());
         transport.set_snapshot_rate(snapshot_rate);
         let outbox = NodeOutbox {
             cluster,
-            neighbours: neighbours.clone(),
+            local_transport: local_transport.clone(),
             transport: transport.clone(),
-            audience,
+            report_sink,
         };
         let opened = Store::open(Parts {
             store,
@@ -75,10 +83,10 @@ impl OpenStore {
         let running = opened.start()?;
         let handle = running.handle().clone();
         events.connect(handle.clone());
-        traffic.add(cluster, handle.clone(), transport, data.snap());
-        let place = neighbours.add(cluster, handle.clone());
+        ingress.add(cluster, handle.clone(), transport, data.snap());
+        let attachment = local_transport.add(cluster, handle.clone());
         handle.greet();
-        Ok(OpenStore { place, events, running })
+        Ok(OpenStore { attachment, events, running })
     }
 
     pub fn handle(&self) -> &StoreHandle {
@@ -89,7 +97,7 @@ impl OpenStore {
     pub fn stop(self) {
         self.events.disconnect();
         // Not before: what is under way can still be committed while the clients' calls end.
-        drop(self.place);
+        drop(self.attachment);
         self.running.stop();
     }
 }

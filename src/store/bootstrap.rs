@@ -30,7 +30,7 @@ use crate::Error;
 const FILE: &str = "BOOTSTRAP";
 
 /// What a store tells placement of itself when it starts.
-pub struct Newcomer<'a> {
+pub struct Registration<'a> {
     /// Where it listens, as `host:port`.
     pub address: &'a str,
     pub labels: &'a [(String, String)],
@@ -39,10 +39,10 @@ pub struct Newcomer<'a> {
 }
 
 /// A store that placement knows, and that has not sent a message yet.
-pub struct Introduced {
+pub struct RegisteredStore {
     pub ident: Ident,
     pub engines: Engines,
-    pub memory: metapb::StoreMemory,
+    pub durable_state: metapb::StoreMemory,
 }
 
 /// Finds out the identity of the store in `data`, makes the cluster's first regions if this store
@@ -51,38 +51,38 @@ pub struct Introduced {
 /// # Errors
 /// When the directory cannot be used or is not whole, when placement refuses the store, or cannot be
 /// asked.
-pub async fn introduce(
+pub async fn register(
     data: &mut DataDir,
     placement: &PlacementClient,
     options: &EngineOptions,
-    newcomer: Newcomer<'_>,
-) -> Result<Introduced, Error> {
+    registration: Registration<'_>,
+) -> Result<RegisteredStore, Error> {
     // Existing engines are opened first, because even without IDENT they may be a memory in use.
     // Missing engines are not made before it is known that the store may be started.
     let found = match data.holds_engines() {
         true => Some(data.open_engines(options)?),
         false => None,
     };
-    let identity = identify(data, placement, newcomer.address, newcomer.replace).await?;
+    let identity = identify(data, placement, registration.address, registration.replace).await?;
     let ident = identity.ident;
-    let describe = |memory: metapb::StoreMemory| Store {
+    let describe = |durable_state: metapb::StoreMemory| Store {
         id: ident.store_id,
-        address: newcomer.address.to_owned(),
-        labels: newcomer
+        address: registration.address.to_owned(),
+        labels: registration
             .labels
             .iter()
             .map(|(key, value)| metapb::StoreLabel { key: key.clone(), value: value.clone() })
             .collect(),
         version: crate::VERSION.to_owned(),
         git_hash: crate::COMMIT.to_owned(),
-        esker_memory: Some(memory),
+        esker_memory: Some(durable_state),
         ..Store::default()
     };
     let lineage = rand::random();
     if let Some(lost) = identity.replaces {
         // Nothing is written for the new store before it has its place.
-        let memory = metapb::StoreMemory { lineage, ..metapb::StoreMemory::default() };
-        replace_store(placement, lost, describe(memory)).await?;
+        let durable_state = metapb::StoreMemory { lineage, ..metapb::StoreMemory::default() };
+        replace_store(placement, lost, describe(durable_state)).await?;
     }
     let engines = match found {
         Some(engines) => engines,
@@ -96,17 +96,17 @@ pub async fn introduce(
         check_memory(data, &engines.log, placement, ident).await?;
     }
     let mark = data.begin(&engines)?;
-    let memory = metapb::StoreMemory {
+    let durable_state = metapb::StoreMemory {
         lineage: mark.lineage,
         generation: mark.generation,
         start: rand::random(),
         log_sequence: engines.log.sequence(),
     };
-    let descriptor = describe(memory);
+    let descriptor = describe(durable_state);
     first_regions(data, placement, &descriptor, &engines).await?;
     // Placement learns of the store before the store sends messages, so that the others find it.
     placement.put_store(descriptor).await?;
-    Ok(Introduced { ident, engines, memory })
+    Ok(RegisteredStore { ident, engines, durable_state })
 }
 
 /// The identity of a store, and whether the store is new.

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::http::DiskSpace;
 use super::outbox::{MAX_WAITING_REPORTS, Report};
-use super::split_checker::{Cause, Cutter};
+use super::split_checker::{Cause, SplitChecker};
 use super::stale_peers;
 
 /// How often a store reports that it is alive.
@@ -42,15 +42,15 @@ struct Faults {
 }
 
 /// Carries reports and orders until the store stops, or has left the cluster, or the task is aborted.
-/// `space` returns how full the store's disk is. `memory` is the one with which the store introduced
-/// itself to placement. `cutter` cuts the regions that are too large or have too many requests.
+/// `space` returns how full the store's disk is. `durable_state` is the one with which the store introduced
+/// itself to placement. `split_checker` cuts the regions that are too large or have too many requests.
 pub async fn run(
     store: StoreHandle,
     placement: PlacementClient,
     mut reports: mpsc::Receiver<Report>,
     space: impl Fn() -> DiskSpace + Send,
-    memory: StoreMemory,
-    cutter: Cutter,
+    durable_state: StoreMemory,
+    split_checker: SplitChecker,
 ) -> Ended {
     let (outgoing, stream) = mpsc::channel(MAX_WAITING_REPORTS);
     let reporter = store.clone();
@@ -93,8 +93,8 @@ pub async fn run(
                     });
                 }
                 Some(Report::ToBeCut(cause)) => {
-                    if let Some(cutting) = cutter.cut(cause) {
-                        saying.spawn(cutting);
+                    if let Some(splitting) = split_checker.cut(cause) {
+                        saying.spawn(splitting);
                     }
                 }
                 Some(Report::Stray(region)) => _ = strays.try_send(region),
@@ -104,17 +104,17 @@ pub async fn run(
             order = orders.recv() => match order {
                 // The store is to find out where.
                 Some(SchedulingCommand { region, action: Action::Halve, .. }) => {
-                    if let Some(cutting) = cutter.cut(Cause::Asked(region)) {
-                        saying.spawn(cutting);
+                    if let Some(splitting) = split_checker.cut(Cause::Asked(region)) {
+                        saying.spawn(splitting);
                     }
                 }
-                Some(order) => carry_out(&store, &cutter, order, &faults),
+                Some(order) => carry_out(&store, &split_checker, order, &faults),
                 None => return Ended::Stopped,
             },
             _ = alive.tick() => {
                 let stats = StoreStats {
-                    esker_start: memory.start,
-                    esker_generation: memory.generation,
+                    esker_start: durable_state.start,
+                    esker_generation: durable_state.generation,
                     ..statistics(&store, space(), started)
                 };
                 while saying.try_join_next().is_some() {}
@@ -210,7 +210,12 @@ fn may_be_ordered(region: &Region, change: PeerChange) -> bool {
 
 /// Carries out an order. An order is advice: one that no longer fits the region is dropped, and
 /// placement sees the region's state in the next report.
-fn carry_out(store: &StoreHandle, cutter: &Cutter, order: SchedulingCommand, faults: &Arc<Faults>) {
+fn carry_out(
+    store: &StoreHandle,
+    split_checker: &SplitChecker,
+    order: SchedulingCommand,
+    faults: &Arc<Faults>,
+) {
     let SchedulingCommand { region, epoch, action, .. } = order;
     let Some(known) = store.delegates().get(region).map(|region| region.descriptor()) else {
         return;
@@ -221,7 +226,13 @@ fn carry_out(store: &StoreHandle, cutter: &Cutter, order: SchedulingCommand, fau
         // The region has to be read for that, which the cutter does.
         Action::Halve => return,
         Action::Split(keys) => {
-            tokio::spawn(split_region(cutter.clone(), region, epoch, keys, Arc::clone(faults)));
+            tokio::spawn(split_region(
+                split_checker.clone(),
+                region,
+                epoch,
+                keys,
+                Arc::clone(faults),
+            ));
             return;
         }
         Action::TransferLeader(to) => Admin::TransferLeader(Some(to.peer)),
@@ -250,14 +261,14 @@ fn carry_out(store: &StoreHandle, cutter: &Cutter, order: SchedulingCommand, fau
 }
 
 async fn split_region(
-    cutter: Cutter,
+    split_checker: SplitChecker,
     region: RegionId,
     epoch: Epoch,
     keys: Vec<Bytes>,
     faults: Arc<Faults>,
 ) {
     let count = keys.len();
-    match cutter.split(region, epoch, keys, SplitReason::Admin).await {
+    match split_checker.split(region, epoch, keys, SplitReason::Admin).await {
         Ok(_) => tracing::info!(%region, keys = count, "split, as placement asked"),
         Err(StorageError::Region(error @ RequestError::Split { .. })) => {
             if let Some(times) = faults.orders.lock().failed(Instant::now()) {

@@ -14,8 +14,8 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
 
-use super::store_slot::LateStore;
-use crate::placement_member::join::LateMember;
+use super::store_slot::StoreSlot;
+use crate::placement_member::join::MemberSlot;
 
 /// How full the file system of a directory is; zeros if the system does not report it.
 pub fn disk_space(directory: &Path) -> DiskSpace {
@@ -70,8 +70,8 @@ fn region_counts(store: &StoreHandle) -> String {
 /// `/metrics` in Prometheus' format, `/status` as JSON.
 pub fn router(
     address: String,
-    store: Arc<LateStore>,
-    member: Option<Arc<LateMember>>,
+    store: Arc<StoreSlot>,
+    member: Option<Arc<MemberSlot>>,
     metrics: Option<PrometheusHandle>,
 ) -> Router {
     let counted = Arc::clone(&store);

@@ -9,10 +9,10 @@ use parking_lot::RwLock;
 /// The stores that run in this process and know each other. Clones share the list. A process with a
 /// single store has an empty one.
 #[derive(Clone, Debug, Default)]
-pub struct Neighbours(Arc<RwLock<Vec<Neighbour>>>);
+pub struct LocalTransport(Arc<RwLock<Vec<LocalStore>>>);
 
 #[derive(Debug)]
-struct Neighbour {
+struct LocalStore {
     /// Stores exchange messages only within a cluster, or within a group of placement members.
     cluster: u64,
     handle: Arc<StoreHandle>,
@@ -20,24 +20,24 @@ struct Neighbour {
 
 /// A store's place among its neighbours, which ends when this is dropped.
 #[derive(Debug)]
-pub struct Place {
-    neighbours: Neighbours,
+pub struct Attachment {
+    local_transport: LocalTransport,
     cluster: u64,
     store: StoreId,
 }
 
-impl Neighbour {
+impl LocalStore {
     fn is(&self, cluster: u64, store: StoreId) -> bool {
         self.cluster == cluster && self.handle.store_id() == store
     }
 }
 
-impl Neighbours {
+impl LocalTransport {
     /// From now on the others' messages to this store go to it directly.
-    pub fn add(&self, cluster: u64, handle: StoreHandle) -> Place {
+    pub fn add(&self, cluster: u64, handle: StoreHandle) -> Attachment {
         let store = handle.store_id();
-        self.0.write().push(Neighbour { cluster, handle: Arc::new(handle) });
-        Place { neighbours: self.clone(), cluster, store }
+        self.0.write().push(LocalStore { cluster, handle: Arc::new(handle) });
+        Attachment { local_transport: self.clone(), cluster, store }
     }
 
     /// Whether the store is one of these.
@@ -65,8 +65,8 @@ impl Neighbours {
     }
 }
 
-impl Drop for Place {
+impl Drop for Attachment {
     fn drop(&mut self) {
-        self.neighbours.0.write().retain(|one| !one.is(self.cluster, self.store));
+        self.local_transport.0.write().retain(|one| !one.is(self.cluster, self.store));
     }
 }

@@ -13,9 +13,9 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 
 use super::known_stores::KnownStores;
-use super::local_transport::Neighbours;
+use super::local_transport::LocalTransport;
 use super::split_checker::Cause;
-use crate::placement_member::registry::MemberBook;
+use crate::placement_member::registry::MemberRegistry;
 
 /// Reports that may wait for placement. A report that does not fit is made again later.
 pub const MAX_WAITING_REPORTS: usize = 16 << 10;
@@ -25,7 +25,7 @@ pub const MAX_WAITING_REPORTS: usize = 16 << 10;
 pub enum Report {
     Region(Box<RegionReport>),
     Split(Vec<Region>),
-    /// Not for placement, but for the store's own [`Cutter`](super::split_checker::Cutter).
+    /// Not for placement, but for the store's own [`SplitChecker`](super::split_checker::SplitChecker).
     ToBeCut(Cause),
     /// A replica whose region is to be [looked up](super::stale_peers).
     Stray(RegionId),
@@ -40,22 +40,22 @@ pub struct RegionLeader {
 }
 
 /// The receiver of a store's reports.
-pub enum Audience {
+pub enum ReportSink {
     /// A data store reports to placement, which knows all other stores.
     Placement(mpsc::Sender<Report>, KnownStores),
     /// The placement driver's own store reports the leader to its member.
     Member(watch::Sender<RegionLeader>),
 }
 
-impl Audience {
+impl ReportSink {
     pub fn report_region(&self, report: RegionReport) {
-        if let Audience::Placement(reports, _) = self {
+        if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::Region(Box::new(report)));
         }
     }
 
     pub fn report_split(&self, regions: Vec<Region>) {
-        if let Audience::Placement(reports, _) = self {
+        if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::Split(regions));
         }
     }
@@ -70,35 +70,35 @@ impl Audience {
 
     /// The placement driver's own region is never cut.
     fn to_be_cut(&self, cause: Cause) {
-        if let Audience::Placement(reports, _) = self {
+        if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::ToBeCut(cause));
         }
     }
 
     pub fn replica_strays(&self, region: RegionId) {
-        if let Audience::Placement(reports, _) = self {
+        if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::Stray(region));
         }
     }
 
     pub fn leadership(&self, leader: RegionLeader) {
-        if let Audience::Member(leaders) = self {
+        if let ReportSink::Member(leaders) = self {
             leaders.send_replace(leader);
         }
     }
 
     pub fn knows_store(&self, store: StoreId) -> bool {
         match self {
-            Audience::Placement(_, stores) => stores.knows(store),
-            Audience::Member(_) => crate::placement_member::state::is_member_store(store),
+            ReportSink::Placement(_, stores) => stores.knows(store),
+            ReportSink::Member(_) => crate::placement_member::state::is_member_store(store),
         }
     }
 
     /// Whether it is certain that a store is none of these.
     pub fn is_stranger(&self, store: StoreId) -> bool {
         match self {
-            Audience::Placement(_, stores) => stores.is_stranger(store),
-            Audience::Member(_) => !crate::placement_member::state::is_member_store(store),
+            ReportSink::Placement(_, stores) => stores.is_stranger(store),
+            ReportSink::Member(_) => !crate::placement_member::state::is_member_store(store),
         }
     }
 }
@@ -107,10 +107,10 @@ impl Audience {
 pub struct NodeOutbox {
     pub cluster: u64,
     /// For stores in this process.
-    pub neighbours: Neighbours,
+    pub local_transport: LocalTransport,
     /// For all others, and for snapshots.
     pub transport: RaftTransport,
-    pub audience: Audience,
+    pub report_sink: ReportSink,
 }
 
 impl Outbox for NodeOutbox {
@@ -129,7 +129,9 @@ impl Outbox for NodeOutbox {
             while let Some(next) = waiting.next_if(|next| to(next) == store) {
                 batch.push(next);
             }
-            let Err(batch) = self.neighbours.deliver(self.cluster, store, batch) else { continue };
+            let Err(batch) = self.local_transport.deliver(self.cluster, store, batch) else {
+                continue;
+            };
             let batch = batch.into_iter().map(Envelope::into_wire).collect();
             // A full queue means that the other store receives less than it is sent. What finds no
             // room is lost.
@@ -143,36 +145,36 @@ impl Outbox for NodeOutbox {
     }
 
     fn report_region(&self, report: RegionReport) {
-        self.audience.report_region(report);
+        self.report_sink.report_region(report);
     }
 
     fn report_split(&self, regions: Vec<Region>) {
-        self.audience.report_split(regions);
+        self.report_sink.report_split(regions);
     }
 
     fn region_outgrown(&self, region: RegionId) {
-        self.audience.region_outgrown(region);
+        self.report_sink.region_outgrown(region);
     }
 
     fn region_hot(&self, hot: HotRegion) {
-        self.audience.region_hot(hot);
+        self.report_sink.region_hot(hot);
     }
 
     fn replica_strays(&self, region: RegionId) {
-        self.audience.replica_strays(region);
+        self.report_sink.replica_strays(region);
     }
 
     fn leadership(&self, _region: RegionId, term: Term, leader: Option<Peer>, here: bool) {
-        self.audience.leadership(RegionLeader { term, leader, here });
+        self.report_sink.leadership(RegionLeader { term, leader, here });
     }
 
     fn knows_store(&self, store: StoreId) -> bool {
         // Those in this process need not be looked up, which would take a moment.
-        self.neighbours.has(self.cluster, store) || self.audience.knows_store(store)
+        self.local_transport.has(self.cluster, store) || self.report_sink.knows_store(store)
     }
 
     fn is_stranger(&self, store: StoreId) -> bool {
-        self.audience.is_stranger(store)
+        self.report_sink.is_stranger(store)
     }
 }
 
@@ -236,7 +238,7 @@ impl esker_rpc::transport::AddressResolver for PlacementAddresses {
 }
 
 /// The addresses of the members of the placement driver.
-pub struct MemberAddresses(pub Arc<MemberBook>);
+pub struct MemberAddresses(pub Arc<MemberRegistry>);
 
 impl esker_rpc::transport::AddressResolver for MemberAddresses {
     fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {

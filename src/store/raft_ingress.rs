@@ -26,12 +26,12 @@ struct Local {
 
 /// The stores of this node.
 #[derive(Default)]
-pub struct Traffic {
+pub struct RaftIngress {
     stores: RwLock<HashMap<u64, Arc<Local>>>,
     received: AtomicU64,
 }
 
-impl Traffic {
+impl RaftIngress {
     /// Accepts messages for this store from now on. `snapshots` is the folder in which the store
     /// receives snapshots, and `transport` its way to the others.
     pub fn add(
@@ -60,7 +60,7 @@ impl Traffic {
     }
 }
 
-impl RaftHandler for Traffic {
+impl RaftHandler for RaftIngress {
     fn cluster_id(&self, store: u64) -> Option<u64> {
         self.store(store).map(|local| local.cluster)
     }

@@ -24,7 +24,7 @@ use esker_rpc::repeat::Repeated;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use super::bootstrap::{self, Introduced, Newcomer};
+use super::bootstrap::{self, RegisteredStore, Registration};
 use crate::Error;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,22 +33,28 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
-/// [Introduces](bootstrap::introduce) the store in `data`, or a new one in its place if its log has
+/// [Introduces](bootstrap::register) the store in `data`, or a new one in its place if its log has
 /// lost synced writes. Waits for as long as a region lacks a quorum without the old store.
 ///
 /// # Errors
-/// Those of [`bootstrap::introduce`]; and when the log has lost writes and no wait can help.
-pub async fn introduce_or_rejoin(
+/// Those of [`bootstrap::register`]; and when the log has lost writes and no wait can help.
+pub async fn register_or_rejoin(
     data: &mut DataDir,
     placement: &PlacementClient,
     options: &EngineOptions,
-    newcomer: Newcomer<'_>,
-) -> Result<Introduced, Error> {
-    let refusal =
-        match bootstrap::introduce(data, placement, options, Newcomer { ..newcomer }).await {
-            Err(refusal @ Error::Directory(esker_engine::DirError::NotWhole { .. })) => refusal,
-            outcome => return outcome,
-        };
+    registration: Registration<'_>,
+) -> Result<RegisteredStore, Error> {
+    let refusal = match bootstrap::register(
+        data,
+        placement,
+        options,
+        Registration { ..registration },
+    )
+    .await
+    {
+        Err(refusal @ Error::Directory(esker_engine::DirError::NotWhole { .. })) => refusal,
+        outcome => return outcome,
+    };
     let ident = data.ident().filter(|ident| ident.cluster_id == placement.cluster_id());
     let (Some(ident), Some(loss)) = (ident, data.log_loss(options)?) else { return Err(refusal) };
     let (store, log) = (StoreId(ident.store_id), data.log());
@@ -79,7 +85,7 @@ pub async fn introduce_or_rejoin(
     }
     data.discard()?;
     tracing::warn!("store {store} was removed and its data deleted; a new store takes its place");
-    bootstrap::introduce(data, placement, options, newcomer).await
+    bootstrap::register(data, placement, options, registration).await
 }
 
 /// Why a store does not rejoin by itself.

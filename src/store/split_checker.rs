@@ -71,7 +71,7 @@ impl Cause {
 
 /// Cuts regions. Cheap to clone.
 #[derive(Clone)]
-pub struct Cutter {
+pub struct SplitChecker {
     storage: Storage,
     placement: PlacementClient,
     turn: Arc<Semaphore>,
@@ -80,17 +80,17 @@ pub struct Cutter {
     on_one_thread: bool,
 }
 
-impl Cutter {
-    pub fn new(storage: Storage, placement: PlacementClient) -> Cutter {
+impl SplitChecker {
+    pub fn new(storage: Storage, placement: PlacementClient) -> SplitChecker {
         let turn = Arc::new(Semaphore::new(AT_ONCE));
-        Cutter { storage, placement, turn, under_way: Arc::default(), on_one_thread: false }
+        SplitChecker { storage, placement, turn, under_way: Arc::default(), on_one_thread: false }
     }
 
     /// Reads on the calling thread, for a simulator that has only one.
     #[cfg(feature = "simulation")]
     #[must_use]
-    pub fn on_one_thread(self) -> Cutter {
-        Cutter { on_one_thread: true, ..self }
+    pub fn on_one_thread(self) -> SplitChecker {
+        SplitChecker { on_one_thread: true, ..self }
     }
 
     /// Cuts a region; nothing if that is under way. The store says so again for as long as there is
@@ -100,15 +100,15 @@ impl Cutter {
         if !self.under_way.lock().insert(region) {
             return None;
         }
-        let cutter = self.clone();
+        let split_checker = self.clone();
         Some(async move {
-            match cutter.cut_now(&cause).await {
+            match split_checker.cut_now(&cause).await {
                 Ok(Some(parts)) => cause.tell(parts),
                 Ok(None) => {}
                 // A change of members may be under way, or another store lead by now.
                 Err(error) => tracing::debug!(?cause, %error, "not cut"),
             }
-            cutter.under_way.lock().remove(&region);
+            split_checker.under_way.lock().remove(&region);
         })
     }
 

@@ -19,13 +19,13 @@ pub async fn run(
     mut strays: mpsc::Receiver<RegionId>,
 ) {
     while let Some(region) = strays.recv().await {
-        if let Err(error) = introduce(&store, &placement, region).await {
+        if let Err(error) = resolve_members(&store, &placement, region).await {
             tracing::debug!(%region, %error, "the members of a region were not looked up");
         }
     }
 }
 
-async fn introduce(
+async fn resolve_members(
     store: &StoreHandle,
     placement: &PlacementClient,
     region: RegionId,

@@ -17,11 +17,11 @@ use tonic::Status;
 /// Answers `UNAVAILABLE` while the store is not open. Where clients would take that as final, it
 /// answers that the store does not lead.
 #[derive(Default)]
-pub struct LateStore {
+pub struct StoreSlot {
     service: ArcSwapOption<Storage>,
 }
 
-impl LateStore {
+impl StoreSlot {
     pub fn open(&self, service: Arc<Storage>) {
         self.service.store(Some(service));
     }
@@ -41,7 +41,7 @@ pub fn not_open() -> Status {
     Status::unavailable("the store of this node is not open yet; try again")
 }
 
-impl StoreService for LateStore {
+impl StoreService for StoreSlot {
     fn store_id(&self) -> StoreId {
         self.service.load().as_ref().map_or(StoreId(0), |service| service.store_id())
     }

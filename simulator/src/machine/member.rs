@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker::parts::{
-    self, Adoption, Audience, Candidate, ClientResolver, FoundingService, LateMember, MemberBook,
-    MemberState, Members, Record, RegionLeader,
+    self, ClientResolver, GroupRecord, MemberIdentity, MemberRegistry, MemberSlot, MemberState,
+    Members, MembershipService, PendingMember, RegionLeader, ReportSink,
 };
 use esker_engine::{DataDir, Ident, Kind};
 use esker_model::StoreId;
@@ -27,9 +27,9 @@ pub(super) type Joining = oneshot::Receiver<Result<Box<Joined>, String>>;
 
 pub(super) struct Joined {
     data: DataDir,
-    adoption: Adoption,
+    adoption: MemberIdentity,
     members: Members,
-    late: Arc<LateMember>,
+    late: Arc<MemberSlot>,
 }
 
 fn said(error: &dyn Display) -> String {
@@ -46,18 +46,21 @@ impl Machine {
         let data = DataDir::open(&self.disk.path(), Kind::Member).map_err(|error| said(&error))?;
         let members = self.members(around, number);
         let dialer = Dialer::new(around.network.from(self.host));
-        let late = Arc::new(LateMember::new(members.clone(), dialer.clone()));
+        let late = Arc::new(MemberSlot::new(members.clone(), dialer.clone()));
         self.serve_member(around, &late, dialer.clone());
         let adoption = match (data.ident(), number) {
             (Some(ident), _) => {
-                let record = Record::read(&data).map_err(|error| said(&error))?;
+                let record = GroupRecord::read(&data).map_err(|error| said(&error))?;
                 let record = record.ok_or("it does not know its group")?;
-                Adoption { me: parts::member_of(StoreId(ident.store_id)), record }
+                MemberIdentity { me: parts::member_of(StoreId(ident.store_id)), record }
             }
             (None, Some(number)) if !self.replaces => {
                 let nonce = |member: &MemberInfo| (member.name.clone(), member.id.0);
                 let nonces = members.all.iter().map(nonce).collect();
-                Adoption { me: MemberId(number), record: parts::founded(&members, &nonces) }
+                MemberIdentity {
+                    me: MemberId(number),
+                    record: parts::initial_group(&members, &nonces),
+                }
             }
             (None, _) => return self.look_for_group(data, members, late, dialer),
         };
@@ -79,7 +82,7 @@ impl Machine {
         Members { me, all, tag: 1, may_move: false }
     }
 
-    fn serve_member(&mut self, around: &Surroundings, late: &Arc<LateMember>, dialer: Dialer) {
+    fn serve_member(&mut self, around: &Surroundings, late: &Arc<MemberSlot>, dialer: Dialer) {
         let mut config = PlacementConfig::new(late.name());
         config.dialer = dialer.clone();
         config.schedule.gc_life_time_ms = crate::safe_points::LIFE_TIME.as_millis() as u64;
@@ -93,7 +96,7 @@ impl Machine {
             .add_service(server.upgrade_service())
             .add_service(server.keyspace_service())
             .add_service(server.admin_service())
-            .add_service(FoundingServer::new(FoundingService(Some(late.clone()))));
+            .add_service(FoundingServer::new(MembershipService(Some(late.clone()))));
         self.serve(around, routes);
         self.tasks.spawn(server.collect_garbage(ClientResolver::new(dialer)));
         let (running, journal, host) = (server.run(), around.journal.clone(), self.host);
@@ -109,22 +112,22 @@ impl Machine {
         &mut self,
         data: DataDir,
         members: Members,
-        late: Arc<LateMember>,
+        late: Arc<MemberSlot>,
         dialer: Dialer,
     ) -> Result<(), String> {
         let (nonce, _) = parts::nonce(&data).map_err(|error| said(&error))?;
-        late.offer(nonce);
+        late.announce(nonce);
         let (tell, joined) = oneshot::channel();
         self.tasks.spawn(async move {
             let directory = data.path().to_owned();
-            let candidate = Candidate {
+            let candidate = PendingMember {
                 members: &members,
                 dialer,
                 nonce,
                 directory: &directory,
                 listen_until: Instant::now(),
             };
-            let settled = candidate.settle(|| None).await;
+            let settled = candidate.resolve(|| None).await;
             let joined = settled.map_err(|error| said(&error));
             let _ = tell
                 .send(joined.map(|adoption| Box::new(Joined { data, adoption, members, late })));
@@ -144,7 +147,7 @@ impl Machine {
     }
 
     fn open_member(&mut self, around: &Surroundings, joined: Joined) -> Result<(), String> {
-        let Joined { mut data, adoption: Adoption { me, record }, members, late } = joined;
+        let Joined { mut data, adoption: MemberIdentity { me, record }, members, late } = joined;
         let store = parts::store_of(me);
         let engines = data.open_engines(&options()).map_err(|error| said(&error))?;
         if data.ident().is_none() {
@@ -152,12 +155,12 @@ impl Machine {
             let ident = Ident { cluster_id: record.group, store_id: store.0 };
             data.bootstrap(ident, rand::random(), &engines).map_err(|error| said(&error))?;
         }
-        if record.is_founder(me) && !data.was_started() {
+        if record.is_initial_member(me) && !data.was_started() {
             bootstrap_region(&engines.kv, &engines.log, store, &parts::first_region(&record))
                 .map_err(|error| said(&error))?;
         }
         data.begin(&engines).map_err(|error| said(&error))?;
-        let book = Arc::new(MemberBook::new(members, record));
+        let book = Arc::new(MemberRegistry::new(members, record));
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let config = StoreConfig {
             log_gc_interval: Duration::from_secs(1),
@@ -165,7 +168,7 @@ impl Machine {
             flush_files_after: Duration::from_secs(2),
             ..parts::store_config()
         };
-        let audience = Audience::Member(leaders);
+        let audience = ReportSink::Member(leaders);
         let on = self
             .open_parts(around, store, data, engines, audience, config)
             .map_err(|error| said(&error))?;

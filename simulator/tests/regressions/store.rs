@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker::parts::{
-    MemberBook, MemberState, Members, RegionLeader, first_region, founded, store_of,
+    MemberRegistry, MemberState, Members, RegionLeader, first_region, initial_group, store_of,
 };
 use esker_engine::{Cf, EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use esker_model::{
@@ -380,13 +380,13 @@ fn placement_state_is_not_written_in_another_term() {
     let all = vec![MemberInfo { id: me, name: "member1".to_owned(), address }];
     let nonces = all.iter().map(|member| (member.name.clone(), member.id.0)).collect();
     let members = Members { me, all, tag: 1, may_move: false };
-    let record = founded(&members, &nonces);
+    let record = initial_group(&members, &nonces);
     let mut bench = Bench::new(store_of(me), first_region(&record));
     bench.settle().expect("it is elected");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.expect("a runtime").block_on(async {
         let handle = bench.store.handle.clone();
-        let book = Arc::new(MemberBook::new(members, record));
+        let book = Arc::new(MemberRegistry::new(members, record));
         book.open(handle.clone());
         let (_leaders, leader) = watch::channel(RegionLeader::default());
         let state = MemberState::new(handle, book, leader);

@@ -10,7 +10,7 @@ use esker_raftstore::StoreHandle;
 use esker_rpc::proto::pdpb::SplitReason;
 use tokio::time::{sleep, timeout};
 
-use crate::store::split_checker::Cutter;
+use crate::store::split_checker::SplitChecker;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,11 @@ fn spans_top(region: &Region) -> bool {
 
 /// Splits the last region at [`KEYS_TOP`] if this store comes to lead it. Returns when the cluster has
 /// that boundary, which is at once in any other cluster.
-pub(crate) async fn split_off(store: StoreHandle, placement: PlacementClient, cutter: Cutter) {
+pub(crate) async fn split_off(
+    store: StoreHandle,
+    placement: PlacementClient,
+    split_checker: SplitChecker,
+) {
     while !store.is_stopped() {
         let regions = store.delegates().descriptors();
         if regions.iter().any(|region| is_top(region)) {
@@ -35,7 +39,7 @@ pub(crate) async fn split_off(store: StoreHandle, placement: PlacementClient, cu
         }
         if let Some(last) = regions.iter().find(|region| spans_top(region)) {
             // The rightmost part of a split keeps the id.
-            split_when_leading(&store, &cutter, last.id).await;
+            split_when_leading(&store, &split_checker, last.id).await;
         } else {
             // A replica of the last region may move here before any store has split it.
             let found = placement.region_by_key(Bytes::from_static(&KEYS_TOP)).await;
@@ -48,7 +52,7 @@ pub(crate) async fn split_off(store: StoreHandle, placement: PlacementClient, cu
 }
 
 /// Returns when the region is split, or has left this store.
-async fn split_when_leading(store: &StoreHandle, cutter: &Cutter, id: RegionId) {
+async fn split_when_leading(store: &StoreHandle, split_checker: &SplitChecker, id: RegionId) {
     while let Some(replica) = store.delegates().get(id) {
         let region = replica.descriptor();
         if !spans_top(&region) || store.is_stopped() {
@@ -56,7 +60,7 @@ async fn split_when_leading(store: &StoreHandle, cutter: &Cutter, id: RegionId) 
         }
         if replica.leads() {
             let keys = vec![Bytes::from_static(&KEYS_TOP)];
-            let split = cutter.split(id, region.epoch, keys, SplitReason::Admin);
+            let split = split_checker.split(id, region.epoch, keys, SplitReason::Admin);
             if let Ok(Err(error)) = timeout(SPLIT_TIMEOUT, split).await {
                 tracing::debug!(region = %id, ?error, "the top region is not split off yet");
             }
