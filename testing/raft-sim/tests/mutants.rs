@@ -101,7 +101,7 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
 
 /// Whether a trace differs from its record.
 fn ends_otherwise(name: &str) -> bool {
-    let path = format!("{}/../tests/traces/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/../../raft/tests/traces/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let recorded = std::fs::read_to_string(path).expect("the trace is there");
     let mut story = simulator::Story::default();
     let told = simulator::catching(|| Ok(goldenscript::generate(&mut story, &recorded)));

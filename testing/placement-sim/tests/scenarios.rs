@@ -12,7 +12,7 @@ mod assignment;
 mod obedient;
 #[path = "scenarios/settings.rs"]
 mod settings;
-#[path = "../../src/testing.rs"]
+#[path = "../../../placement/src/testing.rs"]
 #[allow(dead_code, reason = "placement's own tests use the rest")]
 mod testing;
 
