@@ -7,7 +7,7 @@
 //! | [`memcomparable`] | the form in which keys of transactions and of key spaces are stored |
 //! | [`region`] | [`Region`], its [`Epoch`] and its [`Peer`]s with their roles |
 //! | [`report`] | what a region's leader reports to placement |
-//! | [`order`] | what placement orders a region's leader to do |
+//! | [`scheduling`] | what placement orders a region's leader to do |
 //! | [`labels`] | what the labels of a store must be like for a replica |
 //! | [`replicas`] | how many replicas a region is to have, and what operators change of them |
 //! | [`timestamp`] | a point in the cluster's order of transactions |
@@ -31,10 +31,11 @@ pub mod key;
 pub mod labels;
 pub mod limits;
 pub mod memcomparable;
-pub mod order;
+
 pub mod region;
 pub mod replicas;
 pub mod report;
+pub mod scheduling;
 pub mod timestamp;
 pub mod version;
 
@@ -45,9 +46,10 @@ pub use esker_raft::mix;
 pub use esker_raft::{LogIndex, PeerId, Term, Time};
 pub use id::{MemberId, RegionId, StoreId};
 pub use key::{EmptyRange, KeyRange};
-pub use order::{Action, PeerChange, PeerLocation, SchedulingCommand};
 pub use region::{Epoch, NewRegion, Peer, Region, Role, may_follow};
 pub use replicas::{NewReplica, ReplicaChanges, ReplicaCounts, ReplicaKind};
 pub use report::{DownPeer, QUIESCENT_REPORT_TTL_MS, RegionReport, Traffic};
+pub use scheduling as order;
+pub use scheduling::{Action, PeerChange, PeerLocation, SchedulingCommand};
 pub use timestamp::Timestamp;
 pub use version::{ClusterVersion, Feature, FeatureGate};

@@ -2,3 +2,5 @@
 //! from which all of Esker's are built.
 
 pub mod quota;
+pub mod requests;
+pub mod responses;

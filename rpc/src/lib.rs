@@ -14,6 +14,7 @@
 //! | [`members`] | questions of one placement member to another | their answers |
 //! | [`backoff`] | failures in a row | how long to wait after each |
 //! | [`repeat`] | failures of one kind | those that deserve a line in the log |
+//! | [`setting`] | settings as operators type them | whole numbers in their units, or an error with the range |
 //! | [`text`] | bytes | text that people can read, and that reads back as the same bytes |
 //! | [`version`] | a node's release of Esker | the version of TiKV that clients are told; the cluster version that a member supports |
 //!
@@ -31,12 +32,13 @@ pub mod members;
 pub mod procedures;
 pub mod proto;
 pub mod repeat;
-pub mod room;
 pub mod server;
 pub mod service;
+pub mod setting;
 pub mod text;
 pub mod transport;
 pub mod version;
 
 pub use admission::quota;
+pub use admission::responses as room;
 pub use text::display_key;

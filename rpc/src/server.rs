@@ -5,17 +5,16 @@
 //! clients are. Streams get [`SHUTDOWN_GRACE`] to end, and are then cut. It also promises that idle
 //! connections never keep out or slow down a client that works: see `connections`.
 
-mod batch;
+pub(crate) mod batch;
 mod calls;
-mod connections;
+mod chunked;
+pub(crate) mod connections;
 mod dispatch;
-mod greeting;
-mod intake;
 mod java;
-mod pieces;
+mod preface;
 mod socket;
 mod tikv;
-mod unserved;
+pub(crate) mod unserved;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -28,17 +27,17 @@ use tonic::service::Routes;
 
 use connections::Connections;
 
+pub use crate::admission::requests::{
+    ANSWER_PATIENCE, BATCH_PATIENCE, Bounded, DEFAULT_REQUEST_BYTES, LEAST_REQUEST_BYTES,
+    MAX_WAITING_PER_CONNECTION, MESSAGE_PATIENCE, ROOM_PATIENCE, RequestRoom, SMALL_REQUEST_BYTES,
+};
 pub use batch::{MAX_IN_FLIGHT_PER_STREAM, MAX_RESPONSE_BATCH_BYTES, MAX_RESPONSES_PER_BATCH};
+pub use chunked::Piecewise;
 pub use connections::{
     ConnectionLimits, DEFAULT_CONNECTIONS, GREETING_TIMEOUT, HTTP1_CALL_TIMEOUT,
     HTTP1_IDLE_TIMEOUT, MAX_ENDING,
 };
 pub use dispatch::Dispatch;
-pub use intake::{
-    ANSWER_PATIENCE, BATCH_PATIENCE, Bounded, DEFAULT_REQUEST_BYTES, LEAST_REQUEST_BYTES,
-    MAX_WAITING_PER_CONNECTION, MESSAGE_PATIENCE, ROOM_PATIENCE, RequestRoom, SMALL_REQUEST_BYTES,
-};
-pub use pieces::Piecewise;
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 
@@ -68,7 +67,7 @@ pub const MAX_CONCURRENT_STREAMS: u32 = 4096;
 pub const MAX_PENDING_RESET_STREAMS: usize = 8 * MAX_CONCURRENT_STREAMS as usize;
 
 /// The call whose messages have many requests.
-const BATCH_COMMANDS_PATH: &str = "/tikvpb.Tikv/BatchCommands";
+pub(crate) const BATCH_COMMANDS_PATH: &str = "/tikvpb.Tikv/BatchCommands";
 
 /// A connection on which nothing is heard for this long is sent a ping.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);

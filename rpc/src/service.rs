@@ -11,8 +11,8 @@ use esker_model::StoreId;
 use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 
+use crate::admission::responses::{ConnectionRoom, Room};
 pub use crate::procedures::{Procedure, Reply, Request};
-use crate::room::{ConnectionRoom, Room};
 
 /// The future of a store's answer. A `Status` is for three cases:
 ///

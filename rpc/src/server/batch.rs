@@ -23,10 +23,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
-use super::intake::{ANSWER_PATIENCE, Admitted, Intake, Taken};
-use super::pieces::{Message, PIECE_BYTES};
+use super::chunked::{Message, PIECE_BYTES};
 use super::tikv::undecided;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
+use crate::admission::requests::{ANSWER_PATIENCE, Admitted, Intake, Taken};
+use crate::admission::responses::{ConnectionRoom, Room};
 use crate::procedures::{Batched, BatchedReply};
 use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::batch_commands_response::Response;
@@ -34,7 +35,6 @@ use crate::proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsResponse,
 };
 use crate::repeat::Repeated;
-use crate::room::{ConnectionRoom, Room};
 use crate::service::{Answered, Caller, Request, StoreService, is_refusal};
 
 static BATCH_COMMANDS: LazyLock<Histogram> =
@@ -98,7 +98,7 @@ type Work = BoxFuture<'static, Result<Done, Status>>;
 type Commands = Zip<IntoIter<Command>, IntoIter<u64>>;
 
 /// The responses to a stream of requests.
-pub(super) struct Responses<S, I> {
+pub(crate) struct Responses<S, I> {
     service: Arc<S>,
     connection: Option<Arc<ConnectionRoom>>,
     intake: Intake,
@@ -126,7 +126,7 @@ where
     S: StoreService,
     I: Stream<Item = Result<Batch, Status>> + Unpin,
 {
-    pub(super) fn new(
+    pub(crate) fn new(
         service: Arc<S>,
         connection: Option<Arc<ConnectionRoom>>,
         intake: Intake,

@@ -17,8 +17,8 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::intake::RequestShare;
-use crate::room::ConnectionRoom;
+use crate::admission::requests::RequestShare;
+use crate::admission::responses::ConnectionRoom;
 
 /// Connections of a port whose owner sets no other number.
 pub const DEFAULT_CONNECTIONS: usize = 4096;
@@ -106,7 +106,7 @@ impl Activity {
 
 /// One accepted connection, as its socket and its calls see it.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     number: u64,
     activity: Mutex<Activity>,
     severed: AtomicBool,
@@ -116,7 +116,7 @@ pub(super) struct Connection {
     /// For the answers that leave by this connection.
     pub(super) room: Arc<ConnectionRoom>,
     /// For the requests that come by it.
-    pub(super) requests: Arc<RequestShare>,
+    pub(crate) requests: Arc<RequestShare>,
     /// For the lookups of regions that come by it.
     pub(super) lookups: Arc<crate::boundaries::LookupHistory>,
 }

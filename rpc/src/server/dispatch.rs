@@ -17,11 +17,11 @@ use tonic_prost::ProstCodec;
 use tower::{Service, service_fn};
 
 use super::batch::Responses;
-use super::intake::Intake;
-use super::pieces::respond;
+use super::chunked::respond;
 use super::tikv::{TikvService, room_of};
 use super::unserved::{Batch, Refusal, Unserved};
 use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES};
+use crate::admission::requests::Intake;
 use crate::proto::tikvpb::tikv_server::{SERVICE_NAME, TikvServer};
 use crate::service::StoreService;
 

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::transport::server::Connected;
 
 use super::connections::{Admission, Connection, Connections};
-use super::greeting::Greeting;
+use super::preface::Greeting;
 use crate::repeat::Repeated;
 
 /// Connections that the system completes before they are accepted. In a burst larger than this,

@@ -7,15 +7,17 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status};
 
+use super::chunked::{Message, Piecewise, respond};
 use super::connections::Connection;
 use super::dispatch::Dispatch;
-use super::intake::{ANSWER_PATIENCE, Admitted, Bounded, Intake, NO_ROOM, RequestRoom};
 use super::java::JavaCall;
-use super::pieces::{Message, Piecewise, respond};
+use crate::admission::requests::{
+    ANSWER_PATIENCE, Admitted, Bounded, Intake, NO_ROOM, RequestRoom,
+};
+use crate::admission::responses::ConnectionRoom;
 use crate::procedures::with_procedures;
 use crate::proto::tikvpb::tikv_server::Tikv;
 use crate::proto::{errorpb, kvrpcpb};
-use crate::room::ConnectionRoom;
 use crate::service::{self, Answered, Caller, Procedure, ScanHabit, StoreService};
 
 /// Serves the calls of the `Tikv` service from a store.

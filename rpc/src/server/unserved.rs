@@ -17,7 +17,7 @@ use crate::proto::tikvpb::batch_commands_request::Request;
 /// A command that is not served, by its field number in a batch. A request and its response have the
 /// same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Unserved(u32);
+pub(crate) struct Unserved(u32);
 
 const COPROCESSOR: Unserved = Unserved(22);
 const RAW_COPROCESSOR: Unserved = Unserved(34);
@@ -34,7 +34,7 @@ const NO_FLASHBACK: &str = "Esker does not support flashback";
 
 /// The error fields of these commands' responses, at their numbers. At most one is set.
 #[derive(Message)]
-pub(super) struct Refusal {
+pub(crate) struct Refusal {
     /// In every response but that of `Coprocessor`.
     #[prost(message, optional, tag = "1")]
     region_error: Option<errorpb::Error>,
@@ -83,7 +83,7 @@ impl Unserved {
 
 /// A `BatchCommandsRequest` that keeps the numbers of unknown commands, which the generated type drops.
 #[derive(Message)]
-pub(super) struct Batch {
+pub(crate) struct Batch {
     #[prost(message, repeated, tag = "1")]
     pub requests: Vec<Command>,
     #[prost(uint64, repeated, tag = "2")]
@@ -92,7 +92,7 @@ pub(super) struct Batch {
 
 /// One request of a [`Batch`].
 #[derive(Debug, Default)]
-pub(super) struct Command {
+pub(crate) struct Command {
     known: Request,
     unserved: Option<Unserved>,
 }
@@ -137,7 +137,7 @@ impl Message for Command {
 
 /// A `BatchCommandsResponse` to commands that are not served.
 #[derive(Message)]
-pub(super) struct RefusedBatch {
+pub(crate) struct RefusedBatch {
     /// Encoded, because each is a field with the number of its command.
     #[prost(bytes = "vec", repeated, tag = "1")]
     responses: Vec<Vec<u8>>,

@@ -26,7 +26,7 @@
 //! first gets room for its own length, and when it has arrived, for the length of its content.
 
 mod gzip;
-mod room;
+mod permits;
 #[cfg(test)]
 mod tests;
 
@@ -48,15 +48,15 @@ use tonic::Status;
 use tonic::server::NamedService;
 use tower::Service;
 
-use super::connections::Connection;
-use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
+use crate::server::connections::Connection;
+use crate::server::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 
-pub use room::{
+pub use permits::{
     ANSWER_PATIENCE, DEFAULT_REQUEST_BYTES, LEAST_REQUEST_BYTES, MAX_WAITING_PER_CONNECTION,
     MESSAGE_PATIENCE, RequestRoom,
 };
-use room::{Place, Waiting};
-pub(super) use room::{RequestShare, Taken};
+use permits::{Place, Waiting};
+pub(crate) use permits::{RequestShare, Taken};
 
 /// A message up to this size takes no room.
 pub const SMALL_REQUEST_BYTES: usize = 8 << 10;
@@ -71,7 +71,7 @@ pub const BATCH_PATIENCE: Duration = Duration::from_secs(15);
 const MAX_INLINE_GZIP_BYTES: usize = 256 << 10;
 
 /// Why a request that found no room was not read.
-pub(super) const NO_ROOM: &str = "the store has no room for more large requests";
+pub(crate) const NO_ROOM: &str = "the store has no room for more large requests";
 
 /// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
 const HEAD_BYTES: usize = 5;
@@ -80,7 +80,7 @@ const EMPTY_MESSAGE: &[u8] = &[0; HEAD_BYTES];
 
 /// What became of a message that was read.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Admitted {
+pub(crate) enum Admitted {
     /// It is small.
     #[default]
     Small,
@@ -99,7 +99,7 @@ impl Admitted {
 /// Tells the reader of a call what became of its last message. A large batch is here, and an empty one
 /// is in its place: the reader's own buffer would keep its memory for as long as the stream is open.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Intake(Arc<Mutex<(Admitted, Bytes)>>);
+pub(crate) struct Intake(Arc<Mutex<(Admitted, Bytes)>>);
 
 impl Intake {
     /// To be called after each message, and before the next is read.
@@ -453,7 +453,7 @@ pub struct Bounded<S> {
 }
 
 impl<S> Bounded<S> {
-    pub(super) fn new(service: S, room: RequestRoom) -> Self {
+    pub(crate) fn new(service: S, room: RequestRoom) -> Self {
         Bounded { service, room }
     }
 }

@@ -55,7 +55,7 @@ pub struct RequestRoom {
 
 /// What the large messages of one connection do.
 #[derive(Debug)]
-pub(in crate::server) struct RequestShare {
+pub(crate) struct RequestShare {
     free: OnceLock<Arc<Semaphore>>,
     waiting: Arc<Semaphore>,
     /// For each message that has room: when it must have given it back.
@@ -93,7 +93,7 @@ pub(super) fn time_with_room(length: usize) -> Duration {
 
 /// The room of one message: its part of the connection's share, and of the store's room.
 #[derive(Debug)]
-pub(in crate::server) struct Taken {
+pub(crate) struct Taken {
     connection: Arc<RequestShare>,
     open: (Instant, u64),
     _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),

@@ -328,7 +328,7 @@ async fn a_large_unary_call_that_is_not_answered_is_no_empty_answer_to_any_clien
 #[tokio::test]
 async fn a_connection_with_a_large_message_that_keeps_its_room_is_stuck_whatever_the_others_do() {
     let (room, connection) = (RequestRoom::default(), Arc::<RequestShare>::default());
-    let later = || Instant::now().into_std() + room::time_with_room(LARGE);
+    let later = || Instant::now().into_std() + permits::time_with_room(LARGE);
     assert!(!connection.is_stuck(later()), "it has none");
     let taken = room.take(&connection, LARGE, false, ROOM_PATIENCE);
     let until = later();

@@ -27,13 +27,13 @@ use tonic::Status;
 use tonic::server::NamedService;
 use tower::Service;
 
+use crate::admission::responses::Room;
 use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::BatchCommandsResponse;
 use crate::proto::tikvpb::batch_commands_response::Response as BatchedResponse;
-use crate::room::Room;
 
 /// A piece is at most so large, unless a single pair is larger.
-pub(super) const PIECE_BYTES: usize = 256 << 10;
+pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
 /// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
 const MESSAGE_HEAD_BYTES: usize = 5;
@@ -45,7 +45,7 @@ const PAIRS_KEY: u8 = 2 << 3 | 2;
 const RESPONSES_KEY: u8 = 1 << 3 | 2;
 
 /// One message of a response.
-pub(super) struct Message {
+pub(crate) struct Message {
     /// The first bytes, until they have left.
     head: BytesMut,
     /// What follows them.
@@ -87,7 +87,7 @@ impl Message {
     }
 
     /// A message that is encoded as a whole, and has about so many bytes.
-    pub(super) fn whole(message: &impl Encode, about: usize, rooms: Vec<Room>) -> Self {
+    pub(crate) fn whole(message: &impl Encode, about: usize, rooms: Vec<Room>) -> Self {
         let mut bytes = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + about);
         put_head(0, &mut bytes);
         put(message, &mut bytes);
@@ -98,7 +98,7 @@ impl Message {
     }
 
     /// The response to a unary call, of which the pairs were taken out.
-    pub(super) fn unary(rest: &impl Encode, pairs: Vec<KvPair>, room: Room) -> Self {
+    pub(crate) fn unary(rest: &impl Encode, pairs: Vec<KvPair>, room: Room) -> Self {
         let at_once = rest.encoded_len();
         let mut head = Message::begin(at_once + encoded_len(&pairs), at_once);
         put(rest, &mut head);
@@ -106,7 +106,7 @@ impl Message {
     }
 
     /// A batch with one response, of which the pairs were taken out, so that it has no field left.
-    pub(super) fn batched(id: u64, rest: &BatchedResponse, pairs: Vec<KvPair>, room: Room) -> Self {
+    pub(crate) fn batched(id: u64, rest: &BatchedResponse, pairs: Vec<KvPair>, room: Room) -> Self {
         // The key of the command, and zero for the length of its reply.
         let mut command = rest.encode_to_vec();
         assert_eq!(command.pop(), Some(0), "a reply without its pairs has no field");
@@ -124,7 +124,7 @@ impl Message {
     }
 
     /// The next bytes to send; `None` after the last.
-    pub(super) fn next_piece(&mut self) -> Option<Bytes> {
+    pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
         let mut piece = std::mem::take(&mut self.head);
         if piece.is_empty() && self.pairs.len() > 0 {
             piece.reserve(PIECE_BYTES);
@@ -210,7 +210,7 @@ where
 struct Instead(Arc<Mutex<Option<tonic::body::Body>>>);
 
 /// A response that consists of these messages. `empty` is what the generated service wants to see.
-pub(super) fn respond<T>(
+pub(crate) fn respond<T>(
     empty: T,
     messages: impl Stream<Item = Result<Message, Status>> + Unpin + Send + 'static,
 ) -> tonic::Response<T> {
@@ -222,7 +222,7 @@ pub(super) fn respond<T>(
 
 /// A generated service whose calls may answer in pieces.
 #[derive(Clone, Debug)]
-pub struct Piecewise<S>(pub(super) S);
+pub struct Piecewise<S>(pub(crate) S);
 
 impl<S: NamedService> NamedService for Piecewise<S> {
     const NAME: &'static str = S::NAME;
