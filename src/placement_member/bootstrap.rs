@@ -145,7 +145,7 @@ fn parse<T: for<'a> Deserialize<'a>>(
     record: &[u8],
     format: impl Fn(&T) -> u32,
 ) -> Result<T, Error> {
-    let damaged = |reason: String| Error::GroupRecord { path: data.path().join(name), reason };
+    let damaged = |reason: String| Error::Record { path: data.path().join(name), reason };
     let value: T = toml::from_slice(record).map_err(|error| damaged(error.message().to_owned()))?;
     match format(&value) {
         FORMAT => Ok(value),
@@ -300,8 +300,10 @@ pub async fn ask(
     let asked = async {
         let hurried = |endpoint: Endpoint| endpoint.connect_timeout(ASK_WITHIN).timeout(ASK_WITHIN);
         let channel = dialer.connect_as(address, hurried).await.ok()?;
-        let answer =
-            FoundingClient::new(channel).stage(MemberStageRequest { durable_state }).await.ok()?;
+        let answer = FoundingClient::new(channel)
+            .stage(MemberStageRequest { memory: durable_state })
+            .await
+            .ok()?;
         Some(answer.into_inner())
     };
     tokio::time::timeout(ASK_WITHIN, asked).await.ok().flatten()

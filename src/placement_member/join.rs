@@ -325,7 +325,7 @@ impl Founding for MembershipService {
         let Some(member) = &self.0 else { return Ok(Response::new(MemberStage::default())) };
         let mut stage = member.stage();
         if let (Some(durable_state), Some(seen_stamps)) =
-            (request.into_inner().durable_state, member.seen_stamps.get())
+            (request.into_inner().memory, member.seen_stamps.get())
         {
             stage.given_up = member.has_given_up(&durable_state);
             let seen_stamps = Arc::clone(seen_stamps);

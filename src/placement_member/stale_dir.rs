@@ -78,7 +78,7 @@ impl SeenStamps {
                 Ok(peers) if peers.format == FORMAT => peers,
                 Ok(Peers { format, .. }) => {
                     let reason = format!("it has format {format}, this version reads {FORMAT}");
-                    return Err(Error::GroupRecord { path: directory.join(FILE), reason });
+                    return Err(Error::Record { path: directory.join(FILE), reason });
                 }
                 Err(error) => {
                     let (path, reason) = (directory.join(FILE), error.message().to_owned());

@@ -109,7 +109,7 @@ impl MemberDirectory {
             Some(ident) => {
                 let mut record = GroupRecord::read(&data)?
                     .filter(|record| record.group == ident.cluster_id)
-                    .ok_or_else(|| Error::GroupRecord {
+                    .ok_or_else(|| Error::Record {
                         path: directory.join(MEMBERS),
                         reason: "it is missing, or of another group; put it back".to_owned(),
                     })?;
