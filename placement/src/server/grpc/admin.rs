@@ -172,8 +172,8 @@ async fn store_states(
     let load = |store: &Store| cluster.regions.load(store.descriptor.id);
     let stranded = |store: &Store| {
         let view = cluster.view(now);
-        let is_leaving = schedule::leaving::is_leaving(store);
-        is_leaving.then(|| schedule::leaving::stranded(&view, store.descriptor.id, ASKED)).flatten()
+        let is_leaving = schedule::drain::is_leaving(store);
+        is_leaving.then(|| schedule::drain::stranded(&view, store.descriptor.id, ASKED)).flatten()
     };
     let stores = cluster.stores.listed().map(|store| wire::StoreState {
         store: Some(convert::store_message(store)),
