@@ -26,7 +26,7 @@ readonly SENSITIVE=(
 readonly EXCLUSIVE=(
     connection_limits::thousands fault_isolation:: processes::writers_hardly_wait
     tikv_client::every_raw_operation tikv_client::no_error_reaches tikv_txn::bank:: tikv_txn::model::
-    tikv_txn::upkeep::a_large_transaction txn::waits::a_deadlock_across_stores
+    tikv_txn::cleanup::a_large_transaction txn::waits::a_deadlock_across_stores
 )
 
 readonly CARGO=${CARGO:-cargo}

@@ -34,7 +34,7 @@ def main():
         step("concurrent")
         cluster.kill(*range(NODES))
         cluster.start(*range(NODES))
-        step("recall")
+        step("reread")
         # It comes last, because SurrealDB begins only on a cluster without keys.
         step("client")
 

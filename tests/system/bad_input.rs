@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::common::eventually;
 use crate::common::operator::Operator;
-use crate::common::process::{Finished, PATIENCE, Process, free_address, run, run_with};
+use crate::common::process::{Finished, MAX_WAIT, Process, free_address, run, run_with};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use esker_client::RegionInfo;
@@ -216,7 +216,7 @@ async fn a_node_tells_others_the_address_that_it_is_to_advertise() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_placement_member_is_named_where_one_is_looked_for() {
+async fn a_node_without_a_placement_member_is_named_where_one_is_expected() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let [member, store, listen] = [(); 3].map(|()| free_address());
     let _member = Process::node(&root.path().join("1"), &member, std::slice::from_ref(&member));
@@ -254,7 +254,7 @@ async fn a_write_while_placement_has_no_leader_says_so() {
     }
     let put = ["kv", "put", "a", "1", "--placement", &join.join(",")];
     // The member that is left may lead for as long as its lease holds.
-    let finished = eventually("placement has no leader", PATIENCE, async || {
+    let finished = eventually("placement has no leader", MAX_WAIT, async || {
         let finished = run(&put).await;
         (!finished.status.success()).then_some(finished).ok_or_else(|| "it is written".to_owned())
     })
@@ -276,13 +276,13 @@ async fn a_node_that_is_told_to_end_while_it_starts_ends_well() {
             let (listen, nobody) = (free_address(), free_address());
             let join = if waits { &nobody } else { &listen };
             let node = Process::node(root.path(), &listen, std::slice::from_ref(join));
-            eventually(stage, PATIENCE, async || match root.path().join(stage).exists() {
+            eventually(stage, MAX_WAIT, async || match root.path().join(stage).exists() {
                 true => Ok(()),
                 false => Err(node.log()),
             })
             .await;
             if waits {
-                eventually("it serves", PATIENCE, async || {
+                eventually("it serves", MAX_WAIT, async || {
                     let connected = tokio::net::TcpStream::connect(&listen).await;
                     connected.map(drop).map_err(|error| error.to_string())
                 })
@@ -296,7 +296,7 @@ async fn a_node_that_is_told_to_end_while_it_starts_ends_well() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let data_dir = text(root.path());
         let playground = Process::spawn(&["playground", "--port", "0", "--data-dir", data_dir]);
-        eventually(stage, PATIENCE, async || match root.path().join(stage).exists() {
+        eventually(stage, MAX_WAIT, async || match root.path().join(stage).exists() {
             true => Ok(()),
             false => Err(playground.log()),
         })
@@ -356,7 +356,7 @@ async fn a_data_directory_in_use_or_of_another_cluster_is_refused_and_left_alone
     let address = free_address();
     let node = Process::node(&ours, &address, std::slice::from_ref(&address));
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     operator.kv().put("a", "1").await.expect("a whole cluster takes writes");
 
     starts_not(&ours, &free_address(), 1, &[text(&ours), "in use"]).await;
@@ -367,14 +367,14 @@ async fn a_data_directory_in_use_or_of_another_cluster_is_refused_and_left_alone
     // A second cluster. The first one's directory is now to join it.
     let other = free_address();
     let _other = Process::node(&theirs, &other, std::slice::from_ref(&other));
-    Operator::connect(std::slice::from_ref(&other)).await.whole(1, PATIENCE).await;
+    Operator::connect(std::slice::from_ref(&other)).await.whole(1, MAX_WAIT).await;
     let listen = free_address();
     let join = ["start", "--data-dir", text(&ours), "--listen", &listen, "--join", &other];
     is_refused(&join, 1, &[text(&ours), "belongs to"]).await;
 
     let _node = Process::node(&ours, &address, std::slice::from_ref(&address));
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     let kept = operator.kv().get("a").await.expect("the directory is what it was");
     assert_eq!(kept, Some(Bytes::from("1")));
 }
@@ -430,9 +430,9 @@ impl Raw {
     /// Connects to the leader of the region that holds `a`.
     async fn connect(operator: &Operator) -> Self {
         let found = operator.placement().region_by_key(Bytes::from("a")).await;
-        let region = found.expect("placement answers").expect("the cluster is bootstrapped");
+        let region = found.expect("placement responds").expect("the cluster is bootstrapped");
         let leader = region.leader.expect("a whole region has a leader");
-        let address = operator.address(leader.store.0).await.expect("placement answers");
+        let address = operator.address(leader.store.0).await.expect("placement responds");
         let client = TikvClient::connect(format!("http://{address}")).await;
         Raw { client: client.expect("the store listens"), region }
     }
@@ -448,13 +448,13 @@ impl Raw {
 
     async fn put(&mut self, context: Context, key: Bytes, value: Bytes) -> RawPutResponse {
         let request = RawPutRequest { context: Some(context), key, value, ..Default::default() };
-        let answer = self.client.raw_put(request).await;
-        answer.expect("what is wrong is said in the response").into_inner()
+        let response = self.client.raw_put(request).await;
+        response.expect("what is wrong is said in the response").into_inner()
     }
 
     async fn assert_works(&mut self) {
-        let answer = self.put(self.context(), "a".into(), "works".into()).await;
-        assert_eq!(answer, RawPutResponse::default());
+        let response = self.put(self.context(), "a".into(), "works".into()).await;
+        assert_eq!(response, RawPutResponse::default());
     }
 }
 
@@ -468,10 +468,10 @@ async fn keys_and_values_out_of_bounds_are_errors_in_the_response() {
         let mut errors = vec![raw.put(raw.context(), key.clone(), "v".into()).await.error];
         let get =
             RawGetRequest { context: context.clone(), key: key.clone(), ..Default::default() };
-        errors.push(raw.client.raw_get(get).await.expect("an answer").into_inner().error);
+        errors.push(raw.client.raw_get(get).await.expect("a response").into_inner().error);
         let delete =
             RawDeleteRequest { context: context.clone(), key: key.clone(), ..Default::default() };
-        errors.push(raw.client.raw_delete(delete).await.expect("an answer").into_inner().error);
+        errors.push(raw.client.raw_delete(delete).await.expect("a response").into_inner().error);
         let swap = RawCasRequest {
             context: context.clone(),
             key: key.clone(),
@@ -479,14 +479,14 @@ async fn keys_and_values_out_of_bounds_are_errors_in_the_response() {
             ..Default::default()
         };
         let swap = raw.client.raw_compare_and_swap(swap).await;
-        errors.push(swap.expect("an answer").into_inner().error);
+        errors.push(swap.expect("a response").into_inner().error);
         let pair = esker_rpc::proto::kvrpcpb::KvPair { key, ..Default::default() };
         let batch = RawBatchPutRequest {
             context: context.clone(),
             pairs: vec![pair],
             ..Default::default()
         };
-        errors.push(raw.client.raw_batch_put(batch).await.expect("an answer").into_inner().error);
+        errors.push(raw.client.raw_batch_put(batch).await.expect("a response").into_inner().error);
         for error in errors {
             assert!(error.contains(fault), "`{fault}` is not in: {error:?}");
         }
@@ -495,14 +495,14 @@ async fn keys_and_values_out_of_bounds_are_errors_in_the_response() {
     // The longest key, and a value that just fits with it.
     let key = Bytes::from(vec![b'k'; MAX_KEY]);
     let fits = Bytes::from(vec![b'v'; MAX_ENTRY - 2 * MAX_KEY]);
-    let answer = raw.put(raw.context(), key.clone(), fits).await;
-    assert_eq!(answer, RawPutResponse::default());
-    // In a key space the same key takes more room, but the client's limit is the same.
+    let response = raw.put(raw.context(), key.clone(), fits).await;
+    assert_eq!(response, RawPutResponse::default());
+    // In a key space the same key takes more space, but the client's limit is the same.
     let context_of_v2 = Context { api_version: ApiVersion::V2.into(), ..raw.context() };
-    let answer = raw.put(context_of_v2, key.clone(), "v".into()).await;
-    assert_eq!(answer, RawPutResponse::default());
-    let answer = raw.put(raw.context(), key, Bytes::from(vec![b'v'; MAX_ENTRY + 1])).await;
-    let error = answer.region_error.expect("clients expect a region error");
+    let response = raw.put(context_of_v2, key.clone(), "v".into()).await;
+    assert_eq!(response, RawPutResponse::default());
+    let response = raw.put(raw.context(), key, Bytes::from(vec![b'v'; MAX_ENTRY + 1])).await;
+    let error = response.region_error.expect("clients expect a region error");
     let too_large = error.raft_entry_too_large.expect("that says so");
     assert_eq!(too_large.region_id, raw.region.region.id.0);
     assert!(too_large.entry_size > MAX_ENTRY as u64, "{too_large:?}");
@@ -513,14 +513,14 @@ async fn keys_and_values_out_of_bounds_are_errors_in_the_response() {
         end_key: "a".into(),
         ..Default::default()
     };
-    let answer = raw.client.raw_delete_range(delete).await.expect("an answer").into_inner();
-    assert!(!answer.error.is_empty(), "a range from its end to its start was deleted");
+    let response = raw.client.raw_delete_range(delete).await.expect("a response").into_inner();
+    assert!(!response.error.is_empty(), "a range from its end to its start was deleted");
     raw.assert_works().await;
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_of_several_keys_that_is_refused_answers_nothing_that_looks_like_data() {
+async fn a_read_of_several_keys_that_is_refused_returns_no_data() {
     let (cluster, operator) = one_store().await;
     let mut raw = Raw::connect(&operator).await;
     raw.assert_works().await;
@@ -569,15 +569,15 @@ async fn a_read_of_several_keys_that_is_refused_answers_nothing_that_looks_like_
     };
     let (requests, outgoing) = mpsc::channel(2);
     let stream = raw.client.batch_commands(ReceiverStream::new(outgoing)).await;
-    let mut answers = stream.expect("the store takes a stream").into_inner();
+    let mut responses = stream.expect("the store takes a stream").into_inner();
     for _ in 0..2 {
         requests.send(batch.clone()).await.expect("the stream stays open");
-        let mut answered = 0;
-        while answered < 3 {
-            let part = answers.message().await.expect("the stream lives").expect("an answer");
+        let mut served_requests = 0;
+        while served_requests < 3 {
+            let part = responses.message().await.expect("the stream lives").expect("a response");
             for (response, id) in part.responses.into_iter().zip(part.request_ids) {
-                answered += 1;
-                let error = match response.cmd.expect("every answer says something") {
+                served_requests += 1;
+                let error = match response.cmd.expect("every response says something") {
                     Reply::RawScan(scan) if scan.kvs.is_empty() => scan.region_error,
                     Reply::RawBatchGet(get) if get.pairs.is_empty() => get.region_error,
                     Reply::RawGet(get) => {
@@ -611,8 +611,8 @@ async fn a_client_of_another_cluster_is_refused_whatever_it_asks() {
                 let request = $request {
                     context: theirs.clone(), $($field: $value,)* ..Default::default()
                 };
-                let answer = raw.client.$call(request).await;
-                let refused = answer.expect_err(concat!(stringify!($call), " was served"));
+                let response = raw.client.$call(request).await;
+                let refused = response.expect_err(concat!(stringify!($call), " was served"));
                 assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
                 let said = refused.message();
                 assert!(
@@ -639,7 +639,7 @@ async fn a_client_of_another_cluster_is_refused_whatever_it_asks() {
     }
     // No part of the refused write happened.
     let get = RawGetRequest { context: Some(raw.context()), key: key(), ..Default::default() };
-    let kept = raw.client.raw_get(get).await.expect("an answer").into_inner();
+    let kept = raw.client.raw_get(get).await.expect("a response").into_inner();
     assert_eq!(&kept.value[..], b"works");
     cluster.stop().await;
 }
@@ -649,7 +649,7 @@ async fn a_store_of_another_cluster_at_a_known_address_is_named_in_one_line() {
     let (cluster, operator) = one_store().await;
     let (other, _) = one_store().await;
     let placement = operator.placement();
-    let mut store = placement.get_stores(true).await.expect("placement answers").remove(0);
+    let mut store = placement.get_stores(true).await.expect("placement responds").remove(0);
     // As if the machine had been given to another cluster.
     store.address = other.placement_address().to_owned();
     placement.put_store(store).await.expect("stores may move");
@@ -669,7 +669,7 @@ async fn a_request_for_what_is_not_here_gets_the_region_error_that_clients_act_o
     let (cluster, operator) = one_store().await;
     let outdated = Raw::connect(&operator).await.context();
     operator.kv().split_region(vec!["b".into()]).await.expect("it splits");
-    eventually("placement hears of the split", PATIENCE, async || {
+    eventually("placement hears of the split", MAX_WAIT, async || {
         let range = esker_model::KeyRange::new("a".into(), Some("b".into())).expect("a range");
         let regions = operator.regions_in(&range).await;
         if regions[0].region.range.end().is_some_and(|end| end == "b") {
@@ -705,9 +705,9 @@ async fn a_request_for_what_is_not_here_gets_the_region_error_that_clients_act_o
     assert_eq!((mismatch.request_store_id, mismatch.actual_store_id), (987_654, peer.store.0));
 
     let context = raw.context();
-    let answer = raw.put(context, "b".into(), "v".into()).await;
-    let outside = answer.region_error.as_ref().and_then(|error| error.key_not_in_region.as_ref());
-    let outside = outside.unwrap_or_else(|| panic!("{answer:?} about {region:?}"));
+    let response = raw.put(context, "b".into(), "v".into()).await;
+    let outside = response.region_error.as_ref().and_then(|error| error.key_not_in_region.as_ref());
+    let outside = outside.unwrap_or_else(|| panic!("{response:?} about {region:?}"));
     assert_eq!(outside.region_id, region.id.0);
 
     raw.assert_works().await;
@@ -718,14 +718,14 @@ async fn a_request_for_what_is_not_here_gets_the_region_error_that_clients_act_o
 async fn a_follower_names_the_leader() {
     let cluster = Cluster::start(ClusterOptions::default()).await.expect("the cluster starts");
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     // Placement may move the leader at any time, so that who was a follower takes the write.
-    let (follower, region, error) = eventually("a follower is asked", PATIENCE, async || {
+    let (follower, region, error) = eventually("a follower is asked", MAX_WAIT, async || {
         let mut raw = Raw::connect(&operator).await;
         let RegionInfo { region, leader, .. } = raw.region.clone();
         let leader = leader.expect("a whole region has a leader");
         let follower = *region.peers.iter().find(|peer| **peer != leader).expect("three");
-        let address = operator.address(follower.store.0).await.expect("placement answers");
+        let address = operator.address(follower.store.0).await.expect("placement responds");
         raw.client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
         let context = Context { peer: Some(follower.into()), ..raw.context() };
         let error = raw.put(context, "a".into(), "v".into()).await.region_error;
@@ -742,7 +742,7 @@ async fn a_follower_names_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_that_hang_up_with_requests_under_way_disturb_nobody_and_leave_nothing() {
+async fn clients_that_hang_up_with_requests_in_flight_disturb_nobody_and_leave_nothing() {
     let (cluster, operator) = one_store().await;
     let mut raw = Raw::connect(&operator).await;
     raw.assert_works().await;
@@ -768,13 +768,13 @@ async fn clients_that_hang_up_with_requests_under_way_disturb_nobody_and_leave_n
             ..Default::default()
         };
         requests.send(batch).await.expect("the stream is open");
-        // Nobody reads an answer.
+        // Nobody reads a response.
         drop(stream);
     }
     raw.assert_works().await;
     // A new connection is served like the old one.
     Raw::connect(&operator).await.assert_works().await;
-    eventually("nothing runs for those who are gone", PATIENCE, async || {
+    eventually("nothing runs for those who are gone", MAX_WAIT, async || {
         let now = tasks();
         if now <= before { Ok(()) } else { Err(format!("{now} tasks, {before} before")) }
     })

@@ -1,10 +1,10 @@
-//! Every command of `esker` against a cluster: the tables that people read, and the JSON
+//! Every command of `esker` against a cluster: the tables that users read, and the JSON
 //! that programs read.
 
 use crate::common::eventually;
-use crate::common::http::page;
+use crate::common::http::fetch;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, run};
+use crate::common::process::{MAX_WAIT, run};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use serde_json::Value;
@@ -22,7 +22,7 @@ impl Shell {
         let options = ClusterOptions { stores: STORES as u32, ..ClusterOptions::default() };
         let cluster = Cluster::start(options).await.expect("the cluster starts");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-        operator.whole(STORES, PATIENCE).await;
+        operator.whole(STORES, MAX_WAIT).await;
         Shell { cluster, operator }
     }
 
@@ -65,7 +65,7 @@ impl Shell {
     async fn region(&self, key: &str) -> (u64, u64, Vec<u64>) {
         let key = Bytes::copy_from_slice(key.as_bytes());
         let found = self.operator.placement().region_by_key(key).await;
-        let found = found.expect("placement answers").expect("the cluster is bootstrapped");
+        let found = found.expect("placement responds").expect("the cluster is bootstrapped");
         let leader = found.leader.expect("a whole region has a leader");
         let stores = found.region.peers.iter().map(|peer| peer.store.0).collect();
         (found.region.id.0, leader.store.0, stores)
@@ -104,9 +104,9 @@ async fn keys_are_written_read_scanned_and_deleted() {
         [["KEY", "VALUE"], ["g\\x00\\xFF", "\\x01\\\\"], ["greeting", "hello world"], ["h", "3"]]
     );
     let limit = ["--limit", "2", "--json", "--placement", shell.cluster.placement_address()];
-    let cut = run(&[&range[..], &limit].concat()).await;
-    assert!(cut.status.success() && cut.errors.contains("--from 'h'"), "{cut:?}");
-    let pairs: Value = serde_json::from_str(&cut.output).expect("it is JSON");
+    let truncated = run(&[&range[..], &limit].concat()).await;
+    assert!(truncated.status.success() && truncated.errors.contains("--from 'h'"), "{truncated:?}");
+    let pairs: Value = serde_json::from_str(&truncated.output).expect("it is JSON");
     let keys: Vec<_> = list(&pairs).iter().map(|pair| pair["key"].as_str()).collect();
     assert_eq!(keys, [Some("g\\x00\\xFF"), Some("greeting")]);
 
@@ -200,7 +200,7 @@ async fn a_region_that_was_split_is_merged_again_and_has_all_its_keys() {
 }
 
 #[tokio::test]
-async fn who_asks_for_help_gets_an_example() {
+async fn help_shows_an_example() {
     for (command, example) in [
         (["region", "add-replica"], "esker region add-replica 2 --store 4"),
         (["region", "remove-replica"], "esker region remove-replica 2 --store 4"),
@@ -285,7 +285,7 @@ async fn schedulers_are_paused_settings_are_changed_and_a_store_leads_nothing_on
     let (_, leader, _) = shell.region("a").await;
     let evicted = shell.json(&["store", "evict-leaders", &leader.to_string()]).await;
     assert_eq!(evicted["leads_nothing"], true, "{evicted}");
-    eventually("another store leads", PATIENCE, async || {
+    eventually("another store leads", MAX_WAIT, async || {
         let (_, now, _) = shell.region("a").await;
         if now == leader { Err(format!("store {now} still leads")) } else { Ok(()) }
     })
@@ -326,12 +326,12 @@ async fn keys_of_every_language_and_with_dashes_are_printed_as_they_were_typed()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_store_is_disconnected_and_its_silence_is_told() {
+async fn a_silent_store_is_disconnected_and_its_silence_is_shown() {
     let mut shell = Shell::start().await;
     let last = shell.cluster.take_node(STORES - 1);
     let id = last.store_id().expect("every node has a store");
     last.stop().await;
-    eventually("the store counts as disconnected", PATIENCE, async || {
+    eventually("the store counts as disconnected", MAX_WAIT, async || {
         let stores = shell.json(&["store", "list"]).await;
         let store = list(&stores).iter().find(|store| store["id"] == id.0).expect("it is listed");
         match (store["state"].as_str(), store["heartbeat_age_ms"].as_u64()) {
@@ -349,10 +349,10 @@ async fn a_silent_store_is_disconnected_and_its_silence_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_several_placement_members_one_that_answers_is_enough() {
+async fn of_several_placement_members_one_that_responds_is_enough() {
     let options = ClusterOptions { stores: 5, placements: 5, ..ClusterOptions::default() };
     let cluster = Cluster::start(options).await.expect("a cluster with five placement members");
-    // A listener that accepts connections and never answers, like a frozen process.
+    // A listener that accepts connections and never responds, like a frozen process.
     let frozen = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
     let frozen = frozen.local_addr().expect("it is bound").to_string();
     let addresses: Vec<_> = cluster.nodes().iter().map(|node| node.address().to_owned()).collect();
@@ -369,11 +369,11 @@ async fn of_several_placement_members_one_that_answers_is_enough() {
 
 /// The JSON at a path of the node's port.
 async fn http_get(address: &str, path: &str) -> Value {
-    let answer = page(address, path).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    let (start, end) = (answer.find('{'), answer.rfind('}'));
-    let (start, end) = start.zip(end).unwrap_or_else(|| panic!("no JSON: {answer}"));
-    serde_json::from_str(&answer[start..=end]).expect("it is JSON")
+    let response = fetch(address, path).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    let (start, end) = (response.find('{'), response.rfind('}'));
+    let (start, end) = start.zip(end).unwrap_or_else(|| panic!("no JSON: {response}"));
+    serde_json::from_str(&response[start..=end]).expect("it is JSON")
 }
 
 #[tokio::test(flavor = "multi_thread")]

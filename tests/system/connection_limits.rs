@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::common::http::metric;
 use crate::common::load::Load;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, free_address};
+use crate::common::process::{MAX_WAIT, Process, free_address};
 use crate::common::{alone, eventually, in_own_process};
 use esker::Node;
 use esker::node::Roles;
@@ -24,13 +24,13 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 /// The longest that a client waits.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const MAX_LATENCY: Duration = Duration::from_secs(1);
 
 /// Neighbours of one node. `ESKER_TEST_SCALE` multiplies them.
 const NEIGHBOURS: usize = 3000;
 
 /// How many neighbours connect at the same moment.
-const AT_A_TIME: usize = 500;
+const CONCURRENT_CONNECTS: usize = 500;
 
 const WRITERS: u64 = 8;
 const SOME_WRITES: u64 = 500;
@@ -47,35 +47,37 @@ const PING: u8 = 6;
 
 /// What a neighbour sends before it becomes idle.
 #[derive(Clone, Copy, Debug)]
-enum Manner {
+enum IdleMode {
     Silent,
     HalfPreface,
     NoSettings,
     HalfHead,
-    OnePage,
-    Greets,
-    GreetsAndAnswersPings,
+    OneRequest,
+    FullPreface,
+    FullPrefaceAndPingAcks,
 }
 
-impl Manner {
-    const ALL: [Manner; 7] = [
-        Manner::Silent,
-        Manner::HalfPreface,
-        Manner::NoSettings,
-        Manner::HalfHead,
-        Manner::OnePage,
-        Manner::Greets,
-        Manner::GreetsAndAnswersPings,
+impl IdleMode {
+    const ALL: [IdleMode; 7] = [
+        IdleMode::Silent,
+        IdleMode::HalfPreface,
+        IdleMode::NoSettings,
+        IdleMode::HalfHead,
+        IdleMode::OneRequest,
+        IdleMode::FullPreface,
+        IdleMode::FullPrefaceAndPingAcks,
     ];
 
     fn words(self) -> Vec<u8> {
         match self {
-            Manner::Silent => Vec::new(),
-            Manner::HalfPreface => PREFACE[..10].to_vec(),
-            Manner::NoSettings => PREFACE.to_vec(),
-            Manner::HalfHead => b"GET /status HTTP/1.1\r\nHost:".to_vec(),
-            Manner::OnePage => b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
-            Manner::Greets | Manner::GreetsAndAnswersPings => [PREFACE, EMPTY_SETTINGS].concat(),
+            IdleMode::Silent => Vec::new(),
+            IdleMode::HalfPreface => PREFACE[..10].to_vec(),
+            IdleMode::NoSettings => PREFACE.to_vec(),
+            IdleMode::HalfHead => b"GET /status HTTP/1.1\r\nHost:".to_vec(),
+            IdleMode::OneRequest => b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
+            IdleMode::FullPreface | IdleMode::FullPrefaceAndPingAcks => {
+                [PREFACE, EMPTY_SETTINGS].concat()
+            }
         }
     }
 }
@@ -83,12 +85,12 @@ impl Manner {
 /// A connection that is open on this side, even if the node has dropped it.
 enum Neighbour {
     Still(#[expect(dead_code, reason = "held open")] TcpStream),
-    Answering(JoinHandle<()>),
+    Acknowledging(JoinHandle<()>),
 }
 
 impl Drop for Neighbour {
     fn drop(&mut self) {
-        if let Neighbour::Answering(task) = self {
+        if let Neighbour::Acknowledging(task) = self {
             task.abort();
         }
     }
@@ -96,7 +98,7 @@ impl Drop for Neighbour {
 
 /// Connects the `number`th neighbour. Also returns how long that took.
 async fn settle(address: SocketAddr, number: usize) -> (Duration, Neighbour) {
-    let manner = Manner::ALL[number % Manner::ALL.len()];
+    let mode = IdleMode::ALL[number % IdleMode::ALL.len()];
     let socket = TcpSocket::new_v4().expect("a socket");
     if cfg!(target_os = "linux") {
         // All of loopback is ours, and each address has its own ports.
@@ -107,16 +109,18 @@ async fn settle(address: SocketAddr, number: usize) -> (Duration, Neighbour) {
     let mut stream = socket.connect(address).await.expect("the node listens");
     let took = started.elapsed();
     // The node may have dropped the connection already, in favour of another.
-    let _ = stream.write_all(&manner.words()).await;
-    let neighbour = match manner {
-        Manner::GreetsAndAnswersPings => Neighbour::Answering(tokio::spawn(answer(stream))),
+    let _ = stream.write_all(&mode.words()).await;
+    let neighbour = match mode {
+        IdleMode::FullPrefaceAndPingAcks => {
+            Neighbour::Acknowledging(tokio::spawn(acknowledge_frames(stream)))
+        }
         _ => Neighbour::Still(stream),
     };
     (took, neighbour)
 }
 
-/// Answers the least that HTTP/2 requires of a client.
-async fn answer(mut stream: TcpStream) {
+/// Acknowledges the least that HTTP/2 requires of a client.
+async fn acknowledge_frames(mut stream: TcpStream) {
     const ACK: u8 = 1;
     let mut header = [0; FRAME_HEADER];
     while stream.read_exact(&mut header).await.is_ok() {
@@ -143,24 +147,24 @@ fn tables(data_dir: &Path) -> usize {
 }
 
 /// Starts a new client and makes its first call. Returns how long both take.
-async fn newcomer(address: &str) -> Duration {
+async fn first_call(address: &str) -> Duration {
     let started = Instant::now();
-    let answer = timeout(PATIENCE, async {
+    let response = timeout(MAX_WAIT, async {
         let mut client = HealthClient::connect(format!("http://{address}")).await?;
-        let answer = client.check(HealthCheckRequest::default()).await?;
-        Ok::<_, Box<dyn std::error::Error>>(answer.into_inner().status())
+        let response = client.check(HealthCheckRequest::default()).await?;
+        Ok::<_, Box<dyn std::error::Error>>(response.into_inner().status())
     });
-    let status = answer.await.expect("an answer").expect("a newcomer is let in");
+    let status = response.await.expect("a response").expect("a new client is let in");
     assert_eq!(status, ServingStatus::Serving);
     started.elapsed()
 }
 
 /// Raises this process's limit of descriptors, which this side needs, too. Returns the number of
 /// neighbours that are possible.
-fn make_room_for(neighbours: usize) -> usize {
+fn raise_file_limit_for(neighbours: usize) -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    const OTHERS: u64 = 500;
-    let wanted = neighbours as u64 + OTHERS;
+    const OTHER_DESCRIPTORS: u64 = 500;
+    let wanted = neighbours as u64 + OTHER_DESCRIPTORS;
     let have = getrlimit(Resource::Nofile);
     let maximum = have.maximum.map(|maximum| maximum.max(wanted));
     for maximum in [maximum, have.maximum] {
@@ -170,14 +174,14 @@ fn make_room_for(neighbours: usize) -> usize {
         }
     }
     let got = getrlimit(Resource::Nofile).current.unwrap_or(wanted);
-    neighbours.min(got.saturating_sub(OTHERS) as usize)
+    neighbours.min(got.saturating_sub(OTHER_DESCRIPTORS) as usize)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_idle_neighbours_cost_no_client_its_time_and_the_store_no_file() {
     in_own_process(async {
     let _alone = alone().await;
-    let neighbours = make_room_for(esker_testing::scaled(NEIGHBOURS));
+    let neighbours = raise_file_limit_for(esker_testing::scaled(NEIGHBOURS));
     // A soft limit of 1,024 is the usual one after a login, and the node raises it. By default the
     // hard limit is low as well, so that fewer neighbours suffice to fill the port.
     let limits = if esker_testing::scale() > 1 { "-Sn 1024" } else { "-Sn 1024 && ulimit -Hn 2048" };
@@ -192,49 +196,49 @@ async fn thousands_of_idle_neighbours_cost_no_client_its_time_and_the_store_no_f
     let mut node = Process::spawn_limited(limits, &[&start[..], &["--config", &config]].concat());
     node.line_after("ready: node at ").await;
     let operator = Operator::connect(std::slice::from_ref(&address)).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     let flushed = tables(&data_dir);
 
     let load = Load::start(operator.kv(), WRITERS);
     load.acknowledges(SOME_WRITES).await;
     let target: SocketAddr = address.parse().expect("an address");
     let (mut settled, mut longest) = (Vec::new(), Duration::ZERO);
-    let mut newcomers = Duration::ZERO;
+    let mut slowest_first_call = Duration::ZERO;
     while settled.len() < neighbours {
-        let numbers = settled.len()..neighbours.min(settled.len() + AT_A_TIME);
+        let numbers = settled.len()..neighbours.min(settled.len() + CONCURRENT_CONNECTS);
         for (took, neighbour) in join_all(numbers.map(|number| settle(target, number))).await {
             longest = longest.max(took);
             settled.push(neighbour);
         }
-        newcomers = newcomers.max(newcomer(&address).await);
+        slowest_first_call = slowest_first_call.max(first_call(&address).await);
     }
     let writes = (0..LARGE_VALUES)
         .map(|number| operator.kv().put(format!("large/{number}"), vec![b'v'; LARGE_VALUE]));
     for written in join_all(writes).await {
         written.expect("large values are written");
     }
-    eventually("the engine flushes", PATIENCE, async || match tables(&data_dir) {
+    eventually("the engine flushes", MAX_WAIT, async || match tables(&data_dir) {
         tables if tables > flushed => Ok(()),
         tables => Err(format!("{tables} tables")),
     })
     .await;
     load.acknowledges(SOME_WRITES).await;
-    newcomers = newcomers.max(newcomer(&address).await);
+    slowest_first_call = slowest_first_call.max(first_call(&address).await);
     let outcome = load.stop().await;
     let open = metric(&address, "esker_connections_open").await.expect("it is counted");
     println!(
-        "{} neighbours, {open} connections open; the slowest connection took {longest:?}, newcomer \
-         {newcomers:?}, write {:?} of {}",
+        "{} neighbours, {open} connections open; the slowest connection took {longest:?}, new client \
+         {slowest_first_call:?}, write {:?} of {}",
         settled.len(),
         outcome.longest,
         outcome.acknowledged
     );
     assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
-    assert!(node.is_running(), "the node ended: {}", node.log());
+    assert!(node.still_runs(), "the node ended: {}", node.log());
     for (what, took) in
-        [("a connection", longest), ("a newcomer", newcomers), ("a write", outcome.longest)]
+        [("a connection", longest), ("a new client", slowest_first_call), ("a write", outcome.longest)]
     {
-        assert!(took <= AT_ONCE, "{what} took {took:?}");
+        assert!(took <= MAX_LATENCY, "{what} took {took:?}");
     }
     outcome.assert_kept(operator.kv()).await;
     let log = node.log();
@@ -253,12 +257,12 @@ async fn a_limit_that_is_too_low_for_a_node_is_refused_in_one_line() {
     let data_dir = data.to_str().expect("a plain name");
     let start = ["start", "--data-dir", data_dir, "--listen", &address, "--join", &address];
     let mut node = Process::spawn_limited("-n 64", &start);
-    eventually("it ends", PATIENCE, async || match node.is_running() {
+    eventually("it ends", MAX_WAIT, async || match node.still_runs() {
         true => Err("it runs".to_owned()),
         false => Ok(()),
     })
     .await;
-    eventually("it says why", PATIENCE, async || {
+    eventually("it says why", MAX_WAIT, async || {
         let log = node.log();
         match log.contains("error: this process may have 64 open files, but needs") {
             true => Ok(()),
@@ -270,7 +274,7 @@ async fn a_limit_that_is_too_low_for_a_node_is_refused_in_one_line() {
 }
 
 async fn health(address: &str) -> HealthClient<Channel> {
-    eventually("the port is open", PATIENCE, async || {
+    eventually("the port is open", MAX_WAIT, async || {
         HealthClient::connect(format!("http://{address}")).await.map_err(|error| error.to_string())
     })
     .await
@@ -278,8 +282,8 @@ async fn health(address: &str) -> HealthClient<Channel> {
 
 async fn check(client: &mut HealthClient<Channel>, service: &str) -> Result<ServingStatus, Code> {
     let request = HealthCheckRequest { service: service.to_owned() };
-    let answer = client.check(request).await.map_err(|status| status.code())?;
-    Ok(answer.into_inner().status())
+    let response = client.check(request).await.map_err(|status| status.code())?;
+    Ok(response.into_inner().status())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -308,7 +312,7 @@ async fn a_node_says_that_it_serves_from_when_its_store_is_ready_until_it_stops(
     assert_eq!(first.status(), ServingStatus::ServiceUnknown);
     let mut watcher = client.watch(watch("")).await.expect("a stream").into_inner();
     let mut next = async || {
-        let message = timeout(PATIENCE, watcher.message()).await.expect("a message in time");
+        let message = timeout(MAX_WAIT, watcher.message()).await.expect("a message in time");
         message.expect("the stream is open").expect("there is more to say").status()
     };
     assert_eq!(next().await, ServingStatus::NotServing);

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use crate::common::cluster::Cluster;
 use crate::common::eventually;
-use crate::common::http::page;
-use crate::common::process::{Finished, PATIENCE, run};
+use crate::common::http::fetch;
+use crate::common::process::{Finished, MAX_WAIT, run};
 use esker_engine::{Cf, EngineOptions, KvBatch, KvEngine};
 use serde_json::Value;
 
@@ -45,7 +45,7 @@ fn findings(checked: &Finished) -> Vec<(u64, String)> {
 async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
     let Cluster { mut nodes, operator, stores } = Cluster::start(NODES).await;
     let first = nodes[0].address.clone();
-    let region = operator.whole(NODES, PATIENCE).await.remove(0).region;
+    let region = operator.whole(NODES, MAX_WAIT).await.remove(0).region;
     for number in 0..20 {
         operator.kv().put(format!("key-{number}"), VALUE).await.expect("a write");
     }
@@ -64,8 +64,8 @@ async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
     // Only the first check can name it. If the leader has not heard of the replica again, that check ends without
     // it, and its checksum has it replaced all the same when it comes. Placement may not know that it was away.
     operator.kv().put("afterwards", "anything").await.expect("a write");
-    eventually("the leader hears of all replicas", PATIENCE, async || {
-        let leader = operator.whole(NODES, PATIENCE).await.remove(0).leader.ok_or("no leader")?;
+    eventually("the leader hears of all replicas", MAX_WAIT, async || {
+        let leader = operator.whole(NODES, MAX_WAIT).await.remove(0).leader.ok_or("no leader")?;
         let known = operator.replica(region.id.0, leader.store.0, false).await?;
         let follow = known.progress.iter().filter(|peer| peer.match_index == known.last_index);
         if follow.count() == NODES { Ok(()) } else { Err(format!("{known:?}")) }
@@ -78,12 +78,12 @@ async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
     for (store, found) in findings(&checked) {
         assert_eq!(found, if store == victim { "damaged" } else { "same" }, "{checked:?}");
     }
-    let metrics = page(&first, "/metrics").await;
+    let metrics = fetch(&first, "/metrics").await;
     assert!(metrics.contains("esker_region_replicas_damaged_total{"), "{metrics}");
 
     // There is no other store for the new replica.
-    eventually("a new replica is there, and equal", PATIENCE, async || {
-        let region = operator.whole(NODES, PATIENCE).await.remove(0).region;
+    eventually("a new replica is there, and equal", MAX_WAIT, async || {
+        let region = operator.whole(NODES, MAX_WAIT).await.remove(0).region;
         let is_new = region.peers.iter().all(|peer| peer.id != before);
         let checked = check().await;
         match is_new && checked.status.success() {

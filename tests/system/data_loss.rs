@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use crate::common::cluster::{Node, Nodes};
 use crate::common::eventually;
-use crate::common::http::try_page;
+use crate::common::http::try_fetch;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, run};
+use crate::common::process::{MAX_WAIT, run};
 use esker_rpc::proto::metapb::StoreState;
 
 /// Starts `count` nodes, of which the first `members` are placement members.
@@ -62,13 +62,13 @@ async fn all_there(operator: &Operator, keys: &[String]) {
 
 /// The stores that placement knows and that were not removed.
 async fn stores(operator: &Operator) -> Vec<(u64, String)> {
-    let stores = operator.placement().get_stores(true).await.expect("placement answers");
+    let stores = operator.placement().get_stores(true).await.expect("placement responds");
     stores.into_iter().map(|store| (store.id, store.address)).collect()
 }
 
 /// Waits until `count` stores are known, and returns them.
 async fn stores_are(operator: &Operator, count: usize) -> Vec<(u64, String)> {
-    eventually("the stores are known", PATIENCE, async || {
+    eventually("the stores are known", MAX_WAIT, async || {
         let known = stores(operator).await;
         (known.len() == count).then(|| known.clone()).ok_or_else(|| format!("{known:?}"))
     })
@@ -76,11 +76,11 @@ async fn stores_are(operator: &Operator, count: usize) -> Vec<(u64, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_lost_a_part_of_its_memory_refuses_to_start_and_says_which() {
+async fn a_store_that_lost_a_part_of_its_durable_state_refuses_to_start_and_says_which() {
     // The placement driver on a node of its own, and three stores.
     let (mut nodes, operator) = start(4, 1).await;
     stores_are(&operator, 4).await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     let keys = put(&operator, "key", 5).await;
     let lost = 3;
     nodes[lost].kill().await;
@@ -115,16 +115,16 @@ async fn a_store_that_lost_a_part_of_its_memory_refuses_to_start_and_says_which(
     copy(&whole, &folder);
     // When it is whole again, the node starts, and everything is there.
     nodes[lost].start();
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     all_there(&operator, &keys).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_yesterday_is_refused_and_a_lost_store_is_replaced() {
     let (mut nodes, operator) = start(4, 1).await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     let lost = 3;
-    eventually("the store is known", PATIENCE, async || {
+    eventually("the store is known", MAX_WAIT, async || {
         let known = stores(&operator).await;
         let there = known.iter().any(|(_, address)| *address == nodes[lost].address);
         there.then_some(()).ok_or_else(|| format!("{known:?}"))
@@ -143,13 +143,13 @@ async fn a_copy_of_yesterday_is_refused_and_a_lost_store_is_replaced() {
     let line = refusal(&nodes[lost], &[]).await;
     assert!(line.contains("older copy") && line.contains(&format!("store {old}")), "{line}");
 
-    // The store is lost for good. Another store takes its place, and the old one is gone forever.
+    // The store is lost permanently. Another store takes its place, and the old one is gone forever.
     fs::remove_dir_all(&folder).expect("a folder");
     let mut process = nodes[lost].spawn(&["--replace"]);
     process.line_after("ready: node at ").await;
     let new = operator.store_at(&nodes[lost].address).await;
     assert_ne!(new, old, "the new store took the id of the old one");
-    let all = operator.placement().get_stores(false).await.expect("placement answers");
+    let all = operator.placement().get_stores(false).await.expect("placement responds");
     let state = all.iter().find(|store| store.id == old).map(|store| store.state());
     assert_eq!(state, Some(StoreState::Tombstone));
     process.terminate().await;
@@ -165,7 +165,7 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
         nodes[member].start();
     }
     let operator = nodes.connect().await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     let keys = put(&operator, "key", 5).await;
     // The fourth node is registered while the second one is away.
     nodes[1].kill().await;
@@ -179,7 +179,7 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
     fs::remove_dir_all(&nodes[2].data_dir).expect("a folder");
     nodes[1].start();
     nodes[2].start();
-    eventually("the third member says that it waits", PATIENCE, async || {
+    eventually("the third member says that it waits", MAX_WAIT, async || {
         let log = nodes[2].process().log();
         let says = log.contains("esker placement replace placement-");
         says.then_some(()).ok_or(log)
@@ -199,7 +199,7 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
     all_there(&operator, &keys).await;
 
     // With a command the third member joins again, under a new id.
-    let members = operator.placement().get_members().await.expect("an answer").members;
+    let members = operator.placement().get_members().await.expect("a response").members;
     let address = format!("http://{}", nodes[2].address);
     let lost = members.iter().find(|m| m.client_urls.contains(&address)).expect("a member");
     let first = nodes[0].address.clone();
@@ -211,7 +211,7 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
     );
     let done = run(&["placement", "replace", &lost.name, placement[0], placement[1]]).await;
     assert!(done.status.success(), "{done:?}");
-    let members = operator.placement().get_members().await.expect("an answer").members;
+    let members = operator.placement().get_members().await.expect("a response").members;
     let again = members.iter().find(|m| m.client_urls.contains(&address)).expect("a member");
     assert!(members.len() == 3 && again.name == lost.name && again.member_id > 3, "{members:?}");
     let twice = run(&["placement", "replace", &lost.name, placement[0], placement[1]]).await;
@@ -228,9 +228,10 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_directory_is_not_whole_refuses_and_a_lone_one_is_never_founded_anew() {
+async fn a_member_whose_directory_is_not_whole_refuses_and_a_lone_one_is_never_bootstrapped_again()
+{
     let (mut nodes, operator) = start(1, 1).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     nodes[0].kill().await;
     let folder = nodes[0].data_dir.join("placement");
     let whole = nodes.root().join("whole");
@@ -250,11 +251,11 @@ async fn a_member_whose_directory_is_not_whole_refuses_and_a_lone_one_is_never_f
     assert!(line.contains(&folder.display().to_string()) && line.contains("empty"), "{line}");
     copy(&whole, &folder);
     nodes[0].start();
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lone_member_whose_disk_vanished_founds_no_second_cluster() {
+async fn a_lone_member_whose_disk_vanished_bootstraps_no_second_cluster() {
     let (mut nodes, operator) = start(2, 1).await;
     stores_are(&operator, 2).await;
     let keys = put(&operator, "key", 5).await;
@@ -279,7 +280,7 @@ async fn a_lone_member_whose_disk_vanished_founds_no_second_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_copy_of_a_members_directory_and_another_members_are_refused() {
     let (mut nodes, operator) = start(3, 3).await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     nodes[2].terminate().await;
     let folder = nodes[2].data_dir.join("placement");
     let (yesterday, newest) = (nodes.root().join("yesterday"), nodes.root().join("newest"));
@@ -327,7 +328,7 @@ async fn a_refused_store_leaves_nothing_behind_and_the_only_one_is_not_replaced(
     nodes[0].start_with(&["--roles", "placement"]);
     nodes[1].start();
     let operator = nodes.connect().await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     nodes[1].kill().await;
     let store = nodes[1].data_dir.join("store");
     fs::remove_dir_all(&store).expect("a folder");
@@ -339,9 +340,9 @@ async fn a_refused_store_leaves_nothing_behind_and_the_only_one_is_not_replaced(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_again() {
+async fn a_corrupt_store_sheds_its_leaders_names_the_file_and_does_not_open_again() {
     let (mut nodes, operator) = start(4, 1).await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     let keys = put(&operator, "key", 200).await;
     // The data must be on disk, and not in a cache, so the store is stopped cleanly and started
     // again.
@@ -365,7 +366,7 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
             continue;
         }
         let mut bytes = fs::read(&path).expect("a file");
-        // Only the users' data of the load is damaged. The store's own records stay as they are.
+        // Only the users' data of the load is corrupted. The store's own records stay as they are.
         let marker = b"kept";
         if let Some(at) = bytes.windows(marker.len()).position(|window| window == marker) {
             bytes[at] ^= 0x55;
@@ -375,9 +376,9 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
     }
     assert!(spoilt > 0, "no file of {} holds the keys", kv.display());
     nodes[node].start();
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     // The store leads, and gets reads.
-    eventually("the damage is met", PATIENCE, async || {
+    eventually("the corruption is detected", MAX_WAIT, async || {
         let region = operator.regions().await.remove(0);
         if region.leader.is_none_or(|leader| leader.store.0 != store) {
             let _ = operator.transfer_leader(&region, store).await;
@@ -389,9 +390,9 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
     .await;
     // No client got wrong data, and another store leads the region.
     all_there(&operator, &keys).await;
-    eventually("the operator sees which file", PATIENCE, async || {
+    eventually("the operator sees which file", MAX_WAIT, async || {
         let listed = run(&["store", "list", "--placement", &nodes[0].address]).await;
-        let metrics = try_page(&nodes[node].address, "/metrics").await;
+        let metrics = try_fetch(&nodes[node].address, "/metrics").await;
         let metrics = metrics.map_err(|error| error.to_string())?;
         let seen = listed.output.contains("damaged") && metrics.contains("esker_store_damaged 1");
         seen.then_some(()).ok_or_else(|| format!("{}\n{metrics}", listed.output))
@@ -403,6 +404,6 @@ async fn a_store_whose_data_is_damaged_hands_over_says_what_and_does_not_open_ag
     fs::remove_dir_all(&nodes[node].data_dir).expect("a folder");
     nodes[node].start_with(&["--replace"]);
     nodes[node].ready().await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     all_there(&operator, &keys).await;
 }

@@ -14,10 +14,10 @@ use futures_util::FutureExt;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::task::JoinSet;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// Installs the metrics recorder of this process. It must precede the first node, because the node
-/// looks for a recorder only once.
+/// fetches a recorder only once.
 fn record_metrics() -> PrometheusHandle {
     PrometheusBuilder::new().install_recorder().expect("the only recorder")
 }
@@ -28,9 +28,9 @@ async fn a_nodes_own_client_needs_no_socket_and_its_data_outlives_it() {
         let metrics = record_metrics();
         // Both ends of every batched request that passes a socket count it.
         let counts = || {
-            let page = metrics.render();
+            let text = metrics.render();
             let line =
-                page.lines().find(|line| line.starts_with("esker_client_batch_requests_count"));
+                text.lines().find(|line| line.starts_with("esker_client_batch_requests_count"));
             line.map(str::to_owned)
         };
         let before = counts();
@@ -87,7 +87,7 @@ async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() 
     for n in 0..120 {
         client.put(format!("k{n:03}"), value.clone()).await.expect("a write");
     }
-    eventually("the leader has forgotten what the store needs", PATIENCE, async || {
+    eventually("the leader has forgotten what the store needs", MAX_WAIT, async || {
         let found = operator.placement().region_by_key("k000".into()).await;
         let region = found.map_err(|error| error.to_string())?.ok_or("no region")?;
         let leader = region.leader.ok_or("no leader")?;
@@ -109,7 +109,7 @@ async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() 
         .start()
         .await
         .expect("the node again");
-    assert_eq!(operator.replicas_are_equal(3, PATIENCE).await, 121);
+    assert_eq!(operator.replicas_are_equal(3, MAX_WAIT).await, 121);
     again.stop().await;
     cluster.stop().await;
 }
@@ -130,7 +130,7 @@ fn allocated(path: &std::path::Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
-    const A_FEW: u64 = 8 << 20;
+    const MAX_EMPTY_BYTES: u64 = 8 << 20;
     let folder = tempfile::tempdir().expect("a folder");
     let cluster = Cluster::start(ClusterOptions {
         stores: 1,
@@ -144,7 +144,7 @@ async fn an_empty_store_and_an_empty_member_take_a_few_megabytes() {
     for part in ["store", "placement"] {
         let bytes = allocated(&folder.path().join("node-1").join(part));
         println!("{part}: {} KiB", bytes >> 10);
-        assert!(bytes <= A_FEW, "{part} takes {bytes} bytes");
+        assert!(bytes <= MAX_EMPTY_BYTES, "{part} takes {bytes} bytes");
     }
     cluster.stop().await;
 }
@@ -164,7 +164,7 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
         let pairs = batch.iter().map(|n| (format!("k{n:05}").into(), vec![b'x'; VALUE].into()));
         client.batch_put(pairs.collect()).await.expect("a write");
     }
-    let regions = eventually("the regions are cut, and spread", PATIENCE, async || {
+    let regions = eventually("the regions are split, and spread", MAX_WAIT, async || {
         let regions = operator.regions_in(&KeyRange::from("k".into())).await;
         let mut leaders: Vec<_> =
             regions.iter().filter_map(|region| Some(region.leader?.store)).collect();
@@ -191,7 +191,7 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
-async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_different_stores() {
+async fn a_small_region_that_everybody_reads_is_split_and_its_parts_are_led_by_different_stores() {
     in_own_process(async {
         let metrics = record_metrics();
         const KEYS: usize = 1_000;
@@ -215,7 +215,7 @@ async fn a_small_region_that_everybody_reads_is_cut_and_its_parts_are_led_by_dif
                 }
             });
         }
-        let parts = eventually("the region is cut, and its parts spread", PATIENCE, async || {
+        let parts = eventually("the region is split, and its parts spread", MAX_WAIT, async || {
             let regions = operator.regions_in(&KeyRange::from("k".into())).await;
             let mut parts = Vec::new();
             for region in regions {
@@ -250,7 +250,7 @@ async fn a_nodes_own_client_gets_timestamps_without_a_socket_and_in_order_with_t
         let others = node.placement().tso(1).await.expect("a timestamp");
         assert!(others > last);
         last = others;
-        // No answer from a socket is there at the first look. Placement may have to move its window, though.
+        // No response from a socket is there at the first poll. Placement may have to move its window, though.
         if let Some(local) = tokio::task::unconstrained(own.timestamp()).now_or_never() {
             last = local.expect("a timestamp");
             assert!(last > others);

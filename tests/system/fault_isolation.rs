@@ -1,5 +1,5 @@
-//! A store in trouble keeps its trouble to itself. Three real nodes are put under force: a disk that
-//! does not answer or is slow, a process that stands still, a data engine that takes no more writes,
+//! A store in trouble keeps its trouble to itself. Three real nodes get injected faults: a disk that
+//! does not respond or is slow, a process that is paused, a data engine that takes no more writes,
 //! scans that never end, a burst of requests. A leader on a bad disk hands its regions over, once; no
 //! region of another store changes its leader, and its clients go on.
 //!
@@ -13,7 +13,7 @@ mod traffic;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually};
 use bytes::Bytes;
 use esker_client::KvClient;
@@ -26,17 +26,17 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 use traffic::Traffic;
 
-/// How long a disk does not answer.
+/// How long a disk does not respond.
 const STALL: Duration = Duration::from_secs(2);
 
 /// Within so long a store on a bad disk has handed its regions over, even on a busy machine. Without
 /// one it takes no more than two seconds, which the tests with a clock of their own demand.
-const GIVES_WAY_WITHIN: Duration = Duration::from_secs(5);
+const SHED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a sync takes on a slow disk.
-const SLOW: Duration = Duration::from_millis(200);
+const SLOW_SYNC_TIME: Duration = Duration::from_millis(200);
 
-/// For so long a process stands still, and nobody needs another leader.
+/// For so long a process is paused, and nobody needs another leader.
 const SHORT_FREEZE: Duration = Duration::from_millis(500);
 /// For so long that others lead its regions meanwhile.
 const FREEZES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
@@ -47,11 +47,11 @@ const LATE_READS: usize = 50;
 
 /// Requests that come at once, and the clients that they come from.
 const BURST: usize = 20_000;
-const BURSTING: usize = 5;
+const BURST_CLIENTS: usize = 5;
 
 /// Scans that run at the same time, and for how long.
 const SCANS: usize = 16;
-const SCANNING: Duration = Duration::from_secs(3);
+const SCAN_TIME: Duration = Duration::from_secs(3);
 const SCANNED: usize = 50_000;
 const DELETED: usize = 200_000;
 /// In one request.
@@ -61,30 +61,30 @@ const BATCH: usize = 10_000;
 const LARGE_VALUE: usize = 64 << 10;
 const LARGE_VALUES: usize = 2_000;
 /// At the same time.
-const FILLING: usize = 16;
+const CONCURRENT_WRITES: usize = 16;
 
 const SLOW_STORES: &str = "esker_stores_with_slow_disk";
-const GIVEN_UP: &str = "esker_store_leaders_given_up_total";
+const LEADERS_SHED: &str = "esker_store_leaders_given_up_total";
 
 /// Whether there is time for more of everything.
 fn is_long() -> bool {
     esker_testing::scale() > 1
 }
 
-/// Demands that the store of this node, and no other, gives way, and that an operator sees it.
-async fn gives_way_alone(cluster: &Observed, node: &Node, why: &str) {
+/// Demands that the store of this node, and no other, sheds leaders, and that an operator sees it.
+async fn sheds_leaders_alone(cluster: &Observed, node: &Node, why: &str) {
     node.logs(why).await;
     for other in &cluster.nodes {
         let is_slow = other.metric(SLOW_STORES).await > 0.0;
-        assert_eq!(is_slow, other.store == node.store, "store {} gives way", other.store);
+        assert_eq!(is_slow, other.store == node.store, "store {} sheds leaders", other.store);
     }
 }
 
 /// Waits until the node's disk has been well for so long that its store leads again.
 async fn leads_again(cluster: &Observed, node: &Node) {
-    const WITHIN: Duration = Duration::from_secs(40);
-    eventually("the store leads again", WITHIN, async || {
-        match led_by(&cluster.reigns().await, node.store) {
+    const REBALANCE_TIMEOUT: Duration = Duration::from_secs(40);
+    eventually("the store leads again", REBALANCE_TIMEOUT, async || {
+        match led_by(&cluster.leader_terms().await, node.store) {
             0 => Err("it leads nothing".to_owned()),
             _ => Ok(()),
         }
@@ -99,7 +99,7 @@ async fn a_disk_that_stalls_for_two_seconds_moves_the_regions_of_its_store_once_
     let _alone = alone().await;
     let cluster = Observed::start("").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
-    let before = cluster.reigns().await;
+    let before = cluster.leader_terms().await;
     let node = &cluster.nodes[0];
     let led = led_by(&before, node.store);
     assert!(led > 0, "{before:?}");
@@ -113,9 +113,9 @@ async fn a_disk_that_stalls_for_two_seconds_moves_the_regions_of_its_store_once_
     node.disk.release();
     traffic.goes_on().await;
     println!("{led} regions moved within {moved_after:?}: {:?}", traffic.take());
-    assert!(moved_after <= GIVES_WAY_WITHIN, "{moved_after:?}");
-    gives_way_alone(&cluster, node, "the disk of the log has not answered for").await;
-    assert!(node.metric(GIVEN_UP).await >= led as f64);
+    assert!(moved_after <= SHED_TIMEOUT, "{moved_after:?}");
+    sheds_leaders_alone(&cluster, node, "the disk of the log has not answered for").await;
+    assert!(node.metric(LEADERS_SHED).await >= led as f64);
 
     // As a follower, which it is everywhere now.
     node.disk.stall().await;
@@ -128,7 +128,7 @@ async fn a_disk_that_stalls_for_two_seconds_moves_the_regions_of_its_store_once_
     }
     node.disk.release();
     traffic.goes_on().await;
-    cluster.has_moved_once(&before, node.store).await;
+    cluster.assert_leaders_moved_once(&before, node.store).await;
     if is_long() {
         leads_again(&cluster, node).await;
     }
@@ -140,19 +140,19 @@ async fn a_disk_whose_every_sync_is_slow_moves_the_regions_of_its_store_once_and
     let _alone = alone().await;
     let cluster = Observed::start("").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
-    let before = cluster.reigns().await;
+    let before = cluster.leader_terms().await;
     let node = &cluster.nodes[0];
     let began = Instant::now();
-    node.disk.slow_down(SLOW).await;
+    node.disk.slow_down(SLOW_SYNC_TIME).await;
     cluster.leads_nothing(node.store).await;
     let moved_after = began.elapsed();
     println!("moved within {moved_after:?}: {:?}", traffic.take());
-    assert!(moved_after <= GIVES_WAY_WITHIN, "{moved_after:?}");
-    gives_way_alone(&cluster, node, "a write of the log takes").await;
+    assert!(moved_after <= SHED_TIMEOUT, "{moved_after:?}");
+    sheds_leaders_alone(&cluster, node, "a write of the log takes").await;
     // It stays as it is, and nobody minds.
     sleep(STALL).await;
     println!("while a follower's disk is slow: {:?}", traffic.take());
-    cluster.has_moved_once(&before, node.store).await;
+    cluster.assert_leaders_moved_once(&before, node.store).await;
     node.disk.release();
     traffic.goes_on().await;
     if is_long() {
@@ -162,29 +162,29 @@ async fn a_disk_whose_every_sync_is_slow_moves_the_regions_of_its_store_once_and
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
-async fn a_process_that_stands_still_loses_its_regions_for_a_while_and_shows_nothing_old() {
+async fn a_paused_process_loses_its_regions_for_a_while_and_shows_nothing_old() {
     let _alone = alone().await;
     let cluster = Observed::start("").await;
     let client = cluster.operator.kv();
     let traffic = Traffic::start(client).await;
-    let before = cluster.reigns().await;
+    let before = cluster.leader_terms().await;
     let node = cluster.busiest(&before);
     node.process.freeze().await;
     sleep(SHORT_FREEZE).await;
     node.process.thaw().await;
     traffic.goes_on().await;
     println!("while a process stood still for {SHORT_FREEZE:?}: {:?}", traffic.take());
-    cluster.has_moved_nothing(&before).await;
+    cluster.assert_no_leader_moved(&before).await;
 
     for time in FREEZES {
-        let before = cluster.reigns().await;
+        let before = cluster.leader_terms().await;
         let node = cluster.busiest(&before);
         let is_led = |region: &usize| before[&cluster.regions[*region]].store == node.store;
         let region = (0..leaders::REGIONS).find(is_led).expect("it leads most");
         let key = Bytes::from(format!("{}mark", prefix(region)));
         client.put(key.clone(), "old").await.expect("it is written");
         let found = client.placement().region_by_key(key.clone()).await;
-        let found = found.expect("placement answers").expect("it is there").region;
+        let found = found.expect("placement responds").expect("it is there").region;
         let context = Context {
             region_id: found.id.0,
             region_epoch: Some(found.epoch.into()),
@@ -193,9 +193,9 @@ async fn a_process_that_stands_still_loses_its_regions_for_a_while_and_shows_not
         };
         let read = RawGetRequest { context: Some(context), key: key.clone(), ..Default::default() };
         let connected = TikvClient::connect(format!("http://{}", node.address)).await;
-        let mut door = connected.expect("it listens");
-        let answer = door.raw_get(read.clone()).await.expect("it answers").into_inner();
-        assert_eq!((answer.region_error, &answer.value[..]), (None, &b"old"[..]));
+        let mut store_client = connected.expect("it listens");
+        let response = store_client.raw_get(read.clone()).await.expect("it responds").into_inner();
+        assert_eq!((response.region_error, &response.value[..]), (None, &b"old"[..]));
 
         let began = Instant::now();
         node.process.freeze().await;
@@ -204,23 +204,23 @@ async fn a_process_that_stands_still_loses_its_regions_for_a_while_and_shows_not
         client.put(key.clone(), "new").await.expect("another store takes it");
         let mut late = JoinSet::new();
         for _ in 0..LATE_READS {
-            let (mut door, read) = (door.clone(), read.clone());
-            late.spawn(async move { door.raw_get(read).await });
+            let (mut store_client, read) = (store_client.clone(), read.clone());
+            late.spawn(async move { store_client.raw_get(read).await });
         }
         sleep_until((began + time).into()).await;
         node.process.thaw().await;
         let thawed = Instant::now();
-        for answer in late.join_all().await {
-            let answer = answer.expect("it answers in the end").into_inner();
-            assert!(answer.region_error.is_some() || answer.value == "new", "{answer:?}");
+        for response in late.join_all().await {
+            let response = response.expect("it responds in the end").into_inner();
+            assert!(response.region_error.is_some() || response.value == "new", "{response:?}");
         }
         traffic.goes_on().await;
         println!("{time:?}: others led after {moved_after:?}: {:?}", traffic.take());
-        assert!(moved_after <= GIVES_WAY_WITHIN, "{moved_after:?}");
+        assert!(moved_after <= SHED_TIMEOUT, "{moved_after:?}");
         node.logs("this store stood still for").await;
         while thawed.elapsed() < LEADS_NOTHING_FOR {
-            let reigns = cluster.reigns().await;
-            assert_eq!(led_by(&reigns, node.store), 0, "{reigns:?}");
+            let leader_terms = cluster.leader_terms().await;
+            assert_eq!(led_by(&leader_terms, node.store), 0, "{leader_terms:?}");
             sleep(SHORT_FREEZE).await;
         }
         let value = client.get(key).await.expect("it is read");
@@ -240,10 +240,10 @@ async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
     let _alone = alone().await;
     let cluster = Observed::start("write-buffer-mib = 1\n").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
-    let before = cluster.reigns().await;
+    let before = cluster.leader_terms().await;
     let node = &cluster.nodes[0];
     node.disk.stall_compactions();
-    let client = cluster.operator.kv().clone().with_deadline(PATIENCE);
+    let client = cluster.operator.kv().clone().with_deadline(MAX_WAIT);
     let mut filling = JoinSet::new();
     let how = if is_long() { "Stopping writes" } else { "Stalling writes" };
     let mut written = 0;
@@ -253,7 +253,7 @@ async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
         let (client, value) = (client.clone(), vec![b'v'; LARGE_VALUE]);
         filling.spawn(async move { client.put(key, value).await });
         written += 1;
-        if filling.len() >= FILLING {
+        if filling.len() >= CONCURRENT_WRITES {
             filling.join_next().await.expect("there are some").expect("no panic").expect("written");
         }
     }
@@ -261,13 +261,13 @@ async fn a_data_engine_that_holds_up_writes_costs_no_leader_its_lease() {
     sleep(STALL).await;
     let seen = traffic.take();
     println!("{how} after {written} large values: {seen:?}");
-    cluster.has_moved_nothing(&before).await;
+    cluster.assert_no_leader_moved(&before).await;
     node.disk.release();
     for written in filling.join_all().await {
         written.expect("it is written in the end");
     }
     traffic.goes_on().await;
-    cluster.has_moved_nothing(&before).await;
+    cluster.assert_no_leader_moved(&before).await;
 }
 
 /// Scans a whole region again and again, in pages as large as there are.
@@ -281,16 +281,16 @@ async fn scan(address: String, context: Context, region: usize) -> usize {
         limit: 100_000,
         ..RawScanRequest::default()
     };
-    let (began, mut answers) = (Instant::now(), 0);
-    while began.elapsed() < SCANNING {
-        let answer = client.raw_scan(request.clone()).await.expect("it is answered").into_inner();
+    let (began, mut responses) = (Instant::now(), 0);
+    while began.elapsed() < SCAN_TIME {
+        let response = client.raw_scan(request.clone()).await.expect("it is answered").into_inner();
         let kept = format!("{}kept/", prefix(region));
-        let kept = answer.kvs.iter().filter(|pair| pair.key.starts_with(kept.as_bytes()));
-        let found = (answer.region_error, kept.count());
+        let kept = response.kvs.iter().filter(|pair| pair.key.starts_with(kept.as_bytes()));
+        let found = (response.region_error, kept.count());
         assert_eq!(found, (None, SCANNED), "the leader shows all that it has");
-        answers += 1;
+        responses += 1;
     }
-    answers
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,9 +314,9 @@ async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() 
     println!("made in {:?}", began.elapsed());
 
     let traffic = Traffic::start(client).await;
-    let before = cluster.reigns().await;
+    let before = cluster.leader_terms().await;
     let region = client.placement().region_by_key(key("kept", 0)).await;
-    let region = region.expect("placement answers").expect("it is there");
+    let region = region.expect("placement responds").expect("it is there");
     let leader = region.leader.expect("it has a leader");
     let context = Context {
         region_id: region.region.id.0,
@@ -328,24 +328,24 @@ async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() 
     let address = &node.expect("it is one of them").address;
     let scans = join_all((0..SCANS).map(|_| scan(address.clone(), context.clone(), 0))).await;
     println!("{} scans: {:?}", scans.iter().sum::<usize>(), traffic.take());
-    cluster.has_moved_nothing(&before).await;
+    cluster.assert_no_leader_moved(&before).await;
     traffic.goes_on().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
-async fn twenty_thousand_requests_at_once_move_no_leader_and_are_all_answered() {
+async fn twenty_thousand_requests_at_once_move_no_leader_and_all_get_responses() {
     let _alone = alone().await;
     let cluster = Observed::start("").await;
     let traffic = Traffic::start(cluster.operator.kv()).await;
-    let before = cluster.reigns().await;
+    let before = cluster.leader_terms().await;
     let placement = cluster.operator.placement();
-    let clients: Vec<_> = (0..BURSTING)
-        .map(|_| KvClient::new(placement.clone(), []).with_deadline(PATIENCE))
+    let clients: Vec<_> = (0..BURST_CLIENTS)
+        .map(|_| KvClient::new(placement.clone(), []).with_deadline(MAX_WAIT))
         .collect();
     let began = Instant::now();
     let burst = (0..BURST).map(|number| {
-        let client = &clients[number % BURSTING];
+        let client = &clients[number % BURST_CLIENTS];
         let key = format!("{}burst/{number}", prefix(number % leaders::REGIONS));
         async move {
             // Of each region as many writes as reads.
@@ -357,6 +357,6 @@ async fn twenty_thousand_requests_at_once_move_no_leader_and_are_all_answered() 
     });
     try_join_all(burst).await.expect("all are answered");
     println!("{BURST} requests took {:?}: {:?}", began.elapsed(), traffic.take());
-    cluster.has_moved_nothing(&before).await;
+    cluster.assert_no_leader_moved(&before).await;
     traffic.goes_on().await;
 }

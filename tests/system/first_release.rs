@@ -9,7 +9,7 @@ use crate::common::cluster::{Cluster, Nodes, words};
 use crate::common::eventually;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process};
+use crate::common::process::{MAX_WAIT, Process};
 
 async fn assert_serves(nodes: &Nodes) {
     nodes.json(&words("kv put a 1".to_owned())).await;
@@ -37,7 +37,7 @@ async fn a_node_serves_with_settings_outside_their_ranges() {
     }
     let all = nodes.json(&words(format!("kv scan --limit {}", u64::MAX))).await;
     assert_eq!(all, json!([{ "key": "a", "value": "1" }]));
-    eventually("the store has sent a heartbeat", PATIENCE, async || {
+    eventually("the store has sent a heartbeat", MAX_WAIT, async || {
         let store = &nodes.json(&words("store list".to_owned())).await[0];
         let is_recent = store["last_heartbeat_ms"].as_u64() > Some(1_600_000_000_000);
         is_recent.then_some(()).ok_or_else(|| store.to_string())
@@ -140,7 +140,7 @@ async fn raw_keys_in_lock_and_write_stay_apart_and_move_with_their_region() {
         assert_eq!(swap.expect("a swap"), (None, true));
         client.put_with_ttl("expiring".to_owned(), name, 1).await.expect("a write");
     }
-    eventually("the expired value of each family is removed", PATIENCE, async || {
+    eventually("the expired value of each family is removed", MAX_WAIT, async || {
         let mut removed = 0.0;
         for node in cluster.nodes.iter() {
             removed +=
@@ -155,20 +155,20 @@ async fn raw_keys_in_lock_and_write_stay_apart_and_move_with_their_region() {
     let run = async |line: String| -> Value { cluster.nodes.json(&words(line)).await };
     run("scheduler pause all".to_owned()).await;
     let (region, _) = cluster.region_of("a").await;
-    let (id, newcomer) = (region.id, cluster.without(&region)[0]);
-    run(format!("region add-replica {id} --store {newcomer}")).await;
+    let (id, target) = (region.id, cluster.without(&region)[0]);
+    run(format!("region add-replica {id} --store {target}")).await;
     let parts = run(format!("region split {id} --key m --key m")).await;
     assert_families(&address).await;
     run(format!("region merge {} {id}", parts[0]["id"])).await;
     run(format!("region check {id}")).await;
-    run(format!("region transfer-leader {id} --to {newcomer}")).await;
+    run(format!("region transfer-leader {id} --to {target}")).await;
     assert_families(&address).await;
 
     for node in cluster.nodes.iter_mut() {
         node.kill().await;
     }
     cluster.nodes.start_all();
-    eventually("the region is served again", PATIENCE, async || {
+    eventually("the region is served again", MAX_WAIT, async || {
         let read = cluster.nodes.run(&words("txn get t".to_owned())).await;
         if read.output == "committed\n" { Ok(()) } else { Err(format!("{read:?}")) }
     })

@@ -111,7 +111,7 @@ async fn a_migration_on_a_full_disk_changes_no_file_and_succeeds_with_more_space
         assert!(line.contains("no data was changed: free about"), "{line}");
         assert!(files(&root) == before, "a file has changed with {free_kib} KiB free");
     }
-    disk.make_room();
+    disk.free_space();
     let cluster = Cluster::start(options).await.unwrap();
     fixture.assert_served_by(cluster.placement_address()).await;
     cluster.stop().await;

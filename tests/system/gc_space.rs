@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::common::cluster::{Cluster, Nodes, words};
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually, taken};
 use bytes::Bytes;
 use esker_client::TxnClient;
@@ -52,8 +52,8 @@ impl Load {
 
     /// Overwrites this writer's keys, and returns the last round of each.
     async fn write(&self, client: &TxnClient, writer: u64) -> BTreeMap<u64, u64> {
-        let mut pace = interval(self.round / (KEYS / WRITERS) as u32);
-        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(self.round / (KEYS / WRITERS) as u32);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (until, mut written) = (Instant::now() + self.lasts, BTreeMap::new());
         'rounds: for round in 1.. {
             for number in (writer..KEYS).step_by(WRITERS as usize) {
@@ -61,7 +61,7 @@ impl Load {
                     break 'rounds;
                 }
                 if round > 1 {
-                    pace.tick().await;
+                    ticker.tick().await;
                 }
                 client.put(key(number), self.value(number, round)).await.expect("it is written");
                 written.insert(number, round);
@@ -77,7 +77,7 @@ async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
     let _alone = alone().await;
     let scale = esker_testing::scale();
     let long = (scale > 1).then(|| Duration::from_secs(60 * scale));
-    // The least room for logs is more than the short load has of live data, so there they do not count.
+    // The smallest quota for logs is more than the short load has of live data, so there they do not count.
     let (load, buffer_mib) = match long {
         Some(lasts) => {
             let round = Duration::from_secs(15 * 60);
@@ -126,7 +126,7 @@ async fn keys_that_are_overwritten_take_no_more_than_three_times_their_size() {
             "{what} of the fullest store: {median:.2} times that as a rule, {most:.2} at most"
         );
     }
-    eventually("the space returns", PATIENCE, async || {
+    eventually("the space returns", MAX_WAIT, async || {
         let bytes = most_of(&["kv"]);
         if (live / 2..=MAX_AMPLIFICATION * live).contains(&bytes) {
             Ok(())

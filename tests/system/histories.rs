@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::clock::{self, Clock};
 use crate::common::cluster::{Cluster, Nodes};
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually, undisturbed};
 use esker_client::txn::TxnOptions;
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
@@ -48,7 +48,7 @@ async fn start(workloads: &[Workload]) -> (Cluster, Vec<Clock>) {
     let keys = workloads.iter().flat_map(|workload| workload.keys()).skip(1).step_by(2);
     let mut bounds: Vec<_> = keys.map(|key| memcomparable::encode(key.as_bytes())).collect();
     bounds.sort();
-    cluster.operator.split(bounds, NODES, PATIENCE).await;
+    cluster.operator.split(bounds, NODES, MAX_WAIT).await;
     (cluster, clocks)
 }
 
@@ -85,7 +85,7 @@ impl Clients {
     /// Waits until every workload has committed some more.
     async fn get_on(&self, what: &str) {
         let (since, began) = (self.history.lock().records.len(), Instant::now());
-        eventually(what, PATIENCE, async || {
+        eventually(what, MAX_WAIT, async || {
             let history = self.history.lock();
             let commits = |workload: &Workload| {
                 let own = history.records[since..].iter().filter(|new| new.workload == *workload);
@@ -130,7 +130,7 @@ async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
             cluster.nodes[node].kill().await;
             clients.get_on(what).await;
             cluster.nodes[node].start();
-            operator.opened(store, PATIENCE).await;
+            operator.opened(store, MAX_WAIT).await;
             clients.get_on("it is back").await;
         }
         for clock in &clocks {
@@ -164,7 +164,7 @@ async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
     }
 }
 
-/// Two doctors look whether both are on call, and each goes off call. Returns what the second is told.
+/// Two doctors check whether both are on call, and each goes off call. Returns what the second is told.
 async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), ClientError> {
     let keys = workload.keys();
     let mut doctors = Vec::new();

@@ -1,10 +1,10 @@
-//! The pages that tools of the placement driver read and change a cluster by, on a real node.
+//! The HTTP endpoints by which placement's tools read and change a cluster, on a real node.
 //!
-//! `http/examples.json` has an example of each page, as tools know it. A page must have all that its
+//! `http/examples.json` has an example of each response, as tools know it. A response must have all that its
 //! example has.
 
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use esker::Node;
 use serde_json::{Value, json};
 use tikv_client::{Config, RawClient};
@@ -12,87 +12,90 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// A node, as tools see it.
-struct Pages {
+struct Api {
     address: String,
     store: u64,
     region: u64,
 }
 
-impl Pages {
-    /// The status and the JSON of a page, after a request with this body. `null` means none.
+impl Api {
+    /// The status and the JSON of a response, after a request with this body. `null` means none.
     async fn send(&self, method: &str, path: &str, sent: &Value) -> (u16, Value) {
         let path = path
             .replace("{store}", &self.store.to_string())
             .replace("{region}", &self.region.to_string());
         let sent = if sent.is_null() { String::new() } else { sent.to_string() };
-        // Under this version the page has no chunks, and ends with the connection.
+        // Under this version the response has no chunks, and ends with the connection.
         let head = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n", sent.len());
         let asked = async {
             let mut stream = TcpStream::connect(&self.address).await.expect("a connection");
             stream.write_all((head + &sent).as_bytes()).await.expect("written");
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.expect("read");
-            answer
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.expect("read");
+            response
         };
-        let answer = tokio::time::timeout(PATIENCE, asked).await.expect("an answer");
-        let (head, page) = answer.split_once("\r\n\r\n").expect("a page");
+        let response = tokio::time::timeout(MAX_WAIT, asked).await.expect("a response");
+        let (head, json_body) = response.split_once("\r\n\r\n").expect("a body");
         let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-        let page = serde_json::from_str(page);
-        (status.expect("a status"), page.unwrap_or_else(|_| panic!("{method} {path}: {answer}")))
+        let json_body = serde_json::from_str(json_body);
+        (
+            status.expect("a status"),
+            json_body.unwrap_or_else(|_| panic!("{method} {path}: {response}")),
+        )
     }
 
-    /// A page that there must be.
+    /// The response of an endpoint that must exist.
     async fn get(&self, path: &str) -> Value {
-        let (status, page) = self.send("GET", path, &Value::Null).await;
-        assert_eq!(status, 200, "{path}: {page}");
-        page
+        let (status, json_body) = self.send("GET", path, &Value::Null).await;
+        assert_eq!(status, 200, "{path}: {json_body}");
+        json_body
     }
 
     /// A change that must succeed.
     async fn change(&self, method: &str, path: &str, sent: Value) -> Value {
-        let (status, page) = self.send(method, path, &sent).await;
-        assert_eq!(status, 200, "{method} {path} {sent}: {page}");
-        page
+        let (status, json_body) = self.send(method, path, &sent).await;
+        assert_eq!(status, 200, "{method} {path} {sent}: {json_body}");
+        json_body
     }
 }
 
-/// What a page lacks that its example has. Of a list, each part is compared with the example's first.
-fn difference(example: &Value, page: &Value, at: &str) -> Option<String> {
-    match (example, page) {
-        (Value::Object(example), Value::Object(page)) => {
+/// What a response lacks that its example has. Of a list, each part is compared with the example's first.
+fn difference(example: &Value, json_body: &Value, at: &str) -> Option<String> {
+    match (example, json_body) {
+        (Value::Object(example), Value::Object(json_body)) => {
             example.iter().find_map(|(name, value)| {
                 let at = format!("{at}.{name}");
-                match page.get(name) {
+                match json_body.get(name) {
                     Some(found) => difference(value, found, &at),
                     None => Some(format!("{at} is missing")),
                 }
             })
         }
-        (Value::Array(example), Value::Array(page)) => {
+        (Value::Array(example), Value::Array(json_body)) => {
             let example = example.first()?;
-            page.iter().find_map(|part| difference(example, part, &format!("{at}[]")))
+            json_body.iter().find_map(|part| difference(example, part, &format!("{at}[]")))
         }
         (Value::Null, Value::Null)
         | (Value::Bool(_), Value::Bool(_))
         | (Value::Number(_), Value::Number(_))
         | (Value::String(_), Value::String(_)) => None,
-        _ => Some(format!("{at} is {page}, and not like {example}")),
+        _ => Some(format!("{at} is {json_body}, and not like {example}")),
     }
 }
 
-async fn every_page_is_like_its_example(pages: &Pages) {
+async fn every_endpoint_matches_its_example(api: &Api) {
     let examples: Value = serde_json::from_str(include_str!("http/examples.json")).expect("JSON");
-    for (path, example) in examples.as_object().expect("pages by their paths") {
-        let page = pages.get(path).await;
-        assert_eq!(difference(example, &page, "it"), None, "{path}: {page}");
+    for (path, example) in examples.as_object().expect("responses by their paths") {
+        let json_body = api.get(path).await;
+        assert_eq!(difference(example, &json_body, "it"), None, "{path}: {json_body}");
     }
     // What the examples cannot say.
-    let stores = pages.get("/pd/api/v1/stores").await;
+    let stores = api.get("/pd/api/v1/stores").await;
     assert_eq!(stores["count"], 1);
-    assert_eq!(stores["stores"][0]["store"]["id"], pages.store);
-    assert_eq!(pages.get("/pd/api/v1/region/id/{region}").await["id"], pages.region);
-    let stats = pages.get("/pd/api/v1/stats/region?start_key=&end_key=").await;
-    assert_eq!(stats["store_leader_count"][pages.store.to_string()], stats["count"]);
+    assert_eq!(stores["stores"][0]["store"]["id"], api.store);
+    assert_eq!(api.get("/pd/api/v1/region/id/{region}").await["id"], api.region);
+    let stats = api.get("/pd/api/v1/stats/region?start_key=&end_key=").await;
+    assert_eq!(stats["store_leader_count"][api.store.to_string()], stats["count"]);
 }
 
 /// Requests with impossible parameters, or for what is not supported, and the status of the refusal.
@@ -207,27 +210,30 @@ fn refused() -> Vec<(u16, &'static str, &'static str, Value)> {
     ]
 }
 
-async fn bad_requests_are_refused_with_the_reason(pages: &Pages) {
-    let settings = pages.get("/pd/api/v1/config").await;
+async fn bad_requests_are_refused_with_the_reason(api: &Api) {
+    let settings = api.get("/pd/api/v1/config").await;
     for (expected, method, path, sent) in refused() {
-        let (status, page) = pages.send(method, path, &sent).await;
-        assert_eq!(status, expected, "{method} {path}: {page}");
-        assert!(page["error"].is_string() && page["type"].is_string(), "{method} {path}: {page}");
+        let (status, json_body) = api.send(method, path, &sent).await;
+        assert_eq!(status, expected, "{method} {path}: {json_body}");
+        assert!(
+            json_body["error"].is_string() && json_body["type"].is_string(),
+            "{method} {path}: {json_body}"
+        );
     }
-    assert_eq!(pages.get("/pd/api/v1/config").await, settings);
+    assert_eq!(api.get("/pd/api/v1/config").await, settings);
 }
 
-async fn regions_are_cut_spread_and_merged(pages: &Pages) {
-    let cut =
-        pages.change("POST", "/pd/api/v1/regions/split", json!({ "split_keys": ["6D"] })).await;
-    assert_eq!(cut["processed-percentage"], 100, "{cut}");
-    let right = pages.get("/pd/api/v1/region/key/m").await;
-    assert_eq!((&right["start_key"], &right["id"]), (&json!("6D"), &cut["regions-id"][0]));
-    let left = pages.get("/pd/api/v1/region/key/a").await;
-    let siblings = pages.get(&format!("/pd/api/v1/regions/sibling/{}", left["id"])).await;
+async fn regions_are_split_spread_and_merged(api: &Api) {
+    let split =
+        api.change("POST", "/pd/api/v1/regions/split", json!({ "split_keys": ["6D"] })).await;
+    assert_eq!(split["processed-percentage"], 100, "{split}");
+    let right = api.get("/pd/api/v1/region/key/m").await;
+    assert_eq!((&right["start_key"], &right["id"]), (&json!("6D"), &split["regions-id"][0]));
+    let left = api.get("/pd/api/v1/region/key/a").await;
+    let siblings = api.get(&format!("/pd/api/v1/regions/sibling/{}", left["id"])).await;
     assert_eq!(siblings["regions"][0]["id"], right["id"]);
     let ids = json!({ "regions_id": [left["id"], right["id"]] });
-    let spread = pages.change("POST", "/pd/api/v1/regions/scatter", ids).await;
+    let spread = api.change("POST", "/pd/api/v1/regions/scatter", ids).await;
     assert_eq!(spread["processed-percentage"], 100, "all are on the only store: {spread}");
 
     let merge = json!({
@@ -235,8 +241,8 @@ async fn regions_are_cut_spread_and_merged(pages: &Pages) {
         "source_region_id": left["id"],
         "target_region_id": right["id"],
     });
-    eventually("the regions are to be merged", PATIENCE, async || {
-        match pages.send("POST", "/pd/api/v1/operators", &merge).await {
+    eventually("the regions are to be merged", MAX_WAIT, async || {
+        match api.send("POST", "/pd/api/v1/operators", &merge).await {
             (200, _) => Ok(()),
             // Placement has yet to hear something of the new region.
             (503, why) => Err(why.to_string()),
@@ -245,23 +251,23 @@ async fn regions_are_cut_spread_and_merged(pages: &Pages) {
     })
     .await;
     let ended = format!("/pd/api/v1/operators/{}", left["id"]);
-    eventually("the regions are one again", PATIENCE, async || {
-        match pages.get("/pd/api/v1/region/key/a").await["id"] == right["id"] {
+    eventually("the regions are one again", MAX_WAIT, async || {
+        match api.get("/pd/api/v1/region/key/a").await["id"] == right["id"] {
             true => Ok(()),
-            false => Err(pages.get(&ended).await.to_string()),
+            false => Err(api.get(&ended).await.to_string()),
         }
     })
     .await;
-    let text = pages.get(&ended).await;
+    let text = api.get(&ended).await;
     assert!(text.as_str().expect("a text").contains("status: SUCCESS"), "{text}");
 }
 
-/// The published client finds a key space that was made by a page, and has it to itself.
-async fn a_new_key_space_can_be_used(pages: &Pages) {
+/// The published client finds a key space that was made over HTTP, and has it to itself.
+async fn a_new_key_space_can_be_used(api: &Api) {
     let path = "/pd/api/v2/keyspaces";
-    let made = pages.change("POST", path, json!({ "name": "shop", "config": { "a": "1" } })).await;
+    let made = api.change("POST", path, json!({ "name": "shop", "config": { "a": "1" } })).await;
     assert_eq!((&made["state"], &made["config"]["a"]), (&json!("ENABLED"), &json!("1")));
-    let endpoints = || vec![pages.address.clone()];
+    let endpoints = || vec![api.address.clone()];
     let config = Config::default().with_keyspace("shop");
     let shop = RawClient::new_with_config(endpoints(), config).await.expect("it is there");
     let config = Config::default().with_default_keyspace();
@@ -271,60 +277,60 @@ async fn a_new_key_space_can_be_used(pages: &Pages) {
     assert_eq!(shop.get("k".to_owned()).await.expect("a read").as_deref(), Some(&b"shop"[..]));
     let found = shop.scan("".to_owned().., 10).await.expect("a scan");
     assert_eq!(found.len(), 1, "{found:?}");
-    let regions = pages.get(&format!("/pd/api/v1/regions/keyspace/id/{}", made["id"])).await;
+    let regions = api.get(&format!("/pd/api/v1/regions/keyspace/id/{}", made["id"])).await;
     // The raw keys have a region, and the transactional ones another.
     assert_eq!(regions["count"], 2, "{regions}");
 
     let change = json!({ "config": { "a": null, "b": "2" }, "preconditions": { "a": "1" } });
     let path = "/pd/api/v2/keyspaces/shop";
-    let changed = pages.change("PATCH", &format!("{path}/config"), change.clone()).await;
+    let changed = api.change("PATCH", &format!("{path}/config"), change.clone()).await;
     assert_eq!(changed["config"], json!({ "b": "2" }));
-    let (status, again) = pages.send("PATCH", &format!("{path}/config"), &change).await;
+    let (status, again) = api.send("PATCH", &format!("{path}/config"), &change).await;
     assert_eq!(status, 409, "{again}");
-    pages.change("PUT", &format!("{path}/state"), json!({ "state": "disabled" })).await;
-    assert_eq!(pages.get(path).await["state"], "DISABLED");
-    let first = pages.get("/pd/api/v2/keyspaces?limit=1").await;
+    api.change("PUT", &format!("{path}/state"), json!({ "state": "disabled" })).await;
+    assert_eq!(api.get(path).await["state"], "DISABLED");
+    let first = api.get("/pd/api/v2/keyspaces?limit=1").await;
     assert_eq!(first["next_page_token"], "1");
-    let rest = pages.get("/pd/api/v2/keyspaces?page_token=1").await;
+    let remaining = api.get("/pd/api/v2/keyspaces?page_token=1").await;
     assert_eq!(
-        (&rest["keyspaces"][0]["name"], &rest["next_page_token"]),
+        (&remaining["keyspaces"][0]["name"], &remaining["next_page_token"]),
         (&"shop".into(), &"".into())
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tools_read_and_change_a_node_by_its_pages() {
+async fn tools_read_and_change_a_node_over_http() {
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
     let client = node.client().await.expect("a client");
     client.put("kept", "v").await.expect("a write");
-    let mut pages = Pages {
+    let mut api = Api {
         address: node.address().to_owned(),
         store: node.store_id().expect("it has one").0,
         region: 0,
     };
-    // One store has room for one replica, so nothing else happens to the regions.
+    // One store can hold only one replica, so nothing else happens to the regions.
     let replicas = json!({ "max-replicas": 1 });
-    pages.change("POST", "/pd/api/v1/config/replicate", replicas).await;
-    eventually("placement knows all regions", PATIENCE, async || {
-        match pages.get("/pd/api/v1/regions/range-holes").await {
+    api.change("POST", "/pd/api/v1/config/replicate", replicas).await;
+    eventually("placement knows all regions", MAX_WAIT, async || {
+        match api.get("/pd/api/v1/regions/range-holes").await {
             holes if holes == json!([]) => Ok(()),
             holes => Err(holes.to_string()),
         }
     })
     .await;
-    let found = pages.get("/pd/api/v1/region/key/kept").await;
-    pages.region = found["id"].as_u64().expect("its id");
+    let found = api.get("/pd/api/v1/region/key/kept").await;
+    api.region = found["id"].as_u64().expect("its id");
 
-    every_page_is_like_its_example(&pages).await;
-    let metrics = crate::common::http::page(&pages.address, "/metrics").await;
+    every_endpoint_matches_its_example(&api).await;
+    let metrics = crate::common::http::fetch(&api.address, "/metrics").await;
     let leaders = metrics.lines().find_map(|line| {
         line.strip_prefix("tikv_raftstore_region_count{type=\"leader\"} ")?.parse::<u64>().ok()
     });
     assert!(leaders > Some(0), "rolling updates count a store's leaders so: {metrics}");
-    bad_requests_are_refused_with_the_reason(&pages).await;
-    regions_are_cut_spread_and_merged(&pages).await;
-    a_new_key_space_can_be_used(&pages).await;
+    bad_requests_are_refused_with_the_reason(&api).await;
+    regions_are_split_spread_and_merged(&api).await;
+    a_new_key_space_can_be_used(&api).await;
     assert_eq!(client.get("kept").await.expect("a read").as_deref(), Some(&b"v"[..]));
     node.stop().await;
 }

@@ -19,26 +19,26 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-const PATIENCE: Duration = Duration::from_secs(900);
+const MAX_WAIT: Duration = Duration::from_secs(900);
 /// Regions at scale 1.
-const FEW: usize = 600;
+const REGIONS: usize = 600;
 /// The most keys at which a region is split by one request.
 const SPLIT_KEYS: usize = 256;
 /// How long it is measured, for a few regions and for many.
 const WINDOW: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// After so long, placement has heard twice of each region that it rests, and will hear seldom.
-const REPORTED: Duration = Duration::from_secs(40);
+/// After so long, placement has heard twice of each region that it is quiescent, and will hear seldom.
+const QUIESCENCE_REPORT_TIME: Duration = Duration::from_secs(40);
 /// Clock ticks in a second, as Linux counts them for programs.
 const TICKS_PER_SECOND: f64 = 100.0;
 const KIB: u64 = 1 << 10;
 
 /// Regions that are used all the time, and between two requests for one of them.
-const USED: usize = 16;
+const ACTIVE_REGIONS: usize = 16;
 const PAUSE: Duration = Duration::from_millis(5);
 /// All regions of a store that is lost have other leaders within so long.
 const LED_AGAIN_WITHIN: Duration = Duration::from_secs(3);
 /// A machine that does more than this test may hold a request up for so long.
-const HICCUP: Duration = Duration::from_millis(50);
+const MAX_JITTER: Duration = Duration::from_millis(50);
 
 /// Processor time that this process has used, in seconds.
 fn processor() -> f64 {
@@ -64,7 +64,7 @@ async fn idle(window: Duration) -> f64 {
     (processor() - before) / began.elapsed().as_secs_f64()
 }
 
-async fn cut(client: &KvClient, regions: usize) {
+async fn split_into(client: &KvClient, regions: usize) {
     let admin = AdminClient::new(client.placement().clone());
     let keys: Vec<Bytes> = (1..regions).map(|n| format!("k{n:06}").into()).collect();
     for part in keys.chunks(SPLIT_KEYS) {
@@ -72,8 +72,8 @@ async fn cut(client: &KvClient, regions: usize) {
         let whole = whole.expect("a region").region.id;
         admin.split_region(whole, &SplitAt::Keys(part.to_vec())).await.expect("a split");
     }
-    eventually("every store leads its share", PATIENCE, async || {
-        // One answer of placement does not hold many regions: this asks for all, page by page.
+    eventually("every store leads its share", MAX_WAIT, async || {
+        // One response of placement does not hold many regions: this asks for all, page by page.
         let found = admin.regions().await;
         let mut led = BTreeMap::new();
         for leader in
@@ -107,13 +107,13 @@ impl Stores {
         let mut details = Vec::new();
         for store in &mut self.0 {
             let detail = store.store_detail(StoreDetailRequest {}).await;
-            details.push(detail.expect("it answers").into_inner());
+            details.push(detail.expect("it responds").into_inner());
         }
         details
     }
 
-    async fn all_rest(&mut self) {
-        eventually("all regions rest", PATIENCE, async || {
+    async fn all_quiescent(&mut self) {
+        eventually("all regions are quiescent", MAX_WAIT, async || {
             let details = self.details().await;
             match details.iter().all(|store| store.resting_count == store.region_count) {
                 true => Ok(()),
@@ -125,16 +125,16 @@ impl Stores {
 
     /// Waits until the stores lead so many regions together; how long that took.
     async fn lead(&mut self, regions: u32) -> Duration {
-        /// An answer takes a look at every region.
-        const LOOK_AGAIN: Duration = Duration::from_millis(100);
+        /// A response visits every region.
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
         let began = Instant::now();
         loop {
             let led: u32 = self.details().await.iter().map(|store| store.leader_count).sum();
             if led >= regions {
                 return began.elapsed();
             }
-            assert!(began.elapsed() < PATIENCE, "{led} of {regions} regions have a leader");
-            tokio::time::sleep(LOOK_AGAIN).await;
+            assert!(began.elapsed() < MAX_WAIT, "{led} of {regions} regions have a leader");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -162,7 +162,7 @@ fn slow(waits: &Waits, keys: &[Bytes]) -> Duration {
     *waits.get(waits.len() * 99 / 100).expect("there were some")
 }
 
-/// Loses a store, and looks at what that costs the regions that it led, and all others.
+/// Loses a store, and measures what that costs the regions that it led, and all others.
 async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
     let client = cluster.client().await.expect("a client");
     // Placement is on the first.
@@ -174,7 +174,7 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
     let found = AdminClient::new(client.placement().clone()).regions().await.expect("placement");
     let used = found.into_iter().filter(is_led_by_others);
     let used = used.map(|info| info.region.range.start().clone());
-    let used: Vec<Bytes> = used.filter(|key| key.starts_with(b"k")).take(USED).collect();
+    let used: Vec<Bytes> = used.filter(|key| key.starts_with(b"k")).take(ACTIVE_REGIONS).collect();
     let (waits, mut clients) = (Waits::default(), JoinSet::new());
     for key in &used {
         clients.spawn(use_region(client.clone(), key.clone(), waits.clone()));
@@ -209,7 +209,7 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
     assert!(clients.try_join_next().is_none(), "a request failed");
     assert!(led > 0, "it led its share");
     assert!(took <= LED_AGAIN_WITHIN, "{took:?}");
-    assert!(meanwhile <= usual * 2 + HICCUP, "{meanwhile:?}, and usually {usual:?}");
+    assert!(meanwhile <= usual * 2 + MAX_JITTER, "{meanwhile:?}, and usually {usual:?}");
     // Nearer to those that had to than to all.
     let most = u64::from(led + regions) / 2;
     assert!(woken.iter().all(|woken| *woken <= most), "{woken:?} woke where {led} had to");
@@ -221,11 +221,11 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
     in_own_process(async {
     let _alone = alone().await;
     let is_long = esker_testing::scale() > 1;
-    let regions = esker_testing::scaled(FEW);
+    let regions = esker_testing::scaled(REGIONS);
     let window = if is_long { WINDOW.1 } else { WINDOW.0 };
     let folder = tempfile::tempdir().expect("a folder");
     let data_dir = Some(folder.path().to_owned());
-    // A cluster for tests looks at its regions more often than others do.
+    // A cluster for tests checks its regions more often than others do.
     let schedule_interval_ms = is_long.then_some(500);
     let config = NodeConfig { schedule_interval_ms, ..NodeConfig::default() };
     let options = ClusterOptions { data_dir, config, ..ClusterOptions::default() };
@@ -233,12 +233,12 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
     let client = cluster.local_client().await.expect("a client");
     let mut stores = Stores::of(cluster.nodes()).await;
     client.put("k000000", "v").await.expect("a write");
-    stores.all_rest().await;
+    stores.all_quiescent().await;
     let (few, before) = (idle(window).await, memory());
-    cut(&client, regions).await;
-    stores.all_rest().await;
+    split_into(&client, regions).await;
+    stores.all_quiescent().await;
     if is_long {
-        tokio::time::sleep(REPORTED).await;
+        tokio::time::sleep(QUIESCENCE_REPORT_TIME).await;
     }
     let many = idle(window).await;
     let each = memory().saturating_sub(before) / (3 * regions as u64);
@@ -249,13 +249,13 @@ async fn regions_that_nobody_uses_cost_next_to_nothing_and_have_leaders_soon_aft
     );
     // From the first transaction on, each store closes a timestamp for all its regions every second.
     TxnClient::new(client.clone()).put("versioned", "v").await.expect("a transaction");
-    stores.all_rest().await;
+    stores.all_quiescent().await;
     if is_long {
-        tokio::time::sleep(REPORTED).await;
+        tokio::time::sleep(QUIESCENCE_REPORT_TIME).await;
     }
     let closing = idle(window).await;
     println!("while timestamps are closed: {:.1} % of a core", closing * 100.0);
-    // The first time the client looks for the regions. They rest on.
+    // The first time the client looks up the regions. They stay quiescent.
     let reads = regions.min(1_000);
     for round in ["first", "second"] {
         let began = Instant::now();

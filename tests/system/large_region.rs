@@ -1,4 +1,4 @@
-//! A large region that is written to at full speed. While a store is down, no log outgrows its room. And a
+//! A large region that is written to at full speed. While a store is down, no log outgrows its quota. And a
 //! store that is empty gets its replica although the writes go on.
 #![cfg(target_os = "linux")]
 
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, Node, Nodes};
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually, taken};
 use bytes::Bytes;
 use esker_client::{KvClient, RegionInfo};
@@ -31,21 +31,21 @@ const DEFAULT_SETTINGS_FROM_BYTES: u64 = 1_024 * MIB;
 const WRITERS: u64 = 16;
 const VALUE_BYTES: usize = 128 << 10;
 
-/// The time between two looks at what the logs take, and between two requests to another region.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// The time between two checks of what the logs take, and between two requests to another region.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest that a request to another region may take.
-const SOON: Duration = Duration::from_secs(5);
+const MAX_LATENCY: Duration = Duration::from_secs(5);
 
-/// What a log may grow by until its store looks at it again.
-const BETWEEN_LOOKS: u64 = 64 * MIB;
+/// What a log may grow by until its store checks it again.
+const LOG_GROWTH_PER_CHECK_BYTES: u64 = 64 * MIB;
 
-/// The region is never cut.
+/// The region is never split.
 const SETTINGS: &str = "region-mib = 1048576\nregion-max-mib = 1048576\n\
                         hot-region-requests = 1000000000\nmerge-below-mib = 0\n";
 
 /// With these, a little is much.
-const SMALL: &str =
+const SMALL_SETTINGS: &str =
     "memory-mib = 512\nlog-mib = 64\nlog-gc-interval-ms = 200\nsnapshot-rate-mib = 32\n";
 
 struct Scale {
@@ -62,7 +62,7 @@ impl Scale {
         if region >= DEFAULT_SETTINGS_FROM_BYTES {
             Scale { region, settings: SETTINGS.to_owned(), memory: 2_048 * MIB, log: 2_048 * MIB }
         } else {
-            let settings = format!("{SETTINGS}{SMALL}");
+            let settings = format!("{SETTINGS}{SMALL_SETTINGS}");
             Scale { region, settings, memory: 512 * MIB, log: 64 * MIB }
         }
     }
@@ -73,8 +73,8 @@ impl Scale {
     }
 
     /// How long a new replica may take.
-    fn patience(&self) -> Duration {
-        PATIENCE + Duration::from_secs(self.region / (20 * MIB))
+    fn max_wait(&self) -> Duration {
+        MAX_WAIT + Duration::from_secs(self.region / (20 * MIB))
     }
 }
 
@@ -125,7 +125,7 @@ impl Writer {
     }
 }
 
-/// Looks all the time at what the logs take, and how long the requests to another region take.
+/// Samples continuously what the logs take, and how long the requests to another region take.
 #[derive(Default)]
 struct Watch {
     log: AtomicU64,
@@ -137,7 +137,7 @@ impl Watch {
         loop {
             let most = folders.iter().map(|folder| taken(folder)).max();
             self.log.fetch_max(most.unwrap_or_default(), Ordering::Relaxed);
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -151,7 +151,7 @@ impl Watch {
                 let mut longest = self.longest.lock();
                 *longest = longest.max(began.elapsed());
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -195,12 +195,12 @@ async fn filled(operator: &Operator, store: u64, within: Duration) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
-async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_its_room() {
+async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_its_quota() {
     let _alone = alone().await;
     let scale = Scale::chosen();
     let Cluster { mut nodes, operator, .. } =
         Cluster::of(Nodes::new(NODES, 1).with_settings(&scale.settings)).await;
-    operator.split(vec!["small".into()], NODES, PATIENCE).await;
+    operator.split(vec!["small".into()], NODES, MAX_WAIT).await;
     let kv = operator.kv().clone();
     let lost = NODES - 1;
     nodes[lost].kill().await;
@@ -232,7 +232,7 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
     let writers = writers.into_iter();
     let writing = writers.map(|writer| writer.write_while(|_| !is_over.load(Ordering::Relaxed)));
     let filling = async {
-        let total = filled(&operator, store, scale.patience()).await;
+        let total = filled(&operator, store, scale.max_wait()).await;
         is_over.store(true, Ordering::Relaxed);
         total
     };
@@ -244,7 +244,7 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
     assert!(written > 0, "nothing was written");
 
     // The new replica has everything.
-    eventually("the new replica leads", PATIENCE, async || {
+    eventually("the new replica leads", MAX_WAIT, async || {
         let region = large_region(&operator).await?;
         if region.leader.is_some_and(|leader| leader.store.0 == store) {
             return Ok(());
@@ -258,8 +258,8 @@ async fn a_large_region_gets_a_new_replica_under_full_load_and_no_log_outgrows_i
     assert!(watching.try_join_next().is_none(), "a request to another region failed");
     let (log, longest) = (watch.log.load(Ordering::Relaxed), *watch.longest.lock());
     // When a log is rewritten, it is there twice for a moment.
-    assert!(log <= 2 * scale.log + BETWEEN_LOOKS, "a log took {} MiB", log / MIB);
-    assert!(longest <= SOON, "a request to another region took {longest:?}");
+    assert!(log <= 2 * scale.log + LOG_GROWTH_PER_CHECK_BYTES, "a log took {} MiB", log / MIB);
+    assert!(longest <= MAX_LATENCY, "a request to another region took {longest:?}");
     for node in nodes.iter_mut() {
         let (_, peak) = node.process().memory();
         assert!(peak <= scale.memory / 4 * 5, "{} MiB of memory", peak / MIB);

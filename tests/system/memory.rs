@@ -1,4 +1,4 @@
-//! Large requests, large answers and long reads: what they cost a node, and the other clients of that
+//! Large requests, large responses and long reads: what they cost a node, and the other clients of that
 //! node.
 //!
 //! `ESKER_TEST_SCALE` multiplies the unread scans, the duration of the writes and the expired pairs.
@@ -11,7 +11,7 @@ use crate::common::clock;
 use crate::common::cluster::Nodes;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, run};
+use crate::common::process::{MAX_WAIT, Process, run};
 use crate::common::{alone, eventually, undisturbed};
 use bytes::Bytes;
 use esker_client::RegionInfo;
@@ -37,21 +37,21 @@ use tonic_prost::ProstCodec;
 const MIB: u64 = 1 << 20;
 
 /// The longest that a client with a small request waits.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const MAX_LATENCY: Duration = Duration::from_secs(1);
 
 /// How long a client waits after a refusal.
 const BACK_OFF: Duration = Duration::from_millis(100);
 
-/// How soon a node has its memory back when nobody wants its answers any more.
-const SOON: Duration = Duration::from_secs(5);
+/// How soon a node has its memory back when nobody wants its responses any more.
+const MEMORY_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const VALUE_BYTES: usize = 128 << 10;
 
 /// What is asked for and not read.
 struct Scale {
     scans: usize,
-    /// Of one answer, and of the node's memory for answers.
-    answer: u64,
+    /// Of one response, and of the node's memory for responses.
+    reply: u64,
     memory: u64,
 }
 
@@ -59,40 +59,40 @@ impl Scale {
     fn chosen() -> Scale {
         let scans = esker_testing::scaled(60);
         if esker_testing::scale() > 1 {
-            Scale { scans, answer: 40 * MIB, memory: 256 * MIB }
+            Scale { scans, reply: 40 * MIB, memory: 256 * MIB }
         } else {
-            Scale { scans, answer: 10 * MIB, memory: 64 * MIB }
+            Scale { scans, reply: 10 * MIB, memory: 64 * MIB }
         }
     }
 }
 
 /// A cluster of one node, and clients of it.
-struct Alone {
+struct SingleNode {
     process: Process,
     address: String,
     operator: Operator,
     nodes: Nodes,
 }
 
-impl Alone {
-    async fn start(settings: &str) -> Alone {
-        Alone::of(Nodes::new(1, 1).with_settings(settings)).await
+impl SingleNode {
+    async fn start(settings: &str) -> SingleNode {
+        SingleNode::of(Nodes::new(1, 1).with_settings(settings)).await
     }
 
-    async fn of(nodes: Nodes) -> Alone {
+    async fn of(nodes: Nodes) -> SingleNode {
         let mut process = nodes[0].spawn(&[]);
         process.line_after("ready: node at ").await;
         let operator = nodes.connect().await;
-        operator.whole(1, PATIENCE).await;
-        Alone { process, address: nodes[0].address.clone(), operator, nodes }
+        operator.whole(1, MAX_WAIT).await;
+        SingleNode { process, address: nodes[0].address.clone(), operator, nodes }
     }
 
     /// Stops the node, and starts it with a clock that is so many seconds ahead.
-    async fn start_later(self, seconds: i64) -> Alone {
-        let Alone { process, mut nodes, .. } = self;
+    async fn start_later(self, seconds: i64) -> SingleNode {
+        let SingleNode { process, mut nodes, .. } = self;
         process.terminate().await;
         clock::install(&mut nodes, 1).await[0].set(seconds);
-        Alone::of(nodes).await
+        SingleNode::of(nodes).await
     }
 
     /// The context of a request to the node's only region.
@@ -108,10 +108,10 @@ impl Alone {
 
     /// A connection that takes as little as HTTP/2 allows before its client reads.
     async fn connect(&self) -> Channel {
-        const LEAST: u32 = 65_535;
+        const MIN_WINDOW_BYTES: u32 = 65_535;
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).expect("a URL");
-        let endpoint = endpoint.initial_stream_window_size(LEAST);
-        let endpoint = endpoint.initial_connection_window_size(LEAST);
+        let endpoint = endpoint.initial_stream_window_size(MIN_WINDOW_BYTES);
+        let endpoint = endpoint.initial_connection_window_size(MIN_WINDOW_BYTES);
         endpoint.connect().await.expect("the node listens")
     }
 
@@ -122,8 +122,8 @@ impl Alone {
     /// How long small requests of a new client take: a write, a read and a short scan.
     async fn small_requests(&self) -> Duration {
         let began = Instant::now();
-        let newcomer = Operator::connect(std::slice::from_ref(&self.address)).await;
-        let kv = newcomer.kv();
+        let new_operator = Operator::connect(std::slice::from_ref(&self.address)).await;
+        let kv = new_operator.kv();
         kv.put("small", "value").await.expect("a write");
         assert_eq!(kv.get("small").await.expect("a read").as_deref(), Some(&b"value"[..]));
         let pairs = kv.scan("small", "", 100).await.expect("a short scan");
@@ -132,9 +132,9 @@ impl Alone {
     }
 }
 
-/// An answer that has begun to come, and of which nobody has read anything.
+/// A response that has begun to come, and of which nobody has read anything.
 enum Unread {
-    Alone(Streaming<RawScanResponse>),
+    SingleNode(Streaming<RawScanResponse>),
     Batched(Streaming<BatchCommandsResponse>),
 }
 
@@ -146,7 +146,7 @@ impl Unread {
         // As if there could be several responses: each is read when it is asked for.
         let call =
             client.server_streaming(tonic::Request::new(request), path, ProstCodec::default());
-        Unread::Alone(call.await.expect("a response").into_inner())
+        Unread::SingleNode(call.await.expect("a response").into_inner())
     }
 
     async fn batched(channel: Channel, request: RawScanRequest) -> Unread {
@@ -163,7 +163,7 @@ impl Unread {
     async fn read(self) -> RawScanResponse {
         let response = async {
             match self {
-                Unread::Alone(mut responses) => responses.message().await,
+                Unread::SingleNode(mut responses) => responses.message().await,
                 Unread::Batched(mut responses) => {
                     let batch = responses.message().await.map(|batch| batch?.responses.pop()?.cmd);
                     batch.map(|reply| match reply? {
@@ -173,16 +173,16 @@ impl Unread {
                 }
             }
         };
-        let response = timeout(PATIENCE, response).await.expect("it comes");
+        let response = timeout(MAX_WAIT, response).await.expect("it comes");
         response.expect("no error").expect("one response")
     }
 }
 
-async fn unread_answers(batched: bool) {
+async fn unread_responses(batched: bool) {
     let _lock = undisturbed().await;
-    let Scale { scans, answer, memory } = Scale::chosen();
-    let node = Alone::start(&format!("unread-answers-mib = {}\n", memory / MIB)).await;
-    let values = answer as usize / VALUE_BYTES;
+    let Scale { scans, reply, memory } = Scale::chosen();
+    let node = SingleNode::start(&format!("unread-answers-mib = {}\n", memory / MIB)).await;
+    let values = reply as usize / VALUE_BYTES;
     for number in 0..values {
         let value = vec![b'v'; VALUE_BYTES];
         node.operator.kv().put(format!("large/{number:04}"), value).await.expect("written");
@@ -200,7 +200,7 @@ async fn unread_answers(batched: bool) {
     let (before, _) = node.process.memory();
 
     let channels = join_all((0..scans).map(|_| node.connect())).await;
-    // Connections that stay when their answers are not wanted any more, and others that vanish.
+    // Connections that stay when their responses are not wanted any more, and others that vanish.
     let staying = if batched { Vec::new() } else { channels.clone() };
     let asking = channels.into_iter().map(async |channel| match batched {
         true => Unread::batched(channel, request.clone()).await,
@@ -209,9 +209,9 @@ async fn unread_answers(batched: bool) {
     let mut unread = join_all(asking).await;
     let (refused, taken) =
         ("esker_reads_refused_total{reason=\"answers\"}", "esker_answers_unread_bytes");
-    eventually("every scan is answered", PATIENCE, async || {
+    eventually("every scan is answered", MAX_WAIT, async || {
         let (refused, taken) = (node.metric(refused).await, node.metric(taken).await);
-        match refused + taken / answer == scans as u64 {
+        match refused + taken / reply == scans as u64 {
             true => Ok(()),
             false => Err(format!("{refused} of {scans} are refused, {taken} bytes are taken")),
         }
@@ -222,8 +222,8 @@ async fn unread_answers(batched: bool) {
 
     // Some turn out to be read, and are whole, or a refusal.
     let (mut whole, mut busy) = (0, 0);
-    for answer in unread.drain(..scans / 2) {
-        let response = answer.read().await;
+    for reply in unread.drain(..scans / 2) {
+        let response = reply.read().await;
         match response.region_error {
             Some(error) => {
                 assert!(error.server_is_busy.is_some() && response.kvs.is_empty(), "{error:?}");
@@ -237,7 +237,7 @@ async fn unread_answers(batched: bool) {
         }
     }
     drop(unread);
-    let left = eventually("the memory is free again", SOON, async || {
+    let left = eventually("the memory is free again", MEMORY_RELEASE_TIMEOUT, async || {
         let ((now, _), taken) = (node.process.memory(), node.metric(taken).await);
         match now <= before + memory / 4 && taken == 0 {
             true => Ok(now),
@@ -249,29 +249,30 @@ async fn unread_answers(batched: bool) {
     println!(
         "{scans} unread scans of {} MiB, batched: {batched}. Of {} read, {whole} were whole and {busy} \
          refused. MiB of the node: {} before, {} held, {} at most, {} after. Small requests took {small:?}",
-        answer / MIB,
+        reply / MIB,
         scans / 2,
         before / MIB,
         held / MIB,
         peak / MIB,
         left / MIB,
     );
-    // An answer that was dropped because it found no room counts until the allocator gives its memory
+    // A response that was dropped because it exceeded the quota counts until the allocator gives its memory
     // back, a second later.
     assert!(peak <= before + memory * 2, "{} MiB more", (peak - before) / MIB);
-    assert!(small <= AT_ONCE, "small requests took {small:?}");
-    let pairs = node.operator.kv().scan("large/", "large0", 10_000).await.expect("there is room");
+    assert!(small <= MAX_LATENCY, "small requests took {small:?}");
+    let pairs =
+        node.operator.kv().scan("large/", "large0", 10_000).await.expect("the quota has capacity");
     assert_eq!(pairs.len(), values);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_that_nobody_reads_take_no_more_memory_than_there_is_for_them() {
-    unread_answers(false).await;
+async fn unread_responses_stay_within_their_memory_quota() {
+    unread_responses(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nor_do_those_of_streams_that_nobody_reads() {
-    unread_answers(true).await;
+async fn unread_stream_responses_stay_within_their_memory_quota() {
+    unread_responses(true).await;
 }
 
 /// What became of the writes of one client.
@@ -282,13 +283,18 @@ struct Written {
 }
 
 /// Writes the same large value again and again, by a connection of its own.
-async fn write(node: &Alone, mut request: RawPutRequest, number: usize, until: Instant) -> Written {
+async fn write(
+    node: &SingleNode,
+    mut request: RawPutRequest,
+    number: usize,
+    until: Instant,
+) -> Written {
     let mut client = TikvClient::new(node.connect().await);
     request.key = format!("large/{number}").into();
     let mut written = Written::default();
     while Instant::now() < until {
-        let answer = client.raw_put(request.clone()).await.expect("an answer").into_inner();
-        match answer.region_error {
+        let reply = client.raw_put(request.clone()).await.expect("a response").into_inner();
+        match reply.region_error {
             None => written.done += 1,
             Some(error) => {
                 assert!(error.server_is_busy.is_some(), "{error:?}");
@@ -308,11 +314,11 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
     // In MiB: a value, and the memory of the node.
     let (rounds, memory) =
         if scale > 1 { ([(2_000, 1), (200, 8)], 2_048) } else { ([(400, 1), (100, 7)], 512) };
-    // The writers know the region as it is now: it is not to be cut.
+    // The writers know the region as it is now: it is not to be split.
     let settings = format!(
         "memory-mib = {memory}\nregion-max-mib = 1048576\nhot-region-requests = 1000000000\n"
     );
-    let node = Alone::start(&settings).await;
+    let node = SingleNode::start(&settings).await;
     let context = Some(node.context().await);
     node.small_requests().await;
     let (before, _) = node.process.memory();
@@ -339,7 +345,7 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
         };
         let (written, small) = tokio::join!(writing, others);
         let (_, peak) = node.process.memory();
-        let left = eventually("the memory is free again", SOON, async || {
+        let left = eventually("the memory is free again", MEMORY_RELEASE_TIMEOUT, async || {
             let (now, _) = node.process.memory();
             // Caches and memtables stay full.
             match now <= before + memory * MIB * 5 / 8 {
@@ -359,7 +365,7 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
             left / MIB,
         );
         assert!(done > 0);
-        assert!(small <= AT_ONCE, "a read took {small:?}");
+        assert!(small <= MAX_LATENCY, "a read took {small:?}");
         assert!(peak <= memory * MIB * 5 / 4, "{} MiB", peak / MIB);
     }
 }
@@ -367,25 +373,25 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
-    const AT_ONCE_WRITTEN: usize = 10_000;
+    const PAIRS_PER_BATCH: usize = 10_000;
     const SCANS: usize = 8;
     const TTL_S: u64 = 3_600;
     let _alone = alone().await;
     let expired = esker_testing::scaled(200_000);
-    let node = Alone::start("").await;
+    let node = SingleNode::start("").await;
     let context = Some(node.context().await);
     let mut client = TikvClient::new(node.connect().await);
-    for first in (0..expired).step_by(AT_ONCE_WRITTEN) {
+    for first in (0..expired).step_by(PAIRS_PER_BATCH) {
         let key = |number| Bytes::from(format!("expired/{number:08}"));
         let pair = |number| KvPair { key: key(number), value: "v".into(), ..KvPair::default() };
-        let pairs = (first..expired.min(first + AT_ONCE_WRITTEN)).map(pair).collect();
+        let pairs = (first..expired.min(first + PAIRS_PER_BATCH)).map(pair).collect();
         let request = RawBatchPutRequest {
             context: context.clone(),
             pairs,
             ttl: TTL_S,
             ..Default::default()
         };
-        let written = client.raw_batch_put(request).await.expect("an answer").into_inner();
+        let written = client.raw_batch_put(request).await.expect("a response").into_inner();
         assert_eq!((written.region_error, written.error.as_str()), (None, ""));
     }
     // A node removes the pairs that it wrote as soon as they expire, and there would be none to pass over.
@@ -403,7 +409,9 @@ async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
     };
     let scans = (0..SCANS).map(|_| {
         let (mut client, request) = (client.clone(), request.clone());
-        tokio::spawn(async move { client.raw_scan(request).await.expect("an answer").into_inner() })
+        tokio::spawn(
+            async move { client.raw_scan(request).await.expect("a response").into_inner() },
+        )
     });
     let began = Instant::now();
     let scans = tokio::spawn(join_all(scans.collect::<Vec<_>>()));
@@ -423,5 +431,5 @@ async fn scans_over_very_many_expired_pairs_hold_up_nobody() {
          took {longest:?} at most"
     );
     assert!(passed >= (SCANS * expired) as u64, "{passed} pairs were counted");
-    assert!(longest <= AT_ONCE, "a small request took {longest:?}");
+    assert!(longest <= MAX_LATENCY, "a small request took {longest:?}");
 }

@@ -1,5 +1,5 @@
 //! Members of the placement driver as processes that are frozen (SIGSTOP), killed, replaced, added and
-//! removed. A frozen process still has its sockets, so no connection breaks, and nothing answers. Neither
+//! removed. A frozen process still has its sockets, so no connection breaks, and nothing responds. Neither
 //! new clients nor those that are connected already may wait for it.
 //!
 //! `ESKER_TEST_SCALE` multiplies how often the leader is killed in a row.
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, Nodes};
 use crate::common::load;
-use crate::common::process::{self, PATIENCE};
+use crate::common::process::{self, MAX_WAIT};
 use crate::common::{eventually, undisturbed};
 use esker_client::{AdminClient, KvClient, PlacementClient};
 use esker_rpc::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -32,12 +32,12 @@ const REGIONS: u64 = 4;
 
 /// How long a client may wait for anything while one member is frozen or gone, an election
 /// included.
-const WITHIN: Duration = Duration::from_secs(3);
+const MAX_LATENCY: Duration = Duration::from_secs(3);
 
 /// How often the leader is killed in a row at scale 1, and which of these also lose their
 /// directories and are replaced: every tenth, from the second on.
 const KILLS: usize = 3;
-const REPLACED_OF: usize = 10;
+const KILLS_PER_REPLACEMENT: usize = 10;
 
 /// Describes `members` nodes that are placement members only, followed by three that are stores only.
 fn dedicated(members: usize) -> Nodes {
@@ -60,7 +60,7 @@ impl Placed {
 
     async fn of(nodes: Nodes) -> Self {
         let cluster = Cluster::of(nodes).await;
-        cluster.operator.split(load::split_keys(REGIONS), STORES, PATIENCE).await;
+        cluster.operator.split(load::split_keys(REGIONS), STORES, MAX_WAIT).await;
         Placed { cluster }
     }
 
@@ -83,12 +83,12 @@ impl Placed {
     async fn leader_says(&self, member: usize) -> Result<String, String> {
         let address = format!("http://{}", self.cluster.nodes[member].address);
         let mut client = PdClient::connect(address).await.map_err(|error| error.to_string())?;
-        let answer = client
+        let response = client
             .get_members(GetMembersRequest::default())
             .await
             .map_err(|status| status.to_string())?
             .into_inner();
-        let leader = answer.leader.ok_or("no leader")?;
+        let leader = response.leader.ok_or("no leader")?;
         Ok(leader.client_urls[0].trim_start_matches("http://").to_owned())
     }
 
@@ -147,7 +147,7 @@ impl Placed {
             assert_eq!(outcome, &Ok(()), "{what}: {who}");
         }
         for (who, (took, _)) in &took {
-            assert!(*took < WITHIN, "{what}: {who} took {took:?}");
+            assert!(*took < MAX_LATENCY, "{what}: {who} took {took:?}");
         }
     }
 
@@ -162,9 +162,9 @@ impl Placed {
         let address = back.address.clone();
         if is_replaced {
             let placement = join.join(",");
-            let known = command("members", &placement).await.expect("placement answers");
+            let known = command("members", &placement).await.expect("placement responds");
             let name = name_of(&known, &address);
-            eventually("the member is replaced", PATIENCE, async || {
+            eventually("the member is replaced", MAX_WAIT, async || {
                 command(&format!("replace {name}"), &placement).await
             })
             .await;
@@ -175,7 +175,7 @@ impl Placed {
     /// Waits until a member that was away follows the others' leader.
     async fn follows(&self, member: usize) {
         let (leader, _) = self.leader();
-        eventually("the member is back", PATIENCE, async || {
+        eventually("the member is back", MAX_WAIT, async || {
             let says = self.leader_says(member).await?;
             if says == self.cluster.nodes[leader].address { Ok(()) } else { Err(says) }
         })
@@ -270,7 +270,7 @@ fn said(error: impl std::fmt::Display) -> String {
 async fn timed(event: impl Future<Output = Result<(), String>>) -> (Duration, Result<(), String>) {
     let started = Instant::now();
     // A hang is distinguished from slowness, and both fail the test.
-    let outcome = tokio::time::timeout(PATIENCE, event).await;
+    let outcome = tokio::time::timeout(MAX_WAIT, event).await;
     (started.elapsed(), outcome.unwrap_or_else(|_| Err("it hangs".to_owned())))
 }
 
@@ -287,15 +287,15 @@ async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
     placed.cluster.nodes[follower].process().thaw().await;
     placed.follows(follower).await;
 
-    // A member that stands still is told to lead. The leader has given up its lease for that.
-    let (_, heir) = placed.leader();
-    let address = placed.cluster.nodes[heir].address.clone();
-    let name = name_of(&command("members", &address).await.expect("it answers"), &address);
-    placed.cluster.nodes[heir].process().freeze().await;
+    // A member that is paused is told to lead. The leader has revoked its lease for that.
+    let (_, transferee) = placed.leader();
+    let address = placed.cluster.nodes[transferee].address.clone();
+    let name = name_of(&command("members", &address).await.expect("it responds"), &address);
+    placed.cluster.nodes[transferee].process().freeze().await;
     let _ = AdminClient::new(placement.clone()).transfer_placement_leader(&name).await;
     placement.tso(1).await.expect("somebody leads, and under a lease");
-    placed.cluster.nodes[heir].process().thaw().await;
-    placed.follows(heir).await;
+    placed.cluster.nodes[transferee].process().thaw().await;
+    placed.follows(transferee).await;
 
     let (frozen, _) = placed.leader();
     let before = placement.tso(1).await.expect("a timestamp");
@@ -305,9 +305,9 @@ async fn nobody_waits_for_a_placement_member_that_is_frozen_or_killed() {
     assert_ne!(leader, frozen, "somebody else leads");
     let after = placement.tso(1).await.expect("a timestamp");
     placed.cluster.nodes[frozen].process().thaw().await;
-    // When it wakes, it believes that it leads. It must not answer so, and no client may return to
+    // When it wakes, it believes that it leads. It must not respond so, and no client may return to
     // it.
-    let says = placed.leader_says(frozen).await.expect("it answers");
+    let says = placed.leader_says(frozen).await.expect("it responds");
     assert_eq!(says, placed.cluster.nodes[leader].address);
     placed.everybody_gets_on("the old leader is back", frozen).await;
     assert_eq!(placed.leader().0, leader, "the clients stay where they are");
@@ -331,10 +331,10 @@ async fn timestamps_go_on_and_never_come_twice_however_often_the_leader_is_kille
         let (leader, _) = placed.leader();
         placed.cluster.nodes[leader].kill().await;
         placed.everybody_gets_on(&format!("kill {}", kill + 1), leader).await;
-        placed.bring_back(leader, kill % REPLACED_OF == 1).await;
+        placed.bring_back(leader, kill % KILLS_PER_REPLACEMENT == 1).await;
     }
     let longest = draws.stop().await;
-    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+    assert!(longest < MAX_LATENCY, "a timestamp took {longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -354,7 +354,7 @@ async fn five_members_go_on_without_their_leader_and_another_one() {
     placed.cluster.nodes[leader].kill().await;
     placed.everybody_gets_on("two of five are killed", leader).await;
     let longest = draws.stop().await;
-    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+    assert!(longest < MAX_LATENCY, "a timestamp took {longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -364,7 +364,7 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     let addresses = nodes.addresses();
     nodes[0].start();
     let operator = nodes.connect().await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     let draws = Draws::start(operator.placement());
     for node in &mut nodes[1..] {
         node.start_with(&["--roles", "placement"]);
@@ -376,7 +376,7 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     for (name, address, stands_by, voters) in
         [("second", &addresses[1], true, 1), ("third", &addresses[2], false, 3)]
     {
-        let added = eventually("the member is added", PATIENCE, async || {
+        let added = eventually("the member is added", MAX_WAIT, async || {
             command(&format!("add {name} {address}"), &addresses[0]).await
         })
         .await;
@@ -387,27 +387,27 @@ async fn one_member_becomes_three_and_one_again_while_clients_draw_timestamps() 
     assert_eq!(led["leader"], "third");
     // Clients that know any one of them find the leader.
     for address in &addresses {
-        let client = PlacementClient::connect(vec![address.clone()]).await.expect("it answers");
+        let client = PlacementClient::connect(vec![address.clone()]).await.expect("it responds");
         client.tso(1).await.expect("a timestamp");
         assert_eq!(client.leader_address(), addresses[2]);
     }
 
-    // Two of three would be left, of which one does not answer.
+    // Two of three would be left, of which one does not respond.
     nodes[1].kill().await;
     let refusal = command("remove placement-1", &addresses[2]).await.expect_err("it is needed");
     assert!(refusal.contains("no majority") && refusal.trim().lines().count() == 1, "{refusal}");
-    // The one that does not answer may go, and then the one that leads.
+    // The one that does not respond may go, and then the one that leads.
     for (name, voters) in [("second", 2), ("third", 1)] {
         let removed = command(&format!("remove {name}"), &addresses[0]).await;
         let removed = removed.expect("the others can decide");
         assert!(removed["name"] == name && removed["voters"] == voters, "{removed}");
     }
-    let left = command("members", &addresses[0]).await.expect("placement answers");
+    let left = command("members", &addresses[0]).await.expect("placement responds");
     assert_eq!(left.as_array().map(Vec::len), Some(1), "{left}");
     assert_eq!(name_of(&left, &addresses[0]), "placement-1");
     operator.kv().put("one", "again").await.expect("a write");
     let longest = draws.stop().await;
-    assert!(longest < WITHIN, "a timestamp took {longest:?}");
+    assert!(longest < MAX_LATENCY, "a timestamp took {longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -433,9 +433,10 @@ async fn a_client_of_etcd_finds_all_members_and_reads_at_each_what_it_put_before
     placed.cluster.nodes[leader].kill().await;
     for member in (0..MEMBERS).filter(|member| *member != leader) {
         let mut client = connect(member).await;
-        let found = eventually("another member leads", PATIENCE, async || {
-            let answer = client.range(RangeRequest { key: KEY.into(), ..Default::default() }).await;
-            answer.map_err(|status| {
+        let found = eventually("another member leads", MAX_WAIT, async || {
+            let response =
+                client.range(RangeRequest { key: KEY.into(), ..Default::default() }).await;
+            response.map_err(|status| {
                 assert_eq!(status.code(), tonic::Code::Unavailable, "it is not repeated: {status}");
                 said(status)
             })

@@ -8,7 +8,7 @@ use crate::common::cluster::{Cluster, Nodes};
 use crate::common::http::metric;
 use crate::common::load::{self, Load, Outcome};
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process};
+use crate::common::process::{MAX_WAIT, Process};
 use crate::common::{alone, eventually, undisturbed};
 use esker_client::{KvClient, RegionInfo};
 use futures_util::future::try_join_all;
@@ -21,16 +21,16 @@ const WRITERS: u64 = 6;
 const SOME_WRITES: u64 = 300;
 
 /// The time after the death of a node within which every region serves again.
-const FAILOVER: Duration = Duration::from_secs(3);
+const MAX_FAILOVER_LATENCY: Duration = Duration::from_secs(3);
 
 /// A node that is told to stop hands its regions over. Writers wait for less than an election takes,
 /// which begins no sooner than a second after the loss of a leader.
-const HANDOVER: Duration = Duration::from_secs(1);
+const MAX_TRANSFER_LATENCY: Duration = Duration::from_secs(1);
 
 /// Starts three nodes, of which `members` are placement members, and splits their regions.
 async fn start(members: usize) -> Cluster {
     let cluster = Cluster::of(Nodes::new(NODES, members)).await;
-    cluster.operator.split(load::split_keys(REGIONS), NODES, PATIENCE).await;
+    cluster.operator.split(load::split_keys(REGIONS), NODES, MAX_WAIT).await;
     cluster
 }
 
@@ -38,7 +38,7 @@ async fn start(members: usize) -> Cluster {
 /// has little effect.
 async fn let_lead(cluster: &Cluster, node: usize) {
     let store = cluster.stores[node];
-    eventually("the node leads regions", PATIENCE, async || {
+    eventually("the node leads regions", MAX_WAIT, async || {
         let regions = cluster.operator.regions().await;
         let leads =
             |region: &&RegionInfo| region.leader.is_some_and(|leader| leader.store.0 == store);
@@ -59,7 +59,7 @@ async fn all_regions_write(client: &KvClient) -> Duration {
     let started = Instant::now();
     let probes = load::probe_keys(REGIONS);
     let writes = probes.into_iter().map(|key| client.put(key, "probe"));
-    try_join_all(writes).await.expect("the cluster answers");
+    try_join_all(writes).await.expect("the cluster responds");
     started.elapsed()
 }
 
@@ -72,14 +72,14 @@ async fn kill_and_start_again(cluster: &mut Cluster, victim: usize) -> Outcome {
 
     cluster.nodes[victim].kill().await;
     let outage = all_regions_write(&client).await;
-    assert!(outage <= FAILOVER, "some region was not writable for {outage:?}");
+    assert!(outage <= MAX_FAILOVER_LATENCY, "some region was not writable for {outage:?}");
 
     load.acknowledges(SOME_WRITES).await;
     cluster.nodes[victim].start();
     load.acknowledges(SOME_WRITES).await;
     let outcome = load.stop().await;
     assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
-    assert!(outcome.longest <= FAILOVER, "a write took {:?}", outcome.longest);
+    assert!(outcome.longest <= MAX_FAILOVER_LATENCY, "a write took {:?}", outcome.longest);
     outcome.assert_kept(&client).await;
     let Outcome { acknowledged, longest, .. } = &outcome;
     println!("{outage:?} until all regions wrote; {acknowledged} writes, one of {longest:?}");
@@ -92,7 +92,7 @@ async fn a_store_killed_under_load_is_replaced_within_seconds_and_catches_up_whe
     let mut cluster = start(1).await;
     // The first node runs the placement driver, so another one is killed.
     let outcome = kill_and_start_again(&mut cluster, NODES - 1).await;
-    let pairs = cluster.operator.replicas_are_equal(NODES, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(NODES, MAX_WAIT).await;
     assert!(pairs >= outcome.kept_keys() + REGIONS, "the replicas hold {pairs} pairs");
 }
 
@@ -110,13 +110,13 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
         let outcome = load.stop().await;
         assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
         println!("the longest write while node {node} stopped took {:?}", outcome.longest);
-        assert!(outcome.longest <= HANDOVER, "a write took {:?}", outcome.longest);
+        assert!(outcome.longest <= MAX_TRANSFER_LATENCY, "a write took {:?}", outcome.longest);
         outcome.assert_kept(&client).await;
         cluster.nodes[node].start();
         // Otherwise two of the three would be away when the next one stops.
         let store = cluster.stores[node];
-        cluster.operator.opened(store, PATIENCE).await;
-        cluster.operator.whole(NODES, PATIENCE).await;
+        cluster.operator.opened(store, MAX_WAIT).await;
+        cluster.operator.whole(NODES, MAX_WAIT).await;
     }
 }
 
@@ -140,14 +140,14 @@ async fn writers_wait_for_one_election_when_the_busiest_node_is_killed() {
         waits.push(outcome.longest);
         outcome.assert_kept(&client).await;
         cluster.nodes[victim].start();
-        cluster.operator.whole(NODES, PATIENCE).await;
+        cluster.operator.whole(NODES, MAX_WAIT).await;
     }
     waits.sort();
     let median = waits[waits.len() / 2];
     println!(
         "the longest writes while a node was killed, {kills} times: median {median:?} of {waits:?}"
     );
-    assert!(waits.last() <= Some(&FAILOVER), "a write took {:?}", waits.last());
+    assert!(waits.last() <= Some(&MAX_FAILOVER_LATENCY), "a write took {:?}", waits.last());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn with_three_placement_members_no_node_is_indispensable() {
     // The member that leads the placement driver is the hardest to lose.
     let victim = cluster.placement_leader();
     let outcome = kill_and_start_again(&mut cluster, victim).await;
-    let pairs = cluster.operator.replicas_are_equal(NODES, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(NODES, MAX_WAIT).await;
     assert!(pairs >= outcome.kept_keys() + REGIONS, "the replicas hold {pairs} pairs");
 }
 
@@ -172,7 +172,7 @@ async fn a_playground_killed_under_load_has_every_acknowledged_write_on_every_re
     let _lock = undisturbed().await;
     let data_dir = tempfile::tempdir().expect("a temporary directory");
     let (process, operator) = operator_of_playground(data_dir.path()).await;
-    operator.split(load::split_keys(REGIONS), NODES, PATIENCE).await;
+    operator.split(load::split_keys(REGIONS), NODES, MAX_WAIT).await;
     let load = Load::start(operator.kv(), WRITERS);
     load.acknowledges(2 * SOME_WRITES).await;
     process.kill().await;
@@ -180,11 +180,11 @@ async fn a_playground_killed_under_load_has_every_acknowledged_write_on_every_re
 
     let (_process, operator) = operator_of_playground(data_dir.path()).await;
     outcome.assert_kept(operator.kv()).await;
-    let pairs = operator.replicas_are_equal(NODES, PATIENCE).await;
+    let pairs = operator.replicas_are_equal(NODES, MAX_WAIT).await;
     assert!(pairs >= outcome.kept_keys(), "the replicas hold {pairs} pairs");
     // The cluster is not only readable.
     let outage = all_regions_write(operator.kv()).await;
-    assert!(outage <= FAILOVER, "some region was not writable for {outage:?}");
+    assert!(outage <= MAX_FAILOVER_LATENCY, "some region was not writable for {outage:?}");
 }
 
 /// Attempts to reach a store that is away, after which the log must still have one line.
@@ -199,7 +199,7 @@ async fn a_node_that_is_away_is_one_line_in_the_log_and_one_more_when_it_is_back
     let store = cluster.stores[victim];
     cluster.nodes[victim].kill().await;
     for other in 0..victim {
-        eventually("the node is missed", PATIENCE, async || {
+        eventually("the node is missed", MAX_WAIT, async || {
             let breaks =
                 metric(&cluster.nodes[other].address, "esker_transport_breaks_total").await;
             let breaks = breaks.unwrap_or(0.0);
@@ -217,7 +217,7 @@ async fn a_node_that_is_away_is_one_line_in_the_log_and_one_more_when_it_is_back
         log.lines().filter(|line| line.contains(what) && line.contains(&about)).count()
     };
     for other in 0..victim {
-        eventually("the node is back", PATIENCE, async || {
+        eventually("the node is back", MAX_WAIT, async || {
             match lines(&cluster, other, "the stream to a store is back") {
                 1 => Ok(()),
                 count => Err(format!("{count} lines")),

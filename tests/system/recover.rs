@@ -1,4 +1,4 @@
-//! Most machines of a cluster are lost for good, with real processes. What is left goes on with all
+//! Most machines of a cluster are lost permanently, with real processes. What is left goes on with all
 //! the writes that it had, and the cluster grows again.
 
 use std::fs;
@@ -7,12 +7,12 @@ use crate::common::cluster::{Cluster, Node, Nodes, words};
 use crate::common::eventually;
 use crate::common::load::{Load, split_keys};
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use serde_json::Value;
 
 /// Repeats a command until it succeeds. Returns what it printed.
 async fn succeeds(nodes: &Nodes, line: &str) -> String {
-    eventually(line, PATIENCE, async || {
+    eventually(line, MAX_WAIT, async || {
         let finished = nodes.run(&words(line.to_owned())).await;
         if finished.status.success() { Ok(finished.output) } else { Err(finished.errors) }
     })
@@ -32,11 +32,11 @@ fn json(text: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had() {
     let Cluster { mut nodes, operator, stores } = Cluster::of(Nodes::new(3, 3)).await;
-    let regions = operator.split(split_keys(4), 3, PATIENCE).await.len();
+    let regions = operator.split(split_keys(4), 3, MAX_WAIT).await.len();
     let load = Load::start(operator.kv(), 4);
     load.acknowledges(300).await;
     let written = load.stop().await;
-    operator.replicas_are_equal(3, PATIENCE).await;
+    operator.replicas_are_equal(3, MAX_WAIT).await;
     let stores = format!("{},{}", stores[1], stores[2]);
 
     // The power fails, and two of the machines burn.
@@ -68,7 +68,7 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
         assert_eq!(shown["lost_keys"].as_array().map(Vec::len), Some(0), "{shown}");
     }
     let operator = Operator::connect(&nodes.addresses()[..1]).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     written.assert_kept(operator.kv()).await;
     operator.kv().put("after", "the fire").await.expect("a write");
 
@@ -77,8 +77,8 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
     for name in &lost {
         succeeds(&nodes, &format!("placement replace {name}")).await;
     }
-    operator.whole(3, PATIENCE).await;
-    operator.replicas_are_equal(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
+    operator.replicas_are_equal(3, MAX_WAIT).await;
     written.assert_kept(operator.kv()).await;
 
     // A disk that was thought lost is found, and put back.
@@ -92,12 +92,12 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_without_a_replica_get_empty_regions_and_a_given_up_store_that_lives_ends() {
+async fn keys_without_a_replica_get_empty_regions_and_an_abandoned_store_that_lives_ends() {
     let mut nodes = Nodes::new(5, 1);
     nodes[0].add_args(&["--roles", "placement"]);
     nodes[..4].iter_mut().for_each(Node::start);
     let operator = Operator::connect(&nodes.addresses()[..1]).await;
-    let regions = operator.whole(3, PATIENCE).await;
+    let regions = operator.whole(3, MAX_WAIT).await;
     operator.kv().put("before", "1").await.expect("a write");
     let peers = regions[0].region.peers.iter();
     let lost = peers.map(|peer| peer.store.to_string()).collect::<Vec<_>>().join(",");
@@ -115,7 +115,7 @@ async fn keys_without_a_replica_get_empty_regions_and_a_given_up_store_that_live
     let shown = succeeds(&nodes, &line).await;
     assert!(shown.contains("is new and empty"), "{shown}");
     let operator = Operator::connect(&nodes.addresses()[..1]).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     assert_eq!(operator.kv().get("before").await.expect("a read"), None);
     operator.kv().put("before", "2").await.expect("a write");
 

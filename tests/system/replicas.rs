@@ -1,10 +1,10 @@
-//! Replicas that a person adds, removes, moves and spreads by command, on nodes as processes of their
+//! Replicas that an operator adds, removes, moves and spreads by command, on nodes as processes of their
 //! own.
 
 use crate::common::cluster::{Cluster, REPLICAS, words};
 use crate::common::eventually;
 use crate::common::load::{self, Load};
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use esker_model::{Region, Role};
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ fn stores(region: &Value, role: &str) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_come_go_and_move_by_command_while_clients_write_and_nothing_is_lost() {
     let cluster = Cluster::start(5).await;
-    cluster.operator.split(load::split_keys(4), REPLICAS, PATIENCE).await;
+    cluster.operator.split(load::split_keys(4), REPLICAS, MAX_WAIT).await;
     let client = cluster.operator.kv().clone();
     let load = Load::start(&client, WRITERS);
     load.acknowledges(SOME_WRITES).await;
@@ -71,7 +71,7 @@ async fn replicas_come_go_and_move_by_command_while_clients_write_and_nothing_is
     let regions = cluster.operator.regions().await;
     let ids: Vec<_> = regions.iter().map(|region| region.region.id.to_string()).collect();
     cluster.nodes.change(&words(format!("region scatter {}", ids.join(" ")))).await;
-    let spread = cluster.operator.whole(REPLICAS, PATIENCE).await;
+    let spread = cluster.operator.whole(REPLICAS, MAX_WAIT).await;
     for store in &cluster.stores {
         let is_here = |region: &Region| region.peers.iter().any(|peer| peer.store.0 == *store);
         let here = spread.iter().filter(|region| is_here(&region.region)).count();
@@ -83,7 +83,7 @@ async fn replicas_come_go_and_move_by_command_while_clients_write_and_nothing_is
     assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
     println!("the longest of {} writes took {:?}", outcome.acknowledged, outcome.longest);
     outcome.assert_kept(&client).await;
-    let pairs = cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
     assert!(pairs >= outcome.kept_keys(), "the replicas hold {pairs} pairs");
 }
 
@@ -155,12 +155,12 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
         assert_eq!(finished.errors, format!("error: {expected}\n"), "{line}");
     }
 
-    // A store that does not answer gets a replica that nobody can fill.
+    // A store that does not respond gets a replica that nobody can fill.
     let frozen = cluster.nodes[3].process();
     frozen.freeze().await;
     let moving =
         cluster.nodes.begin(words(format!("region move-replica {id} --from {leader} --to {last}")));
-    eventually("the new replica is to be filled", PATIENCE, async || {
+    eventually("the new replica is to be filled", MAX_WAIT, async || {
         let listed = cluster.nodes.run(&words("operator list".to_owned())).await;
         match listed.output.contains(&format!("on store {last}")) {
             true => Ok(()),
@@ -179,7 +179,7 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
     assert_eq!((moving.status.code(), moving.errors), (Some(1), said));
     frozen.thaw().await;
     // What was begun leaves nothing behind.
-    let regions = cluster.operator.whole(REPLICAS, PATIENCE).await;
+    let regions = cluster.operator.whole(REPLICAS, MAX_WAIT).await;
     let region = regions.iter().find(|region| region.region.id == id).expect("it is there");
     let voters = region.region.peers.iter().filter(|peer| peer.role == Role::Voter);
     assert!(voters.clone().all(|peer| peer.store.0 != last) && voters.count() == REPLICAS);
@@ -198,7 +198,7 @@ async fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_i
             .change(&words(format!("region move-replica {id} --from {leader} --to {last}")))
             .await;
     }
-    cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    cluster.operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
     let (region, _) = cluster.region_of("a").await;
     cluster.nodes[4].kill().await;
 
@@ -215,8 +215,8 @@ async fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_i
         .await;
 
     cluster.nodes[4].start();
-    cluster.operator.opened(last, PATIENCE).await;
-    eventually("the replica goes", PATIENCE, async || {
+    cluster.operator.opened(last, MAX_WAIT).await;
+    eventually("the replica goes", MAX_WAIT, async || {
         match cluster.operator.replica(id.0, last, false).await {
             Err(why) if why.contains("region_not_found: Some") => Ok(()),
             other => Err(format!("{other:?}")),

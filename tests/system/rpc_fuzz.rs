@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{eventually, in_own_process};
 use bytes::{Buf, BufMut, Bytes};
 use esker::{Cluster, ClusterOptions, Node};
@@ -51,13 +51,13 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
 /// The id of a store that is unknown to the cluster.
-const STRANGER: u64 = 999;
+const UNKNOWN_STORE: u64 = 999;
 /// The number of keys that were acknowledged before anything else was sent.
-const KEPT: usize = 200;
-/// How long the test waits for an answer. Some requests are never answered.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const KEPT_KEYS: usize = 200;
+/// How long the test waits for a response. Some requests are never answered.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests on their way at once.
-const AT_ONCE: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 
 /// Bytes as they are, in place of messages.
 #[derive(Clone, Copy, Default)]
@@ -97,19 +97,19 @@ impl Decoder for Raw {
     }
 }
 
-/// Sends messages to a method, and reads its answers. Each service may refuse them in its own way.
+/// Sends messages to a method, and reads its responses. Each service may refuse them in its own way.
 async fn call(channel: Channel, path: &'static str, messages: Vec<Bytes>) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(channel);
     let talk = async {
         client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let request = Request::new(tokio_stream::iter(messages));
-        let answers = client.streaming(request, PathAndQuery::from_static(path), Raw).await?;
-        let mut answers = answers.into_inner();
-        while answers.message().await?.is_some() {}
+        let responses = client.streaming(request, PathAndQuery::from_static(path), Raw).await?;
+        let mut responses = responses.into_inner();
+        while responses.message().await?.is_some() {}
         Ok(())
     };
     // A stream goes on for as long as its client wants.
-    tokio::time::timeout(ANSWER_WITHIN, talk).await.unwrap_or(Ok(()))
+    tokio::time::timeout(RESPONSE_TIMEOUT, talk).await.unwrap_or(Ok(()))
 }
 
 fn channel(address: &str) -> Channel {
@@ -150,8 +150,8 @@ fn entries(after: u64, term: u64, command: Bytes) -> MessageBody {
 }
 
 /// Every kind of message between stores, from a store that does not exist.
-fn from_a_stranger(cluster: u64, region: &Region) -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
-    let from = Peer { id: STRANGER - 1, store_id: STRANGER, ..Peer::default() };
+fn from_unknown_store(cluster: u64, region: &Region) -> (Vec<Bytes>, Vec<Vec<Bytes>>) {
+    let from = Peer { id: UNKNOWN_STORE - 1, store_id: UNKNOWN_STORE, ..Peer::default() };
     let to = region.peers[0];
     let (commit, stamp) = (CommitPoint { index: LogIndex(6), term: Term(6) }, Stamp::default());
     let (last_index, last_term) = (LogIndex(1_000), Term(9));
@@ -188,7 +188,7 @@ fn from_a_stranger(cluster: u64, region: &Region) -> (Vec<Bytes>, Vec<Vec<Bytes>
         .into_iter()
         .map(|message| RaftBatch {
             cluster_id: cluster,
-            from_store: STRANGER,
+            from_store: UNKNOWN_STORE,
             to_store: to.store_id,
             messages: vec![message],
         })
@@ -209,7 +209,7 @@ fn from_a_stranger(cluster: u64, region: &Region) -> (Vec<Bytes>, Vec<Vec<Bytes>
     }
     let head = SnapshotHead {
         cluster_id: cluster,
-        from_store: STRANGER,
+        from_store: UNKNOWN_STORE,
         to_store: to.store_id,
         message: Some(head),
     };
@@ -225,14 +225,14 @@ fn from_a_stranger(cluster: u64, region: &Region) -> (Vec<Bytes>, Vec<Vec<Bytes>
 }
 
 /// A stream of messages for one method.
-type Talk = (&'static str, Vec<Bytes>);
+type Call = (&'static str, Vec<Bytes>);
 
-fn one(path: &'static str, message: impl Message) -> Talk {
+fn one(path: &'static str, message: impl Message) -> Call {
     (path, vec![message.encode_to_vec().into()])
 }
 
 /// Requests of clients for a region without acknowledged writes.
-fn client_talks(region: &RegionInfo) -> Vec<Talk> {
+fn client_calls(region: &RegionInfo) -> Vec<Call> {
     use kvrpcpb::*;
     let context = Some(Context {
         region_id: region.region.id.0,
@@ -326,7 +326,7 @@ fn client_talks(region: &RegionInfo) -> Vec<Talk> {
     ]
 }
 
-fn operator_talks(region: &RegionInfo) -> Vec<Talk> {
+fn operator_calls(region: &RegionInfo) -> Vec<Call> {
     let (id, epoch) = (region.region.id.0, Some(region.region.epoch.into()));
     vec![
         one(
@@ -374,13 +374,13 @@ fn operator_talks(region: &RegionInfo) -> Vec<Talk> {
         one("/esker.PlacementAdmin/StoreStates", StoreStatesRequest { header: None }),
         one(
             "/esker.PlacementAdmin/RemoveStores",
-            RemoveStoresRequest { header: None, store_ids: vec![STRANGER] },
+            RemoveStoresRequest { header: None, store_ids: vec![UNKNOWN_STORE] },
         ),
         one("/grpc.health.v1.Health/Check", HealthCheckRequest { service: "store".into() }),
     ]
 }
 
-fn placement_talks(cluster_id: u64, region: &RegionInfo, fresh: u64) -> Vec<Talk> {
+fn placement_calls(cluster_id: u64, region: &RegionInfo, fresh: u64) -> Vec<Call> {
     use pdpb::*;
     let header = || Some(RequestHeader { cluster_id, ..Default::default() });
     let meta = || Some(metapb::Region::from(&region.region));
@@ -503,10 +503,13 @@ fn placement_talks(cluster_id: u64, region: &RegionInfo, fresh: u64) -> Vec<Talk
                 header: header(),
                 region_id: region.region.id.0,
                 changes: Some(ReplicaChanges {
-                    added: vec![NewReplica { store_id: STRANGER, kind: 0 }],
-                    removed: vec![STRANGER],
-                    leader_store_id: STRANGER,
-                    moved: vec![MovedReplica { from_store_id: STRANGER, to_store_id: STRANGER }],
+                    added: vec![NewReplica { store_id: UNKNOWN_STORE, kind: 0 }],
+                    removed: vec![UNKNOWN_STORE],
+                    leader_store_id: UNKNOWN_STORE,
+                    moved: vec![MovedReplica {
+                        from_store_id: UNKNOWN_STORE,
+                        to_store_id: UNKNOWN_STORE,
+                    }],
                     force: true,
                 }),
                 ticket: 7,
@@ -615,7 +618,7 @@ fn kept(n: usize) -> String {
 
 async fn has_its_data(node: &Node) {
     let client = node.client().await.expect("a client");
-    for n in 0..KEPT {
+    for n in 0..KEPT_KEYS {
         let found = client.get(kept(n)).await.expect("a read");
         assert_eq!(found.as_deref(), Some(&b"kept"[..]), "{}", kept(n));
     }
@@ -638,22 +641,22 @@ async fn send_mutated_requests() {
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
     let client = node.client().await.expect("a client");
-    for n in 0..KEPT {
+    for n in 0..KEPT_KEYS {
         client.put(kept(n), "kept").await.expect("a write");
     }
     let operator = Operator::connect(&[node.address().to_owned()]).await;
     // The writes and splits below are in a region of their own.
-    let whole = operator.whole(1, PATIENCE).await.remove(0);
-    let cut = SplitRegionRequest {
+    let whole = operator.whole(1, MAX_WAIT).await.remove(0);
+    let split = SplitRegionRequest {
         region_id: whole.region.id.0,
         region_epoch: Some(whole.region.epoch.into()),
         keys: vec!["x".into()],
         ..Default::default()
     };
-    let answer = AdminClient::new(channel(node.address())).split_region(cut).await;
-    assert_eq!(answer.expect("an answer").into_inner().region_error, None);
-    let regions = eventually("placement hears of the split", PATIENCE, async || {
-        let regions = operator.whole(1, PATIENCE).await;
+    let response = AdminClient::new(channel(node.address())).split_region(split).await;
+    assert_eq!(response.expect("a response").into_inner().region_error, None);
+    let regions = eventually("placement hears of the split", MAX_WAIT, async || {
+        let regions = operator.whole(1, MAX_WAIT).await;
         match regions.iter().any(|region| region.region.range.start() == "x") {
             true => Ok(regions),
             false => Err(format!("{regions:?}")),
@@ -664,47 +667,47 @@ async fn send_mutated_requests() {
     let cluster = operator.placement().cluster_id();
     let fresh = operator.placement().alloc_id(1).await.expect("an id").start;
 
-    let mut talks = Vec::new();
+    let mut calls = Vec::new();
     for region in &regions {
-        let (batches, snapshots) = from_a_stranger(cluster, &Region::from(&region.region));
-        talks.extend(batches.into_iter().map(|batch| ("/esker.Transport/Raft", vec![batch])));
-        talks.extend(snapshots.into_iter().map(|parts| ("/esker.Transport/Snapshot", parts)));
-        talks.extend(placement_talks(cluster, region, fresh));
-        talks.extend(tools::talks(cluster, region));
+        let (batches, snapshots) = from_unknown_store(cluster, &Region::from(&region.region));
+        calls.extend(batches.into_iter().map(|batch| ("/esker.Transport/Raft", vec![batch])));
+        calls.extend(snapshots.into_iter().map(|parts| ("/esker.Transport/Snapshot", parts)));
+        calls.extend(placement_calls(cluster, region, fresh));
+        calls.extend(tools::calls(cluster, region));
     }
-    talks.extend(operator_talks(last));
+    calls.extend(operator_calls(last));
     for _ in 0..4 {
-        talks.extend(client_talks(last));
+        calls.extend(client_calls(last));
     }
 
     let channel = channel(node.address());
     let mut paths = HashSet::new();
-    for (path, messages) in talks.iter().filter(|(path, _)| paths.insert(*path)) {
-        let answer = call(channel.clone(), path, messages.clone()).await;
-        let code = answer.err().map(|status| status.code());
+    for (path, messages) in calls.iter().filter(|(path, _)| paths.insert(*path)) {
+        let response = call(channel.clone(), path, messages.clone()).await;
+        let code = response.err().map(|status| status.code());
         assert_ne!(code, Some(Code::Unimplemented), "{path} leads nowhere");
     }
     let mut random = ChaCha8Rng::seed_from_u64(esker_testing::seed().unwrap_or(1));
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     for case in 0..esker_testing::scaled(1_500) {
-        let (path, messages) = &talks[random.random_range(0..talks.len())];
+        let (path, messages) = &calls[random.random_range(0..calls.len())];
         // Some messages are sent unchanged, so that not all are refused because of a mutation.
         let messages = match case % 16 {
             0 => messages.clone(),
             _ => messages.iter().map(|message| mutated(message, &mut random)).collect(),
         };
-        if under_way.len() >= AT_ONCE {
-            under_way.join_next().await;
+        if in_flight.len() >= MAX_IN_FLIGHT {
+            in_flight.join_next().await;
         }
-        under_way.spawn(call(channel.clone(), path, messages));
+        in_flight.spawn(call(channel.clone(), path, messages));
     }
-    under_way.join_all().await;
+    in_flight.join_all().await;
 
     has_its_data(&node).await;
-    // A false report that could be true gives way within a minute. Replicas on the stores that were
+    // A false report that could be true is replaced within a minute. Replicas on the stores that were
     // registered above, which do not exist, are never filled.
     let store = node.store_id().expect("it has one");
-    eventually("every region is on the map, led by the store that has it", PATIENCE, async || {
+    eventually("every region is on the map, led by the store that has it", MAX_WAIT, async || {
         let found = operator.placement().scan_regions(&esker_model::KeyRange::all(), 0).await;
         let found = found.map_err(|error| error.to_string())?;
         let mut reached = Some(Bytes::new());
@@ -735,17 +738,17 @@ async fn a_malformed_entry_from_a_real_leader_stops_no_store_neither_now_nor_at_
         || ClusterOptions { data_dir: Some(folder.path().to_owned()), ..ClusterOptions::default() };
     let cluster = Cluster::start(options()).await.expect("a cluster");
     let client = cluster.client().await.expect("a client");
-    for n in 0..KEPT {
+    for n in 0..KEPT_KEYS {
         client.put(kept(n), "kept").await.expect("a write");
     }
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
     let cluster_id = operator.placement().cluster_id();
-    operator.replicas_are_equal(3, PATIENCE).await;
+    operator.replicas_are_equal(3, MAX_WAIT).await;
     for region in operator.regions().await {
         let leader = region.leader.expect("a leader");
         for to in region.region.peers.iter().filter(|peer| peer.id != leader.id) {
             let replica = operator.replica(region.region.id.0, to.store.0, false).await;
-            let replica = replica.expect("it answers");
+            let replica = replica.expect("it responds");
             let (last, term) = (replica.last_index, replica.term);
             let nonsense = [
                 Bytes::from_static(b"\x01\x02\x03 nonsense"),
@@ -776,11 +779,11 @@ async fn a_malformed_entry_from_a_real_leader_stops_no_store_neither_now_nor_at_
         }
     }
     client.put("works", "still").await.expect("a write");
-    assert_eq!(operator.replicas_are_equal(3, PATIENCE).await as usize, KEPT + 1);
+    assert_eq!(operator.replicas_are_equal(3, MAX_WAIT).await as usize, KEPT_KEYS + 1);
     cluster.stop().await;
     let cluster = Cluster::start(options()).await.expect("the cluster again");
     let client = cluster.client().await.expect("a client");
-    for n in 0..KEPT {
+    for n in 0..KEPT_KEYS {
         let found = client.get(kept(n)).await.expect("a read");
         assert_eq!(found.as_deref(), Some(&b"kept"[..]));
     }

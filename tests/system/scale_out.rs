@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, REPLICAS, words};
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually};
 use futures_util::future::join_all;
 use rand::{RngExt as _, SeedableRng as _};
@@ -26,7 +26,7 @@ const CLIENTS: u64 = 8;
 /// Keys that are written, or read, in one request before and after the load.
 const BATCH: usize = 256;
 /// Seconds for which the load is measured before a change, and after it.
-const STEADY: u64 = 3;
+const MEASURED_S: u64 = 3;
 
 /// The keys of a region follow each other.
 fn key(number: u64) -> Vec<u8> {
@@ -54,10 +54,10 @@ struct Traffic {
 }
 
 impl Traffic {
-    /// Cuts regions, fills each with so many keys, and starts the clients.
+    /// Splits regions, fills each with so many keys, and starts the clients.
     async fn start(cluster: &Cluster, regions: u64, keys_each: u64) -> Self {
         let bounds = (1..regions).map(|region| key(region * keys_each).into()).collect();
-        cluster.operator.split(bounds, REPLICAS, PATIENCE).await;
+        cluster.operator.split(bounds, REPLICAS, MAX_WAIT).await;
         let client =
             RawClient::new(vec![cluster.nodes[0].address.clone()]).await.expect("it connects");
         let keys = regions * keys_each;
@@ -91,10 +91,10 @@ impl Traffic {
 
     async fn steady(&mut self, cluster: &Cluster) {
         let before = self.operations.load(Ordering::Relaxed);
-        for _ in 0..STEADY {
+        for _ in 0..MEASURED_S {
             self.second(cluster).await;
         }
-        assert!(self.last.1 > before, "the clients stand still");
+        assert!(self.last.1 > before, "the clients stall");
     }
 
     /// Stops the clients, and reads all keys. Each must have what was written last.
@@ -106,7 +106,7 @@ impl Traffic {
         }
         for first in (0..self.keys).step_by(BATCH) {
             let numbers = (first..self.keys).take(BATCH);
-            let found = self.client.batch_get(numbers.clone().map(key)).await.expect("it answers");
+            let found = self.client.batch_get(numbers.clone().map(key)).await.expect("it responds");
             let found: HashMap<Vec<u8>, Vec<u8>> =
                 found.into_iter().map(|pair| (pair.0.into(), pair.1)).collect();
             for number in numbers {
@@ -185,7 +185,7 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
             && is_even(shares, |share| share.leaders)
             && is_even(shares, |share| share.replicas)
     };
-    let within = PATIENCE * u32::try_from(keys.div_ceil(4 * KEYS)).expect("fewer keys");
+    let within = MAX_WAIT * u32::try_from(keys.div_ceil(4 * KEYS)).expect("fewer keys");
     eventually("the five stores are balanced", within, async || {
         let shares = traffic.second(&cluster).await;
         let running = cluster.operator.placement().operators(None, 0).await;
@@ -206,7 +206,7 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     assert!(is_balanced(&shares), "they stay balanced: {shares:?}");
     assert!(is_even(&shares, |share| share.bytes), "the data went with the replicas: {shares:?}");
     traffic.assert_kept().await;
-    let pairs = cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
     assert_eq!(pairs, REGIONS * keys);
 }
 
@@ -218,7 +218,7 @@ async fn a_store_is_drained_under_a_ycsb_load_and_no_client_sees_an_error() {
     let mut cluster = Cluster::start(4).await;
     // YCSB's keys are `user` and a number without a pattern.
     let bounds = (1..10).map(|digit| format!("user{digit}").into()).collect();
-    cluster.operator.split(bounds, REPLICAS, PATIENCE).await;
+    cluster.operator.split(bounds, REPLICAS, MAX_WAIT).await;
     cluster.nodes.json(&words(format!("ycsb load {YCSB}"))).await;
     let mut traffic = Traffic::start(&cluster, 8, KEYS).await;
     let run = || cluster.nodes.begin(words(format!("ycsb run {YCSB} --seconds 15 --json")));
@@ -253,5 +253,5 @@ async fn a_store_is_drained_under_a_ycsb_load_and_no_client_sees_an_error() {
     let (status, log) = cluster.nodes[node].take_process().ended().await;
     assert!(status.success(), "{log}");
     traffic.assert_kept().await;
-    cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    cluster.operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
 }

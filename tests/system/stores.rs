@@ -6,7 +6,7 @@ mod clients;
 use crate::common::cluster::{Cluster, Nodes, REPLICAS, words};
 use crate::common::eventually;
 use crate::common::load::{self, Load};
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use esker_client::RegionInfo;
 use esker_model::{Role, StoreId};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
@@ -18,8 +18,8 @@ const SOME_WRITES: u64 = 200;
 
 /// Waits until every region has all its replicas, and none of them on a store.
 async fn has_left(cluster: &Cluster, store: u64) -> Vec<RegionInfo> {
-    eventually("all replicas are elsewhere", PATIENCE, async || {
-        let regions = cluster.operator.whole(REPLICAS, PATIENCE).await;
+    eventually("all replicas are elsewhere", MAX_WAIT, async || {
+        let regions = cluster.operator.whole(REPLICAS, MAX_WAIT).await;
         match regions.iter().find(|found| found.region.peer_on(StoreId(store)).is_some()) {
             Some(left) => Err(format!("{left:?}")),
             None => Ok(regions),
@@ -31,7 +31,7 @@ async fn has_left(cluster: &Cluster, store: u64) -> Vec<RegionInfo> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_is_emptied_while_clients_write_and_its_address_is_free_afterwards() {
     let mut cluster = Cluster::start(4).await;
-    cluster.operator.split(load::split_keys(4), REPLICAS, PATIENCE).await;
+    cluster.operator.split(load::split_keys(4), REPLICAS, MAX_WAIT).await;
     let client = cluster.operator.kv().clone();
     let load = Load::start(&client, WRITERS);
     load.acknowledges(SOME_WRITES).await;
@@ -60,7 +60,7 @@ async fn a_store_is_emptied_while_clients_write_and_its_address_is_free_afterwar
     cluster.knows(4).await;
     assert_ne!(cluster.operator.store_at(&address).await, id);
     outcome.assert_kept(&client).await;
-    let pairs = cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    let pairs = cluster.operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
     assert!(pairs >= outcome.kept_keys(), "the replicas hold {pairs} pairs");
 }
 
@@ -73,7 +73,7 @@ async fn a_store_whose_disk_is_gone_is_removed_by_force_and_another_one_is_repla
     let early = cluster.nodes.run(&remove).await;
     let why = "stop it, and try again when it has been silent for 10 s";
     assert!(!early.status.success() && early.errors.contains(why), "{early:?}");
-    eventually("it has been silent for long enough", PATIENCE, async || {
+    eventually("it has been silent for long enough", MAX_WAIT, async || {
         let finished = cluster.nodes.run(&remove).await;
         if finished.status.success() { Ok(()) } else { Err(finished.errors) }
     })
@@ -98,7 +98,7 @@ async fn a_check_of_the_rules_tells_of_regions_on_a_dead_store_and_that_no_other
     let mut cluster = Cluster::start(3).await;
     let (lost, doomed) = (cluster.stores[2], cluster.nodes[2].take_process());
     let says = async |what: &str| {
-        eventually(what, PATIENCE, async || {
+        eventually(what, MAX_WAIT, async || {
             let checked = cluster.nodes.run(&words("rule check".to_owned())).await;
             if checked.output.contains(what) { Ok(checked) } else { Err(checked.output) }
         })
@@ -106,9 +106,9 @@ async fn a_check_of_the_rules_tells_of_regions_on_a_dead_store_and_that_no_other
     };
     says("all rules are met").await;
     doomed.kill().await;
-    let checked = says("regions with a replica that does not answer: ").await;
+    let checked = says("regions with a replica that does not respond: ").await;
     assert!(!checked.output.contains("all rules are met"), "{checked:?}");
-    eventually("it has been silent for long enough", PATIENCE, async || {
+    eventually("it has been silent for long enough", MAX_WAIT, async || {
         let finished = cluster.nodes.run(&words(format!("store remove {lost} --force"))).await;
         if finished.status.success() { Ok(()) } else { Err(finished.errors) }
     })
@@ -171,7 +171,7 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
         assert_eq!(finished.errors, format!("error: {expected}\n"), "{line}");
     }
     // Three commands about rules were refused.
-    let lines = eventually("placement has logged a refusal", PATIENCE, async || {
+    let lines = eventually("placement has logged a refusal", MAX_WAIT, async || {
         let log = cluster.nodes[0].process().log();
         match log.matches("declined a request: a rule was not ").count() {
             0 => Err(log),
@@ -183,7 +183,7 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
     cluster.nodes.json(&words(format!("store label {id} zone=d"))).await;
     let rule = "rule set eu --from eu/ --to eu0 --voters 1:zone=d";
     cluster.nodes.json(&words(rule.to_owned())).await;
-    eventually("the rule is met", PATIENCE, async || {
+    eventually("the rule is met", MAX_WAIT, async || {
         let found = cluster.operator.placement().region_by_key("eu/1".into()).await;
         let found = found.map_err(|error| error.to_string())?.ok_or("no region")?.region;
         let stores: Vec<_> = found.peers.iter().map(|peer| peer.store.0).collect();
@@ -195,7 +195,7 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
     assert!(checked.status.success(), "{checked:?}");
 
     // What was set by command wins over the labels of the next start.
-    let client = cluster.operator.kv().clone().with_deadline(PATIENCE);
+    let client = cluster.operator.kv().clone().with_deadline(MAX_WAIT);
     client.put("eu/1", "v").await.expect("the region's only replica takes it");
     cluster.nodes[2].terminate().await;
     cluster.nodes[2].start();
@@ -213,7 +213,7 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_moves_when_a_rule_needs_its_store_for_a_learner() {
     let cluster = Cluster::start(5).await;
-    let client = cluster.operator.kv().clone().with_deadline(PATIENCE);
+    let client = cluster.operator.kv().clone().with_deadline(MAX_WAIT);
     client.put("log/1", "v").await.expect("a write");
     // The only store of zone c has a voter, which leads.
     let (region, only) = cluster.region_of("log/1").await;
@@ -226,7 +226,7 @@ async fn a_voter_moves_when_a_rule_needs_its_store_for_a_learner() {
         .nodes
         .json(&words("rule set log --voters 3:disk!=ssd --learners 1:zone=c".to_owned()))
         .await;
-    eventually("the rule is met", PATIENCE, async || {
+    eventually("the rule is met", MAX_WAIT, async || {
         let found = cluster.operator.placement().region_by_key("log/1".into()).await;
         let found = found.map_err(|error| error.to_string())?.ok_or("no region")?.region;
         let voters = found.peers.iter().filter(|peer| peer.role == Role::Voter).count();
@@ -247,12 +247,12 @@ async fn a_client_of_another_cluster_is_one_line_in_the_log_of_placement() {
     let mut client = PdClient::new(channel);
     for _ in 0..10 {
         let header = Some(RequestHeader { cluster_id, ..Default::default() });
-        let answer = client.get_all_stores(GetAllStoresRequest { header, ..Default::default() });
-        let header = answer.await.expect("it answers").into_inner().header;
+        let response = client.get_all_stores(GetAllStoresRequest { header, ..Default::default() });
+        let header = response.await.expect("it responds").into_inner().header;
         assert!(header.is_some_and(|header| header.error.is_some()));
     }
     let (node, said) = (cluster.nodes[0].take_process(), format!("is for cluster {cluster_id}"));
-    eventually("it is logged", PATIENCE, async || match node.log() {
+    eventually("it is logged", MAX_WAIT, async || match node.log() {
         log if log.matches(&said).count() == 1 => Ok(()),
         log => Err(log),
     })

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually, moves, undisturbed};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
@@ -20,7 +20,7 @@ use tikv_client::{Config, RawClient};
 
 const STORES: usize = 3;
 
-/// How many regions are cut for the keys of a test before it begins: none beside those of a fresh
+/// How many regions are split for the keys of a test before it begins: none beside those of a fresh
 /// cluster, a few, and many.
 const REGIONS: [usize; 3] = [0, 24, 100];
 
@@ -97,7 +97,7 @@ async fn split(operator: &Operator, layout: Layout, worker: usize, regions: usiz
     let keys = parts.chain([model::end(worker)]).map(|key| layout.bound(&key)).collect();
     operator.kv().split_region(keys).await.expect("the regions split");
     let range = layout.range(&model::start(worker), &model::end(worker));
-    eventually("placement hears of the regions", PATIENCE, async || {
+    eventually("placement hears of the regions", MAX_WAIT, async || {
         let made = operator.regions_in(&range).await.len();
         if made >= regions { Ok(()) } else { Err(format!("{made} of {regions}")) }
     })
@@ -105,12 +105,12 @@ async fn split(operator: &Operator, layout: Layout, worker: usize, regions: usiz
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_raw_operation_answers_as_a_map_would() {
+async fn every_raw_operation_behaves_as_a_map_would() {
     let _alone = alone().await;
     let (cluster, operator) = start().await;
     for regions in REGIONS {
         for layout in Layout::ALL {
-            // No bound is cut before the first client of a key space.
+            // No bound is split before the first client of a key space.
             let client = layout.client(&cluster).await;
             if regions > 0 {
                 split(&operator, layout, 0, regions).await;
@@ -124,7 +124,7 @@ async fn every_raw_operation_answers_as_a_map_would() {
             subject.assert_every_operation_was_used();
         }
     }
-    operator.replicas_are_equal(STORES, PATIENCE).await;
+    operator.replicas_are_equal(STORES, MAX_WAIT).await;
     cluster.stop().await;
 }
 
@@ -163,7 +163,7 @@ async fn no_error_reaches_a_client_while_regions_split_and_leaders_move() {
         let mut subject = worker.await.expect("no worker fails");
         subject.check_all().await;
     }
-    operator.replicas_are_equal(STORES, PATIENCE).await;
+    operator.replicas_are_equal(STORES, MAX_WAIT).await;
     cluster.stop().await;
 }
 

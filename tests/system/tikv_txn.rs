@@ -3,15 +3,15 @@
 
 mod bank;
 mod boundaries;
+mod cleanup;
 mod conflicts;
 mod dead;
 mod model;
-mod upkeep;
 
 use std::ops::Range;
 
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{MachineLock, alone, eventually, moves, undisturbed};
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
@@ -138,12 +138,12 @@ impl Setting {
         let options = ClusterOptions { stores: STORES as u32, ..ClusterOptions::default() };
         let cluster = Cluster::start(options).await.expect("the cluster starts");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-        // The first client of a key space has its bounds cut.
+        // The first client of a key space has its bounds split.
         Layout::Keyspace.client(cluster.placement_address()).await;
         let bounds = Layout::ALL.into_iter().flat_map(|layout| {
             (0..=keys).step_by(step).map(move |number| layout.bound(&key(number)))
         });
-        let regions = operator.split(bounds.collect(), STORES, PATIENCE).await;
+        let regions = operator.split(bounds.collect(), STORES, MAX_WAIT).await;
         assert!(regions.len() >= 20, "{} regions", regions.len());
         Setting { cluster, operator, keys, _lock: lock }
     }
@@ -167,7 +167,7 @@ impl Setting {
         for layout in Layout::ALL {
             until_unlocked(&self.client(layout).await).await;
         }
-        self.operator.replicas_are_equal(STORES, PATIENCE).await;
+        self.operator.replicas_are_equal(STORES, MAX_WAIT).await;
         self.cluster.stop().await;
     }
 }
@@ -208,7 +208,7 @@ async fn locks(client: &TransactionClient) -> Vec<ProtoLockInfo> {
 
 /// Waits for the commits that the client finishes in the background.
 async fn until_unlocked(client: &TransactionClient) {
-    eventually("no lock is left", PATIENCE, async || match locks(client).await.first() {
+    eventually("no lock is left", MAX_WAIT, async || match locks(client).await.first() {
         None => Ok(()),
         Some(lock) => Err(format!("{lock:?}")),
     })

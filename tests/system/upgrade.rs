@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 use self::bank::Bank;
 use crate::common::cluster::{Cluster, Nodes, REPLICAS, words};
-use crate::common::http::page;
+use crate::common::http::fetch;
 use crate::common::load::{self, Load};
-use crate::common::process::{ESKER, PATIENCE, run};
+use crate::common::process::{ESKER, MAX_WAIT, run};
 use crate::common::{alone, eventually};
 
 const PREVIOUS_RELEASE: &str = "256785e";
@@ -35,8 +35,8 @@ async fn command(nodes: &Nodes, line: &str) -> Value {
 }
 
 async fn status(address: &str) -> Value {
-    let page = page(address, "/status").await;
-    serde_json::from_str(page.split_once("\r\n\r\n").expect("a body").1).expect("JSON")
+    let text = fetch(address, "/status").await;
+    serde_json::from_str(text.split_once("\r\n\r\n").expect("a body").1).expect("JSON")
 }
 
 /// Every file below a directory, with its content.
@@ -106,8 +106,8 @@ impl Loaded {
         node.start();
         node.ready().await;
         let Cluster { nodes, operator, stores } = &self.cluster;
-        operator.whole(REPLICAS, PATIENCE).await;
-        eventually("the node leads", PATIENCE, async || {
+        operator.whole(REPLICAS, MAX_WAIT).await;
+        eventually("the node leads", MAX_WAIT, async || {
             let members = operator.placement().get_members().await.map_err(|e| e.to_string())?;
             let url = format!("http://{}", nodes[number].address);
             let member = members.members.iter().find(|member| member.client_urls.contains(&url));
@@ -128,7 +128,7 @@ impl Loaded {
     /// Waits until the cluster version waits for exactly these nodes, and returns its status.
     async fn waits_for(&self, numbers: &[usize]) -> Value {
         let nodes = &self.cluster.nodes;
-        eventually("placement has heard of all nodes", PATIENCE, async || {
+        eventually("placement has heard of all nodes", MAX_WAIT, async || {
             let status = command(nodes, "cluster-version").await;
             let waiting = status["waiting_for"].to_string();
             let is_named = |number: &usize| waiting.contains(&nodes[*number].address);
@@ -151,7 +151,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     let mut boundaries = load::split_keys(3);
     boundaries.extend([4, 8].map(|number| memcomparable::encode(&bank::account(number))));
     boundaries.sort();
-    cluster.operator.split(boundaries, REPLICAS, PATIENCE).await;
+    cluster.operator.split(boundaries, REPLICAS, MAX_WAIT).await;
     let client = cluster.operator.kv().clone();
     let (raw, bank) = (Load::start(&client, 2), Bank::start(TxnClient::new(client.clone())));
     let mut loaded = Loaded { cluster, raw, bank };
@@ -178,7 +178,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     loaded.restart(1, new).await;
     let latest = ClusterVersion::LATEST.to_string();
     for node in loaded.cluster.nodes.iter() {
-        eventually("the version advances", PATIENCE, async || {
+        eventually("the version advances", MAX_WAIT, async || {
             let status = status(&node.address).await;
             if status["cluster_version"] == latest { Ok(()) } else { Err(status.to_string()) }
         })
@@ -207,7 +207,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     let (outcome, transfers) = tokio::join!(raw.stop(), bank.close());
     assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
     outcome.assert_kept(&client).await;
-    cluster.operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+    cluster.operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
     let (writes, longest) = (outcome.acknowledged, outcome.longest);
     println!("{writes} raw writes, the longest {longest:?}; {transfers} transfers");
 }
@@ -223,7 +223,7 @@ async fn an_old_node_cannot_join(cluster: &mut Cluster, old: &Path) {
     member.binary = old.to_owned();
     member.start_with(&["--roles", "placement"]);
     let add = words(format!("placement add late {}", member.address));
-    eventually("the member is refused", PATIENCE, async || {
+    eventually("the member is refused", MAX_WAIT, async || {
         let added = cluster.nodes.run(&add).await;
         assert!(!added.status.success(), "{added:?}");
         if added.errors.contains("start it with Esker") { Ok(()) } else { Err(added.errors) }

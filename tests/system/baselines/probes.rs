@@ -16,7 +16,7 @@ use tonic_prost::ProstCodec;
 use super::facts::{Facts, Kind, lines};
 use super::sources::ROUTES;
 use super::{Build, read, settings};
-use crate::common::process::{PATIENCE, Process, free_address, run_binary};
+use crate::common::process::{MAX_WAIT, Process, free_address, run_binary};
 
 /// How long a probe is repeated that fails on a release, or that succeeds without a recorded fact.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,7 +66,7 @@ pub async fn collect(build: &Build<'_>, baseline: &Facts, facts: &mut Facts) {
             processes.push(process);
         } else if line == "kill" {
             let mut process = processes.pop().expect("a server was spawned");
-            if process.is_running() {
+            if process.still_runs() {
                 process.kill().await;
             }
         } else if let Some(key) = line.strip_prefix("lock ") {
@@ -143,7 +143,7 @@ impl Playground<'_> {
                 Some(json) if is_complete || has_settled => return json.clone(),
                 None if has_settled && self.build.is_release => return Value::Null,
                 None => assert!(
-                    !outcome.is_unknown && began.elapsed() < PATIENCE,
+                    !outcome.is_unknown && began.elapsed() < MAX_WAIT,
                     "`{line}` no longer works, which breaks programs: {}: {}{}",
                     outcome.status,
                     outcome.output,
@@ -159,7 +159,7 @@ impl Playground<'_> {
     async fn lock(&self, key: &str) -> Result<Transaction, ClientError> {
         let placement = PlacementClient::connect(vec![self.address.clone()]).await?;
         let client = TxnClient::new(KvClient::new(placement.clone(), []));
-        placement.set_gc_barrier(key, client.timestamp().await?, PATIENCE * 10).await?;
+        placement.set_gc_barrier(key, client.timestamp().await?, MAX_WAIT * 10).await?;
         let mut transaction = client.begin_pessimistic().await?;
         transaction.get_for_update(key.to_owned()).await?;
         Ok(transaction)
@@ -192,7 +192,7 @@ impl Playground<'_> {
             let mut response = String::new();
             stream.read_to_string(&mut response).await.map(|_| response)
         };
-        let response = timeout(PATIENCE, exchange).await.expect(line).expect(line);
+        let response = timeout(MAX_WAIT, exchange).await.expect(line).expect(line);
         let (head, body) = response.split_once("\r\n\r\n").expect("a response has a head");
         let code = head.split(' ').nth(1).expect("a status");
         // A release answers an unknown path as if it were a gRPC method.
@@ -209,7 +209,7 @@ impl Playground<'_> {
     /// Adds the type under which the playground exports a metric.
     async fn metric(&self, name: &str, facts: &mut Facts) {
         let (began, prefix) = (Instant::now(), format!("# TYPE {name} "));
-        let limit = if self.build.is_release { Duration::ZERO } else { PATIENCE };
+        let limit = if self.build.is_release { Duration::ZERO } else { MAX_WAIT };
         loop {
             let exported = self.request("GET /metrics").await.output;
             if let Some(kind) = exported.lines().find_map(|line| line.strip_prefix(&prefix)) {
@@ -233,7 +233,7 @@ impl Playground<'_> {
             let (request, path) =
                 (Request::new(tokio_stream::once(())), method.parse().expect("a path"));
             let call = client.streaming(request, path, ProstCodec::<(), ()>::default());
-            let outcome = timeout(PATIENCE, call).await.expect(&method);
+            let outcome = timeout(MAX_WAIT, call).await.expect(&method);
             if !outcome.is_err_and(|status| status.code() == Code::Unimplemented) {
                 facts.add(Kind::Grpc, &method, "implemented");
             }

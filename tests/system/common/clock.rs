@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::cluster::Nodes;
 use super::eventually;
-use super::process::{self, PATIENCE};
+use super::process::{self, MAX_WAIT};
 
 /// Gives each of the first `count` nodes a clock of its own, from its next start on.
 pub async fn install(nodes: &mut Nodes, count: usize) -> Vec<Clock> {
@@ -32,11 +32,11 @@ impl Clock {
         file.write_all(&seconds.to_ne_bytes()).expect("it is written");
     }
 
-    /// Like `set`, and waits until the node has looked at it.
+    /// Like `set`, and waits until the node has read it.
     pub async fn set_ahead(&self, seconds: i64) {
         self.set(seconds);
         let ahead = seconds.to_ne_bytes();
-        eventually("the node looks at its clock", PATIENCE, async || {
+        eventually("the node reads its clock", MAX_WAIT, async || {
             let shared = fs::read(&self.0).map_err(|error| error.to_string())?;
             if shared[8..] == ahead { Ok(()) } else { Err("it has not".to_owned()) }
         })

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::eventually;
 use super::operator::Operator;
-use super::process::{ESKER, Finished, PATIENCE, Process, free_address, run};
+use super::process::{ESKER, Finished, MAX_WAIT, Process, free_address, run};
 
 /// The default number of voters of a region.
 pub const REPLICAS: usize = 3;
@@ -81,7 +81,7 @@ impl Node {
     /// Fails the test, with the node's log, if the process has exited.
     pub fn assert_running(&mut self) {
         let process = self.process_mut();
-        assert!(process.is_running(), "a node exited: {}", process.log());
+        assert!(process.still_runs(), "a node exited: {}", process.log());
     }
 
     /// Sends SIGKILL to a running node, and waits until it is gone.
@@ -223,7 +223,7 @@ impl Cluster {
     pub async fn of(mut nodes: Nodes) -> Self {
         nodes.start_all();
         let operator = nodes.connect().await;
-        operator.whole(REPLICAS, PATIENCE).await;
+        operator.whole(REPLICAS, MAX_WAIT).await;
         let has_store = |node: &&Node| !node.args.windows(2).any(|a| a == ["--roles", "placement"]);
         let addresses: Vec<String> =
             nodes.iter().filter(has_store).map(|node| node.address.clone()).collect();
@@ -238,7 +238,7 @@ impl Cluster {
 
     /// Waits until placement knows exactly `count` stores that were not removed.
     pub async fn knows(&self, count: usize) {
-        eventually("placement knows all stores", PATIENCE, async || {
+        eventually("placement knows all stores", MAX_WAIT, async || {
             let known = self.operator.placement().get_stores(true).await;
             let known = known.map_err(|error| error.to_string())?.len();
             if known == count { Ok(()) } else { Err(format!("{known} stores")) }
@@ -255,7 +255,7 @@ impl Cluster {
     /// The region that has this key, and the store that leads it.
     pub async fn region_of(&self, key: &'static str) -> (Region, u64) {
         let found = self.operator.placement().region_by_key(key.into()).await;
-        let found = found.expect("placement answers").expect("the cluster has regions");
+        let found = found.expect("placement responds").expect("the cluster has regions");
         (found.region, found.leader.expect("a region that works has a leader").store.0)
     }
 

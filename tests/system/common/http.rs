@@ -1,4 +1,4 @@
-//! The pages of a node, by plain HTTP.
+//! A plain HTTP client for a node's endpoints.
 
 use std::io::Result;
 
@@ -6,30 +6,30 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::process::PATIENCE;
+use super::process::MAX_WAIT;
 
-/// A page with its head, or the error if there is none.
-pub async fn try_page(address: &str, path: &str) -> Result<String> {
+/// A response with its head, or the error if there is none.
+pub async fn try_fetch(address: &str, path: &str) -> Result<String> {
     let asked = async {
         let mut stream = TcpStream::connect(address).await?;
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
     };
-    timeout(PATIENCE, asked).await?
+    timeout(MAX_WAIT, asked).await?
 }
 
-/// A page of a node that must answer.
-pub async fn page(address: &str, path: &str) -> String {
-    try_page(address, path).await.expect("the node answers")
+/// The response of a node that must respond.
+pub async fn fetch(address: &str, path: &str) -> String {
+    try_fetch(address, path).await.expect("the node responds")
 }
 
 /// The value of a metric without labels; `None` before it is first counted.
 pub async fn metric(address: &str, name: &str) -> Option<f64> {
-    let page = page(address, "/metrics").await;
+    let text = fetch(address, "/metrics").await;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok();
-    page.lines().find_map(value)
+    text.lines().find_map(value)
 }

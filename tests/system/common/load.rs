@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use super::eventually;
-use super::process::PATIENCE;
+use super::process::MAX_WAIT;
 
 /// Keys of one writer: few, so that most writes replace a value.
 const KEYS_PER_WRITER: u64 = 24;
@@ -76,7 +76,7 @@ impl Load {
     /// Waits until `more` further writes have been acknowledged.
     pub async fn acknowledges(&self, more: u64) {
         let wanted = self.ledger.lock().acknowledged + more;
-        eventually("the load goes on", PATIENCE, async || {
+        eventually("the load goes on", MAX_WAIT, async || {
             let ledger = self.ledger.lock();
             match ledger.acknowledged >= wanted {
                 true => Ok(()),
@@ -127,11 +127,11 @@ pub struct Outcome {
 
 impl Outcome {
     /// Reads every key. It must hold the last value that was acknowledged, or a later one that was
-    /// under way.
+    /// in flight.
     pub async fn assert_kept(&self, client: &KvClient) {
         assert!(self.acknowledged > 0, "there was no load");
         for (key, versions) in &self.keys {
-            let found = client.get(key.clone()).await.expect("the cluster answers");
+            let found = client.get(key.clone()).await.expect("the cluster responds");
             let version = found.as_ref().map_or(0, |value| version(value));
             assert!(
                 (versions.acknowledged..=versions.sent).contains(&version),

@@ -9,14 +9,14 @@ use rand_chacha::ChaCha8Rng;
 
 use super::eventually;
 use super::operator::Operator;
-use super::process::PATIENCE;
+use super::process::MAX_WAIT;
 
 /// The time between two changes. A client repeats a request at most ten times, so a region that
 /// keeps changing its leader would cause errors.
-const PACE: Duration = Duration::from_millis(50);
+const MOVE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a transfer may take before another one is tried.
-const TRANSFER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Splits regions and moves leaders between stores, until there have been `splits` of one and
 /// `transfers` of the other. `place` returns a key to split at, and a range in which to move a leader.
@@ -27,12 +27,12 @@ pub async fn split_and_transfer(
     place: impl Fn(&mut ChaCha8Rng) -> (Bytes, KeyRange),
 ) {
     let mut random = ChaCha8Rng::seed_from_u64(7);
-    let mut pace = tokio::time::interval(PACE);
+    let mut ticker = tokio::time::interval(MOVE_INTERVAL);
     let (mut split, mut moved) = (0, 0);
     let started = std::time::Instant::now();
     while split < splits || moved < transfers {
-        assert!(started.elapsed() < PATIENCE, "only {split} splits and {moved} transfers");
-        pace.tick().await;
+        assert!(started.elapsed() < MAX_WAIT, "only {split} splits and {moved} transfers");
+        ticker.tick().await;
         let (key, range) = place(&mut random);
         if split < splits {
             let made = operator.kv().split_region(vec![key]).await.expect("a region splits");
@@ -54,12 +54,12 @@ pub async fn split_and_transfer(
 /// Waits until the replica on a store leads. Returns whether it does.
 async fn leads(operator: &Operator, region: u64, store: u64) -> bool {
     use esker_rpc::proto::esker::Role;
-    let looking = eventually("the leader moves", PATIENCE, async || {
+    let moved = eventually("the leader moves", MAX_WAIT, async || {
         match operator.replica(region, store, false).await {
             Ok(replica) if replica.role == Role::Leader as i32 => Ok(()),
             Ok(replica) => Err(format!("{replica:?}")),
             Err(reason) => Err(reason),
         }
     });
-    tokio::time::timeout(TRANSFER, looking).await.is_ok()
+    tokio::time::timeout(TRANSFER_TIMEOUT, moved).await.is_ok()
 }

@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use tonic::transport::{Channel, Endpoint};
 
 use super::eventually;
-use super::process::PATIENCE;
+use super::process::MAX_WAIT;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Operator {
     placement: PlacementClient,
@@ -25,9 +25,9 @@ pub struct Operator {
 
 impl Operator {
     pub async fn connect(placement: &[String]) -> Self {
-        let placement = PlacementClient::connect_within(placement.to_vec(), PATIENCE)
+        let placement = PlacementClient::connect_within(placement.to_vec(), MAX_WAIT)
             .await
-            .expect("a cluster that runs answers");
+            .expect("a cluster that runs responds");
         let kv = KvClient::new(placement.clone(), []);
         Operator { placement, kv, channels: Mutex::default() }
     }
@@ -46,12 +46,12 @@ impl Operator {
 
     /// The regions that hold keys of a range, in the order of their keys.
     pub async fn regions_in(&self, range: &KeyRange) -> Vec<RegionInfo> {
-        self.placement.scan_regions(range, 0).await.expect("placement answers")
+        self.placement.scan_regions(range, 0).await.expect("placement responds")
     }
 
     /// The store that listens at an address.
     pub async fn store_at(&self, address: &str) -> u64 {
-        let stores = self.placement.get_stores(true).await.expect("placement answers");
+        let stores = self.placement.get_stores(true).await.expect("placement responds");
         let found = stores.iter().find(|store| store.address == address);
         found.unwrap_or_else(|| panic!("no store at {address}: {stores:?}")).id
     }
@@ -65,8 +65,8 @@ impl Operator {
     /// Waits until a store that was started is open. It may still have to catch up.
     pub async fn opened(&self, store: u64, within: Duration) {
         eventually("the store is open", within, async || {
-            let answer = self.admin(store).await?.store_detail(wire::StoreDetailRequest {}).await;
-            answer.map(drop).map_err(|status| status.to_string())
+            let response = self.admin(store).await?.store_detail(wire::StoreDetailRequest {}).await;
+            response.map(drop).map_err(|status| status.to_string())
         })
         .await;
     }
@@ -78,7 +78,7 @@ impl Operator {
             Endpoint::from_shared(format!("http://{address}"))
                 .expect("stores have addresses")
                 .connect_timeout(CONNECT_TIMEOUT)
-                .timeout(ANSWER_TIMEOUT)
+                .timeout(RESPONSE_TIMEOUT)
                 .connect_lazy()
         });
         Ok(AdminClient::new(channel.clone()))
@@ -92,15 +92,15 @@ impl Operator {
         with_checksum: bool,
     ) -> Result<wire::RegionDetailResponse, String> {
         let request = wire::RegionDetailRequest { region_id: region, with_checksum };
-        let answer = self.admin(store).await?.region_detail(request).await;
-        let answer = answer.map_err(|status| format!("store {store}: {status}"))?.into_inner();
-        match &answer.region_error {
-            None => Ok(answer),
+        let response = self.admin(store).await?.region_detail(request).await;
+        let response = response.map_err(|status| format!("store {store}: {status}"))?.into_inner();
+        match &response.region_error {
+            None => Ok(response),
             Some(error) => Err(format!("region {region} on store {store}: {error:?}")),
         }
     }
 
-    /// Asks a region's leader to hand over to the replica on another store. Whether that happens
+    /// Asks a region's leader to transfer leadership to the replica on another store. Whether that happens
     /// shows in the region's leader. A refusal is returned as an error.
     pub async fn transfer_leader(&self, region: &RegionInfo, to: u64) -> Result<(), String> {
         let leader = region.leader.ok_or_else(|| "no leader is known".to_owned())?;
@@ -109,8 +109,8 @@ impl Operator {
             region_epoch: Some(region.region.epoch.into()),
             to_store: to,
         };
-        let answer = self.admin(leader.store.0).await?.transfer_leader(request).await;
-        match answer.map_err(|status| status.to_string())?.into_inner().region_error {
+        let response = self.admin(leader.store.0).await?.transfer_leader(request).await;
+        match response.map_err(|status| status.to_string())?.into_inner().region_error {
             None => Ok(()),
             Some(error) => Err(error.message),
         }

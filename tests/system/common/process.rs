@@ -19,7 +19,7 @@ use tokio::time::timeout;
 pub const ESKER: &str = env!("CARGO_BIN_EXE_esker");
 
 /// How long a command, or the start of a server, may take on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// The bytes of a server's log that are kept in memory. The rest is read and dropped.
 const MAX_LOG_BYTES: usize = 1 << 20;
@@ -139,10 +139,10 @@ impl Process {
             }
             None
         };
-        match timeout(PATIENCE, found).await {
+        match timeout(MAX_WAIT, found).await {
             Ok(Some(rest)) => rest,
             Ok(None) => panic!("it ended before it said `{prefix}`: {}", self.log()),
-            Err(_) => panic!("no `{prefix}` within {PATIENCE:?}: {}", self.log()),
+            Err(_) => panic!("no `{prefix}` within {MAX_WAIT:?}: {}", self.log()),
         }
     }
 
@@ -154,7 +154,7 @@ impl Process {
     /// Sends SIGKILL: nothing is flushed or closed.
     pub async fn kill(mut self) {
         self.child.start_kill().expect("it is still running");
-        timeout(PATIENCE, self.child.wait())
+        timeout(MAX_WAIT, self.child.wait())
             .await
             .expect("a killed process ends")
             .expect("it is our child");
@@ -163,7 +163,7 @@ impl Process {
 
     /// Waits until the process ends by itself. Returns its exit status and its standard error.
     pub async fn ended(mut self) -> (ExitStatus, String) {
-        let ended = timeout(PATIENCE, self.child.wait()).await;
+        let ended = timeout(MAX_WAIT, self.child.wait()).await;
         let status = ended.unwrap_or_else(|_| panic!("it goes on: {}", self.log()));
         // The reader ends with the pipe.
         let _ = (&mut self.reader).await;
@@ -198,7 +198,7 @@ impl Process {
     /// if the signal ended it.
     pub async fn end_by(mut self, signal: &str) -> Option<i32> {
         self.signal(signal).await;
-        let status = timeout(PATIENCE, self.child.wait()).await;
+        let status = timeout(MAX_WAIT, self.child.wait()).await;
         let status = status.unwrap_or_else(|_| panic!("{signal} did not end it: {}", self.log()));
         status.expect("it is our child").code()
     }
@@ -224,7 +224,7 @@ impl Process {
     }
 
     /// Whether the process still runs.
-    pub fn is_running(&mut self) -> bool {
+    pub fn still_runs(&mut self) -> bool {
         self.child.try_wait().expect("it is our child").is_none()
     }
 }
@@ -279,7 +279,7 @@ pub async fn run_binary(binary: &Path, arguments: &[&str], variables: &[(&str, &
         errors.expect("the errors are text");
         status.expect("it is our child")
     };
-    let status = timeout(PATIENCE, finished)
+    let status = timeout(MAX_WAIT, finished)
         .await
         .unwrap_or_else(|_| panic!("`esker {}` did not end", arguments.join(" ")));
     Finished { status, output, errors }

@@ -18,16 +18,16 @@ fn rewrite(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 }
 
 async fn logs(nodes: &Nodes, node: usize, words: &str) {
-    eventually(words, PATIENCE, async || {
+    eventually(words, MAX_WAIT, async || {
         let log = nodes[node].process().log();
         log.contains(words).then_some(()).ok_or(log)
     })
     .await;
 }
 
-/// Only the first two of three nodes have some writes. The first loses them by `damage`, and returns
+/// Only the first two of three nodes have some writes. The first loses them by `corrupt`, and returns
 /// together with the third, before the second does.
-async fn rejoins_without_outvoting_the_last_copy(flush_first: bool, damage: fn(&Path)) {
+async fn rejoins_without_outvoting_the_last_copy(flush_first: bool, corrupt: fn(&Path)) {
     let mut nodes = Nodes::new(3, 3);
     // The log's memtable has 4 MiB then.
     let config = nodes.root().join("esker.toml");
@@ -37,11 +37,11 @@ async fn rejoins_without_outvoting_the_last_copy(flush_first: bool, damage: fn(&
         node.start_with(&config);
     }
     let operator = nodes.connect().await;
-    operator.whole(3, PATIENCE).await;
+    operator.whole(3, MAX_WAIT).await;
     let old = operator.store_at(&nodes[0].address).await;
     if flush_first {
         let first = wal(&nodes, 0, "store");
-        eventually("the log is flushed", PATIENCE, async || {
+        eventually("the log is flushed", MAX_WAIT, async || {
             operator.kv().put("filler", vec![7; 1 << 20]).await.expect("a write");
             (!first.exists()).then_some(()).ok_or_else(|| format!("{first:?} is there"))
         })
@@ -52,8 +52,8 @@ async fn rejoins_without_outvoting_the_last_copy(flush_first: bool, damage: fn(&
     nodes[0].kill().await;
     nodes[1].kill().await;
     let file = wal(&nodes, 0, "store");
-    damage(&file);
-    let damaged = fs::read(&file).ok();
+    corrupt(&file);
+    let corrupted = fs::read(&file).ok();
 
     nodes[0].start();
     nodes[2].start();
@@ -66,15 +66,15 @@ async fn rejoins_without_outvoting_the_last_copy(flush_first: bool, damage: fn(&
     let impatient = operator.kv().clone().with_deadline(Duration::from_secs(4));
     let read = impatient.get(keys[keys.len() - 1].clone()).await;
     assert!(read.is_err(), "a leader was elected without the writes: {read:?}");
-    assert!(fs::read(&file).ok() == damaged, "the log was changed while it may be needed");
+    assert!(fs::read(&file).ok() == corrupted, "the log was changed while it may be needed");
 
     nodes[1].start();
     let first = nodes[0].process_mut();
     let ready = first.line_after("ready: node at ").await;
     let new = operator.store_at(&nodes[0].address).await;
     assert!(new != old && ready.ends_with(&format!("store {new}")), "{ready}");
-    eventually("the new store has taken the old one's place", PATIENCE, async || {
-        let regions = operator.whole(3, PATIENCE).await;
+    eventually("the new store has taken the old one's place", MAX_WAIT, async || {
+        let regions = operator.whole(3, MAX_WAIT).await;
         let mut peers = regions.iter().flat_map(|info| &info.region.peers);
         peers.all(|peer| peer.store.0 != old).then_some(()).ok_or_else(|| format!("{regions:?}"))
     })
@@ -86,8 +86,8 @@ async fn rejoins_without_outvoting_the_last_copy(flush_first: bool, damage: fn(&
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_with_half_of_its_wal_does_not_vote_until_it_has_caught_up() {
-    let halve = |file: &Path| rewrite(file, |data| data.truncate(data.len() / 2));
-    rejoins_without_outvoting_the_last_copy(false, halve).await;
+    let truncate_half = |file: &Path| rewrite(file, |data| data.truncate(data.len() / 2));
+    rejoins_without_outvoting_the_last_copy(false, truncate_half).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +99,7 @@ async fn a_store_without_its_wal_does_not_vote_until_it_has_caught_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lone_node_refuses_a_corrupt_wal_and_drops_a_torn_tail() {
     let (mut nodes, operator) = start(1, 1).await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     let keys = put(&operator, "key", 20).await;
     nodes[0].kill().await;
     for (part, advice) in [("store", "the only one"), ("placement", "esker placement replace")] {
@@ -131,7 +131,7 @@ async fn a_store_with_the_only_replica_of_a_region_keeps_its_data_and_refuses() 
     nodes[0].start_with(&["--roles", "placement"]);
     nodes[1].start();
     let operator = nodes.connect().await;
-    operator.whole(1, PATIENCE).await;
+    operator.whole(1, MAX_WAIT).await;
     let keys = put(&operator, "key", 5).await;
     nodes[1].kill().await;
     nodes[2].start();

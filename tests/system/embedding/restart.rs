@@ -4,7 +4,7 @@ use esker::model::{NewReplica, RegionId, ReplicaChanges, ReplicaKind, StoreId};
 use esker::{AdminClient, Cluster, ClusterOptions, Node};
 use esker_rpc::proto::esker::Retirement;
 
-use super::PATIENCE;
+use super::MAX_WAIT;
 use crate::common::eventually;
 
 /// Starts a cluster of four stores, lets `change` change it, and returns how many stores it has when it is
@@ -34,7 +34,7 @@ async fn change_replicas(
     plan: impl Fn(&[StoreId], StoreId) -> ReplicaChanges,
 ) {
     // Placement may be moving a replica of the region meanwhile.
-    eventually("the replicas are changed", PATIENCE, async || {
+    eventually("the replicas are changed", MAX_WAIT, async || {
         let first = admin.regions().await.map_err(|error| error.to_string())?.remove(0);
         let region: RegionId = first.region.id;
         let holders: Vec<StoreId> = first.region.peers.iter().map(|peer| peer.store).collect();
@@ -43,7 +43,7 @@ async fn change_replicas(
         let leader = first.leader.ok_or("no leader")?.store;
         let followers: Vec<StoreId> =
             holders.into_iter().filter(|store| *store != leader).collect();
-        let changed = admin.change_replicas(region, &plan(&followers, free), PATIENCE).await;
+        let changed = admin.change_replicas(region, &plan(&followers, free), MAX_WAIT).await;
         changed.map(drop).map_err(|error| error.to_string())
     })
     .await;
@@ -52,7 +52,7 @@ async fn change_replicas(
 async fn drain(cluster: &Cluster, admin: &AdminClient, node: usize) {
     let store = cluster.nodes()[node].store_id().expect("a store");
     admin.decommission_store(store, Retirement::Drain, None).await.expect("it may leave");
-    eventually("the store has left", PATIENCE, async || {
+    eventually("the store has left", MAX_WAIT, async || {
         let stores = admin.placement().get_stores(true).await.map_err(|error| error.to_string())?;
         if stores.iter().any(|other| other.id == store.0) {
             Err("it is there".into())
@@ -92,7 +92,7 @@ async fn a_cluster_starts_again_without_its_drained_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_store_that_is_damaged_keeps_no_cluster_from_starting() {
+async fn a_removed_store_that_is_corrupt_keeps_no_cluster_from_starting() {
     let folder = tempfile::tempdir().expect("a folder");
     let data_dir = Some(folder.path().to_owned());
     let options = ClusterOptions { stores: 4, data_dir, ..ClusterOptions::default() };

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 /// Whether this platform lets a library stand before another one in the way that this needs.
 pub const CAN_BE_HELD_UP: bool = cfg!(all(target_os = "linux", target_env = "gnu"));
@@ -55,7 +55,7 @@ impl Disk {
         let felt = self.order.with_extension("felt");
         let _ = fs::remove_file(&felt);
         self.order(order);
-        eventually("the disk is held up", PATIENCE, async || match felt.exists() {
+        eventually("the disk is held up", MAX_WAIT, async || match felt.exists() {
             true => Ok(()),
             false => Err("nothing was synced".to_owned()),
         })

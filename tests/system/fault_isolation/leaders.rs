@@ -14,7 +14,7 @@ use crate::common::cluster::{Cluster, Nodes};
 use crate::common::eventually;
 use crate::common::http::metric;
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, Process, library};
+use crate::common::process::{MAX_WAIT, Process, library};
 
 const NODES: usize = 3;
 
@@ -22,23 +22,23 @@ const NODES: usize = 3;
 pub const REGIONS: usize = 6;
 
 /// How long a node may take to say who leads.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The beginning of all keys of one region.
 pub fn prefix(region: usize) -> String {
-    format!("force/{region}/")
+    format!("fault/{region}/")
 }
 
 /// Who leads a region, and since which term. A term has one leader at most, and never comes back: as
 /// long as the term is the same, the leader was the same all the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reign {
+pub struct LeaderTerm {
     pub term: u64,
     pub store: u64,
 }
 
 /// Of every region, by its id.
-pub type Reigns = BTreeMap<u64, Reign>;
+pub type LeaderTerms = BTreeMap<u64, LeaderTerm>;
 
 /// A running node, with its disk.
 pub struct Node {
@@ -53,11 +53,11 @@ pub struct Node {
 impl Node {
     async fn replica(&self, region: u64) -> Result<RegionDetailResponse, String> {
         let request = RegionDetailRequest { region_id: region, with_checksum: false };
-        let answer = self.admin.clone().region_detail(request).await;
-        let answer = answer.map_err(|status| format!("store {}: {status}", self.store))?;
-        let answer = answer.into_inner();
-        match &answer.region_error {
-            None => Ok(answer),
+        let response = self.admin.clone().region_detail(request).await;
+        let response = response.map_err(|status| format!("store {}: {status}", self.store))?;
+        let response = response.into_inner();
+        match &response.region_error {
+            None => Ok(response),
             Some(error) => Err(format!("region {region} on store {}: {error:?}", self.store)),
         }
     }
@@ -66,7 +66,7 @@ impl Node {
     pub async fn logs(&self, what: &str) {
         let store = format!("store={}", self.store);
         let is_its = |line: &str| line.split_whitespace().any(|word| word == store);
-        eventually(what, PATIENCE, async || {
+        eventually(what, MAX_WAIT, async || {
             let log = self.process.log();
             match log.lines().any(|line| line.contains(what) && is_its(line)) {
                 true => Ok(()),
@@ -106,14 +106,14 @@ impl Observed {
         }
         let Cluster { nodes: mut started, operator, stores } = Cluster::of(nodes).await;
         let bounds = (1..REGIONS).map(|region| prefix(region).into()).collect();
-        let known = operator.split(bounds, NODES, PATIENCE).await;
+        let known = operator.split(bounds, NODES, MAX_WAIT).await;
         let regions = known.iter().map(|region| region.region.id.0).collect();
         let mut nodes = Vec::new();
         for ((node, disk), store) in started.iter_mut().zip(disks).zip(stores) {
             let (address, data_dir) = (node.address.clone(), node.data_dir.clone());
             let process = node.take_process();
             let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
-            let admin = AdminClient::new(endpoint.timeout(ANSWERS_WITHIN).connect_lazy());
+            let admin = AdminClient::new(endpoint.timeout(RESPONSE_TIMEOUT).connect_lazy());
             nodes.push(Node { address, store, disk, process, data_dir, admin });
         }
         let cluster = Observed { nodes, operator, regions, _stopped: started };
@@ -124,82 +124,89 @@ impl Observed {
     /// Waits until no two nodes differ by more than one in how many regions they lead. From then on
     /// placement has no reason to move a leader.
     async fn is_balanced(&self) {
-        eventually("every node leads its share", PATIENCE, async || {
-            let reigns = self.look().await?;
-            let led = || self.nodes.iter().map(|node| led_by(&reigns, node.store));
+        eventually("every node leads its share", MAX_WAIT, async || {
+            let leader_terms = self.try_leader_terms().await?;
+            let led = || self.nodes.iter().map(|node| led_by(&leader_terms, node.store));
             match led().max() <= led().min().map(|least| least + 1) {
                 true => Ok(()),
-                false => Err(format!("{reigns:?}")),
+                false => Err(format!("{leader_terms:?}")),
             }
         })
         .await;
     }
 
     /// Who leads each region. It is an error if one has no leader.
-    async fn look(&self) -> Result<Reigns, String> {
-        self.look_at(|_| true).await
+    async fn try_leader_terms(&self) -> Result<LeaderTerms, String> {
+        self.leader_terms_from(|_| true).await
     }
 
     /// The same as some of the nodes know it.
-    async fn look_at(&self, is_asked: impl Fn(&Node) -> bool) -> Result<Reigns, String> {
-        let mut reigns = Reigns::new();
+    async fn leader_terms_from(
+        &self,
+        is_asked: impl Fn(&Node) -> bool,
+    ) -> Result<LeaderTerms, String> {
+        let mut leader_terms = LeaderTerms::new();
         for region in &self.regions {
             let asked = self.nodes.iter().filter(|node| is_asked(node));
             let asked = join_all(asked.map(|node| node.replica(*region))).await;
             let replicas: Vec<_> = asked.into_iter().collect::<Result<_, _>>()?;
             let newest = replicas.iter().max_by_key(|known| (known.term, known.leader.is_some()));
-            let reign = newest.and_then(|known| {
+            let leader_term = newest.and_then(|known| {
                 let store = known.leader.as_ref()?.store_id;
-                Some(Reign { term: known.term, store })
+                Some(LeaderTerm { term: known.term, store })
             });
-            reigns.insert(*region, reign.ok_or_else(|| format!("nobody leads region {region}"))?);
+            leader_terms.insert(
+                *region,
+                leader_term.ok_or_else(|| format!("nobody leads region {region}"))?,
+            );
         }
-        Ok(reigns)
+        Ok(leader_terms)
     }
 
     /// Who leads each region now.
-    pub async fn reigns(&self) -> Reigns {
-        eventually("every region has a leader", PATIENCE, async || self.look().await).await
+    pub async fn leader_terms(&self) -> LeaderTerms {
+        eventually("every region has a leader", MAX_WAIT, async || self.try_leader_terms().await)
+            .await
     }
 
     /// Waits until a store leads no region.
     pub async fn leads_nothing(&self, store: u64) {
-        eventually("the store leads nothing", PATIENCE, async || {
-            let reigns = self.look().await?;
-            match led_by(&reigns, store) {
+        eventually("the store leads nothing", MAX_WAIT, async || {
+            let leader_terms = self.try_leader_terms().await?;
+            match led_by(&leader_terms, store) {
                 0 => Ok(()),
-                _ => Err(format!("{reigns:?}")),
+                _ => Err(format!("{leader_terms:?}")),
             }
         })
         .await;
     }
 
-    /// Waits until the other nodes know of no region that this store leads. It may not answer itself.
+    /// Waits until the other nodes know of no region that this store leads. It may not respond itself.
     pub async fn others_lead(&self, store: u64) {
-        eventually("others lead all regions", PATIENCE, async || {
-            let reigns = self.look_at(|node| node.store != store).await?;
-            match led_by(&reigns, store) {
+        eventually("others lead all regions", MAX_WAIT, async || {
+            let leader_terms = self.leader_terms_from(|node| node.store != store).await?;
+            match led_by(&leader_terms, store) {
                 0 => Ok(()),
-                _ => Err(format!("{reigns:?}")),
+                _ => Err(format!("{leader_terms:?}")),
             }
         })
         .await;
     }
 
     /// The node that leads most regions.
-    pub fn busiest(&self, reigns: &Reigns) -> &Node {
-        let led = |node: &&Node| led_by(reigns, node.store);
+    pub fn busiest(&self, leader_terms: &LeaderTerms) -> &Node {
+        let led = |node: &&Node| led_by(leader_terms, node.store);
         self.nodes.iter().max_by_key(led).expect("there are some")
     }
 
     /// Demands that no region has changed its leader since.
-    pub async fn has_moved_nothing(&self, before: &Reigns) {
-        assert_eq!(&self.reigns().await, before, "a region changed its leader");
+    pub async fn assert_no_leader_moved(&self, before: &LeaderTerms) {
+        assert_eq!(&self.leader_terms().await, before, "a region changed its leader");
     }
 
     /// Demands that each region of a store has changed its leader once since, and no other region has.
-    pub async fn has_moved_once(&self, before: &Reigns, from: u64) {
-        let after = self.reigns().await;
+    pub async fn assert_leaders_moved_once(&self, before: &LeaderTerms, from: u64) {
+        let after = self.leader_terms().await;
         for (region, was) in before {
             let is = after[region];
             let is_right = match was.store == from {
@@ -212,6 +219,6 @@ impl Observed {
 }
 
 /// How many regions a store leads.
-pub fn led_by(reigns: &Reigns, store: u64) -> usize {
-    reigns.values().filter(|reign| reign.store == store).count()
+pub fn led_by(leader_terms: &LeaderTerms, store: u64) -> usize {
+    leader_terms.values().filter(|leader_term| leader_term.store == store).count()
 }

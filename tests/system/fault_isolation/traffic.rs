@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::leaders::{REGIONS, prefix};
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 /// Between two rounds: steady, and not as much as the machine can do.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -51,12 +51,13 @@ impl Traffic {
 
     /// Waits until every region has served some more of it.
     pub async fn goes_on(&self) {
-        const SOME: u64 = 20;
+        const MIN_OPERATIONS: u64 = 20;
         let rounds = || self.seen.iter().map(|seen| seen.lock().rounds).collect::<Vec<_>>();
         let before = rounds();
-        eventually("every region is written to and read", PATIENCE, async || {
+        eventually("every region is written to and read", MAX_WAIT, async || {
             let now = rounds();
-            let is_enough = before.iter().zip(&now).all(|(before, now)| *now >= before + SOME);
+            let is_enough =
+                before.iter().zip(&now).all(|(before, now)| *now >= before + MIN_OPERATIONS);
             if is_enough { Ok(()) } else { Err(format!("{before:?}, then {now:?}")) }
         })
         .await;

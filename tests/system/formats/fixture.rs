@@ -16,7 +16,7 @@ use tikv_client::{ColumnFamily, RawClient};
 use crate::common::cluster::{Nodes, REPLICAS};
 use crate::common::eventually;
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 /// The release that wrote format 1.
 pub const FORMAT_1: &str = "1db0ae6";
@@ -154,12 +154,12 @@ impl Fixture {
     pub async fn assert_served_by(&self, placement: &str) {
         let Contents { raw, in_flight, expires_at_s, transactions, .. } = &self.contents;
         let operator = Operator::connect(&[placement.to_owned()]).await;
-        eventually("the last region is the top one", PATIENCE, async || {
-            let last = operator.whole(REPLICAS, PATIENCE).await.pop().unwrap().region;
+        eventually("the last region is the top one", MAX_WAIT, async || {
+            let last = operator.whole(REPLICAS, MAX_WAIT).await.pop().unwrap().region;
             if **last.range.start() == KEYS_TOP[..] { Ok(()) } else { Err(format!("{last:?}")) }
         })
         .await;
-        operator.replicas_are_equal(REPLICAS, PATIENCE).await;
+        operator.replicas_are_equal(REPLICAS, MAX_WAIT).await;
 
         let client = RawClient::new(vec![placement]).await.unwrap();
         for (family, acknowledged) in raw {

@@ -12,7 +12,7 @@ use esker_engine::{Cf, DataDir, EngineOptions, Engines, Kind};
 use super::fixture::{FORMAT_1, Fixture, files};
 use crate::common::cluster::Node;
 use crate::common::eventually;
-use crate::common::process::{PATIENCE, library};
+use crate::common::process::{MAX_WAIT, library};
 
 const PARTS: [(&str, Kind); 2] = [("store", Kind::Store), ("placement", Kind::Member)];
 
@@ -45,15 +45,15 @@ fn is_migrated(node: &Path) -> bool {
 /// Starts the node, and kills it when it is migrated, unless it has died before.
 async fn run_migration(node: &Node) {
     let mut process = node.spawn(&[]);
-    eventually("the migration ends", PATIENCE, async || {
-        if is_migrated(&node.data_dir) || !process.is_running() {
+    eventually("the migration ends", MAX_WAIT, async || {
+        if is_migrated(&node.data_dir) || !process.still_runs() {
             Ok(())
         } else {
             Err(process.log())
         }
     })
     .await;
-    if process.is_running() {
+    if process.still_runs() {
         process.kill().await;
     }
 }

@@ -50,7 +50,7 @@ impl SmallDisk {
     }
 
     /// The other program gives everything back.
-    pub fn make_room(&self) {
+    pub fn free_space(&self) {
         fs::remove_file(self.path().join("filler")).expect("it is there");
     }
 }

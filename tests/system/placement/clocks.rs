@@ -2,16 +2,16 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::{Draws, MEMBERS, Placed, WITHIN, command, dedicated, name_of};
+use super::{Draws, MAX_LATENCY, MEMBERS, Placed, command, dedicated, name_of};
 use crate::common::clock::{self, Clock};
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::{eventually, undisturbed};
 
 /// In seconds, as all times here.
 const HOUR: i64 = 3_600;
 const TEN_YEARS: i64 = 10 * 365 * 24 * HOUR;
 /// How far timestamps may be from the clock that they follow. Each new leader begins some seconds ahead.
-const NEAR: i64 = 60;
+const MAX_OFFSET_S: i64 = 60;
 /// What a leader logs whose clock has leapt.
 const REFUSAL: &str = "timestamps do not follow it";
 
@@ -45,7 +45,7 @@ impl Clocked {
     /// Expects the next timestamp to be so far ahead of the right time.
     async fn stays_at(&mut self, expected: i64, what: &str) {
         let ahead = self.ahead().await;
-        assert!((ahead - expected).abs() < NEAR, "{what}: timestamps are {ahead} s ahead");
+        assert!((ahead - expected).abs() < MAX_OFFSET_S, "{what}: timestamps are {ahead} s ahead");
     }
 
     /// Sets the clocks of all members but one.
@@ -55,9 +55,9 @@ impl Clocked {
         }
     }
 
-    async fn hand_over(&self, to: usize) {
+    async fn transfer_leadership(&self, to: usize) {
         let address = &self.placed.cluster.nodes[to].address;
-        eventually("the member leads", PATIENCE, async || {
+        eventually("the member leads", MAX_WAIT, async || {
             let name = name_of(&command("members", address).await?, address);
             command(&format!("transfer-leader {name}"), address).await
         })
@@ -72,7 +72,7 @@ impl Clocked {
 
     /// Waits until a member has logged that more often than `before`.
     async fn refuses(&self, member: usize, before: usize) {
-        eventually("the leap is noticed", PATIENCE, async || {
+        eventually("the clock jump is noticed", MAX_WAIT, async || {
             if self.refusals(member) > before { Ok(()) } else { Err("it is not logged".to_owned()) }
         })
         .await;
@@ -80,7 +80,7 @@ impl Clocked {
 
     async fn stop(self) {
         let longest = self.draws.stop().await;
-        assert!(longest < WITHIN, "a timestamp took {longest:?}");
+        assert!(longest < MAX_LATENCY, "a timestamp took {longest:?}");
     }
 }
 
@@ -94,9 +94,9 @@ async fn timestamps_never_come_twice_or_go_back_while_clocks_step_by_an_hour_and
     let (first, _) = clocked.placed.leader();
     clocked.set_others(first, HOUR);
     clocked.clocks[first].set_ahead(HOUR).await;
-    eventually("timestamps follow all clocks", PATIENCE, async || {
+    eventually("timestamps follow all clocks", MAX_WAIT, async || {
         let ahead = clocked.ahead().await;
-        if ahead > HOUR - NEAR { Ok(()) } else { Err(format!("they are {ahead} s ahead")) }
+        if ahead > HOUR - MAX_OFFSET_S { Ok(()) } else { Err(format!("they are {ahead} s ahead")) }
     })
     .await;
 
@@ -108,17 +108,17 @@ async fn timestamps_never_come_twice_or_go_back_while_clocks_step_by_an_hour_and
     clocked.stays_at(HOUR, "its clock is set forward").await;
 
     clocked.placed.bring_back(first, false).await;
-    clocked.hand_over(first).await;
+    clocked.transfer_leadership(first).await;
     clocked.stays_at(HOUR, "the first leader is back").await;
     clocked.clocks[first].set_ahead(0).await;
     clocked.stays_at(HOUR, "its clock is set back").await;
-    clocked.hand_over(second).await;
-    clocked.stays_at(HOUR, "it has handed over").await;
+    clocked.transfer_leadership(second).await;
+    clocked.stays_at(HOUR, "it has transferred leadership").await;
     clocked.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_leaps_by_years_is_refused_and_no_later_leader_inherits_its_time() {
+async fn a_clock_that_jumps_by_years_is_refused_and_no_later_leader_inherits_its_time() {
     let _lock = undisturbed().await;
     let mut clocked = Clocked::start().await;
     clocked.stays_at(0, "all clocks are right").await;
@@ -127,10 +127,10 @@ async fn a_clock_that_leaps_by_years_is_refused_and_no_later_leader_inherits_its
     clocked.refuses(wild, 0).await;
     clocked.stays_at(0, "the leader's clock has leapt").await;
 
-    clocked.hand_over(sane).await;
+    clocked.transfer_leadership(sane).await;
     clocked.stays_at(0, "another member leads").await;
     let before = clocked.refusals(wild);
-    clocked.hand_over(wild).await;
+    clocked.transfer_leadership(wild).await;
     clocked.refuses(wild, before).await;
     clocked.stays_at(0, "a member has begun to lead with such a clock").await;
 

@@ -7,10 +7,10 @@ use esker_rpc::proto::keyspacepb::{LookupKeyspaceRequest, UpdateKeyspaceStateReq
 use esker_rpc::proto::metapb::StoreLabel;
 use esker_rpc::proto::pdpb::*;
 
-use super::{STRANGER, Talk, one};
+use super::{Call, UNKNOWN_STORE, one};
 
 /// What is asked of stores and rules.
-fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
+fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Call> {
     let header = || Some(RequestHeader { cluster_id, ..Default::default() });
     let range = &region.region.range;
     let (start_key, end_key) = (range.start().clone(), range.end().cloned().unwrap_or_default());
@@ -56,7 +56,7 @@ fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
             "/esker.PlacementAdmin/SetStore",
             wire::SetStoreRequest {
                 header: header(),
-                store_id: STRANGER,
+                store_id: UNKNOWN_STORE,
                 labels: vec![StoreLabel { key: "zone".into(), value: "a".into() }],
                 ..Default::default()
             },
@@ -65,7 +65,7 @@ fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
             "/esker.PlacementAdmin/RetireStore",
             wire::RetireStoreRequest {
                 header: header(),
-                store_id: STRANGER,
+                store_id: UNKNOWN_STORE,
                 how: wire::Retirement::Cancel.into(),
                 ..Default::default()
             },
@@ -73,15 +73,15 @@ fn placement(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
     ]
 }
 
-pub fn talks(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
+pub fn calls(cluster_id: u64, region: &RegionInfo) -> Vec<Call> {
     let header = || Some(RequestHeader { cluster_id, ..Default::default() });
-    // Regions with acknowledged writes are cut, too, which does not hurt these.
+    // Regions with acknowledged writes are split, too, which does not hurt these.
     let keys = || vec![Bytes::from([&region.region.range.start()[..], b"y-cut"].concat())];
     let scope = || Some(KeyspaceScope { keyspace_id: Some(u32::MAX) });
     let path = || "/shared".to_owned();
     let item = GlobalConfigItem { name: "a".into(), payload: "1".into(), ..Default::default() };
-    let mut talks = placement(cluster_id, region);
-    talks.extend([
+    let mut calls = placement(cluster_id, region);
+    calls.extend([
         one(
             "/pdpb.PD/SplitRegions",
             SplitRegionsRequest { header: header(), split_keys: keys(), ..Default::default() },
@@ -150,5 +150,5 @@ pub fn talks(cluster_id: u64, region: &RegionInfo) -> Vec<Talk> {
             UpdateKeyspaceStateRequest { header: header(), id: Some(0), state: 1 },
         ),
     ]);
-    talks
+    calls
 }

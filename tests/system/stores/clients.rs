@@ -9,14 +9,14 @@ use tikv_client::RawClient;
 
 use crate::common::cluster::{Cluster, words};
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tikv_client_that_starts_just_after_a_leader_died_can_write() {
     let mut cluster = Cluster::start(3).await;
     // The first node has placement, and must stay.
     let victim = cluster.stores[1];
-    eventually("the victim leads", PATIENCE, async || {
+    eventually("the victim leads", MAX_WAIT, async || {
         let found = cluster.operator.placement().region_by_key("key".into()).await;
         let found = found.map_err(|error| error.to_string())?.ok_or("no region")?;
         if found.leader.is_some_and(|leader| leader.store.0 == victim) {
@@ -51,7 +51,7 @@ async fn a_placement_leader_whose_store_was_removed_is_healthy_for_java_clients(
         let request = HealthCheckRequest { service: service.to_owned() };
         client.clone().check(request).await.expect("a status").into_inner().status()
     };
-    eventually("the store has stopped", PATIENCE, async || match status("tikvpb.Tikv").await {
+    eventually("the store has stopped", MAX_WAIT, async || match status("tikvpb.Tikv").await {
         ServingStatus::NotServing => Ok(()),
         other => Err(format!("{other:?}")),
     })

@@ -10,7 +10,7 @@ use tikv_client::{Config, Error, KvPair, RawClient, Result};
 
 use super::Layout;
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 use crate::common::undisturbed;
 
 async fn start(stores: u32) -> (Cluster, Operator) {
@@ -20,19 +20,19 @@ async fn start(stores: u32) -> (Cluster, Operator) {
     (cluster, operator)
 }
 
-/// The keys of an answer, which must come.
-async fn keys(answer: impl Future<Output = Result<Vec<KvPair>>>) -> Vec<Vec<u8>> {
-    let found = soon(answer).await.expect("an answer");
+/// The keys of a response, which must come.
+async fn keys(response: impl Future<Output = Result<Vec<KvPair>>>) -> Vec<Vec<u8>> {
+    let found = soon(response).await.expect("a response");
     found.into_iter().map(|pair| pair.into_key().into()).collect()
 }
 
-async fn soon<T>(answer: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, answer).await.expect("the client comes to an end")
+async fn soon<T>(response: impl Future<Output = T>) -> T {
+    tokio::time::timeout(MAX_WAIT, response).await.expect("the client comes to an end")
 }
 
 /// The error that the client's caller gets from a refused scan.
-async fn refusal<T: std::fmt::Debug>(answer: impl Future<Output = Result<T>>) -> String {
-    match soon(answer).await.expect_err("it is refused") {
+async fn refusal<T: std::fmt::Debug>(response: impl Future<Output = Result<T>>) -> String {
+    match soon(response).await.expect_err("it is refused") {
         Error::GrpcAPI(status) => status.message().to_owned(),
         other => panic!("{other:?}"),
     }
@@ -77,11 +77,11 @@ async fn scans_of_a_fresh_cluster_find_what_is_in_their_range_and_come_to_an_end
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_bounds_of_key_spaces_are_cut_for_those_who_use_one_and_only_then() {
+async fn the_bounds_of_key_spaces_are_split_for_those_who_use_one_and_only_then() {
     let _lock = undisturbed().await;
     let (cluster, operator) = start(3).await;
     let bounds = async || {
-        let regions = operator.whole(3, PATIENCE).await;
+        let regions = operator.whole(3, MAX_WAIT).await;
         regions
             .into_iter()
             .skip(1)
@@ -160,7 +160,7 @@ async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_that_is_too_large_is_an_error_and_not_a_pair() {
+async fn a_response_that_is_too_large_is_an_error_and_not_a_pair() {
     let _lock = undisturbed().await;
     const VALUE: usize = 5 << 20;
     let config = esker::NodeConfig { unread_answers_mib: Some(64), ..Default::default() };

@@ -276,8 +276,8 @@ impl Subject {
     }
 
     /// Returns `None` for the error that this client cannot scan several regions in that way.
-    fn unless_refused<T>(&self, answer: tikv_client::Result<T>) -> Option<T> {
-        match answer {
+    fn unless_refused<T>(&self, response: tikv_client::Result<T>) -> Option<T> {
+        match response {
             Ok(found) => Some(found),
             Err(tikv_client::Error::GrpcAPI(status))
                 if !self.in_one_region && status.code() as i32 == INVALID_ARGUMENT =>
@@ -328,7 +328,7 @@ impl Subject {
             assert_eq!((previous, swapped), (held, false), "{key:?}");
             return;
         }
-        // The client repeats a request without an answer. Then it finds its own value.
+        // The client repeats a request without a response. Then it finds its own value.
         let repeated = previous.as_ref() == Some(&value) && !swapped;
         assert!(repeated || (swapped && previous == held), "{key:?}: {previous:?}, not {held:?}");
         self.model.insert(key, Held { value, expires: false });

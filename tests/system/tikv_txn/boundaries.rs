@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{Layout, Mode, now, pairs, snapshot};
 use crate::common::operator::Operator;
-use crate::common::process::{PATIENCE, run};
+use crate::common::process::{MAX_WAIT, run};
 use crate::common::{MachineLock, eventually, undisturbed};
 
 /// A cluster of one store that a test has for itself.
@@ -41,12 +41,12 @@ impl Small {
 
     async fn split(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let keys = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref()));
-        self.operator.split(keys.collect(), 1, PATIENCE).await;
+        self.operator.split(keys.collect(), 1, MAX_WAIT).await;
     }
 
     async fn id_at(&self, stored: &[u8]) -> u64 {
         let found = self.operator.placement().region_by_key(Bytes::copy_from_slice(stored)).await;
-        found.expect("placement answers").expect("a region").region.id.0
+        found.expect("placement responds").expect("a region").region.id.0
     }
 
     /// Runs a command that must succeed, and returns its notes.
@@ -58,8 +58,8 @@ impl Small {
     }
 
     async fn until_boundary(&self, stored: &[u8]) {
-        eventually("a region begins there", PATIENCE, async || {
-            let regions = self.operator.whole(1, PATIENCE).await;
+        eventually("a region begins there", MAX_WAIT, async || {
+            let regions = self.operator.whole(1, MAX_WAIT).await;
             let found = regions.iter().any(|found| found.region.range.start() == stored);
             found.then_some(()).ok_or_else(|| format!("{regions:?}"))
         })
@@ -173,7 +173,7 @@ async fn raw_keys_split_by_size_whatever_their_prefix_and_transactions_beside_th
             let value: Vec<u8> = std::iter::repeat_with(rand::random).take(100_000).collect();
             small.operator.kv().put(key(id), value).await.expect("a put");
         }
-        eventually("the raw keys are split", PATIENCE, async || {
+        eventually("the raw keys are split", MAX_WAIT, async || {
             let ids = [small.id_at(&key(0)).await, small.id_at(&key(29)).await];
             (ids[0] != ids[1]).then_some(()).ok_or_else(|| format!("{ids:?}"))
         })
@@ -320,7 +320,7 @@ async fn the_store_and_placement_split_at_more_keys_than_one_command_takes() {
     let (header, split_keys) = (small.header(), keys("b").collect());
     let request = pdpb::SplitRegionsRequest { header, split_keys, ..Default::default() };
     let mut pd = PdClient::new(small.connect().await);
-    eventually("placement has split at every key", PATIENCE, async || {
+    eventually("placement has split at every key", MAX_WAIT, async || {
         let response = pd.split_regions(request.clone()).await.unwrap().into_inner();
         (response.regions_id.len() == KEYS).then_some(()).ok_or_else(|| format!("{response:?}"))
     })

@@ -7,10 +7,10 @@ use tikv_client::{Error, TimestampExt, TransactionClient};
 
 use super::{Layout, Mode, Setting, causes, key, keys, locks, now, read, refusal, until_unlocked};
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_transactions_that_want_the_same_keys_one_gives_way() {
+async fn of_two_transactions_that_want_the_same_keys_one_fails() {
     let setting = Setting::start(100, 10).await;
     for layout in Layout::ALL {
         let client = setting.client(layout).await;
@@ -20,7 +20,7 @@ async fn of_two_transactions_that_want_the_same_keys_one_gives_way() {
         }
         a_read_for_update_sees_what_was_committed_after_the_start(&client).await;
         a_pessimistic_lock_stops_writers_and_no_readers(&client).await;
-        one_of_two_in_a_deadlock_is_told_and_the_other_goes_on(&client).await;
+        one_of_two_in_a_deadlock_fails_and_the_other_goes_on(&client).await;
         heartbeats_prolong_a_lock(&client).await;
         a_transaction_that_lost_its_lock_does_not_overwrite_a_later_one(&client).await;
     }
@@ -99,7 +99,7 @@ async fn a_pessimistic_lock_stops_writers_and_no_readers(client: &TransactionCli
     assert_eq!(read(client, &[50]).await, ["held"]);
 }
 
-async fn one_of_two_in_a_deadlock_is_told_and_the_other_goes_on(client: &TransactionClient) {
+async fn one_of_two_in_a_deadlock_fails_and_the_other_goes_on(client: &TransactionClient) {
     let hold = async |number, value| {
         let mut txn = Mode::PESSIMISTIC.begin(client).await;
         txn.put(key(number), value).await.expect("a put");
@@ -132,7 +132,7 @@ async fn heartbeats_prolong_a_lock(client: &TransactionClient) {
     let mut txn = client.begin_with_options(options).await.expect("a transaction begins");
     txn.put(key(80), "alive").await.expect("a put");
     let first = locks(client).await[0].lock_ttl;
-    let later = eventually("the lock lives longer", PATIENCE, async || {
+    let later = eventually("the lock lives longer", MAX_WAIT, async || {
         let ttl = locks(client).await[0].lock_ttl;
         if ttl > first { Ok(ttl) } else { Err(format!("{ttl} ms")) }
     })

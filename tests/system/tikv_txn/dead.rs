@@ -55,7 +55,7 @@ async fn clean_up(client: &TransactionClient) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_finishes_or_undoes_the_commit_of_a_dead_client() {
     let setting = Setting::start(100, 10).await;
-    let story = async |layout| {
+    let scenario = async |layout| {
         let client = setting.client(layout).await;
         for (mode, numbers) in [(Mode::OPTIMISTIC, &[0, 1, 10]), (Mode::PESSIMISTIC, &[2, 3, 12])] {
             commit_and_die(&setting, layout, mode, numbers, None).await.expect("a commit");
@@ -74,15 +74,15 @@ async fn a_reader_finishes_or_undoes_the_commit_of_a_dead_client() {
 
         // The locks live for three seconds, which is longer than a reader waits by default.
         let lock_backoff = Backoff::no_jitter_backoff(100, 100, 100);
-        let patient = RetryOptions { lock_backoff, ..RetryOptions::default_optimistic() };
-        let options = Mode::OPTIMISTIC.options().retry_options(patient);
+        let long_backoff = RetryOptions { lock_backoff, ..RetryOptions::default_optimistic() };
+        let options = Mode::OPTIMISTIC.options().retry_options(long_backoff);
         let mut reader = client.snapshot(now(&client).await, options);
         let found = pairs(reader.scan(keys(20..100), NO_LIMIT).await.expect("a scan"));
         let wanted = [(40, "other"), (50, "dead"), (60, "dead"), (71, "other")];
         assert_eq!(found, wanted.map(|(number, value)| (key(number), value.into())));
         assert_eq!(locks(&client).await, []);
     };
-    tokio::join!(story(Layout::Plain), story(Layout::Keyspace));
+    tokio::join!(scenario(Layout::Plain), scenario(Layout::Keyspace));
     setting.stop().await;
 }
 

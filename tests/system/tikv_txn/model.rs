@@ -193,7 +193,7 @@ impl Subject {
     }
 
     /// A commit is seen at its timestamp, and not just before.
-    async fn look_back(&mut self) {
+    async fn read_old_snapshots(&mut self) {
         let commit = self.random.random_range(0..self.history.len());
         let (at, after) = &self.history[commit];
         self.check(*at, after).await;
@@ -208,7 +208,7 @@ impl Subject {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_answer_as_a_map_would_while_regions_split_and_leaders_move() {
+async fn transactions_behave_as_a_map_would_while_regions_split_and_leaders_move() {
     let setting = Setting::start_alone(Mode::all().count() * KEYS, KEYS_OF_A_REGION).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut workers = Vec::new();
@@ -231,7 +231,7 @@ async fn transactions_answer_as_a_map_would_while_regions_split_and_leaders_move
                     done += 1;
                     if done % 5 == 0 {
                         subject.insert_what_exists().await;
-                        subject.look_back().await;
+                        subject.read_old_snapshots().await;
                     }
                 }
                 subject.check(now(&subject.client).await.version(), &subject.committed().1).await;

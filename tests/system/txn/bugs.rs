@@ -6,21 +6,21 @@ use std::collections::BTreeSet;
 use esker::ClientError;
 use esker_rpc::service::Request;
 
-use super::faults::{SHORT, writes};
-use super::world::{Fate, World, options, some, spread};
-use crate::common::process::PATIENCE;
+use super::faults::{SHORT_DEADLINE, writes};
+use super::world::{Delivery, World, options, some, spread};
+use crate::common::process::MAX_WAIT;
 
 type Outcome = Result<(), ClientError>;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_tidb_20976_a_prewrite_that_is_given_up_beside_a_conflict_leaves_nothing_unknown()
+async fn a6_tidb_20976_a_prewrite_that_is_abandoned_beside_a_conflict_leaves_nothing_unknown()
 -> Outcome {
     let world = World::start().await;
     let keys = spread("k");
     let lost = keys[2].clone();
-    let (client, _) = world.tapped(SHORT, move |request| match writes(request, &lost) {
-        true => Fate::AnswerIsLost,
-        false => Fate::Arrives,
+    let (client, _) = world.tapped(SHORT_DEADLINE, move |request| match writes(request, &lost) {
+        true => Delivery::ResponseIsLost,
+        false => Delivery::Arrives,
     });
     let mut txn = client.begin_optimistic().await?;
     world.write(&keys[..1], "old").await;
@@ -65,13 +65,13 @@ async fn g_tidb_10076_not_even_a_transaction_of_one_call_is_run_again() -> Outco
     let mut holder = world.client.begin_pessimistic().await?;
     holder.put("m/k", "held").await?;
     for deletes in [false, true] {
-        let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+        let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
         let ended =
             if deletes { client.delete("m/k").await } else { client.put("m/k", "lost").await };
         assert!(matches!(ended, Err(ClientError::Conflict { .. })), "{ended:?}");
         client.flush().await;
         let seen = tap.seen.borrow();
-        let runs = seen.answered.iter().filter_map(|(_, request, _)| match request {
+        let runs = seen.served_requests.iter().filter_map(|(_, request, _)| match request {
             Request::Prewrite(prewrite) => Some(prewrite.start_version),
             _ => None,
         });

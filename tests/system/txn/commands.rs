@@ -6,8 +6,8 @@ use esker::ClientError;
 use esker::model::Timestamp;
 use serde_json::{Value, json};
 
-use super::world::{Fate, World, options};
-use crate::common::process::{Finished, PATIENCE, run};
+use super::world::{Delivery, World, options};
+use crate::common::process::{Finished, MAX_WAIT, run};
 
 async fn finished(world: &World, line: &str) -> Finished {
     let placement = ["--placement", world.cluster.placement_address()];
@@ -115,10 +115,10 @@ async fn keys_are_written_read_and_shown_and_their_old_versions_collected() {
 async fn the_locks_of_a_client_that_died_are_listed_and_resolved() -> Result<(), ClientError> {
     let world = World::start().await;
     world.write(&["m/dead".into()], "old").await;
-    let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
     let mut dead = client.begin(options(true, true, true)).await?;
     dead.lock(["a/dead", "m/dead"]).await?;
-    *tap.rule.lock() = Box::new(|_| Fate::Vanishes);
+    *tap.rule.lock() = Box::new(|_| Delivery::Vanishes);
     let mut alive = world.client.begin_pessimistic().await?;
     alive.put("t/alive", "new").await?;
 

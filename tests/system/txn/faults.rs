@@ -1,4 +1,4 @@
-//! A coordinator that dies, and requests and answers that are lost.
+//! A coordinator that dies, and requests and responses that are lost.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,14 +9,14 @@ use esker_rpc::service::{Reply, Request};
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 
-use super::world::{Fate, TTL, Tap, World, is_served, options, some, spread};
+use super::world::{Delivery, TTL, Tap, World, is_served, options, some, spread};
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 type Outcome = Result<(), ClientError>;
 
 /// The deadline of a client that is to give up.
-pub const SHORT: Duration = Duration::from_secs(1);
+pub const SHORT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Writes `new` to all keys, in a task of its own.
 fn begin(
@@ -41,14 +41,14 @@ pub fn writes(request: &Request, key: &Bytes) -> bool {
 /// Ends a coordinator when a request of it has vanished, and the others are answered.
 async fn die<T>(coordinator: JoinHandle<T>, tap: &Tap, is_far_enough: impl Fn(usize) -> bool) {
     tap.until(|seen| {
-        let served = seen.answered.iter().filter(|(.., reply)| is_served(reply));
+        let served = seen.served_requests.iter().filter(|(.., reply)| is_served(reply));
         let steps = served.filter(|(_, request, _)| request.name() != "TxnHeartBeat").count();
-        !seen.held.is_empty() && seen.under_way == 0 && is_far_enough(steps)
+        !seen.held.is_empty() && seen.in_flight == 0 && is_far_enough(steps)
     })
     .await;
-    *tap.rule.lock() = Box::new(|_| Fate::Vanishes);
+    *tap.rule.lock() = Box::new(|_| Delivery::Vanishes);
     coordinator.abort();
-    tap.until(|seen| seen.under_way == 0).await;
+    tap.until(|seen| seen.in_flight == 0).await;
 }
 
 /// Checks that a reader and then a writer find this value in all keys, and wait no longer than the
@@ -63,7 +63,7 @@ async fn find(world: &World, keys: &[Bytes], value: &'static str, case: &str) ->
     }
     let waited = died.elapsed();
     txn.commit().await.expect(case);
-    // A writer looks at a lock's holder every third of the time. The rest is for a busy machine.
+    // A writer checks a lock's holder every third of the time. The rest is for a busy machine.
     assert!(waited < TTL * 3, "{case}: {waited:?}");
     waited
 }
@@ -84,16 +84,16 @@ async fn a_coordinator_dies_after_each_step_of_each_kind_of_commit() -> Outcome 
                     _ => spread(&case),
                 };
                 world.write(&keys, "old").await;
-                let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+                let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
                 let counted = Arc::downgrade(&tap);
                 *tap.rule.lock() = Box::new(move |request| {
                     let tap = counted.upgrade().expect("it is called by the tap");
                     let seen = tap.seen.borrow();
-                    let served = seen.answered.iter().filter(|(.., reply)| is_served(reply));
+                    let served = seen.served_requests.iter().filter(|(.., reply)| is_served(reply));
                     match request.name() {
-                        "TxnHeartBeat" => Fate::IsLost,
-                        _ if served.count() + seen.under_way < allowed => Fate::Arrives,
-                        _ => Fate::Vanishes,
+                        "TxnHeartBeat" => Delivery::IsLost,
+                        _ if served.count() + seen.in_flight < allowed => Delivery::Arrives,
+                        _ => Delivery::Vanishes,
                     }
                 });
                 let coordinator = begin(&client, options, &keys);
@@ -127,9 +127,9 @@ async fn a_prewrite_that_arrives_after_its_transaction_was_resolved_commits_noth
         let keys = spread(&case);
         world.write(&keys, "old").await;
         let late = keys[late].clone();
-        let (client, tap) = world.tapped(PATIENCE, move |request| match writes(request, &late) {
-            true => Fate::Vanishes,
-            false => Fate::Arrives,
+        let (client, tap) = world.tapped(MAX_WAIT, move |request| match writes(request, &late) {
+            true => Delivery::Vanishes,
+            false => Delivery::Arrives,
         });
         let coordinator = begin(&client, options(is_async, true, pessimistic), &keys);
         die(coordinator, &tap, |steps| steps == if pessimistic { 5 } else { 2 }).await;
@@ -148,24 +148,24 @@ async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() {
     let world = World::start().await;
     // Async commit, one phase, the request and the key that are lost, how, and what is said and found.
     let cases = [
-        (true, true, "Prewrite", 0, Fate::AnswerIsLost, true, "new"),
-        (false, true, "Prewrite", 0, Fate::AnswerIsLost, true, "new"),
-        (true, true, "Prewrite", 0, Fate::IsLost, true, "old"),
-        (true, false, "Prewrite", 2, Fate::AnswerIsLost, true, "new"),
-        (true, false, "Prewrite", 2, Fate::IsLost, true, "old"),
-        (false, false, "Prewrite", 2, Fate::AnswerIsLost, false, "old"),
-        (false, false, "Commit", 0, Fate::AnswerIsLost, true, "new"),
-        (false, false, "Commit", 0, Fate::IsLost, true, "old"),
+        (true, true, "Prewrite", 0, Delivery::ResponseIsLost, true, "new"),
+        (false, true, "Prewrite", 0, Delivery::ResponseIsLost, true, "new"),
+        (true, true, "Prewrite", 0, Delivery::IsLost, true, "old"),
+        (true, false, "Prewrite", 2, Delivery::ResponseIsLost, true, "new"),
+        (true, false, "Prewrite", 2, Delivery::IsLost, true, "old"),
+        (false, false, "Prewrite", 2, Delivery::ResponseIsLost, false, "old"),
+        (false, false, "Commit", 0, Delivery::ResponseIsLost, true, "new"),
+        (false, false, "Commit", 0, Delivery::IsLost, true, "old"),
     ];
     let cases = cases.into_iter().enumerate().map(async |(number, case)| {
-        let (is_async, one_phase, name, lost, fate, is_unknown, value) = case;
+        let (is_async, one_phase, name, lost, delivery, is_unknown, value) = case;
         let case = format!("case {number}");
         let keys = &spread(&case)[..if one_phase { 1 } else { 3 }];
         world.write(keys, "old").await;
         let lost = keys[lost].clone();
-        let (client, _) = world.tapped(SHORT, move |request| {
+        let (client, _) = world.tapped(SHORT_DEADLINE, move |request| {
             let is_lost = request.name() == name && (name == "Commit" || writes(request, &lost));
-            if is_lost { fate } else { Fate::Arrives }
+            if is_lost { delivery } else { Delivery::Arrives }
         });
         let ended = begin(&client, options(is_async, one_phase, false), keys).await;
         let error = ended.expect("no panic").expect_err(&case);
@@ -183,14 +183,14 @@ async fn an_outcome_is_unknown_only_if_a_lost_request_could_decide_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_outcome_is_settled_for_good_by_any_key_of_its_transaction() -> Outcome {
+async fn an_unknown_outcome_is_settled_permanently_by_any_key_of_its_transaction() -> Outcome {
     let world = World::start().await;
     let kinds = [("one phase", "Prewrite"), ("async", "Prewrite"), ("two phases", "Commit")];
-    let cases = kinds
-        .into_iter()
-        .flat_map(|kind| [Fate::AnswerIsLost, Fate::IsLost].map(|fate| (kind, fate)));
+    let cases = kinds.into_iter().flat_map(|kind| {
+        [Delivery::ResponseIsLost, Delivery::IsLost].map(|delivery| (kind, delivery))
+    });
     let cases = cases.flat_map(|case| [(case, 0), (case, 1)]);
-    let cases = cases.enumerate().map(async |(number, (((kind, name), fate), asked))| {
+    let cases = cases.enumerate().map(async |(number, (((kind, name), delivery), asked))| {
         let case = format!("case {number}");
         let keys = match kind {
             "one phase" => [1, 2, 3].map(|key| format!("m/{case}/{key}").into()),
@@ -198,12 +198,12 @@ async fn an_unknown_outcome_is_settled_for_good_by_any_key_of_its_transaction() 
         };
         world.write(&keys, "old").await;
         let lost = keys[2].clone();
-        let (client, tap) = world.tapped(SHORT, move |request| {
+        let (client, tap) = world.tapped(SHORT_DEADLINE, move |request| {
             let is_lost = request.name() == name && (name == "Commit" || writes(request, &lost));
-            if is_lost { fate } else { Fate::Arrives }
+            if is_lost { delivery } else { Delivery::Arrives }
         });
         // The locks do not expire, so nothing but the call can decide.
-        let options = TxnOptions { lock_ttl: PATIENCE, ..options(kind == "async", true, false) };
+        let options = TxnOptions { lock_ttl: MAX_WAIT, ..options(kind == "async", true, false) };
         let mut txn = client.begin(options).await.expect(&case);
         for key in &keys {
             txn.put(key.clone(), "new").await.expect(&case);
@@ -211,7 +211,7 @@ async fn an_unknown_outcome_is_settled_for_good_by_any_key_of_its_transaction() 
         let (start, ended) = (txn.start_ts(), txn.commit().await);
         assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{case}: {ended:?}");
         let settled = world.client.resolve_outcome(start, keys[asked].clone()).await.expect(&case);
-        assert_eq!(settled.is_some(), fate == Fate::AnswerIsLost, "{case}");
+        assert_eq!(settled.is_some(), delivery == Delivery::ResponseIsLost, "{case}");
 
         let late = tap.seen.borrow().held.clone();
         for (store, request) in late {
@@ -236,13 +236,13 @@ async fn an_unknown_outcome_is_settled_for_good_by_any_key_of_its_transaction() 
 async fn locks_that_name_each_other_as_primary_are_resolved() -> Outcome {
     let world = World::start().await;
     let keys = spread("k");
-    let (client, _) = world.tapped(SHORT, |request| {
+    let (client, _) = world.tapped(SHORT_DEADLINE, |request| {
         if let Request::Prewrite(prewrite) = request {
             let keys = spread("k");
             let at = keys.iter().position(|key| *key == prewrite.mutations[0].key).expect("a key");
             prewrite.primary_lock = keys[(at + 1) % 3].clone();
         }
-        if request.name() == "Commit" { Fate::IsLost } else { Fate::Arrives }
+        if request.name() == "Commit" { Delivery::IsLost } else { Delivery::Arrives }
     });
     let ended = begin(&client, options(false, false, false), &keys).await.expect("no panic");
     assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{ended:?}");
@@ -254,22 +254,22 @@ async fn locks_that_name_each_other_as_primary_are_resolved() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_in_one_phase_that_a_split_cuts_apart_happens_once() -> Outcome {
+async fn a_commit_in_one_phase_that_a_split_separates_happens_once() -> Outcome {
     let world = World::start().await;
-    for (number, (is_async, fate)) in [
-        (true, Fate::IsLost),
-        (true, Fate::AnswerIsLost),
-        (false, Fate::IsLost),
-        (false, Fate::AnswerIsLost),
+    for (number, (is_async, delivery)) in [
+        (true, Delivery::IsLost),
+        (true, Delivery::ResponseIsLost),
+        (false, Delivery::IsLost),
+        (false, Delivery::ResponseIsLost),
     ]
     .into_iter()
     .enumerate()
     {
         let keys: [Bytes; 2] = [1, 2].map(|key| format!("m/{number}/{key}").into());
-        let (client, tap) = world.tapped(PATIENCE, move |_| fate);
+        let (client, tap) = world.tapped(MAX_WAIT, move |_| delivery);
         let coordinator = begin(&client, options(is_async, true, false), &keys);
         tap.until(|seen| {
-            !seen.held.is_empty() || seen.answered.iter().any(|(.., reply)| is_served(reply))
+            !seen.held.is_empty() || seen.served_requests.iter().any(|(.., reply)| is_served(reply))
         })
         .await;
         world.client.kv().split_region(vec![memcomparable::encode(&keys[1])]).await?;
@@ -277,7 +277,7 @@ async fn a_commit_in_one_phase_that_a_split_cuts_apart_happens_once() -> Outcome
             if let Request::Prewrite(again) = request {
                 assert!(again.context.as_ref().is_some_and(|context| context.is_retry_request));
             }
-            Fate::Arrives
+            Delivery::Arrives
         });
         let commit = coordinator.await.expect("no panic")?;
         client.flush().await;
@@ -299,12 +299,12 @@ async fn an_async_commit_of_which_one_store_falls_back_is_decided_by_its_primary
         let keys = spread(&dies.to_string());
         world.write(&keys, "old").await;
         let refused = keys[1].clone();
-        let (client, tap) = world.tapped(PATIENCE, move |request| {
+        let (client, tap) = world.tapped(MAX_WAIT, move |request| {
             if let (true, Request::Prewrite(prewrite)) = (writes(request, &refused), &mut *request)
             {
                 prewrite.max_commit_ts = 1;
             }
-            if dies && request.name() == "Commit" { Fate::Vanishes } else { Fate::Arrives }
+            if dies && request.name() == "Commit" { Delivery::Vanishes } else { Delivery::Arrives }
         });
         let coordinator = begin(&client, options(true, true, false), &keys);
         if dies {
@@ -324,9 +324,9 @@ async fn a_reader_moves_a_slow_commit_behind_its_read_and_does_not_wait() -> Out
     let world = World::start().await;
     let keys = spread("k");
     world.write(&keys, "old").await;
-    let (client, tap) = world.tapped(PATIENCE, |request| match request.name() {
-        "Commit" => Fate::IsLost,
-        _ => Fate::Arrives,
+    let (client, tap) = world.tapped(MAX_WAIT, |request| match request.name() {
+        "Commit" => Delivery::IsLost,
+        _ => Delivery::Arrives,
     });
     let coordinator = begin(&client, options(false, false, false), &keys);
     tap.until(|seen| !seen.held.is_empty()).await;
@@ -335,7 +335,7 @@ async fn a_reader_moves_a_slow_commit_behind_its_read_and_does_not_wait() -> Out
     let snapshot = world.client.snapshot(world.client.timestamp().await?);
     let old: Vec<(Bytes, Bytes)> = keys.iter().map(|key| (key.clone(), "old".into())).collect();
     assert_eq!(snapshot.scan("", "", 10).await?, old);
-    *tap.rule.lock() = Box::new(|_| Fate::Arrives);
+    *tap.rule.lock() = Box::new(|_| Delivery::Arrives);
     assert!(coordinator.await.expect("no panic")? > snapshot.timestamp());
     assert_eq!(snapshot.batch_get(keys.clone()).await?, old);
     assert_eq!(world.read(&keys).await, vec![some("new"); 3]);
@@ -344,27 +344,29 @@ async fn a_reader_moves_a_slow_commit_behind_its_read_and_does_not_wait() -> Out
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_whose_record_was_collected_before_its_answer_came_has_not_failed() -> Outcome {
+async fn a_commit_whose_record_was_collected_before_its_response_came_has_not_failed() -> Outcome {
     let world = World::start().await;
     let keys = &spread("k")[..1];
-    let (client, tap) = world.tapped(PATIENCE, |request| match request.name() {
-        "Commit" => Fate::AnswerIsLost,
-        _ => Fate::Arrives,
+    let (client, tap) = world.tapped(MAX_WAIT, |request| match request.name() {
+        "Commit" => Delivery::ResponseIsLost,
+        _ => Delivery::Arrives,
     });
     let coordinator = begin(&client, options(false, false, false), keys);
     let is_commit =
         |request: &Request, reply: &Reply| request.name() == "Commit" && is_served(reply);
-    tap.until(|seen| seen.answered.iter().any(|(_, request, reply)| is_commit(request, reply)))
-        .await;
+    tap.until(|seen| {
+        seen.served_requests.iter().any(|(_, request, reply)| is_commit(request, reply))
+    })
+    .await;
     assert_eq!(world.read(keys).await, [some("new")]);
     world.write(keys, "newer").await;
     world.client.gc(world.client.timestamp().await?).await?;
-    eventually("its version is gone", PATIENCE, async || {
+    eventually("its version is gone", MAX_WAIT, async || {
         let versions = world.client.history(keys[0].clone()).await.expect("it is read").versions;
         if versions.len() == 1 { Ok(()) } else { Err(format!("{versions:?}")) }
     })
     .await;
-    *tap.rule.lock() = Box::new(|_| Fate::Arrives);
+    *tap.rule.lock() = Box::new(|_| Delivery::Arrives);
     let ended = coordinator.await.expect("no panic");
     assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{ended:?}");
     world.stop().await;
@@ -377,16 +379,17 @@ async fn a_commit_whose_record_was_collected_before_its_answer_came_has_not_fail
 async fn a_causal_commit_after_a_newer_version_asks_for_a_timestamp_all_the_same() -> Outcome {
     let world = World::start().await;
     let keys = &spread("k")[..1];
-    let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
     let mut txn = client.begin(TxnOptions { causal: true, ..options(true, true, true) }).await?;
     world.write(keys, "old").await;
     txn.put(keys[0].clone(), "new").await?;
     let before = client.kv().placement().tso(3).await?;
     txn.commit().await?;
-    let least = tap.seen.borrow().answered.iter().find_map(|(_, request, _)| match request {
-        Request::Prewrite(prewrite) => Some(prewrite.min_commit_ts),
-        _ => None,
-    });
+    let least =
+        tap.seen.borrow().served_requests.iter().find_map(|(_, request, _)| match request {
+            Request::Prewrite(prewrite) => Some(prewrite.min_commit_ts),
+            _ => None,
+        });
     assert!(least > Some(before.0), "{least:?} after {}", before.0);
     world.stop().await;
     Ok(())
@@ -396,7 +399,7 @@ async fn a_causal_commit_after_a_newer_version_asks_for_a_timestamp_all_the_same
 #[tokio::test(flavor = "multi_thread")]
 async fn no_read_and_no_lock_request_is_ahead_of_placement() -> Outcome {
     let world = World::start().await;
-    let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
     // Several times, because placement may get past a commit for other reasons.
     for round in 0..5 {
         let keys = spread(&round.to_string());
@@ -410,10 +413,12 @@ async fn no_read_and_no_lock_request_is_ahead_of_placement() -> Outcome {
         assert_eq!(txn.get_for_update(keys[1].clone()).await?, None);
         let next = world.client.timestamp().await?;
         let as_of =
-            tap.seen.borrow().answered.iter().rev().find_map(|(_, request, _)| match request {
-                Request::PessimisticLock(lock) => Some(Timestamp(lock.for_update_ts)),
-                _ => None,
-            });
+            tap.seen.borrow().served_requests.iter().rev().find_map(
+                |(_, request, _)| match request {
+                    Request::PessimisticLock(lock) => Some(Timestamp(lock.for_update_ts)),
+                    _ => None,
+                },
+            );
         let as_of = as_of.expect("it has asked for locks");
         assert!(commit <= as_of && as_of < next, "round {round}: {commit}, {as_of}, {next}");
         txn.rollback().await?;

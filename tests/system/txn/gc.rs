@@ -9,9 +9,9 @@ use esker_rpc::proto::esker::ChangeSetting;
 use esker_rpc::proto::esker::scheduling_request::Change;
 use esker_rpc::service::Request;
 
-use super::world::{Fate, World, options, some, spread};
+use super::world::{Delivery, World, options, some, spread};
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 type Outcome = Result<(), ClientError>;
 
@@ -22,8 +22,8 @@ async fn set_life_time(placement: &PlacementClient, value: &str) -> Outcome {
 }
 
 async fn status_until(world: &World, what: &str, is_so: impl Fn(&GcStatus) -> bool) -> GcStatus {
-    eventually(what, PATIENCE, async || {
-        let status = world.cluster.placement().gc_status().await.expect("placement answers");
+    eventually(what, MAX_WAIT, async || {
+        let status = world.cluster.placement().gc_status().await.expect("placement responds");
         if is_so(&status) { Ok(status) } else { Err(format!("{status:?}")) }
     })
     .await
@@ -38,7 +38,7 @@ async fn held_at(world: &World, point: Timestamp, holder: &str) {
 }
 
 async fn only_one_version_is_left(world: &World, key: &Bytes) {
-    eventually("the old versions are gone", PATIENCE, async || {
+    eventually("the old versions are gone", MAX_WAIT, async || {
         let versions = world.client.history(key.clone()).await.expect("it is read").versions;
         if versions.len() == 1 { Ok(()) } else { Err(format!("{versions:?}")) }
     })
@@ -49,9 +49,9 @@ async fn only_one_version_is_left(world: &World, key: &Bytes) {
 async fn abandon_secondaries(world: &World, keys: &[Bytes; 3]) -> Outcome {
     world.write(keys, "old").await;
     let primary = keys[0].clone();
-    let (dying, tap) = world.tapped(PATIENCE, move |request| match request {
-        Request::Commit(commit) if commit.keys[0] != primary => Fate::Vanishes,
-        _ => Fate::Arrives,
+    let (dying, tap) = world.tapped(MAX_WAIT, move |request| match request {
+        Request::Commit(commit) if commit.keys[0] != primary => Delivery::Vanishes,
+        _ => Delivery::Arrives,
     });
     let mut txn = dying.begin(options(false, false, false)).await?;
     for key in keys {
@@ -69,7 +69,7 @@ async fn a_safe_point_that_is_moved_without_resolving_locks_tears_no_transaction
     // The last two are keys of two keyspaces of API version 2.
     let keys = [&b"a/k"[..], b"x\0\0\x01k", b"x\0\0\x02k"].map(Bytes::from_static);
     abandon_secondaries(&world, &keys).await?;
-    let lasting = TxnOptions { pessimistic: true, lock_ttl: PATIENCE, ..TxnOptions::default() };
+    let lasting = TxnOptions { pessimistic: true, lock_ttl: MAX_WAIT, ..TxnOptions::default() };
     let mut live = world.client.begin(lasting).await?;
     live.put("m/live", "kept").await?;
 

@@ -8,9 +8,9 @@ use esker::model::Timestamp;
 use esker::{Bytes, ClientError, TxnClient, TxnOptions};
 use esker_rpc::service::Request;
 
-use super::world::{Fate, World, is_served, options, some, spread};
+use super::world::{Delivery, World, is_served, options, some, spread};
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 type Outcome = Result<(), ClientError>;
 
@@ -73,7 +73,7 @@ async fn reads_see_the_snapshot_and_own_writes_in_any_regions() -> Outcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_kind_of_commit_makes_only_its_own_requests() -> Outcome {
     let world = World::start().await;
-    let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
     let near: Vec<Bytes> = vec!["a/1".into(), "a/2".into()];
     let many: Vec<Bytes> = (0..300).flat_map(|number| spread(&number.to_string())).collect();
     // The keys, the options, and the numbers of prewrites and of commits.
@@ -205,13 +205,13 @@ async fn a_snapshot_from_before_the_call_does_not_contain_the_commit() -> Outcom
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn followers_answer_reads_and_the_leader_those_that_they_cannot() -> Outcome {
+async fn followers_serve_reads_or_fall_back_to_the_leader() -> Outcome {
     let world = World::start().await;
-    let (client, tap) = world.tapped(PATIENCE, |_| Fate::Arrives);
+    let (client, tap) = world.tapped(MAX_WAIT, |_| Delivery::Arrives);
     // Whether the read that was served last was a stale one, and one for a follower.
     let served_as = || {
         let seen = tap.seen.borrow();
-        match seen.answered.iter().rfind(|(.., reply)| is_served(reply)) {
+        match seen.served_requests.iter().rfind(|(.., reply)| is_served(reply)) {
             Some((_, Request::Get(get), _)) => {
                 get.context.as_ref().map(|asked| (asked.stale_read, asked.replica_read))
             }
@@ -233,7 +233,7 @@ async fn followers_answer_reads_and_the_leader_those_that_they_cannot() -> Outco
     }
     let then = client.snapshot(client.timestamp().await?).stale().on_followers();
     world.write(&keys, "later").await;
-    eventually("a follower serves the stale read", PATIENCE, async || {
+    eventually("a follower serves the stale read", MAX_WAIT, async || {
         assert_eq!(then.get("m/k").await.expect("it is read"), some("3"));
         if served_as() == Some((true, false)) { Ok(()) } else { Err("the leader did".to_owned()) }
     })
@@ -248,9 +248,9 @@ async fn gc_finishes_old_transactions_first_and_stops_at_a_barrier() -> Outcome 
     let (client, keys) = (&world.client, spread("k"));
     let oldest = world.write(&keys, "old").await;
     // Its primary is committed, and then overwritten. Its other locks are left behind.
-    let (dying, tap) = world.tapped(PATIENCE, |request| match request {
-        Request::Commit(commit) if commit.keys[0] != "a/k" => Fate::Vanishes,
-        _ => Fate::Arrives,
+    let (dying, tap) = world.tapped(MAX_WAIT, |request| match request {
+        Request::Commit(commit) if commit.keys[0] != "a/k" => Delivery::Vanishes,
+        _ => Delivery::Arrives,
     });
     let mut txn = dying.begin(options(false, false, false)).await?;
     for key in &keys {
@@ -284,7 +284,7 @@ async fn gc_finishes_old_transactions_first_and_stops_at_a_barrier() -> Outcome 
     assert!(
         matches!(open.commit().await, Err(error) if !matches!(error, ClientError::OutcomeUnknown { .. }))
     );
-    eventually("the old version is gone", PATIENCE, async || {
+    eventually("the old version is gone", MAX_WAIT, async || {
         let versions = client.history("m/k").await.expect("it is read").versions;
         match &versions[..] {
             [only] if (only.commit_ts, &only.value) == (commit, &some("new")) => Ok(()),

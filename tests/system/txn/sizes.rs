@@ -5,8 +5,8 @@ use esker::{Bytes, ClientError, TxnOptions};
 use esker_rpc::proto::kvrpcpb::CommitRole;
 use esker_rpc::service::Request;
 
-use super::world::{Fate, World};
-use crate::common::process::PATIENCE;
+use super::world::{Delivery, World};
+use crate::common::process::MAX_WAIT;
 
 type Outcome = Result<(), ClientError>;
 
@@ -14,13 +14,13 @@ type Outcome = Result<(), ClientError>;
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commit_of_a_primary_that_is_refused_for_its_last_key_commits_nothing() -> Outcome {
     let world = World::start().await;
-    let (client, _) = world.tapped(PATIENCE, |request| {
+    let (client, _) = world.tapped(MAX_WAIT, |request| {
         if let Request::Commit(commit) = request
             && commit.commit_role() == CommitRole::Primary
         {
             commit.keys.push("a/without a lock".into());
         }
-        Fate::Arrives
+        Delivery::Arrives
     });
     let keys: Vec<Bytes> = (0..300).map(|number| format!("a/{number:03}").into()).collect();
     let options = TxnOptions { async_commit: false, one_phase: false, ..TxnOptions::default() };

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use esker::{Bytes, ClientError, TxnOptions};
 
-use super::world::{Fate, TTL, World, options, some, spread};
+use super::world::{Delivery, TTL, World, options, some, spread};
 use crate::common::alone;
 
 type Outcome = Result<(), ClientError>;
@@ -39,8 +39,7 @@ async fn waiters_get_a_lock_by_their_age() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deadlock_across_stores_is_found_within_100_ms_and_one_transaction_gives_way() -> Outcome
-{
+async fn a_deadlock_across_stores_is_found_within_100_ms_and_one_transaction_fails() -> Outcome {
     let _alone = alone().await;
     let world = World::start().await;
     let mut found_after = Vec::new();
@@ -73,7 +72,7 @@ async fn a_deadlock_across_stores_is_found_within_100_ms_and_one_transaction_giv
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(found_after.len(), round + 1, "one gives way");
+        assert_eq!(found_after.len(), round + 1, "one fails");
     }
     // The median, because a test shares its machine. Each includes the release of the victim's lock.
     found_after.sort();
@@ -130,13 +129,13 @@ async fn a_transaction_that_ends_in_any_way_holds_nothing() -> Outcome {
     }
     // It never hears that it has the lock, and does not go on with another primary (tidb#42937).
     let (deaf, tap) = world.tapped(Duration::from_secs(1), |request| match request.name() {
-        "PessimisticLock" => Fate::AnswerIsLost,
-        _ => Fate::Arrives,
+        "PessimisticLock" => Delivery::ResponseIsLost,
+        _ => Delivery::Arrives,
     });
     let mut txn = deaf.begin_pessimistic().await?;
     assert!(matches!(txn.put("a/k", "new").await, Err(ClientError::Deadline { .. })));
-    *tap.rule.lock() = Box::new(|_| Fate::Arrives);
-    tap.until(|seen| seen.under_way == 0).await;
+    *tap.rule.lock() = Box::new(|_| Delivery::Arrives);
+    tap.until(|seen| seen.in_flight == 0).await;
     assert_eq!(client.locks("", "", 10).await?.len(), 1);
     assert!(matches!(txn.put("m/k", "new").await, Err(ClientError::RolledBack { .. })));
     assert!(matches!(txn.commit().await, Err(ClientError::RolledBack { .. })));

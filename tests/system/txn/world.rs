@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 
 use crate::common::eventually;
 use crate::common::operator::Operator;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 /// The time to live of locks that a test waits out.
 pub const TTL: Duration = Duration::from_millis(600);
@@ -47,14 +47,14 @@ impl World {
         let cluster = Cluster::start(ClusterOptions::default()).await.expect("the cluster starts");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
         let bounds = [b"m", b"t"].map(|bound| memcomparable::encode(bound));
-        operator.split(bounds.into(), 3, PATIENCE).await;
+        operator.split(bounds.into(), 3, MAX_WAIT).await;
         let admin = AdminClient::new(cluster.placement().clone());
         let mut stores = Vec::new();
-        let known = cluster.placement().get_stores(true).await.expect("placement answers");
+        let known = cluster.placement().get_stores(true).await.expect("placement responds");
         for (store, key) in known.into_iter().zip(spread("")) {
             let found = cluster.placement().region_by_key(memcomparable::encode(&key)).await;
-            let region = found.expect("placement answers").expect("a region").region.id;
-            admin.transfer_leader(region, StoreId(store.id), PATIENCE).await.expect("it leads");
+            let region = found.expect("placement responds").expect("a region").region.id;
+            admin.transfer_leader(region, StoreId(store.id), MAX_WAIT).await.expect("it leads");
             let channel = channel::connect(&store.address).await.expect("the store listens");
             stores.push((StoreId(store.id), TikvClient::new(channel)));
         }
@@ -62,11 +62,11 @@ impl World {
         World { cluster, client, stores }
     }
 
-    /// A client each of whose requests to a store meets the fate that `rule` chooses.
+    /// A client each of whose requests to a store is delivered as `rule` chooses.
     pub fn tapped(
         &self,
         deadline: Duration,
-        rule: impl FnMut(&mut Request) -> Fate + Send + 'static,
+        rule: impl FnMut(&mut Request) -> Delivery + Send + 'static,
     ) -> (TxnClient, Arc<Tap>) {
         let tap = Arc::new(Tap { rule: Mutex::new(Box::new(rule)), seen: Default::default() });
         let stores = self.stores.iter().cloned().map(|(id, store)| {
@@ -79,7 +79,7 @@ impl World {
     /// Sends a request that a tap has held back.
     pub async fn deliver(&self, store: u64, request: Request) -> Reply {
         let found = self.stores.iter().find(|(id, _)| id.0 == store).expect("a store");
-        request.send_alone(&mut found.1.clone()).await.expect("the store answers")
+        request.send_alone(&mut found.1.clone()).await.expect("the store responds")
     }
 
     pub async fn write(&self, keys: &[Bytes], value: &'static str) -> Timestamp {
@@ -102,11 +102,11 @@ impl World {
 
     /// Returns when a store has queued a request of this transaction.
     pub async fn queued(&self, txn: Timestamp) {
-        eventually("the transaction waits for a lock", PATIENCE, async || {
+        eventually("the transaction waits for a lock", MAX_WAIT, async || {
             for (_, store) in &self.stores {
                 let waits =
                     store.clone().get_lock_wait_info(GetLockWaitInfoRequest::default()).await;
-                let waits = waits.expect("the store answers").into_inner().entries;
+                let waits = waits.expect("the store responds").into_inner().entries;
                 if waits.iter().any(|wait| wait.txn == txn.0) {
                     return Ok(());
                 }
@@ -122,7 +122,7 @@ impl World {
         // A lock counts from its transaction's start by two clocks, which tick at other moments.
         let until = now().await + TTL.as_millis() as u64 * 5 / 4;
         let passed = async || if now().await > until { Ok(()) } else { Err("not yet".to_owned()) };
-        eventually("the time to live is over", PATIENCE, passed).await;
+        eventually("the time to live is over", MAX_WAIT, passed).await;
     }
 
     pub async fn stop(self) {
@@ -132,17 +132,17 @@ impl World {
 
 /// What happens to a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum Delivery {
     Arrives,
-    /// It is carried out, and the connection breaks before the answer.
-    AnswerIsLost,
+    /// It is carried out, and the connection breaks before the response.
+    ResponseIsLost,
     /// The connection breaks before it arrives.
     IsLost,
     /// It does not arrive, and its sender hears nothing.
     Vanishes,
 }
 
-pub type Rule = Box<dyn FnMut(&mut Request) -> Fate + Send>;
+pub type Rule = Box<dyn FnMut(&mut Request) -> Delivery + Send>;
 
 pub struct Tap {
     pub rule: Mutex<Rule>,
@@ -152,16 +152,16 @@ pub struct Tap {
 #[derive(Default)]
 pub struct Seen {
     /// Requests that a store has answered, with that store.
-    pub answered: Vec<(u64, Request, Reply)>,
+    pub served_requests: Vec<(u64, Request, Reply)>,
     /// Those that have not arrived.
     pub held: Vec<(u64, Request)>,
-    pub under_way: usize,
+    pub in_flight: usize,
 }
 
 impl Tap {
     pub async fn until(&self, is_so: impl FnMut(&Seen) -> bool) {
         let mut seen = self.seen.subscribe();
-        let waited = tokio::time::timeout(PATIENCE, seen.wait_for(is_so)).await;
+        let waited = tokio::time::timeout(MAX_WAIT, seen.wait_for(is_so)).await;
         assert!(waited.is_ok(), "the client does not get that far");
     }
 
@@ -169,8 +169,9 @@ impl Tap {
     pub fn served(&self) -> Vec<&'static str> {
         let mut names = Vec::new();
         self.seen.send_modify(|seen| {
-            let answered = seen.answered.drain(..).filter(|(.., reply)| is_served(reply));
-            names.extend(answered.map(|(_, request, _)| request.name()));
+            let served_requests =
+                seen.served_requests.drain(..).filter(|(.., reply)| is_served(reply));
+            names.extend(served_requests.map(|(_, request, _)| request.name()));
         });
         names.retain(|name| *name != "TxnHeartBeat");
         names
@@ -195,28 +196,28 @@ impl StoreService for Tapped {
 
     fn handle(&self, mut request: Request, _: Caller) -> Answer {
         let (id, mut store, tap) = (self.id.0, self.store.clone(), Arc::clone(&self.tap));
-        let broken = || Status::unavailable("the test has cut the connection");
-        let fate = (tap.rule.lock())(&mut request);
-        if let Fate::IsLost | Fate::Vanishes = fate {
+        let broken = || Status::unavailable("the test has closed the connection");
+        let delivery = (tap.rule.lock())(&mut request);
+        if let Delivery::IsLost | Delivery::Vanishes = delivery {
             tap.seen.send_modify(|seen| seen.held.push((id, request)));
-            return match fate {
-                Fate::IsLost => Box::pin(std::future::ready(Err(broken()))),
+            return match delivery {
+                Delivery::IsLost => Box::pin(std::future::ready(Err(broken()))),
                 _ => Box::pin(std::future::pending()),
             };
         }
-        tap.seen.send_modify(|seen| seen.under_way += 1);
+        tap.seen.send_modify(|seen| seen.in_flight += 1);
         // It goes on when its sender dies.
         let sent = tokio::spawn(async move {
             let reply = request.clone().send_alone(&mut store).await;
             tap.seen.send_modify(|seen| {
-                seen.under_way -= 1;
-                seen.answered.extend(reply.clone().ok().map(|reply| (id, request, reply)));
+                seen.in_flight -= 1;
+                seen.served_requests.extend(reply.clone().ok().map(|reply| (id, request, reply)));
             });
             reply
         });
         Box::pin(async move {
             let reply = sent.await.map_err(|_| broken())??;
-            if fate == Fate::AnswerIsLost && is_served(&reply) {
+            if delivery == Delivery::ResponseIsLost && is_served(&reply) {
                 Err(broken())
             } else {
                 Ok(reply.into())

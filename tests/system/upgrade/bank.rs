@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 const ACCOUNTS: usize = 12;
 const TELLERS: usize = 3;
@@ -64,7 +64,7 @@ impl Bank {
     /// Waits until `more` further transfers have been acknowledged.
     pub async fn acknowledges(&self, more: u64) {
         let wanted = self.ledger.lock().transfers + more;
-        eventually("the transfers go on", PATIENCE, async || {
+        eventually("the transfers go on", MAX_WAIT, async || {
             let Ledger { transfers, errors, .. } = &*self.ledger.lock();
             assert_eq!(*errors, [""; 0], "an error reached a teller");
             if *transfers >= wanted { Ok(()) } else { Err(format!("{transfers} of {wanted}")) }

@@ -6,24 +6,24 @@ use tikv_client::{
     Backoff, CheckLevel, Error, RetryOptions, TransactionClient, TransactionOptions,
 };
 
-/// The keys of a story. The first is the primary. SurrealDB's own begin with `/` or `!`.
-fn keys(story: &str) -> [String; 2] {
-    ["a", "z"].map(|part| format!("client/{part}/{story}"))
+/// The keys of a scenario. The first is the primary. SurrealDB's own begin with `/` or `!`.
+fn keys(scenario: &str) -> [String; 2] {
+    ["a", "z"].map(|part| format!("client/{part}/{scenario}"))
 }
 
 async fn connect(placement: &str) -> TransactionClient {
     TransactionClient::new(vec![placement]).await.expect("the client connects")
 }
 
-/// A client writes `dead` under the keys of a story, and dies as soon as its commit returns. Returns
+/// A client writes `dead` under the keys of a scenario, and dies as soon as its commit returns. Returns
 /// whether that succeeded. If `contested`, another transaction commits the second key first.
 async fn commit_and_die(
     placement: &str,
     options: TransactionOptions,
-    story: &str,
+    scenario: &str,
     contested: bool,
 ) -> bool {
-    let (placement, keys) = (placement.to_owned(), keys(story));
+    let (placement, keys) = (placement.to_owned(), keys(scenario));
     let life = async move {
         let client = connect(&placement).await;
         let options = options.drop_check(CheckLevel::None);
@@ -44,21 +44,21 @@ async fn commit_and_die(
     died.await.expect("the client lives until its commit returns")
 }
 
-/// The values of a story's keys, for a reader that outwaits their locks. No value is `-`.
-async fn read(client: &TransactionClient, story: &str) -> Result<Vec<String>, Error> {
+/// The values of a scenario's keys, for a reader that outwaits their locks. No value is `-`.
+async fn read(client: &TransactionClient, scenario: &str) -> Result<Vec<String>, Error> {
     let lock_backoff = Backoff::no_jitter_backoff(100, 100, 100);
-    let patient = RetryOptions { lock_backoff, ..RetryOptions::default_optimistic() };
-    let options = TransactionOptions::new_optimistic().retry_options(patient);
+    let long_backoff = RetryOptions { lock_backoff, ..RetryOptions::default_optimistic() };
+    let options = TransactionOptions::new_optimistic().retry_options(long_backoff);
     let mut snapshot = client.snapshot(client.current_timestamp().await?, options);
     let mut values = Vec::new();
-    for key in keys(story) {
+    for key in keys(scenario) {
         let value = snapshot.get(key).await?.unwrap_or("-".into());
         values.push(String::from_utf8(value).expect("text"));
     }
     Ok(values)
 }
 
-/// The cluster must have a bound of regions between the keys of a story.
+/// The cluster must have a bound of regions between the keys of a scenario.
 pub async fn run(placement: &str) {
     let client = connect(placement).await;
     let plain = TransactionOptions::new_optimistic;

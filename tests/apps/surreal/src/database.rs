@@ -71,7 +71,7 @@ async fn demand(db: &Surreal<Db>, statements: &str, wanted: &str) {
     assert_eq!(ask(db, statements).await.as_deref(), Ok(wanted), "{statements}");
 }
 
-async fn check_people(db: &Surreal<Db>) {
+async fn check_table(db: &Surreal<Db>) {
     let wanted = r#"[["Ada",37],["Bo",8],["Di",20]]"#;
     demand(db, "SELECT VALUE [name, age] FROM person", wanted).await;
 }
@@ -85,8 +85,8 @@ pub async fn statements(placement: &str) {
         let error = ask(&db, statements).await.expect_err(statements);
         assert!(error.contains(wanted), "{statements}: {error}");
     }
-    check_people(&db).await;
-    println!("{} kinds of statements answer as they should", STATEMENTS.len() + REFUSED.len());
+    check_table(&db).await;
+    println!("{} kinds of statements behave as they should", STATEMENTS.len() + REFUSED.len());
 }
 
 /// From which account the transfer of this number takes, to which it gives, and how much.
@@ -156,9 +156,9 @@ pub async fn concurrent(placement: &str) {
 }
 
 /// What the other steps wrote is there, and more can be written.
-pub async fn recall(placement: &str) {
+pub async fn reread(placement: &str) {
     let db = connect(placement).await;
-    check_people(&db).await;
+    check_table(&db).await;
     check_accounts(&db).await;
     demand(&db, "CREATE person:fay SET name = 'Fay', age = 3 RETURN VALUE age", "[3]").await;
     println!("all is there after the restart");

@@ -1,7 +1,7 @@
 //! SurrealDB, and the fork of `tikv-client` that it brings, against a cluster that runs already.
 //! `tests/apps/surreal.py` starts the cluster, and this program once for each step.
 //!
-//!     esker-surreal PLACEMENT client|statements|concurrent|recall
+//!     esker-surreal PLACEMENT client|statements|concurrent|reread
 
 mod client;
 mod database;
@@ -19,7 +19,7 @@ fn main() {
             "client" => client::run(&placement).await,
             "statements" => database::statements(&placement).await,
             "concurrent" => database::concurrent(&placement).await,
-            "recall" => database::recall(&placement).await,
+            "reread" => database::reread(&placement).await,
             _ => panic!("there is no step `{step}`"),
         }
     });

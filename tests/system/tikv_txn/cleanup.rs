@@ -8,33 +8,40 @@ use super::{
     until_unlocked,
 };
 use crate::common::eventually;
-use crate::common::process::PATIENCE;
+use crate::common::process::MAX_WAIT;
 
 /// Keys of the large transaction. The client sends those of a region in several requests.
-const MANY: usize = 10_000;
+const LARGE_TXN_KEYS: usize = 10_000;
 
 /// Near the 4 MiB that the client takes in one message.
-const LONG: usize = 3 << 20;
+const LONG_VALUE_BYTES: usize = 3 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_transaction_and_a_long_value_are_read_back() {
-    let setting = Setting::start_alone(MANY, MANY / 10).await;
+    let setting = Setting::start_alone(LARGE_TXN_KEYS, LARGE_TXN_KEYS / 10).await;
     for (layout, mode) in Layout::ALL.into_iter().zip([Mode::OPTIMISTIC, Mode::PESSIMISTIC]) {
         let client = setting.client(layout).await;
         let before = now(&client).await;
-        let wanted: Vec<_> = (0..MANY).map(|at| (key(at), key(at).repeat(at % 50))).collect();
+        let wanted: Vec<_> =
+            (0..LARGE_TXN_KEYS).map(|at| (key(at), key(at).repeat(at % 50))).collect();
         let mut txn = mode.begin(&client).await;
         let puts = wanted.iter().cloned().map(|(key, value)| Mutation::Put(key.into(), value));
         txn.batch_mutate(puts).await.expect("the puts");
         txn.commit().await.expect("a commit");
         // The reader meets locks that the writer is still committing.
         let mut reader = snapshot(&client, now(&client).await);
-        assert!(pairs(reader.scan(keys(0..MANY), NO_LIMIT).await.expect("a scan")) == wanted);
+        assert!(
+            pairs(reader.scan(keys(0..LARGE_TXN_KEYS), NO_LIMIT).await.expect("a scan")) == wanted
+        );
         let mut earlier = snapshot(&client, before);
-        assert_eq!(earlier.scan_keys(keys(0..MANY), NO_LIMIT).await.expect("a scan").count(), 0);
+        assert_eq!(
+            earlier.scan_keys(keys(0..LARGE_TXN_KEYS), NO_LIMIT).await.expect("a scan").count(),
+            0
+        );
 
         for (number, mode) in Mode::all().enumerate() {
-            let long: Vec<_> = (number..number + LONG).map(|at| (at % 251) as u8).collect();
+            let long: Vec<_> =
+                (number..number + LONG_VALUE_BYTES).map(|at| (at % 251) as u8).collect();
             let mut txn = mode.begin(&client).await;
             txn.put(key(number), long.clone()).await.expect("a put");
             txn.commit().await.expect("a commit");
@@ -89,7 +96,7 @@ async fn gc_removes_locks_and_old_versions_and_refuses_reads_of_them() {
         assert!(client.gc(safe_point.clone()).await.expect("a collection"));
         assert!(!client.gc(old.clone()).await.unwrap_or(false), "the safe point went back");
         assert_eq!(locks(&client).await, []);
-        eventually("the store knows the safe point", PATIENCE, async || {
+        eventually("the store knows the safe point", MAX_WAIT, async || {
             match snapshot(&client, old.clone()).get(key(0)).await {
                 Ok(found) => {
                     assert_eq!(found, Some("old".repeat(100).into()));
@@ -103,8 +110,8 @@ async fn gc_removes_locks_and_old_versions_and_refuses_reads_of_them() {
         })
         .await;
         // Two versions of the first key are left, and one of the second.
-        eventually("old versions are gone", PATIENCE, async || {
-            let left = setting.operator.replicas_are_equal(STORES, PATIENCE).await;
+        eventually("old versions are gone", MAX_WAIT, async || {
+            let left = setting.operator.replicas_are_equal(STORES, MAX_WAIT).await;
             if left <= 3 + 2 * round as u64 { Ok(()) } else { Err(format!("{left} records")) }
         })
         .await;

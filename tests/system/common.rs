@@ -13,7 +13,7 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 /// The time between two checks of something that is about to become true.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The lock of [`alone`] or [`undisturbed`]. It holds across processes, until it is dropped.
 pub struct MachineLock {
@@ -68,22 +68,22 @@ pub async fn in_own_process(body: impl Future<Output = ()>) {
     );
 }
 
-/// Calls `look` until it succeeds. Fails the test with its last error when that takes longer than
+/// Calls `check` until it succeeds. Fails the test with its last error when that takes longer than
 /// `within`.
 pub async fn eventually<T>(
     what: &str,
     within: Duration,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
+    mut check: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
     let started = Instant::now();
     loop {
-        match look().await {
+        match check().await {
             Ok(found) => return found,
             Err(reason) => {
                 assert!(started.elapsed() < within, "{what}: not within {within:?}: {reason}");
             }
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
