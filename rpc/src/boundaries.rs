@@ -17,7 +17,7 @@ use esker_model::{KeyRange, Peer, Region, Role, StoreId};
 use crate::procedures::{Reply, Request, with_procedures};
 use crate::proto::kvrpcpb::Context;
 use crate::proto::{errorpb, metapb};
-use crate::service::ScanHabit;
+use crate::service::ScanQuirk;
 
 /// The `caller_component` of Esker's own client, which handles stored boundaries and always gets them.
 pub const OWN_CLIENT: &str = "esker";
@@ -113,7 +113,7 @@ impl Route {
 }
 
 /// Leaves only boundaries that decode in a store's reply to a client that decodes them.
-pub fn round_reply(reply: &mut Reply, habit: ScanHabit) {
+pub fn round_reply(reply: &mut Reply, habit: ScanQuirk) {
     if let Reply::SplitRegion(response) = reply {
         let stored = std::mem::take(&mut response.regions);
         for region in stored.into_iter().filter_map(|one| Region::try_from(one).ok()) {
@@ -132,7 +132,7 @@ pub fn round_reply(reply: &mut Reply, habit: ScanHabit) {
             stored.is_ok_and(|stored| matches!(rounded(&stored, None), Some(Cow::Borrowed(_))))
         });
         // After a mismatch without regions, `tikv-client` uses up its retries without a pause.
-        if had_regions && mismatch.current_regions.is_empty() && habit != ScanHabit::Walks {
+        if had_regions && mismatch.current_regions.is_empty() && habit != ScanQuirk::Walks {
             error.epoch_not_match = None;
             error.region_not_found = Some(errorpb::RegionNotFound::default());
         }

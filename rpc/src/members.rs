@@ -17,7 +17,7 @@ use crate::proto::esker::{
 };
 
 /// How often a leader sends a sign of life on each stream of heartbeats: a message about no region.
-pub const BEAT_INTERVAL: Duration = Duration::from_millis(300);
+pub const STREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A connection to one member, opened when it is first used and again when it breaks.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ impl MemberClient {
 ///
 /// # Errors
 /// One line about why there is no answer.
-pub async fn hand_over(
+pub async fn transfer_leader(
     dialer: &Dialer,
     address: &str,
     name: String,
@@ -114,7 +114,7 @@ async fn refusal(
 ///
 /// # Errors
 /// One line that names the member and says why there is no response.
-pub async fn pass_on(
+pub async fn forward_http(
     dialer: &Dialer,
     address: &str,
     request: Request<Body>,

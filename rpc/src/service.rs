@@ -11,7 +11,7 @@ use esker_model::StoreId;
 use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 
-use crate::admission::responses::{ConnectionRoom, Room};
+use crate::admission::responses::{ConnectionQuota, ResponsePermit};
 pub use crate::procedures::{Procedure, Reply, Request};
 
 /// The future of a store's answer. A `Status` is for three cases:
@@ -22,20 +22,20 @@ pub use crate::procedures::{Procedure, Reply, Request};
 ///   (`INVALID_ARGUMENT` and the like).
 ///
 /// Everything else about a region or a key is inside the reply.
-pub type Answer = BoxFuture<'static, Result<Answered, Status>>;
+pub type ResponseFuture = BoxFuture<'static, Result<StoreResponse, Status>>;
 
 /// A reply, with the room that it takes until its client has it.
 #[derive(Debug)]
-pub struct Answered {
+pub struct StoreResponse {
     pub reply: Reply,
     /// To be dropped when the last byte of the reply has left this process.
-    pub room: Room,
+    pub permit: ResponsePermit,
 }
 
-impl From<Reply> for Answered {
+impl From<Reply> for StoreResponse {
     /// A reply that is small.
     fn from(reply: Reply) -> Self {
-        Answered { reply, room: Room::default() }
+        StoreResponse { reply, permit: ResponsePermit::default() }
     }
 }
 
@@ -43,16 +43,16 @@ impl From<Reply> for Answered {
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
     /// Always the default for a request that came in a batch.
-    pub scans: ScanHabit,
+    pub scans: ScanQuirk,
     /// The connection by which the answer leaves; `None` for a client in the same process.
-    pub connection: Option<Arc<ConnectionRoom>>,
+    pub connection: Option<Arc<ConnectionQuota>>,
 }
 
 /// How a client treats the answer to one raw scan that is not batched, as far as the headers of its
 /// request show. Some published clients need other answers than the rest. `docs/clients.md` lists
 /// them with the reasons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ScanHabit {
+pub enum ScanQuirk {
     /// Goes on where the region ends, until there are no more regions or the range ends.
     #[default]
     Walks,
@@ -80,7 +80,7 @@ pub trait StoreService: Send + Sync + 'static {
     }
 
     /// Answers a request. The reply has the name of the request.
-    fn handle(&self, request: Request, caller: Caller) -> Answer;
+    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture;
 }
 
 /// Whether a status is about one request: the store has seen the request, has not carried it out,
@@ -93,7 +93,7 @@ pub fn is_refusal(status: &Status) -> bool {
 }
 
 /// The answer of a store that does not serve a procedure.
-pub fn unimplemented(procedure: &str) -> Answer {
+pub fn unimplemented(procedure: &str) -> ResponseFuture {
     let status = Status::unimplemented(format!("{procedure} is not served by this store"));
     Box::pin(std::future::ready(Err(status)))
 }

@@ -29,7 +29,7 @@ use crate::proto::esker::RaftMessage;
 
 pub use link::{MAX_BATCH_BYTES, MAX_BATCH_MESSAGES};
 pub use queue::{Full, MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES};
-pub use receive::{Crowded, RaftHandler, SnapshotSink, TransportService};
+pub use receive::{RaftHandler, SnapshotBusy, SnapshotSink, TransportService};
 pub use snapshot::{
     DEFAULT_SNAPSHOT_BYTES_PER_SECOND, MAX_CONCURRENT_SNAPSHOTS,
     MAX_CONCURRENT_SNAPSHOTS_PER_STORE, MAX_WAITING_SNAPSHOTS, MAX_WAITING_SNAPSHOTS_PER_STORE,
@@ -123,9 +123,9 @@ impl RaftTransport {
     }
 
     /// Another store has opened a stream to this one. If it could not be reached, it is tried again at once.
-    pub fn is_back(&self, store: u64) {
+    pub fn on_store_connected(&self, store: u64) {
         if let Some(link) = self.links.read().get(&store) {
-            link.is_back();
+            link.on_store_connected();
         }
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use esker_engine::EngineOptions;
 use esker_placement::ScheduleConfig;
 use esker_raftstore::{LoadLimits, RegionSizes, StoreConfig};
-use esker_rpc::server::RequestRoom;
+use esker_rpc::server::RequestQuota;
 use esker_storage::ReadLimits;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -434,8 +434,8 @@ impl NodeConfig {
         }
     }
 
-    pub(crate) fn requests(&self) -> RequestRoom {
-        RequestRoom::new(self.memory().large_requests)
+    pub(crate) fn requests(&self) -> RequestQuota {
+        RequestQuota::new(self.memory().large_requests)
     }
 
     pub(crate) fn schedule(&self) -> ScheduleConfig {

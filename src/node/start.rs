@@ -352,7 +352,7 @@ fn serve(
 ) {
     let store = starting.store_service.clone();
     let admin = AdminService { store: store.clone(), directory: directory.to_owned() };
-    let service = TikvService::new(store.clone()).with_room(config.requests());
+    let service = TikvService::new(store.clone()).with_request_quota(config.requests());
     let mut routes = Routes::new(service.into_server())
         .add_service(TransportService::new(starting.ingress.clone()).into_server())
         .add_service(AdminServer::new(admin))

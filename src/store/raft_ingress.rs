@@ -14,7 +14,7 @@ use esker_model::{RegionId, StoreId};
 use esker_raftstore::door::{Fault, announced_range};
 use esker_raftstore::{SnapshotReceiver, StoreHandle};
 use esker_rpc::proto::esker::{RaftMessage, SnapshotHead, SnapshotTail};
-use esker_rpc::transport::{Crowded, RaftHandler, RaftTransport, SnapshotError, SnapshotSink};
+use esker_rpc::transport::{RaftHandler, RaftTransport, SnapshotBusy, SnapshotError, SnapshotSink};
 use parking_lot::RwLock;
 
 struct Local {
@@ -67,7 +67,7 @@ impl RaftHandler for RaftIngress {
 
     fn on_stream(&self, from_store: u64, to_store: u64) {
         if let Some(local) = self.store(to_store) {
-            local.transport.is_back(from_store);
+            local.transport.on_store_connected(from_store);
         }
     }
 
@@ -95,7 +95,7 @@ impl RaftHandler for RaftIngress {
         let from = StoreId(head.from_store);
         let receiver = local.handle.receive_snapshot(from, &message, &local.snapshots, stem);
         let receiver = receiver.map_err(|fault| match fault {
-            Fault::TooManySnapshots { .. } => SnapshotError::from(Crowded(fault.to_string())),
+            Fault::TooManySnapshots { .. } => SnapshotError::from(SnapshotBusy(fault.to_string())),
             fault => fault.into(),
         })?;
         Ok(Box::new(Incoming { local, message, receiver }))

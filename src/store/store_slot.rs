@@ -10,7 +10,7 @@ use arc_swap::ArcSwapOption;
 use esker_model::{RegionId, StoreId};
 use esker_raftstore::RequestError;
 use esker_rpc::proto::kvrpcpb::RawScanResponse;
-use esker_rpc::service::{Answer, Caller, Reply, Request, ScanHabit, StoreService};
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, ScanQuirk, StoreService};
 use esker_storage::Storage;
 use tonic::Status;
 
@@ -50,12 +50,12 @@ impl StoreService for StoreSlot {
         true
     }
 
-    fn handle(&self, request: Request, caller: Caller) -> Answer {
+    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
         let answer = match (&*self.service.load(), request) {
             (Some(service), request) => return service.handle(request, caller),
             // Published clients repeat other requests after `UNAVAILABLE`, but not a scan. They get
             // the answer of an open store that does not lead, and look elsewhere.
-            (None, Request::RawScan(scan)) if caller.scans != ScanHabit::IgnoresRegionErrors => {
+            (None, Request::RawScan(scan)) if caller.scans != ScanQuirk::IgnoresRegionErrors => {
                 let region = RegionId(scan.context.map_or(0, |context| context.region_id));
                 let error = RequestError::NotLeader { region, leader: None };
                 let region_error = Some(error.to_proto().into());

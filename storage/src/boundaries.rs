@@ -6,7 +6,7 @@ use std::future::ready;
 use esker_model::{Region, RegionId};
 use esker_raftstore::RequestError;
 use esker_rpc::boundaries::{self, Route};
-use esker_rpc::service::{Answer, Caller, Reply, Request, unimplemented};
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, unimplemented};
 
 use crate::Storage;
 use crate::error::for_habit;
@@ -23,7 +23,7 @@ fn decodes_boundaries(request: &Request) -> bool {
 }
 
 impl Storage {
-    pub(crate) fn serve(&self, request: Request, caller: Caller) -> Answer {
+    pub(crate) fn serve(&self, request: Request, caller: Caller) -> ResponseFuture {
         let (name, decodes) = (request.name(), decodes_boundaries(&request));
         let mut route = Route::Stored;
         if let Some(context) = boundaries::context(&request).filter(|of| Route::may_be_rounded(of))
@@ -78,12 +78,12 @@ impl Storage {
 }
 
 /// Tells a raw client the region as it is stored.
-fn outdated(request: &Request, region: &Region, caller: &Caller) -> Answer {
+fn outdated(request: &Request, region: &Region, caller: &Caller) -> ResponseFuture {
     let error = RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] };
     refuse(request, &error, caller)
 }
 
-fn refuse(request: &Request, error: &RequestError, caller: &Caller) -> Answer {
+fn refuse(request: &Request, error: &RequestError, caller: &Caller) -> ResponseFuture {
     let reply = match boundaries::refusal(request, error.to_proto()) {
         Reply::RawScan(scan) => for_habit(Ok(scan), caller.scans).map(Reply::RawScan),
         reply => Ok(reply),

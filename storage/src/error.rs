@@ -20,11 +20,11 @@
 use esker_engine::EngineError;
 use esker_model::RegionId;
 use esker_raftstore::{RequestError, StoreError, SurveyError};
+use esker_rpc::admission::responses::QuotaExhausted;
 use esker_rpc::convert::Malformed;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::NoRoom;
-use esker_rpc::service::ScanHabit;
+use esker_rpc::service::ScanQuirk;
 use tonic::Status;
 
 use crate::Storage;
@@ -61,8 +61,8 @@ impl From<RequestError> for StorageError {
     }
 }
 
-impl From<NoRoom> for StorageError {
-    fn from(NoRoom: NoRoom) -> Self {
+impl From<QuotaExhausted> for StorageError {
+    fn from(QuotaExhausted: QuotaExhausted) -> Self {
         StorageError::QuotaExceeded
     }
 }
@@ -125,7 +125,7 @@ impl Refusal {
             }
             // Clients repeat the request a little later.
             StorageError::QuotaExceeded => {
-                let reason = NoRoom.to_string();
+                let reason = QuotaExhausted.to_string();
                 Refusal::Region(Box::new(RequestError::ServerIsBusy { reason }.to_proto()))
             }
             // The store has begun to hand its regions over, and another replica has the data. So
@@ -321,11 +321,11 @@ pub(crate) fn told<R: Refusable>(
 /// place.
 pub(crate) fn for_habit(
     answer: Result<RawScanResponse, Status>,
-    habit: ScanHabit,
+    habit: ScanQuirk,
 ) -> Result<RawScanResponse, Status> {
     match answer {
         Ok(RawScanResponse { region_error: Some(error), .. })
-            if habit == ScanHabit::IgnoresRegionErrors =>
+            if habit == ScanQuirk::IgnoresRegionErrors =>
         {
             Err(Status::unavailable(error.message))
         }

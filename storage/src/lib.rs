@@ -36,8 +36,10 @@ use std::sync::Arc;
 
 use esker_model::StoreId;
 use esker_raftstore::StoreHandle;
-use esker_rpc::room::Room;
-use esker_rpc::service::{Answer, Answered, Caller, Procedure, Reply, Request, StoreService};
+use esker_rpc::admission::responses::ResponsePermit;
+use esker_rpc::service::{
+    Caller, Procedure, Reply, Request, ResponseFuture, StoreResponse, StoreService,
+};
 
 pub use cluster::Cluster;
 pub use error::StorageError;
@@ -130,7 +132,7 @@ impl Storage {
     }
 
     /// Answers a request that is served here; `None` for any other.
-    fn answer(self, request: Request, caller: Caller) -> Option<Answer> {
+    fn answer(self, request: Request, caller: Caller) -> Option<ResponseFuture> {
         macro_rules! reply {
             ($variant:ident, $answer:expr) => {{
                 Box::pin(async move {
@@ -145,7 +147,7 @@ impl Storage {
                 Box::pin(async move {
                     let (answer, room) = apart($answer.await);
                     let response = error::told(&self, answer)?;
-                    Ok(Answered { reply: Reply::$variant(response), room })
+                    Ok(StoreResponse { reply: Reply::$variant(response), permit: room })
                 })
             }};
         }
@@ -171,7 +173,7 @@ impl Storage {
                 let habit = caller.scans;
                 let (answer, room) = apart(raw::scan::scan(&self, request, caller).await);
                 let response = error::for_habit(error::told(&self, answer), habit)?;
-                Ok(Answered { reply: Reply::RawScan(response), room })
+                Ok(StoreResponse { reply: Reply::RawScan(response), permit: room })
             }),
             Request::RawBatchScan(request) => {
                 large_reply!(RawBatchScan, raw::scan::batch_scan(&self, request, caller))
@@ -259,10 +261,12 @@ impl Storage {
 }
 
 /// An answer, and the room that it takes.
-fn apart<T>(answer: Result<(T, Room), StorageError>) -> (Result<T, StorageError>, Room) {
+fn apart<T>(
+    answer: Result<(T, ResponsePermit), StorageError>,
+) -> (Result<T, StorageError>, ResponsePermit) {
     match answer {
         Ok((response, room)) => (Ok(response), room),
-        Err(error) => (Err(error), Room::default()),
+        Err(error) => (Err(error), ResponsePermit::default()),
     }
 }
 
@@ -275,7 +279,7 @@ impl StoreService for Storage {
         true
     }
 
-    fn handle(&self, request: Request, caller: Caller) -> Answer {
+    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
         self.serve(request, caller)
     }
 }

@@ -16,10 +16,10 @@ use esker_model::{Feature, KeyRange};
 use esker_mutants::bug;
 use esker_raftstore::raw_value::{MalformedRawValue, RawValue};
 use esker_raftstore::{CompareAndSwap, Mutation, RequestError, Swap, WriteResult};
+use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
 use esker_rpc::convert::bound;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::{Room, SMALL_VALUE_BYTES};
 use esker_rpc::service::Caller;
 use tokio::time::{Instant, sleep};
 
@@ -124,22 +124,22 @@ pub(crate) async fn get(
     storage: &Storage,
     request: RawGetRequest,
     caller: Caller,
-) -> Result<(RawGetResponse, Room), StorageError> {
+) -> Result<(RawGetResponse, ResponsePermit), StorageError> {
     let RawGetRequest { context, key, cf } = request;
     let mut claim = None;
     loop {
         let Some((found, _)) = found(storage, context.as_ref(), &cf, &key).await? else {
             let not_found = RawGetResponse { not_found: true, ..Default::default() };
-            return Ok((not_found, Room::default()));
+            return Ok((not_found, ResponsePermit::default()));
         };
         let size = room_for(&found.value);
         let response = RawGetResponse { value: found.value, ..Default::default() };
         if size == 0 {
-            return Ok((response, Room::default()));
+            return Ok((response, ResponsePermit::default()));
         }
         let mut larger = claim.take().unwrap_or_else(|| storage.claim(caller.connection.clone()));
-        if larger.reach(size) {
-            return Ok((response, larger.keep(size)));
+        if larger.try_reserve(size) {
+            return Ok((response, larger.finish(size)));
         }
         // The value takes no room while its request waits for some.
         drop(response);
@@ -287,7 +287,7 @@ pub(crate) async fn compare_and_swap(
     storage: &Storage,
     request: RawCasRequest,
     caller: Caller,
-) -> Result<(RawCasResponse, Room), StorageError> {
+) -> Result<(RawCasResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let cf = writable_family(storage, &request.cf).await?;
     let expected = (!request.previous_not_exist).then_some(request.previous_value);
@@ -295,7 +295,7 @@ pub(crate) async fn compare_and_swap(
     // there is room for that before.
     let mut claim = storage.claim(caller.connection);
     let size = expected.as_ref().map_or(0, room_for);
-    if !claim.reach(size) {
+    if !claim.try_reserve(size) {
         claim.wait_for(size, size).await?;
     }
     let registration = storage.begin_raw_write(cf, target, &[&request.key]).await?;
@@ -316,7 +316,7 @@ pub(crate) async fn compare_and_swap(
     note_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, room_for);
-    if !claim.reach(size) {
+    if !claim.try_reserve(size) {
         // The value is another one, so nothing has changed.
         return Err(StorageError::QuotaExceeded);
     }
@@ -326,5 +326,5 @@ pub(crate) async fn compare_and_swap(
         previous_value: previous.unwrap_or_default(),
         ..Default::default()
     };
-    Ok((response, claim.keep(size)))
+    Ok((response, claim.finish(size)))
 }

@@ -8,7 +8,7 @@
 //! whole regions.
 //!
 //! Each turn watches two things: the time, and the room that the answer takes (see
-//! [`esker_rpc::room`]). A read that finds no more room is dropped, with its view of the data, and
+//! [`esker_rpc::admission::responses`]). A read that finds no more room is dropped, with its view of the data, and
 //! begins again when there is room for an answer that is several times as large.
 
 #[cfg(test)]
@@ -21,8 +21,10 @@ use esker_engine::{EngineError, counting_deleted};
 use esker_model::RegionId;
 use esker_raftstore::config::HOLD_PATIENCE;
 use esker_raftstore::{Manner, RegionSnapshot, RequestError};
+use esker_rpc::admission::responses::{
+    ConnectionQuota, DEFAULT_RESPONSE_QUOTA_BYTES, Reservation, ResponsePermit, ResponseQuota,
+};
 use esker_rpc::proto::kvrpcpb::KvPair;
-use esker_rpc::room::{AnswerRoom, Claim, ConnectionRoom, DEFAULT_ANSWER_BYTES, Room};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::timeout;
@@ -75,13 +77,13 @@ pub struct ReadLimits {
 
 impl Default for ReadLimits {
     fn default() -> Self {
-        ReadLimits { threads: 2, response_bytes: DEFAULT_ANSWER_BYTES }
+        ReadLimits { threads: 2, response_bytes: DEFAULT_RESPONSE_QUOTA_BYTES }
     }
 }
 
 /// What the reads of a store share.
 pub(crate) struct Reads {
-    answers: Arc<AnswerRoom>,
+    answers: Arc<ResponseQuota>,
     under_way: Arc<Semaphore>,
     waiting: Semaphore,
     /// Threads for the first turn on such a thread, and for all later ones.
@@ -94,7 +96,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub fn new(limits: ReadLimits) -> Arc<Self> {
         Arc::new(Reads {
-            answers: AnswerRoom::new(limits.response_bytes, HOLD_PATIENCE),
+            answers: ResponseQuota::new(limits.response_bytes, HOLD_PATIENCE),
             under_way: Arc::new(Semaphore::new(MAX_LONG_READS)),
             waiting: Semaphore::new(MAX_WAITING_READS),
             first: Semaphore::new(limits.threads),
@@ -135,7 +137,7 @@ pub(crate) trait Read: Send + 'static {
 
 /// What a read may do before others have theirs.
 pub(crate) struct Turn {
-    claim: Claim,
+    claim: Reservation,
     /// Bytes of the answer so far.
     answer: usize,
     /// The end of the turn; `None` for a read that nobody has to wait for.
@@ -148,7 +150,7 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    fn new(claim: Claim) -> Self {
+    fn new(claim: Reservation) -> Self {
         let (until, manner) = (None, Manner::Patiently);
         Turn { claim, answer: 0, until, unwatched: 0, manner, expired: 0 }
     }
@@ -205,7 +207,7 @@ impl Turn {
     pub fn add_pair(&mut self, key: usize, value: usize) -> Result<(), StorageError> {
         self.answer += size_of::<KvPair>() + key + value;
         check_answer_size(&self.claim, self.answer)?;
-        match self.claim.reach(self.answer) {
+        match self.claim.try_reserve(self.answer) {
             true => Ok(()),
             false => Err(StorageError::QuotaExceeded),
         }
@@ -216,7 +218,7 @@ impl Turn {
 ///
 /// A larger one is refused as a whole. A client would take fewer pairs than it asked for to mean that there are
 /// no more.
-pub(crate) fn check_answer_size(claim: &Claim, bytes: usize) -> Result<(), StorageError> {
+pub(crate) fn check_answer_size(claim: &Reservation, bytes: usize) -> Result<(), StorageError> {
     if bytes <= claim.max_bytes() {
         return Ok(());
     }
@@ -232,7 +234,7 @@ type Outcome<A> = Result<Option<A>, StorageError>;
 
 impl Storage {
     /// A claim for one answer that leaves by this connection.
-    pub(crate) fn claim(&self, connection: Option<Arc<ConnectionRoom>>) -> Claim {
+    pub(crate) fn claim(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
         self.shared.reads.answers.claim(connection)
     }
 
@@ -242,9 +244,9 @@ impl Storage {
     pub(crate) async fn read<R: Read>(
         &self,
         target: Target,
-        connection: Option<Arc<ConnectionRoom>>,
+        connection: Option<Arc<ConnectionQuota>>,
         begin: impl Fn(RegionSnapshot, u64) -> R + Send,
-    ) -> Result<(R::Answer, Room), StorageError> {
+    ) -> Result<(R::Answer, ResponsePermit), StorageError> {
         let mut turn = Turn::new(self.claim(connection));
         let mut place = match R::MAY_BE_SHORT || !self.shared.has_other_threads {
             true => None,
@@ -259,13 +261,13 @@ impl Storage {
             // What was read is dropped, with its view. Whoever waits holds nothing that others wait
             // for.
             match outcome {
-                Ok(Some(answer)) => return Ok((answer, turn.claim.keep(turn.answer))),
+                Ok(Some(answer)) => return Ok((answer, turn.claim.finish(turn.answer))),
                 Err(StorageError::QuotaExceeded) => {
                     let wanted = turn.answer.saturating_mul(LARGER);
                     turn.claim.wait_for(turn.answer, wanted).await?;
                 }
                 Ok(None) | Err(StorageError::Engine(EngineError::TooManyDeleted)) => {
-                    turn.claim.give_back();
+                    turn.claim.release();
                     place = Some(self.shared.reads.place().await?);
                 }
                 Err(error) => return Err(error),

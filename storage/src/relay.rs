@@ -11,11 +11,13 @@ use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Region, StoreId};
 use esker_raftstore::RequestError;
+use esker_rpc::admission::responses::{Reservation, ResponsePermit};
 use esker_rpc::boundaries::region_error;
 use esker_rpc::convert::{bound, end_key};
 use esker_rpc::proto::kvrpcpb::{self, KvPair};
-use esker_rpc::room::{Claim, Room};
-use esker_rpc::service::{Answered, Caller, Procedure, Reply, Request, ScanHabit, StoreService};
+use esker_rpc::service::{
+    Caller, Procedure, Reply, Request, ScanQuirk, StoreResponse, StoreService,
+};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -56,22 +58,22 @@ pub(crate) struct Relay {
 struct Gathered {
     pairs: Vec<KvPair>,
     bytes: usize,
-    claim: Claim,
+    claim: Reservation,
 }
 
 impl Gathered {
     fn add(&mut self, pairs: Vec<KvPair>) -> Result<(), StorageError> {
         self.bytes += pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
         check_answer_size(&self.claim, self.bytes)?;
-        if !self.claim.reach(self.bytes) {
+        if !self.claim.try_reserve(self.bytes) {
             return Err(StorageError::QuotaExceeded);
         }
         self.pairs.extend(pairs);
         Ok(())
     }
 
-    fn finish(self) -> (Vec<KvPair>, Room) {
-        (self.pairs, self.claim.keep(self.bytes))
+    fn finish(self) -> (Vec<KvPair>, ResponsePermit) {
+        (self.pairs, self.claim.finish(self.bytes))
     }
 }
 
@@ -102,7 +104,7 @@ impl Relay {
             Request::RawScan(scan) => {
                 scanned(&scan.start_key, &scan.end_key, scan.reverse).is_some_and(|range| {
                     // This client asks no second region. The region refuses what it cannot answer alone.
-                    let stops = self.caller.scans == ScanHabit::StopsOrWraps
+                    let stops = self.caller.scans == ScanQuirk::StopsOrWraps
                         && range.end().is_none()
                         && !self.holds_last_key();
                     !stops && self.begins_inside(&range, scan.reverse) && self.differs(&range)
@@ -144,7 +146,7 @@ impl Relay {
     }
 
     /// Answers a request for which [`Relay::is_needed`].
-    pub async fn run(mut self, request: Request) -> Result<Answered, Status> {
+    pub async fn run(mut self, request: Request) -> Result<StoreResponse, Status> {
         let (reply, room) = match request {
             Request::RawScan(scan) => {
                 let range = kvrpcpb::KeyRange {
@@ -174,23 +176,23 @@ impl Relay {
             }
             Request::RawChecksum(sum) => {
                 let response = self.checksum(sum).await;
-                (Reply::RawChecksum(self.told(response)?), Room::default())
+                (Reply::RawChecksum(self.told(response)?), ResponsePermit::default())
             }
             Request::RawDeleteRange(delete) => {
                 let done = self.delete_range(delete).await;
-                (Reply::RawDeleteRange(self.written(done)?), Room::default())
+                (Reply::RawDeleteRange(self.written(done)?), ResponsePermit::default())
             }
             Request::RawBatchDelete(delete) => {
                 let done = self.batch_delete(delete).await;
-                (Reply::RawBatchDelete(self.written(done)?), Room::default())
+                (Reply::RawBatchDelete(self.written(done)?), ResponsePermit::default())
             }
             Request::RawBatchPut(put) => {
                 let done = self.batch_put(put).await;
-                (Reply::RawBatchPut(self.written(done)?), Room::default())
+                (Reply::RawBatchPut(self.written(done)?), ResponsePermit::default())
             }
             other => unreachable!("{} is never relayed", other.name()),
         };
-        Ok(Answered { reply, room })
+        Ok(StoreResponse { reply, permit: room })
     }
 
     fn told<R: Refusable>(&self, response: Result<R, StorageError>) -> Result<R, Status> {
@@ -216,7 +218,7 @@ impl Relay {
         &self,
         scan: &kvrpcpb::RawScanRequest,
         ranges: &[kvrpcpb::KeyRange],
-    ) -> Result<(Vec<KvPair>, Room), StorageError> {
+    ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
         let mut found = self.gather();
         for range in ranges {
             let (mut rest, mut limit) = (self.clip(range, scan.reverse), scan.limit);
@@ -274,7 +276,7 @@ impl Relay {
     async fn batch_get(
         &self,
         mut request: kvrpcpb::RawBatchGetRequest,
-    ) -> Result<(Vec<KvPair>, Room), StorageError> {
+    ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
         let (mut found, mut rest) = (self.gather(), std::mem::take(&mut request.keys));
         while let Some((keys, leader)) = self.next_group(&mut rest, |key| key).await? {
             let part = kvrpcpb::RawBatchGetRequest { keys, ..request.clone() };

@@ -12,7 +12,7 @@ use esker_rpc::convert::optional_peer;
 use esker_rpc::display_key;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::{ApiVersion, Context};
-use esker_rpc::service::{Answer, Caller, Reply, Request, StoreService};
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
@@ -433,7 +433,7 @@ impl Door<'_> {
 /// A request on its way. Small: the future of every request of a client contains it, and is moved
 /// several times.
 enum Sent<'a> {
-    Local(StoreId, Answer),
+    Local(StoreId, ResponseFuture),
     Remote(BoxFuture<'a, Result<Reply, SendError>>),
 }
 

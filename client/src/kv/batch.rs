@@ -6,12 +6,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
 use esker_rpc::channel;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::tikvpb::batch_commands_request::Request;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use esker_rpc::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use esker_rpc::room::MAX_RESPONSE_BYTES;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use futures_util::{Stream, StreamExt, stream};
 use metrics::Histogram;
@@ -162,7 +162,7 @@ async fn converse(
     pending: &Arc<Pending>,
 ) -> String {
     let mut client = TikvClient::new(channel)
-        .max_decoding_message_size(MAX_RESPONSE_BYTES)
+        .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let opening = client.batch_commands(batches(queue, Arc::clone(pending)));
     let mut responses = match tokio::time::timeout(OPEN_TIMEOUT, opening).await {

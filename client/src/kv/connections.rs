@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use esker_model::StoreId;
+use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
 use esker_rpc::channel;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::tikvpb::BatchCommandsEmptyRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
-use esker_rpc::room::MAX_RESPONSE_BYTES;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::service::{Reply, Request, is_refusal};
 use parking_lot::{Mutex, RwLock};
@@ -96,7 +96,7 @@ impl Connection {
             Err(request) => {
                 seen.store(true, Ordering::Relaxed);
                 let mut client = TikvClient::new(self.channel.clone())
-                    .max_decoding_message_size(MAX_RESPONSE_BYTES)
+                    .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
                     .max_encoding_message_size(MAX_MESSAGE_BYTES);
                 // Large, and only for requests that have no place in a batch.
                 let answered = Box::pin(request.send_alone(&mut client)).await;

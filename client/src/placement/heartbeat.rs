@@ -1,6 +1,6 @@
 //! The stream of region heartbeats, which outlives connections and leaders.
 //!
-//! A placement member that leads sends a sign of life on every stream, every [`BEAT_INTERVAL`], as
+//! A placement member that leads sends a sign of life on every stream, every [`STREAM_KEEPALIVE_INTERVAL`], as
 //! long as its lease holds. So a frozen leader, or a connection that is dead at one end, is
 //! noticed: after [`SILENCE`] the stream's holder asks all members, and goes to the current leader.
 
@@ -11,7 +11,7 @@ use esker_model::{RegionReport, SchedulingCommand};
 use esker_rpc::backoff::Backoff;
 use esker_rpc::channel;
 use esker_rpc::convert;
-use esker_rpc::members::BEAT_INTERVAL;
+use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
 use esker_rpc::proto::pdpb::RegionHeartbeatRequest;
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::repeat::Repeated;
@@ -121,7 +121,7 @@ async fn silence(shared: &Shared, current: &Current, heard: &Mutex<Instant>) -> 
                 tokio::time::sleep(SILENCE - quiet).await;
             } else if quiet < LONGEST_SILENCE {
                 shared.leader.doubt(current.generation).await;
-                tokio::time::sleep(BEAT_INTERVAL).await;
+                tokio::time::sleep(STREAM_KEEPALIVE_INTERVAL).await;
             } else {
                 return format!("silent for {quiet:?}");
             }

@@ -11,7 +11,7 @@ use esker_client::{ClientError, PlacementClient};
 use esker_model::{
     Epoch, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, StoreId, Traffic,
 };
-use esker_rpc::members::BEAT_INTERVAL;
+use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
 use esker_rpc::proto::metapb::Store;
 use esker_rpc::proto::pdpb::pd_server::{Pd, PdServer};
 use esker_rpc::proto::pdpb::{self, *};
@@ -259,7 +259,7 @@ impl Pd for FakeMember {
         let (responses, outgoing) = mpsc::channel(16);
         let member = FakeMember { index: self.index, members: Arc::clone(&self.members) };
         tokio::spawn(async move {
-            let mut beats = tokio::time::interval(BEAT_INTERVAL);
+            let mut beats = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
             loop {
                 let request = tokio::select! {
                     request = requests.next() => request,

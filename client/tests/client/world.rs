@@ -13,7 +13,7 @@ use esker_rpc::proto::errorpb::{
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::proto::metapb::{Peer, Region, RegionEpoch};
 use esker_rpc::server::TikvService;
-use esker_rpc::service::{Answer, Caller, Reply, Request, StoreService, unimplemented};
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService, unimplemented};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::service::Routes;
@@ -309,7 +309,7 @@ macro_rules! served {
 
 impl FakeStore {
     /// Answers, unless the world is mute.
-    fn answer(&self, response: Reply) -> Answer {
+    fn answer(&self, response: Reply) -> ResponseFuture {
         self.world.acted.send_modify(|acted| *acted += 1);
         if *self.world.mute.borrow() {
             return Box::pin(std::future::pending());
@@ -327,7 +327,7 @@ impl StoreService for FakeStore {
         !self.world.state.lock().oblivious
     }
 
-    fn handle(&self, request: Request, _: Caller) -> Answer {
+    fn handle(&self, request: Request, _: Caller) -> ResponseFuture {
         let store = self.id;
         let mut guard = self.world.state.lock();
         let state = &mut *guard;

@@ -163,7 +163,7 @@ pub async fn transfer_leadership(shared: &Shared, to: Option<&str>) -> Result<()
     // The leader knows which of the others have a vote, and answer.
     let name = to.unwrap_or_default().to_owned();
     let (dialer, within) = (&shared.config.dialer, MEMBERS_CHANGE_WITHIN);
-    let asked = members::hand_over(dialer, &leader.address, name.clone(), within).await;
+    let asked = members::transfer_leader(dialer, &leader.address, name.clone(), within).await;
     of_member(shared, &name, asked.map_err(unavailable)?)
 }
 

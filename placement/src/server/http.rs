@@ -32,7 +32,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json, Router};
-use esker_rpc::members::pass_on;
+use esker_rpc::members::forward_http;
 use serde_json::Value;
 
 use self::error::Problem;
@@ -102,7 +102,7 @@ async fn elsewhere(shared: &Shared, leader: MemberInfo, request: Request) -> Res
         return Problem::invalid("the request cannot be passed on to the leader").into_response();
     };
     let dialer = &shared.config.dialer;
-    match pass_on(dialer, &leader.address, onward, PASSED_ON_WITHIN).await {
+    match forward_http(dialer, &leader.address, onward, PASSED_ON_WITHIN).await {
         // The other headers are about the connection between the members.
         Ok(response) => {
             let kind = response.headers().get(CONTENT_TYPE).cloned();

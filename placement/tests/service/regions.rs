@@ -1,7 +1,7 @@
 //! Regions, as their leaders report them and clients look them up, and the orders that leaders get.
 
 use bytes::Bytes;
-use esker_rpc::members::BEAT_INTERVAL;
+use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
 use esker_rpc::proto::eraftpb::ConfChangeType;
 use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use tonic::Code;
@@ -285,7 +285,9 @@ async fn a_leader_says_on_every_stream_that_it_leads_while_its_lease_holds() {
     group.set_lease(false);
     // One beat may be under way.
     let mut late = 0;
-    while let Ok(Ok(Some(_))) = tokio::time::timeout(3 * BEAT_INTERVAL, orders.message()).await {
+    while let Ok(Ok(Some(_))) =
+        tokio::time::timeout(3 * STREAM_KEEPALIVE_INTERVAL, orders.message()).await
+    {
         late += 1;
     }
     assert!(late <= 1, "{late} beats without a lease");

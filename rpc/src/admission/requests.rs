@@ -7,17 +7,17 @@
 //! HTTP/2 then makes the client wait. The room is free again when the requests in the message are
 //! answered.
 //!
-//! A unary call waits for at most [`ROOM_PATIENCE`], and for half of its deadline. Then its message is
+//! A unary call waits for at most [`UNARY_ADMISSION_TIMEOUT`], and for half of its deadline. Then its message is
 //! read without being kept, and the client is told that the store is busy, as clients of the protocol
 //! understand it. A batch cannot be answered so, because the ids of its requests are inside of it. It
-//! waits for [`BATCH_PATIENCE`], and then its stream ends. A write that came when its client has long
+//! waits for [`BATCH_ADMISSION_TIMEOUT`], and then its stream ends. A write that came when its client has long
 //! sent it again could undo a later one. What the client had sent behind it has waited, too, and has so
 //! much less time.
 //!
 //! What a client sends and nobody reads lies in the buffers of its connection, and takes away from what
 //! its other calls may send. So few messages of one connection wait, and not too many of all.
 //!
-//! What is not answered within [`ANSWER_PATIENCE`], because its region has lost its majority, gives its
+//! What is not answered within [`RESPONSE_TIMEOUT`], because its region has lost its majority, gives its
 //! room back, and its client is told that the outcome is not known. A client that does not read its
 //! answers holds up its stream, and with it the messages there: their room lasts for twice that time, and
 //! then the connection is closed.
@@ -52,8 +52,8 @@ use crate::server::connections::Connection;
 use crate::server::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 
 pub use permits::{
-    ANSWER_PATIENCE, DEFAULT_REQUEST_BYTES, LEAST_REQUEST_BYTES, MAX_WAITING_PER_CONNECTION,
-    MESSAGE_PATIENCE, RequestRoom,
+    DEFAULT_REQUEST_QUOTA_BYTES, MAX_WAITING_PER_CONNECTION, MESSAGE_IDLE_TIMEOUT,
+    MIN_REQUEST_QUOTA_BYTES, RESPONSE_TIMEOUT, RequestQuota,
 };
 use permits::{Place, Waiting};
 pub(crate) use permits::{RequestShare, Taken};
@@ -62,10 +62,10 @@ pub(crate) use permits::{RequestShare, Taken};
 pub const SMALL_REQUEST_BYTES: usize = 8 << 10;
 
 /// How long a unary call waits for room before its client is told that the store is busy.
-pub const ROOM_PATIENCE: Duration = Duration::from_secs(5);
+pub const UNARY_ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a batch waits. Clients wait for twice as long for what is in it.
-pub const BATCH_PATIENCE: Duration = Duration::from_secs(15);
+pub const BATCH_ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A larger message is decompressed on a blocking thread, so that it holds up no other calls.
 const MAX_INLINE_GZIP_BYTES: usize = 256 << 10;
@@ -110,7 +110,7 @@ impl Intake {
 
 /// What is known of a call before its body is read.
 struct Call {
-    room: RequestRoom,
+    room: RequestQuota,
     connection: Arc<RequestShare>,
     intake: Intake,
     /// Whether the messages are batches, of which there may be any number.
@@ -249,7 +249,7 @@ impl<B> Watched<B> {
                 return self.refuse();
             }
             self.heard = Instant::now();
-            self.silence = Some(Box::pin(sleep(MESSAGE_PATIENCE)));
+            self.silence = Some(Box::pin(sleep(MESSAGE_IDLE_TIMEOUT)));
         }
         self.missing = length;
         if !self.call.batched && !is_compressed {
@@ -350,7 +350,7 @@ impl<B> Watched<B> {
 
     /// Whether the client has sent nothing for too long, while it has room.
     fn is_silent(&mut self, context: &mut Context<'_>) -> bool {
-        let until = self.heard + MESSAGE_PATIENCE;
+        let until = self.heard + MESSAGE_IDLE_TIMEOUT;
         let Some(silence) = &mut self.silence else { return false };
         while silence.as_mut().poll(context).is_ready() {
             if until <= Instant::now() {
@@ -449,11 +449,11 @@ where
 #[derive(Clone, Debug)]
 pub struct Bounded<S> {
     service: S,
-    room: RequestRoom,
+    room: RequestQuota,
 }
 
 impl<S> Bounded<S> {
-    pub(crate) fn new(service: S, room: RequestRoom) -> Self {
+    pub(crate) fn new(service: S, room: RequestQuota) -> Self {
         Bounded { service, room }
     }
 }
@@ -485,7 +485,7 @@ where
             intake: Intake::default(),
             batched,
             gzip: request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip"),
-            patience: if batched { BATCH_PATIENCE } else { patience(request.headers()) },
+            patience: if batched { BATCH_ADMISSION_TIMEOUT } else { patience(request.headers()) },
         };
         request.extensions_mut().insert(call.intake.clone());
         self.service.call(request.map(|body| Watched::new(body, call)))
@@ -495,7 +495,7 @@ where
 /// Half of the time that a client gives its call, so that the refusal comes in time.
 fn patience(headers: &HeaderMap) -> Duration {
     let deadline = headers.get("grpc-timeout").and_then(|value| deadline(value.to_str().ok()?));
-    deadline.map_or(ROOM_PATIENCE, |deadline| ROOM_PATIENCE.min(deadline / 2))
+    deadline.map_or(UNARY_ADMISSION_TIMEOUT, |deadline| UNARY_ADMISSION_TIMEOUT.min(deadline / 2))
 }
 
 /// A deadline as gRPC writes it: up to eight digits, and a letter for their unit.

@@ -7,13 +7,13 @@
 //!
 //! | an answer of up to | takes room that | of which a connection may have |
 //! |---|---|---|
-//! | [`SHORT_ANSWER_BYTES`] | is for such answers alone: a quarter of all | as much as one such answer |
-//! | [`Claim::max_bytes`] | all others share, and short ones that find none of theirs | [`CONNECTION_SHARE_BYTES`], or one larger answer |
+//! | [`SHORT_RESPONSE_BYTES`] | is for such answers alone: a quarter of all | as much as one such answer |
+//! | [`Reservation::max_bytes`] | all others share, and short ones that find none of theirs | [`CONNECTION_SHARE_BYTES`], or one larger answer |
 //!
 //! So whoever uses up the room for large answers costs other connections no short scan. Answers that
 //! have no more than one small value take no room: [`SMALL_VALUE_BYTES`].
 //!
-//! How large an answer becomes is known when it is made. A [`Claim`] grows with it, and never waits
+//! How large an answer becomes is known when it is made. A [`Reservation`] grows with it, and never waits
 //! while it holds anything. Where it finds no more room, the unfinished answer is dropped, and the
 //! claim waits for more in a fair queue. So answers that are being made do not wait for each other.
 
@@ -24,10 +24,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// The largest answer, whatever the memory quota. Clients decode no message of 2 GiB.
-pub const MAX_ANSWER_BYTES: usize = 1 << 30;
+pub const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// The largest message that a client must decode: such an answer, and what is sent with it.
-pub const MAX_RESPONSE_BYTES: usize = MAX_ANSWER_BYTES + (64 << 20);
+pub const MAX_RESPONSE_MESSAGE_BYTES: usize = MAX_RESPONSE_BYTES + (64 << 20);
 
 /// The most that an answer takes ahead of its need.
 const MAX_RESERVED_BYTES: usize = 48 << 20;
@@ -37,19 +37,19 @@ const MAX_RESERVED_BYTES: usize = 48 << 20;
 pub const SMALL_VALUE_BYTES: usize = 8 << 10;
 
 /// More than a hundred pairs of a kilobyte take.
-pub const SHORT_ANSWER_BYTES: usize = 256 << 10;
+pub const SHORT_RESPONSE_BYTES: usize = 256 << 10;
 
 /// How much of the room for large answers one connection may have. A larger answer takes the whole share.
 pub const CONNECTION_SHARE_BYTES: usize = 64 << 20;
 
 /// A store's room for all answers, unless an operator sets another.
-pub const DEFAULT_ANSWER_BYTES: usize = 256 << 20;
+pub const DEFAULT_RESPONSE_QUOTA_BYTES: usize = 256 << 20;
 
 /// The least that a store may have: then it has room for an answer of 48 MiB.
-pub const LEAST_ANSWER_BYTES: usize = 64 << 20;
+pub const MIN_RESPONSE_QUOTA_BYTES: usize = 64 << 20;
 
 /// Requests that wait for room at the same time. A further one is refused at once.
-pub const MAX_WAITING_ANSWERS: usize = 1 << 10;
+pub const MAX_WAITING_RESPONSES: usize = 1 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -79,7 +79,7 @@ impl Free {
 
 /// A store's room for answers.
 #[derive(Debug)]
-pub struct AnswerRoom {
+pub struct ResponseQuota {
     free: Free,
     /// The size of the largest answer.
     max_bytes: usize,
@@ -90,43 +90,43 @@ pub struct AnswerRoom {
 
 /// What of it one connection may have.
 #[derive(Debug)]
-pub struct ConnectionRoom(Free);
+pub struct ConnectionQuota(Free);
 
 /// There was no room for an answer within the time that its client is let wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "clients have not read the answers that this store keeps for them: there is no room for more"
 )]
-pub struct NoRoom;
+pub struct QuotaExhausted;
 
-impl AnswerRoom {
-    /// Room for so many bytes, at least [`LEAST_ANSWER_BYTES`]. A request waits for it for as long as
+impl ResponseQuota {
+    /// Room for so many bytes, at least [`MIN_RESPONSE_QUOTA_BYTES`]. A request waits for it for as long as
     /// `patience`.
     pub fn new(bytes: usize, patience: Duration) -> Arc<Self> {
-        let bytes = bytes.clamp(LEAST_ANSWER_BYTES, Semaphore::MAX_PERMITS);
+        let bytes = bytes.clamp(MIN_RESPONSE_QUOTA_BYTES, Semaphore::MAX_PERMITS);
         let short = bytes / 4;
         let large = bytes - short;
         // An eighth is out of the reach of an answer that exceeds the share of its connection. So one client that
         // does not read leaves room for the large values of others.
-        let max_bytes = (large - large / 8).max(share_of(large)).min(MAX_ANSWER_BYTES);
-        Arc::new(AnswerRoom {
+        let max_bytes = (large - large / 8).max(share_of(large)).min(MAX_RESPONSE_BYTES);
+        Arc::new(ResponseQuota {
             free: Free::new(short, large),
             max_bytes,
-            waiting: Semaphore::new(MAX_WAITING_ANSWERS),
+            waiting: Semaphore::new(MAX_WAITING_RESPONSES),
             patience,
         })
     }
 
     /// Begins an answer that goes out by this connection. An answer without a connection stays in
     /// this process, with whoever asked, and takes no room.
-    pub fn claim(self: &Arc<Self>, connection: Option<Arc<ConnectionRoom>>) -> Claim {
-        Claim { store: Arc::clone(self), connection, taken: None, waits_until: None }
+    pub fn claim(self: &Arc<Self>, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
+        Reservation { store: Arc::clone(self), connection, taken: None, waits_until: None }
     }
 }
 
-impl Default for ConnectionRoom {
+impl Default for ConnectionQuota {
     fn default() -> Self {
-        ConnectionRoom(Free::new(SHORT_ANSWER_BYTES, CONNECTION_SHARE_BYTES))
+        ConnectionQuota(Free::new(SHORT_RESPONSE_BYTES, CONNECTION_SHARE_BYTES))
     }
 }
 
@@ -152,7 +152,7 @@ impl Taken {
     async fn soon(
         kind: Kind,
         connection: &Free,
-        store: &AnswerRoom,
+        store: &ResponseQuota,
         bytes: usize,
     ) -> Option<Taken> {
         let (share, bytes) = (u32::try_from(share_of(bytes)).ok()?, u32::try_from(bytes).ok()?);
@@ -187,15 +187,15 @@ fn share_of(bytes: usize) -> usize {
 
 /// The room of an answer that is being made.
 #[derive(Debug)]
-pub struct Claim {
-    store: Arc<AnswerRoom>,
-    connection: Option<Arc<ConnectionRoom>>,
+pub struct Reservation {
+    store: Arc<ResponseQuota>,
+    connection: Option<Arc<ConnectionQuota>>,
     taken: Option<Taken>,
     /// From the first wait on.
     waits_until: Option<Instant>,
 }
 
-impl Claim {
+impl Reservation {
     /// The size of the largest answer that this store can hold.
     pub fn max_bytes(&self) -> usize {
         self.store.max_bytes
@@ -204,7 +204,7 @@ impl Claim {
     /// Whether there is room for an answer of so many bytes. Takes what is missing. To be asked
     /// before the answer becomes so large.
     #[must_use]
-    pub fn reach(&mut self, bytes: usize) -> bool {
+    pub fn try_reserve(&mut self, bytes: usize) -> bool {
         let has = self.taken.as_ref().map_or(0, Taken::bytes);
         if bytes <= has || self.connection.is_none() {
             return true;
@@ -214,10 +214,10 @@ impl Claim {
         }
         // If there is enough, twice what is needed now: so an answer grows in few steps.
         let ahead = bytes + bytes.min(MAX_RESERVED_BYTES);
-        let is_short = bytes <= SHORT_ANSWER_BYTES
+        let is_short = bytes <= SHORT_RESPONSE_BYTES
             && self.taken.as_ref().is_none_or(|taken| taken.kind == Kind::Short);
         is_short
-            && (self.take(Kind::Short, ahead.min(SHORT_ANSWER_BYTES))
+            && (self.take(Kind::Short, ahead.min(SHORT_RESPONSE_BYTES))
                 || self.take(Kind::Short, bytes))
             || self.take(Kind::Large, ahead.min(self.max_bytes()))
             || self.take(Kind::Large, bytes)
@@ -240,7 +240,7 @@ impl Claim {
 
     /// Gives everything back. The unfinished answer must be dropped before, and everything that it was
     /// made from.
-    pub fn give_back(&mut self) {
+    pub fn release(&mut self) {
         self.taken = None;
     }
 
@@ -249,20 +249,20 @@ impl Claim {
     ///
     /// # Errors
     /// When too many wait, or this request has waited for too long in all.
-    pub async fn wait_for(&mut self, reached: usize, wanted: usize) -> Result<(), NoRoom> {
-        self.give_back();
+    pub async fn wait_for(&mut self, reached: usize, wanted: usize) -> Result<(), QuotaExhausted> {
+        self.release();
         let Some(connection) = &self.connection else { return Ok(()) };
         let store = &*self.store;
         let until = *self.waits_until.get_or_insert_with(|| Instant::now() + store.patience);
         let most = MAX_RESERVED_BYTES.max(2 * reached).min(store.max_bytes);
-        let bytes = wanted.clamp(SHORT_ANSWER_BYTES, most);
+        let bytes = wanted.clamp(SHORT_RESPONSE_BYTES, most);
         let large = Taken::soon(Kind::Large, &connection.0, store, bytes);
         let taken = async {
-            if reached > SHORT_ANSWER_BYTES {
+            if reached > SHORT_RESPONSE_BYTES {
                 return large.await;
             }
             tokio::select! {
-                taken = Taken::soon(Kind::Short, &connection.0, store, SHORT_ANSWER_BYTES) => taken,
+                taken = Taken::soon(Kind::Short, &connection.0, store, SHORT_RESPONSE_BYTES) => taken,
                 taken = large => taken,
             }
         };
@@ -271,16 +271,16 @@ impl Claim {
             return Ok(());
         }
         metrics::counter!("esker_reads_refused_total", "reason" => "answers").increment(1);
-        Err(NoRoom)
+        Err(QuotaExhausted)
     }
 
     /// The room of the finished answer, which has so many bytes. The rest is given back.
-    pub fn keep(self, bytes: usize) -> Room {
+    pub fn finish(self, bytes: usize) -> ResponsePermit {
         let taken = self.taken.filter(|_| bytes > 0);
-        let Some(mut taken) = taken else { return Room::default() };
+        let Some(mut taken) = taken else { return ResponsePermit::default() };
         taken.shrink(bytes);
         unread().increment(taken.bytes() as f64);
-        Room(Some(taken))
+        ResponsePermit(Some(taken))
     }
 }
 
@@ -290,9 +290,9 @@ fn unread() -> metrics::Gauge {
 
 /// The room that an answer takes. Free again when this is dropped.
 #[derive(Debug, Default)]
-pub struct Room(Option<Taken>);
+pub struct ResponsePermit(Option<Taken>);
 
-impl Room {
+impl ResponsePermit {
     /// Whether the answer is so small that it takes none.
     pub fn is_none(&self) -> bool {
         self.0.is_none()
@@ -304,7 +304,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for ResponsePermit {
     fn drop(&mut self) {
         if let Some(taken) = &self.0 {
             unread().decrement(taken.bytes() as f64);
@@ -319,88 +319,93 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(1);
 
     /// The largest answer of a store with the least room.
-    const LARGE: usize = LEAST_ANSWER_BYTES / 4 * 3;
+    const LARGE: usize = MIN_RESPONSE_QUOTA_BYTES / 4 * 3;
 
-    fn connection() -> Option<Arc<ConnectionRoom>> {
+    fn connection() -> Option<Arc<ConnectionQuota>> {
         Some(Arc::default())
     }
 
     /// Makes answers of this size for one connection until there is no more room.
-    fn fill(store: &Arc<AnswerRoom>, bytes: usize) -> Vec<Room> {
+    fn fill(store: &Arc<ResponseQuota>, bytes: usize) -> Vec<ResponsePermit> {
         let connection = connection();
         let make = || {
             let mut claim = store.claim(connection.clone());
-            claim.reach(bytes).then(|| claim.keep(bytes))
+            claim.try_reserve(bytes).then(|| claim.finish(bytes))
         };
         std::iter::from_fn(make).collect()
     }
 
-    fn free(store: &AnswerRoom) -> usize {
+    fn free(store: &ResponseQuota) -> usize {
         store.free.short.available_permits() + store.free.large.available_permits()
     }
 
     #[test]
     fn who_uses_up_the_room_for_large_answers_costs_others_no_short_scan() {
-        let store = AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE);
+        let store = ResponseQuota::new(DEFAULT_RESPONSE_QUOTA_BYTES, PATIENCE);
         let most = CONNECTION_SHARE_BYTES / (1 << 20);
         let unread: Vec<_> = (0..3).map(|_| fill(&store, 1 << 20)).collect();
         assert_eq!(unread.iter().map(Vec::len).collect::<Vec<_>>(), [most; 3], "a share for each");
         let mut other = store.claim(connection());
-        assert!(other.reach(100 << 10), "it is short");
-        assert!(!other.reach(SHORT_ANSWER_BYTES + 1));
+        assert!(other.try_reserve(100 << 10), "it is short");
+        assert!(!other.try_reserve(SHORT_RESPONSE_BYTES + 1));
         drop(unread);
-        assert!(other.reach(LARGE));
+        assert!(other.try_reserve(LARGE));
         drop(other);
-        assert_eq!(free(&store), DEFAULT_ANSWER_BYTES, "all was given back");
+        assert_eq!(free(&store), DEFAULT_RESPONSE_QUOTA_BYTES, "all was given back");
     }
 
     #[test]
     fn no_number_of_connections_has_more_than_the_stores_room() {
-        let store = AnswerRoom::new(LEAST_ANSWER_BYTES, PATIENCE);
-        let unread: Vec<Room> = (0..500).flat_map(|_| fill(&store, SHORT_ANSWER_BYTES)).collect();
-        assert_eq!(unread.iter().map(Room::bytes).sum::<usize>(), LEAST_ANSWER_BYTES);
+        let store = ResponseQuota::new(MIN_RESPONSE_QUOTA_BYTES, PATIENCE);
+        let unread: Vec<ResponsePermit> =
+            (0..500).flat_map(|_| fill(&store, SHORT_RESPONSE_BYTES)).collect();
+        assert_eq!(
+            unread.iter().map(ResponsePermit::bytes).sum::<usize>(),
+            MIN_RESPONSE_QUOTA_BYTES
+        );
         assert_eq!(free(&store), 0);
     }
 
     #[test]
     fn an_answer_above_the_share_of_its_connection_is_the_only_large_one_there() {
-        let (store, one) = (AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE), connection());
+        let (store, one) =
+            (ResponseQuota::new(DEFAULT_RESPONSE_QUOTA_BYTES, PATIENCE), connection());
         let mut claim = store.claim(one.clone());
         let largest = claim.max_bytes();
         assert_eq!(largest, 168 << 20);
-        assert!(claim.reach(largest) && !claim.reach(largest + 1));
-        let _unread = claim.keep(largest);
-        assert!(store.claim(one.clone()).reach(SHORT_ANSWER_BYTES));
-        assert!(!store.claim(one).reach(SHORT_ANSWER_BYTES + 1));
-        assert!(store.claim(connection()).reach(24 << 20), "others still read large values");
+        assert!(claim.try_reserve(largest) && !claim.try_reserve(largest + 1));
+        let _unread = claim.finish(largest);
+        assert!(store.claim(one.clone()).try_reserve(SHORT_RESPONSE_BYTES));
+        assert!(!store.claim(one).try_reserve(SHORT_RESPONSE_BYTES + 1));
+        assert!(store.claim(connection()).try_reserve(24 << 20), "others still read large values");
     }
 
     #[test]
     fn a_finished_answer_keeps_its_size_and_no_more() {
-        let store = AnswerRoom::new(DEFAULT_ANSWER_BYTES, PATIENCE);
+        let store = ResponseQuota::new(DEFAULT_RESPONSE_QUOTA_BYTES, PATIENCE);
         let connection = connection();
-        for bytes in [1, SHORT_ANSWER_BYTES, 5 << 20, LARGE, 3 * LARGE] {
+        for bytes in [1, SHORT_RESPONSE_BYTES, 5 << 20, LARGE, 3 * LARGE] {
             let mut claim = store.claim(connection.clone());
             for so_far in (0..=bytes).step_by(1 << 10).chain([bytes]) {
-                assert!(claim.reach(so_far));
+                assert!(claim.try_reserve(so_far));
             }
-            let room = claim.keep(bytes);
-            assert_eq!((room.bytes(), free(&store)), (bytes, DEFAULT_ANSWER_BYTES - bytes));
+            let room = claim.finish(bytes);
+            assert_eq!((room.bytes(), free(&store)), (bytes, DEFAULT_RESPONSE_QUOTA_BYTES - bytes));
             drop(room);
-            assert_eq!(free(&store), DEFAULT_ANSWER_BYTES);
+            assert_eq!(free(&store), DEFAULT_RESPONSE_QUOTA_BYTES);
         }
-        assert!(store.claim(connection).keep(0).is_none());
+        assert!(store.claim(connection).finish(0).is_none());
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_holds_nothing_and_is_refused_in_time() {
-        let store = AnswerRoom::new(LEAST_ANSWER_BYTES, PATIENCE);
+        let store = ResponseQuota::new(MIN_RESPONSE_QUOTA_BYTES, PATIENCE);
         let (mut one, mut other) = (store.claim(connection()), store.claim(connection()));
-        assert!(one.reach(LARGE / 2) && !other.reach(LARGE));
+        assert!(one.try_reserve(LARGE / 2) && !other.try_reserve(LARGE));
         let began = Instant::now();
-        assert_eq!(other.wait_for(LARGE, LARGE).await, Err(NoRoom));
+        assert_eq!(other.wait_for(LARGE, LARGE).await, Err(QuotaExhausted));
         assert_eq!(began.elapsed(), PATIENCE);
-        assert_eq!(other.wait_for(LARGE, LARGE).await, Err(NoRoom), "no second patience");
+        assert_eq!(other.wait_for(LARGE, LARGE).await, Err(QuotaExhausted), "no second patience");
         assert_eq!(began.elapsed(), PATIENCE);
         let mut next = store.claim(connection());
         let (waited, ()) = tokio::join!(next.wait_for(LARGE, LARGE), async { drop(one) });

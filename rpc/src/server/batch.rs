@@ -26,8 +26,8 @@ use tonic::Status;
 use super::chunked::{Message, PIECE_BYTES};
 use super::tikv::undecided;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
-use crate::admission::requests::{ANSWER_PATIENCE, Admitted, Intake, Taken};
-use crate::admission::responses::{ConnectionRoom, Room};
+use crate::admission::requests::{Admitted, Intake, RESPONSE_TIMEOUT, Taken};
+use crate::admission::responses::{ConnectionQuota, ResponsePermit};
 use crate::procedures::{Batched, BatchedReply};
 use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::batch_commands_response::Response;
@@ -35,7 +35,7 @@ use crate::proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsResponse,
 };
 use crate::repeat::Repeated;
-use crate::service::{Answered, Caller, Request, StoreService, is_refusal};
+use crate::service::{Caller, Request, StoreResponse, StoreService, is_refusal};
 
 static BATCH_COMMANDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_rpc_batch_commands_size"));
@@ -50,7 +50,7 @@ pub const MAX_REQUESTS_PER_MESSAGE: usize = 64 << 10;
 
 /// What the requests of a large message have on average at least. With the region that every request
 /// names, those of real clients are larger.
-const LEAST_REQUEST_BYTES: usize = 8;
+const MIN_AVERAGE_REQUEST_BYTES: usize = 8;
 
 /// Responses sent in one message.
 pub const MAX_RESPONSES_PER_BATCH: usize = 256;
@@ -70,24 +70,29 @@ struct Done {
     response: Response,
     /// Taken out of a large response.
     pairs: Vec<KvPair>,
-    room: Room,
+    permit: ResponsePermit,
 }
 
 impl Done {
     /// A response that is small.
     fn small(id: u64, cmd: Option<BatchedReply>) -> Self {
-        Done { id, response: Response { cmd }, pairs: Vec::new(), room: Room::default() }
+        Done {
+            id,
+            response: Response { cmd },
+            pairs: Vec::new(),
+            permit: ResponsePermit::default(),
+        }
     }
 
-    fn new(id: u64, answered: Answered) -> Self {
-        let Answered { mut reply, room } = answered;
-        let pairs = if room.bytes() > PIECE_BYTES { reply.take_pairs() } else { Vec::new() };
-        Done { id, response: Response { cmd: reply.into_batched() }, pairs, room }
+    fn new(id: u64, answered: StoreResponse) -> Self {
+        let StoreResponse { mut reply, permit } = answered;
+        let pairs = if permit.bytes() > PIECE_BYTES { reply.take_pairs() } else { Vec::new() };
+        Done { id, response: Response { cmd: reply.into_batched() }, pairs, permit }
     }
 
     /// A message of its own, for a large response.
     fn alone(self) -> Message {
-        Message::batched(self.id, &self.response, self.pairs, self.room)
+        Message::batched(self.id, &self.response, self.pairs, self.permit)
     }
 }
 
@@ -100,7 +105,7 @@ type Commands = Zip<IntoIter<Command>, IntoIter<u64>>;
 /// The responses to a stream of requests.
 pub(crate) struct Responses<S, I> {
     service: Arc<S>,
-    connection: Option<Arc<ConnectionRoom>>,
+    connection: Option<Arc<ConnectionQuota>>,
     intake: Intake,
     /// The room of the last message, which is free when all its requests are answered.
     admitted: Admitted,
@@ -128,7 +133,7 @@ where
 {
     pub(crate) fn new(
         service: Arc<S>,
-        connection: Option<Arc<ConnectionRoom>>,
+        connection: Option<Arc<ConnectionQuota>>,
         intake: Intake,
         incoming: I,
     ) -> Self {
@@ -299,7 +304,7 @@ fn decode_large(message: Bytes) -> Result<Batch, Status> {
             _ => {}
         }
     }
-    let most = MAX_REQUESTS_PER_MESSAGE.min(message.len() / LEAST_REQUEST_BYTES);
+    let most = MAX_REQUESTS_PER_MESSAGE.min(message.len() / MIN_AVERAGE_REQUEST_BYTES);
     if requests > most || ids > 2 * most {
         return Err(Status::invalid_argument(format!(
             "a batch of {} bytes has {requests} requests, and may have {most}",
@@ -315,7 +320,7 @@ async fn within_patience(
     work: Work,
     undecided: impl FnOnce() -> Done,
 ) -> Result<Done, Status> {
-    timeout(ANSWER_PATIENCE, work).await.unwrap_or_else(|_| Ok(undecided()))
+    timeout(RESPONSE_TIMEOUT, work).await.unwrap_or_else(|_| Ok(undecided()))
 }
 
 async fn empty(
@@ -381,8 +386,8 @@ where
                     bytes += done.response.encoded_len();
                     batch.responses.push(done.response);
                     batch.request_ids.push(done.id);
-                    if !done.room.is_none() {
-                        rooms.push(done.room);
+                    if !done.permit.is_none() {
+                        rooms.push(done.permit);
                     }
                 }
                 Poll::Ready(Some(Ok(done))) => this.large = Some(done),

@@ -2,12 +2,12 @@
 //!
 //! tonic encodes a message as a whole. A large answer would then exist twice for a moment, and the
 //! thread that encodes it would serve nobody for as long. Here the pairs of an answer become bytes a
-//! few at a time: [`Body`] encodes the next piece when the last one is on its way. The [`Room`] of an
+//! few at a time: [`Body`] encodes the next piece when the last one is on its way. The [`ResponsePermit`] of an
 //! answer leaves with the last piece, inside of its bytes, because the buffers of the connection hold
 //! pieces that the client has not taken.
 //!
 //! The generated service can only return messages. So a call that answers in pieces returns an empty
-//! one, with the body in the response's extensions ([`respond`]), and [`Piecewise`] puts that body in
+//! one, with the body in the response's extensions ([`respond`]), and [`Chunked`] puts that body in
 //! its place.
 
 use std::convert::Infallible;
@@ -27,7 +27,7 @@ use tonic::Status;
 use tonic::server::NamedService;
 use tower::Service;
 
-use crate::admission::responses::Room;
+use crate::admission::responses::ResponsePermit;
 use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::BatchCommandsResponse;
 use crate::proto::tikvpb::batch_commands_response::Response as BatchedResponse;
@@ -50,7 +50,7 @@ pub(crate) struct Message {
     head: BytesMut,
     /// What follows them.
     pairs: IntoIter<KvPair>,
-    rooms: Vec<Room>,
+    rooms: Vec<ResponsePermit>,
 }
 
 /// Appends a message. A buffer that grows has room for every message.
@@ -87,7 +87,7 @@ impl Message {
     }
 
     /// A message that is encoded as a whole, and has about so many bytes.
-    pub(crate) fn whole(message: &impl Encode, about: usize, rooms: Vec<Room>) -> Self {
+    pub(crate) fn whole(message: &impl Encode, about: usize, rooms: Vec<ResponsePermit>) -> Self {
         let mut bytes = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + about);
         put_head(0, &mut bytes);
         put(message, &mut bytes);
@@ -98,15 +98,20 @@ impl Message {
     }
 
     /// The response to a unary call, of which the pairs were taken out.
-    pub(crate) fn unary(rest: &impl Encode, pairs: Vec<KvPair>, room: Room) -> Self {
+    pub(crate) fn unary(rest: &impl Encode, pairs: Vec<KvPair>, permit: ResponsePermit) -> Self {
         let at_once = rest.encoded_len();
         let mut head = Message::begin(at_once + encoded_len(&pairs), at_once);
         put(rest, &mut head);
-        Message { head, pairs: pairs.into_iter(), rooms: vec![room] }
+        Message { head, pairs: pairs.into_iter(), rooms: vec![permit] }
     }
 
     /// A batch with one response, of which the pairs were taken out, so that it has no field left.
-    pub(crate) fn batched(id: u64, rest: &BatchedResponse, pairs: Vec<KvPair>, room: Room) -> Self {
+    pub(crate) fn batched(
+        id: u64,
+        rest: &BatchedResponse,
+        pairs: Vec<KvPair>,
+        permit: ResponsePermit,
+    ) -> Self {
         // The key of the command, and zero for the length of its reply.
         let mut command = rest.encode_to_vec();
         assert_eq!(command.pop(), Some(0), "a reply without its pairs has no field");
@@ -120,7 +125,7 @@ impl Message {
         put_length(response_len, &mut head);
         head.put_slice(&command);
         put_length(pairs_len, &mut head);
-        Message { head, pairs: pairs.into_iter(), rooms: vec![room] }
+        Message { head, pairs: pairs.into_iter(), rooms: vec![permit] }
     }
 
     /// The next bytes to send; `None` after the last.
@@ -153,7 +158,7 @@ impl Message {
 /// Bytes that keep the room of their answer until nothing holds them any more.
 struct LastPiece {
     piece: Bytes,
-    _rooms: Vec<Room>,
+    _rooms: Vec<ResponsePermit>,
 }
 
 impl AsRef<[u8]> for LastPiece {
@@ -222,9 +227,9 @@ pub(crate) fn respond<T>(
 
 /// A generated service whose calls may answer in pieces.
 #[derive(Clone, Debug)]
-pub struct Piecewise<S>(pub(crate) S);
+pub struct Chunked<S>(pub(crate) S);
 
-impl<S: NamedService> NamedService for Piecewise<S> {
+impl<S: NamedService> NamedService for Chunked<S> {
     const NAME: &'static str = S::NAME;
 }
 
@@ -239,7 +244,7 @@ fn put_in_place(outcome: Outcome) -> Outcome {
     Ok(response)
 }
 
-impl<S, B> Service<Request<B>> for Piecewise<S>
+impl<S, B> Service<Request<B>> for Chunked<S>
 where
     S: Service<Request<B>, Response = Response<tonic::body::Body>, Error = Infallible>,
 {
@@ -297,7 +302,8 @@ mod tests {
             let pairs = rest.take_pairs();
             let batched = |reply: Reply| BatchedResponse { cmd: reply.into_batched() };
             let rest = batched(rest);
-            let (bytes, count) = sent(Message::batched(7, &rest, pairs.clone(), Room::default()));
+            let (bytes, count) =
+                sent(Message::batched(7, &rest, pairs.clone(), ResponsePermit::default()));
             let whole = BatchCommandsResponse {
                 responses: vec![batched(reply)],
                 request_ids: vec![7],
@@ -307,7 +313,7 @@ mod tests {
             assert!(count > 3, "{count} pieces");
 
             let (bytes, _) =
-                sent(Message::unary(&RawScanResponse::default(), pairs, Room::default()));
+                sent(Message::unary(&RawScanResponse::default(), pairs, ResponsePermit::default()));
             let whole = RawScanResponse { kvs: self::pairs(), ..Default::default() };
             assert_eq!(bytes, whole.encode_to_vec());
         }

@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::admission::requests::RequestShare;
-use crate::admission::responses::ConnectionRoom;
+use crate::admission::responses::ConnectionQuota;
 
 /// Connections of a port whose owner sets no other number.
 pub const DEFAULT_CONNECTIONS: usize = 4096;
 
 /// How long a connection may take for its greeting: an HTTP/2 preface with SETTINGS, or the whole
 /// head of an HTTP/1 request. Longer than a busy server may take to read it.
-pub const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an HTTP/1 connection may stay open between two requests. (An HTTP/2 connection may stay
 /// for as long as it answers pings, because clients keep theirs, and an unexpected end can fail a
@@ -56,7 +56,7 @@ impl Default for ConnectionLimits {
     fn default() -> Self {
         ConnectionLimits {
             connections: DEFAULT_CONNECTIONS,
-            greeting: GREETING_TIMEOUT,
+            greeting: PREFACE_TIMEOUT,
             http1_idle: HTTP1_IDLE_TIMEOUT,
             http1_call: HTTP1_CALL_TIMEOUT,
         }
@@ -114,7 +114,7 @@ pub(crate) struct Connection {
     reader: AtomicWaker,
     writer: AtomicWaker,
     /// For the answers that leave by this connection.
-    pub(super) room: Arc<ConnectionRoom>,
+    pub(super) responses: Arc<ConnectionQuota>,
     /// For the requests that come by it.
     pub(crate) requests: Arc<RequestShare>,
     /// For the lookups of regions that come by it.
@@ -268,7 +268,7 @@ impl Connections {
             severed: AtomicBool::new(false),
             reader: AtomicWaker::new(),
             writer: AtomicWaker::new(),
-            room: Arc::default(),
+            responses: Arc::default(),
             requests: Arc::default(),
             lookups: Arc::default(),
         });
@@ -280,7 +280,7 @@ impl Connections {
 
     /// Waits until there is a descriptor for one more connection. Severed connections may still
     /// hold theirs.
-    pub(super) async fn room(&self) {
+    pub(super) async fn wait_for_descriptor(&self) {
         while self.register.lock().open.len() >= self.limits.connections.saturating_add(MAX_ENDING)
         {
             self.freed.notified().await;
@@ -400,9 +400,9 @@ mod tests {
         let ended = Arc::clone(&open[3].connection).begin_call(false, start);
         drop(ended);
         let _stream = Arc::clone(&open[4].connection).begin_call(true, start);
-        port.sweep(start + GREETING_TIMEOUT - SECOND);
+        port.sweep(start + PREFACE_TIMEOUT - SECOND);
         assert_eq!(severed(&open), [0; 0]);
-        port.sweep(start + GREETING_TIMEOUT);
+        port.sweep(start + PREFACE_TIMEOUT);
         assert_eq!(severed(&open), [0], "it never said anything");
         port.sweep(start + HTTP1_IDLE_TIMEOUT + SECOND);
         assert_eq!(severed(&open), [0, 3], "nothing came after its last page");

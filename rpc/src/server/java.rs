@@ -6,7 +6,7 @@ use crate::boundaries;
 use crate::procedures::final_error;
 use crate::proto::errorpb::{self, NotLeader};
 use crate::proto::kvrpcpb::ApiVersion;
-use crate::service::{Answered, Reply, Request, is_refusal};
+use crate::service::{Reply, Request, StoreResponse, is_refusal};
 
 /// What has to be kept of a request to rewrite its error.
 pub(super) struct JavaCall {
@@ -34,7 +34,7 @@ impl JavaCall {
         })
     }
 
-    pub fn rewrite(self, answered: Result<Answered, Status>) -> Result<Answered, Status> {
+    pub fn rewrite(self, answered: Result<StoreResponse, Status>) -> Result<StoreResponse, Status> {
         // The client retries a raw request after an error text and after any status, until its timeout.
         // It even starts with a get of the empty key.
         let refusal = match &answered {

@@ -87,7 +87,7 @@ impl Acceptor {
     /// The next connection that there is room for.
     async fn accept(&mut self) -> Severable {
         loop {
-            self.connections.room().await;
+            self.connections.wait_for_descriptor().await;
             let stream = match self.listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {

@@ -7,34 +7,34 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status};
 
-use super::chunked::{Message, Piecewise, respond};
+use super::chunked::{Chunked, Message, respond};
 use super::connections::Connection;
 use super::dispatch::Dispatch;
 use super::java::JavaCall;
 use crate::admission::requests::{
-    ANSWER_PATIENCE, Admitted, Bounded, Intake, NO_ROOM, RequestRoom,
+    Admitted, Bounded, Intake, NO_ROOM, RESPONSE_TIMEOUT, RequestQuota,
 };
-use crate::admission::responses::ConnectionRoom;
+use crate::admission::responses::ConnectionQuota;
 use crate::procedures::with_procedures;
 use crate::proto::tikvpb::tikv_server::Tikv;
 use crate::proto::{errorpb, kvrpcpb};
-use crate::service::{self, Answered, Caller, Procedure, ScanHabit, StoreService};
+use crate::service::{self, Caller, Procedure, ScanQuirk, StoreResponse, StoreService};
 
 /// Serves the calls of the `Tikv` service from a store.
 #[derive(Debug)]
 pub struct TikvService<S> {
     service: Arc<S>,
-    requests: RequestRoom,
+    requests: RequestQuota,
 }
 
 impl<S: StoreService> TikvService<S> {
     /// Serves from this store, with the usual room for large requests.
     pub fn new(service: Arc<S>) -> Self {
-        TikvService { service, requests: RequestRoom::default() }
+        TikvService { service, requests: RequestQuota::default() }
     }
 
     /// The same with other room for large requests.
-    pub fn with_room(self, requests: RequestRoom) -> Self {
+    pub fn with_request_quota(self, requests: RequestQuota) -> Self {
         TikvService { requests, ..self }
     }
 
@@ -52,39 +52,39 @@ impl<S: StoreService> TikvService<S> {
         drop(headers);
         let (name, region_error) = (request.name(), request.region_error());
         // Some clients take a region error for no data.
-        let takes_errors = caller.scans != ScanHabit::IgnoresRegionErrors;
+        let takes_errors = caller.scans != ScanQuirk::IgnoresRegionErrors;
         let answered = match admitted {
             Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
             Admitted::Refused => Err(Status::unavailable(NO_ROOM)),
             Admitted::Small => self.service.handle(request, caller).await,
             Admitted::Large(_) => {
                 let answer = self.service.handle(request, caller);
-                match timeout(ANSWER_PATIENCE, answer).await {
+                match timeout(RESPONSE_TIMEOUT, answer).await {
                     Ok(answer) => answer,
                     Err(_) if takes_errors => Ok(region_error(undecided()).into()),
                     Err(_) => Err(Status::deadline_exceeded(undecided().message)),
                 }
             }
         };
-        let Answered { mut reply, room } = match java {
+        let StoreResponse { mut reply, permit } = match java {
             Some(java) => java.rewrite(answered)?,
             None => answered?,
         };
-        let pairs = if room.is_none() { Vec::new() } else { reply.take_pairs() };
+        let pairs = if permit.is_none() { Vec::new() } else { reply.take_pairs() };
         let response = P::response(reply).ok_or_else(|| {
             Status::internal(format!("the store answered {name} with another reply"))
         })?;
-        if room.is_none() {
+        if permit.is_none() {
             return Ok(Response::new(response));
         }
-        let message = Message::unary(&response, pairs, room);
+        let message = Message::unary(&response, pairs, permit);
         Ok(respond(P::Response::default(), stream::iter([Ok(message)])))
     }
 
     /// The service with the limits of this crate, ready for [`tonic::service::Routes`].
-    pub fn into_server(self) -> Bounded<Piecewise<Dispatch<S>>> {
+    pub fn into_server(self) -> Bounded<Chunked<Dispatch<S>>> {
         let (store, requests) = (Arc::clone(&self.service), self.requests.clone());
-        Bounded::new(Piecewise(Dispatch::new(store, self)), requests)
+        Bounded::new(Chunked(Dispatch::new(store, self)), requests)
     }
 }
 
@@ -119,8 +119,8 @@ fn busy() -> errorpb::Error {
 }
 
 /// The room of the connection that a call came by.
-pub(super) fn room_of(call: &Extensions) -> Option<Arc<ConnectionRoom>> {
-    call.get::<Arc<Connection>>().map(|connection| Arc::clone(&connection.room))
+pub(super) fn room_of(call: &Extensions) -> Option<Arc<ConnectionQuota>> {
+    call.get::<Arc<Connection>>().map(|connection| Arc::clone(&connection.responses))
 }
 
 /// Whether a `user-agent` is that of `tikv-client`, in Rust or in Python. Both are built on tonic 0.10,
@@ -131,13 +131,13 @@ pub fn is_tikv_client(user_agent: &str) -> bool {
 
 /// Recognises two published clients with special habits by their headers. Only the later accepts
 /// compressed answers.
-fn scan_habit(headers: &MetadataMap) -> ScanHabit {
+fn scan_habit(headers: &MetadataMap) -> ScanQuirk {
     let of = |name| header(headers, name);
     let takes_gzip = of("grpc-accept-encoding").split(',').any(|kind| kind.trim() == "gzip");
     match (is_tikv_client(of("user-agent")), takes_gzip) {
-        (true, true) => ScanHabit::StopsOrWraps,
-        (true, false) => ScanHabit::IgnoresRegionErrors,
-        (false, _) => ScanHabit::Walks,
+        (true, true) => ScanQuirk::StopsOrWraps,
+        (true, false) => ScanQuirk::IgnoresRegionErrors,
+        (false, _) => ScanQuirk::Walks,
     }
 }
 
@@ -185,11 +185,11 @@ mod tests {
             }
             scan_habit(&headers)
         };
-        assert_eq!(habit("tonic/0.10.2", Some("gzip,identity")), ScanHabit::StopsOrWraps);
-        assert_eq!(habit("app/1 tonic/0.10.2", Some("gzip")), ScanHabit::StopsOrWraps);
-        assert_eq!(habit("tonic/0.10.2", None), ScanHabit::IgnoresRegionErrors);
-        assert_eq!(habit("tonic/0.14.9", Some("gzip")), ScanHabit::Walks);
-        assert_eq!(habit("grpc-go/1.63.2", Some("gzip")), ScanHabit::Walks);
-        assert_eq!(scan_habit(&MetadataMap::new()), ScanHabit::Walks);
+        assert_eq!(habit("tonic/0.10.2", Some("gzip,identity")), ScanQuirk::StopsOrWraps);
+        assert_eq!(habit("app/1 tonic/0.10.2", Some("gzip")), ScanQuirk::StopsOrWraps);
+        assert_eq!(habit("tonic/0.10.2", None), ScanQuirk::IgnoresRegionErrors);
+        assert_eq!(habit("tonic/0.14.9", Some("gzip")), ScanQuirk::Walks);
+        assert_eq!(habit("grpc-go/1.63.2", Some("gzip")), ScanQuirk::Walks);
+        assert_eq!(scan_habit(&MetadataMap::new()), ScanQuirk::Walks);
     }
 }

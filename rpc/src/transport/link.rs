@@ -50,8 +50,8 @@ impl Link {
         Link { queue }
     }
 
-    pub(super) fn is_back(&self) {
-        self.queue.is_back.notify_one();
+    pub(super) fn on_store_connected(&self) {
+        self.queue.on_store_connected.notify_one();
     }
 
     pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), Full> {
@@ -101,7 +101,7 @@ async fn run(store: u64, queue: Arc<Queue>, shared: Arc<Shared>) {
         }
         tokio::select! {
             () = tokio::time::sleep(backoff.step()) => {}
-            () = queue.is_back.notified() => {}
+            () = queue.on_store_connected.notified() => {}
         }
         // Messages that came meanwhile are sent on the next connection, and dropped if that fails,
         // too.

@@ -31,7 +31,7 @@ pub(super) struct Queue {
     /// Keeps one permit, so that a push between a look and a wait is not missed.
     pushed: Notify,
     /// The store has opened a stream to this one. Keeps one permit, too.
-    pub(super) is_back: Notify,
+    pub(super) on_store_connected: Notify,
 }
 
 #[derive(Default)]
@@ -44,7 +44,12 @@ struct Waiting {
 
 impl Queue {
     pub(super) fn new(store: u64) -> Self {
-        Queue { store, waiting: Mutex::default(), pushed: Notify::new(), is_back: Notify::new() }
+        Queue {
+            store,
+            waiting: Mutex::default(),
+            pushed: Notify::new(),
+            on_store_connected: Notify::new(),
+        }
     }
 
     /// Takes the messages that find room, in their order. Returns how many did not, and the last

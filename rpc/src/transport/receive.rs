@@ -39,7 +39,7 @@ pub trait RaftHandler: Send + Sync + 'static {
 /// Its sender does not take that for a failure.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Crowded(pub String);
+pub struct SnapshotBusy(pub String);
 
 /// Takes over the data of one snapshot, on a thread that may block. Dropping the sink unfinished
 /// means that the rest will not come. Then nothing of the snapshot may stay behind.
@@ -137,10 +137,11 @@ fn take_over(
     head: SnapshotHead,
     mut parts: mpsc::Receiver<Part>,
 ) -> Result<(), Status> {
-    let mut sink = handler.begin_snapshot(head).map_err(|error| match error.is::<Crowded>() {
-        true => Status::resource_exhausted(error.to_string()),
-        false => Status::aborted(format!("the snapshot was refused: {error}")),
-    })?;
+    let mut sink =
+        handler.begin_snapshot(head).map_err(|error| match error.is::<SnapshotBusy>() {
+            true => Status::resource_exhausted(error.to_string()),
+            false => Status::aborted(format!("the snapshot was refused: {error}")),
+        })?;
     let failed = |error: SnapshotError| Status::internal(format!("taking it over: {error}"));
     let mut sum = crc32fast::Hasher::new();
     let mut bytes = 0;

@@ -13,7 +13,7 @@ use esker_rpc::proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsRequest, BatchCommandsResponse,
 };
 use esker_rpc::server::{MAX_IN_FLIGHT_PER_STREAM, TikvService};
-use esker_rpc::service::{self, Answer, Caller, Reply, StoreService, unimplemented};
+use esker_rpc::service::{self, Caller, Reply, ResponseFuture, StoreService, unimplemented};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -57,7 +57,7 @@ impl StoreService for Gated {
         StoreId(1)
     }
 
-    fn handle(&self, request: service::Request, _: Caller) -> Answer {
+    fn handle(&self, request: service::Request, _: Caller) -> ResponseFuture {
         let request = match request {
             service::Request::RawGet(request) => request,
             // The store is stopping, whether or not the request has a task of its own.

@@ -9,7 +9,7 @@ use esker_model::StoreId;
 use esker_rpc::proto::errorpb::{self, EpochNotMatch};
 use esker_rpc::proto::kvrpcpb::RawGetResponse;
 use esker_rpc::server::{ConnectionLimits, ServeError, TikvService, serve};
-use esker_rpc::service::{Answer, Caller, Reply, Request, StoreService, unimplemented};
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService, unimplemented};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -85,7 +85,7 @@ impl StoreService for Echo {
         StoreId(1)
     }
 
-    fn handle(&self, request: Request, _: Caller) -> Answer {
+    fn handle(&self, request: Request, _: Caller) -> ResponseFuture {
         if let Request::Scan(_) = request {
             let error = errorpb::Error {
                 store_not_match: Some(errorpb::StoreNotMatch::default()),

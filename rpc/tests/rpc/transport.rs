@@ -11,9 +11,9 @@ use esker_rpc::proto::esker::{
 };
 use esker_rpc::proto::metapb::Peer;
 use esker_rpc::transport::{
-    AddressResolver, Crowded, MAX_CONCURRENT_SNAPSHOTS, MAX_QUEUED_MESSAGES, MAX_WAITING_SNAPSHOTS,
-    RaftHandler, RaftTransport, SentSnapshot, SnapshotError, SnapshotOutcome, SnapshotPart,
-    SnapshotSink, SnapshotSource, TransportEvents, TransportService,
+    AddressResolver, MAX_CONCURRENT_SNAPSHOTS, MAX_QUEUED_MESSAGES, MAX_WAITING_SNAPSHOTS,
+    RaftHandler, RaftTransport, SentSnapshot, SnapshotBusy, SnapshotError, SnapshotOutcome,
+    SnapshotPart, SnapshotSink, SnapshotSource, TransportEvents, TransportService,
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -478,7 +478,7 @@ impl RaftHandler for Crowd {
     fn on_raft(&self, _: u64, _: u64, _: Vec<RaftMessage>) {}
 
     fn begin_snapshot(&self, _: SnapshotHead) -> Result<Box<dyn SnapshotSink>, SnapshotError> {
-        Err(Crowded("four others come first".to_owned()).into())
+        Err(SnapshotBusy("four others come first".to_owned()).into())
     }
 }
 

@@ -7,8 +7,8 @@ use esker_engine::Cf;
 use esker_mutants::bug;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RegionSnapshot, RequestError};
+use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::Room;
 use esker_rpc::service::Caller;
 
 use super::{family, malformed};
@@ -65,7 +65,7 @@ pub(crate) async fn batch_get(
     storage: &Storage,
     request: RawBatchGetRequest,
     caller: Caller,
-) -> Result<(RawBatchGetResponse, Room), StorageError> {
+) -> Result<(RawBatchGetResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let cf = family(&request.cf)?;
     let keys = request

@@ -7,11 +7,11 @@ use esker_engine::Cf;
 use esker_model::Region;
 use esker_model::limits::MAX_KEY_BYTES;
 use esker_raftstore::RegionSnapshot;
+use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::convert::end_key;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::{ConnectionRoom, Room};
-use esker_rpc::service::{Caller, ScanHabit};
+use esker_rpc::service::{Caller, ScanQuirk};
 
 use super::cursor::{Direction, Walk, asked, holds_the_last_key};
 use super::family;
@@ -124,10 +124,10 @@ impl Read for Scan {
 async fn run(
     storage: &Storage,
     target: Target,
-    connection: Option<Arc<ConnectionRoom>>,
+    connection: Option<Arc<ConnectionQuota>>,
     shape: ScanShape,
     ranges: Vec<KeyRange>,
-) -> Result<(Found, Room), StorageError> {
+) -> Result<(Found, ResponsePermit), StorageError> {
     let ranges: Arc<[KeyRange]> = ranges.into();
     let begin = |view, now_s| Scan {
         view,
@@ -149,7 +149,7 @@ pub(crate) async fn scan(
     storage: &Storage,
     request: RawScanRequest,
     caller: Caller,
-) -> Result<(RawScanResponse, Room), StorageError> {
+) -> Result<(RawScanResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let shape = ScanShape {
         cf: family(&request.cf)?,
@@ -171,7 +171,7 @@ pub(crate) async fn batch_scan(
     storage: &Storage,
     request: RawBatchScanRequest,
     caller: Caller,
-) -> Result<(RawBatchScanResponse, Room), StorageError> {
+) -> Result<(RawBatchScanResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let shape = ScanShape {
         cf: family(&request.cf)?,
@@ -187,14 +187,14 @@ pub(crate) async fn batch_scan(
 /// Checks that a client with this habit comes to the right result with an answer of so many pairs.
 /// Where it would not ask for the rest although it should, it gets an error instead.
 fn check_habit(
-    habit: ScanHabit,
+    habit: ScanQuirk,
     region: &Region,
     has_upper_bound: bool,
     shape: ScanShape,
     found: usize,
 ) -> Result<(), StorageError> {
     // A client that has as many pairs as it wants does not go on.
-    if habit != ScanHabit::StopsOrWraps || found >= shape.limit as usize {
+    if habit != ScanQuirk::StopsOrWraps || found >= shape.limit as usize {
         return Ok(());
     }
     let id = region.id;

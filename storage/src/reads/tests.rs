@@ -15,12 +15,12 @@ use esker_raftstore::{
     Envelope, Mutation, Outbox, Parts, RegionSnapshotSource, RequestContext, RunningStore, Store,
     StoreConfig,
 };
+use esker_rpc::admission::responses::MIN_RESPONSE_QUOTA_BYTES;
 use esker_rpc::proto::kvrpcpb::{
     CheckTxnStatusRequest, CheckTxnStatusResponse, Context, RawScanRequest, RawScanResponse,
 };
 use esker_rpc::proto::metapb;
-use esker_rpc::room::LEAST_ANSWER_BYTES;
-use esker_rpc::service::{Answered, Caller, Reply, StoreService as _};
+use esker_rpc::service::{Caller, Reply, StoreResponse, StoreService as _};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use rustix::time::{ClockId, clock_gettime};
@@ -126,7 +126,8 @@ impl Led {
             clock: Arc::new(SystemClock::new()),
         });
         let running = opened.expect("the store opens").start().expect("threads");
-        let limits = ReadLimits { response_bytes: LEAST_ANSWER_BYTES, ..ReadLimits::default() };
+        let limits =
+            ReadLimits { response_bytes: MIN_RESPONSE_QUOTA_BYTES, ..ReadLimits::default() };
         let storage = Storage::new(running.handle().clone(), 1, Arc::new(Nowhere), limits);
         let led = Led { running, storage };
         // The first request waits until the region has a leader.
@@ -155,8 +156,8 @@ impl Led {
         &self,
         limit: u32,
         reverse: bool,
-        connection: Option<&Arc<ConnectionRoom>>,
-    ) -> BoxFuture<'static, (RawScanResponse, Room)> {
+        connection: Option<&Arc<ConnectionQuota>>,
+    ) -> BoxFuture<'static, (RawScanResponse, ResponsePermit)> {
         let epoch = Epoch::FIRST;
         let context = Context {
             region_id: REGION.0,
@@ -168,7 +169,7 @@ impl Led {
         let caller = Caller { connection: connection.cloned(), ..Caller::default() };
         let answer = self.storage.handle(request.into(), caller);
         let scanned = |answer| match answer {
-            Ok(Answered { reply: Reply::RawScan(response), room }) => (response, room),
+            Ok(StoreResponse { reply: Reply::RawScan(response), permit: room }) => (response, room),
             other => panic!("{other:?}"),
         };
         answer.map(scanned).boxed()

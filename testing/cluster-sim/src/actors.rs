@@ -12,7 +12,7 @@ use bytes::Bytes;
 use esker_client::kv::{KeyTtl, Pair};
 use esker_client::{ClientError, KvClient, PlacementClient};
 use esker_rpc::proto::kvrpcpb::{Context, RawGetRequest};
-use esker_rpc::service::{Answered, Caller, Reply, Request, StoreService as _};
+use esker_rpc::service::{Caller, Reply, Request, StoreResponse, StoreService as _};
 use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
@@ -610,7 +610,7 @@ impl Client<'_> {
         let asked = door.handle(Request::RawGet(request), Caller::default());
         let answer = tokio::time::timeout(Duration::from_secs(3), asked).await;
         let answer = match answer {
-            Ok(Ok(Answered { reply: Reply::RawGet(answer), .. }))
+            Ok(Ok(StoreResponse { reply: Reply::RawGet(answer), .. }))
                 if answer.region_error.is_none() && answer.error.is_empty() =>
             {
                 answer

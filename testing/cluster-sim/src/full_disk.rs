@@ -13,7 +13,7 @@ use esker::parts::DiskSpace;
 use esker_model::{RegionId, Term};
 use esker_raftstore::state::raft_state;
 use esker_rpc::proto::kvrpcpb::{Context, RawDeleteRequest, RawPutRequest};
-use esker_rpc::service::{Answered, Caller, Reply, Request, StoreService as _};
+use esker_rpc::service::{Caller, Reply, Request, StoreResponse, StoreService as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -128,10 +128,10 @@ pub async fn ask(around: Surroundings, host: Host, space: Arc<Space>) {
         let answer = timeout(PATIENCE, door.handle(request, Caller::default())).await;
         let was_full = store.is_full() && space.full_since() == Some(since);
         let (error, refusal) = match answer {
-            Ok(Ok(Answered { reply: Reply::RawPut(answer), .. })) => {
+            Ok(Ok(StoreResponse { reply: Reply::RawPut(answer), .. })) => {
                 (answer.region_error, answer.error)
             }
-            Ok(Ok(Answered { reply: Reply::RawDelete(answer), .. })) => {
+            Ok(Ok(StoreResponse { reply: Reply::RawDelete(answer), .. })) => {
                 (answer.region_error, answer.error)
             }
             // The store has ended, or does not answer.

@@ -9,7 +9,7 @@ use esker::{AdminClient, Bytes, Cluster, ClusterOptions, KvClient, TxnClient, Tx
 use esker_rpc::channel;
 use esker_rpc::proto::kvrpcpb::GetLockWaitInfoRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
-use esker_rpc::service::{Answer, Caller, Reply, Request, StoreService};
+use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
@@ -194,7 +194,7 @@ impl StoreService for Tapped {
         self.id
     }
 
-    fn handle(&self, mut request: Request, _: Caller) -> Answer {
+    fn handle(&self, mut request: Request, _: Caller) -> ResponseFuture {
         let (id, mut store, tap) = (self.id.0, self.store.clone(), Arc::clone(&self.tap));
         let broken = || Status::unavailable("the test has closed the connection");
         let delivery = (tap.rule.lock())(&mut request);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use esker_model::{RegionId, RegionReport, StoreId};
 use esker_rpc::convert::{down_messages, pending_messages};
-use esker_rpc::members::BEAT_INTERVAL;
+use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
 use esker_rpc::proto::pdpb;
 use futures_util::stream;
 use tokio::sync::mpsc;
@@ -228,7 +228,7 @@ async fn take_reports(
     orders: OrderStream,
 ) {
     let mut connected: Option<StoreId> = None;
-    let mut beats = tokio::time::interval(BEAT_INTERVAL);
+    let mut beats = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let report = tokio::select! {

@@ -13,17 +13,17 @@ use tokio::time::timeout;
 use crate::server::{CONNECTION_WINDOW_BYTES, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 
 /// A store's room for large requests, unless an operator sets another.
-pub const DEFAULT_REQUEST_BYTES: usize = 128 << 20;
+pub const DEFAULT_REQUEST_QUOTA_BYTES: usize = 128 << 20;
 
 /// The least that a store may have: the room of one message of the largest size.
-pub const LEAST_REQUEST_BYTES: usize = MAX_MESSAGE_BYTES;
+pub const MIN_REQUEST_QUOTA_BYTES: usize = MAX_MESSAGE_BYTES;
 
 /// How long the requests in a large message may take to be answered. Their clients give up after half
 /// of it.
-pub const ANSWER_PATIENCE: Duration = Duration::from_secs(60);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a client may send nothing in the middle of a message that has room.
-pub const MESSAGE_PATIENCE: Duration = Duration::from_secs(10);
+pub const MESSAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// And how many bytes of it must come in a second, or the connection is closed in the end.
 const LEAST_BYTES_PER_SECOND: usize = 512 << 10;
@@ -42,7 +42,7 @@ const COMPRESSED_DIVISOR: usize = 4;
 
 /// A store's room for large requests.
 #[derive(Clone, Debug)]
-pub struct RequestRoom {
+pub struct RequestQuota {
     pub(super) free: Arc<Semaphore>,
     /// How much of it the messages of one connection may take.
     share: usize,
@@ -82,13 +82,13 @@ impl RequestShare {
 
 /// How long a message of this length may take to come in.
 fn time_to_come(length: usize) -> Duration {
-    MESSAGE_PATIENCE + Duration::from_secs((length / LEAST_BYTES_PER_SECOND) as u64)
+    MESSAGE_IDLE_TIMEOUT + Duration::from_secs((length / LEAST_BYTES_PER_SECOND) as u64)
 }
 
 /// How long a message of this length may have room: the time to come in, to be answered, and as much
 /// again for its client to read that.
 pub(super) fn time_with_room(length: usize) -> Duration {
-    time_to_come(length) + 2 * ANSWER_PATIENCE
+    time_to_come(length) + 2 * RESPONSE_TIMEOUT
 }
 
 /// The room of one message: its part of the connection's share, and of the store's room.
@@ -130,13 +130,13 @@ impl Drop for Taken {
     }
 }
 
-impl RequestRoom {
-    /// Room for so many bytes, at least [`LEAST_REQUEST_BYTES`].
+impl RequestQuota {
+    /// Room for so many bytes, at least [`MIN_REQUEST_QUOTA_BYTES`].
     pub fn new(bytes: usize) -> Self {
-        let bytes = bytes.clamp(LEAST_REQUEST_BYTES, Semaphore::MAX_PERMITS);
-        RequestRoom {
+        let bytes = bytes.clamp(MIN_REQUEST_QUOTA_BYTES, Semaphore::MAX_PERMITS);
+        RequestQuota {
             free: Arc::new(Semaphore::new(bytes)),
-            share: (bytes / 2).max(LEAST_REQUEST_BYTES),
+            share: (bytes / 2).max(MIN_REQUEST_QUOTA_BYTES),
             waiting: Arc::new(Semaphore::new(bytes / ROOM_BYTES_PER_WAITING)),
             compressed_share: bytes / COMPRESSED_DIVISOR,
             compressed: Arc::new(Semaphore::new(bytes / COMPRESSED_DIVISOR)),
@@ -189,9 +189,9 @@ impl RequestRoom {
     }
 }
 
-impl Default for RequestRoom {
+impl Default for RequestQuota {
     fn default() -> Self {
-        RequestRoom::new(DEFAULT_REQUEST_BYTES)
+        RequestQuota::new(DEFAULT_REQUEST_QUOTA_BYTES)
     }
 }
 

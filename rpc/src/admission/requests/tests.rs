@@ -19,9 +19,9 @@ use crate::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use crate::server::TikvService;
 use crate::server::batch::Responses;
 use crate::server::unserved::Batch;
-use crate::service::{self, Answer, Caller, StoreService};
+use crate::service::{self, Caller, ResponseFuture, StoreService};
 
-const LARGE: usize = LEAST_REQUEST_BYTES / 2;
+const LARGE: usize = MIN_REQUEST_QUOTA_BYTES / 2;
 
 /// What a client sends, part by part.
 struct Sent(mpsc::UnboundedReceiver<Bytes>);
@@ -47,7 +47,7 @@ struct Client {
 }
 
 impl Client {
-    fn call(room: &RequestRoom, batched: bool) -> Client {
+    fn call(room: &RequestQuota, batched: bool) -> Client {
         let (sends, sent) = mpsc::unbounded_channel();
         let intake = Intake::default();
         let call = Call {
@@ -56,7 +56,7 @@ impl Client {
             intake: intake.clone(),
             batched,
             gzip: true,
-            patience: ROOM_PATIENCE,
+            patience: UNARY_ADMISSION_TIMEOUT,
         };
         let body = Watched::new(Sent(sent), call);
         Client { sends, intake, body, admitted: Vec::new() }
@@ -102,7 +102,7 @@ fn message(length: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn messages_are_passed_on_as_they_are_however_they_are_cut() {
-    let room = RequestRoom::default();
+    let room = RequestQuota::default();
     let lengths = [0, 3, SMALL_REQUEST_BYTES, SMALL_REQUEST_BYTES + 1, 0, 100_000, 1];
     let all: Vec<u8> = lengths.into_iter().flat_map(message).collect();
     for size in [1, 2, 3, 4, 5, 7, 1_000, 16 << 10, all.len()] {
@@ -114,12 +114,12 @@ async fn messages_are_passed_on_as_they_are_however_they_are_cut() {
         }
         assert!(passed == all, "cut into parts of {size} bytes");
     }
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES, "all was given back");
+    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES, "all was given back");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_large_message_waits_for_room_and_keeps_it_until_it_is_answered() {
-    let room = RequestRoom::new(LEAST_REQUEST_BYTES);
+    let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
     let mut calls = [true, false, true].map(|batched| Client::call(&room, batched));
     for call in &mut calls {
         call.send(message(LARGE));
@@ -137,16 +137,16 @@ async fn a_large_message_waits_for_room_and_keeps_it_until_it_is_answered() {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_waits_in_vain_gets_an_empty_message_and_is_refused() {
-    let room = RequestRoom::new(LEAST_REQUEST_BYTES);
+    let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
     let mut holder = Client::call(&room, true);
-    holder.send(message(LEAST_REQUEST_BYTES));
+    holder.send(message(MIN_REQUEST_QUOTA_BYTES));
     holder.passed();
     let mut call = Client::call(&room, false);
     let all = message(LARGE);
     call.send(all[..100].to_vec());
     let began = Instant::now();
     assert_eq!(call.next().await.unwrap().unwrap(), message(0));
-    assert_eq!(began.elapsed(), ROOM_PATIENCE);
+    assert_eq!(began.elapsed(), UNARY_ADMISSION_TIMEOUT);
     assert!(matches!(call.intake.take().0, Admitted::Refused));
     call.send(all[100..].to_vec());
     call.send(message(3));
@@ -161,15 +161,15 @@ async fn a_call_that_waits_in_vain_gets_an_empty_message_and_is_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn one_connection_leaves_room_to_others_and_few_of_its_messages_wait() {
-    let room = RequestRoom::new(2 * LEAST_REQUEST_BYTES);
+    let room = RequestQuota::new(2 * MIN_REQUEST_QUOTA_BYTES);
     let connection: Arc<RequestShare> = Arc::default();
-    let take = || room.take(&connection, LARGE, false, ROOM_PATIENCE);
+    let take = || room.take(&connection, LARGE, false, UNARY_ADMISSION_TIMEOUT);
     let taken = [take(), take()];
     assert!(taken.iter().all(|place| matches!(place, Some(Place::Taken(_)))));
     let mut waiting: Vec<_> = (0..MAX_WAITING_PER_CONNECTION).map(|_| take()).collect();
     assert!(waiting.iter().all(|place| matches!(place, Some(Place::Waiting(_)))));
     assert!(take().is_none(), "too many wait");
-    let other = room.take(&Arc::default(), LARGE, false, ROOM_PATIENCE);
+    let other = room.take(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT);
     assert!(matches!(other, Some(Place::Taken(_))), "others have room");
     drop(taken);
     let Some(Some(Place::Waiting(mut first))) = waiting.drain(..1).next() else { return };
@@ -191,7 +191,7 @@ fn hex_digits(length: usize) -> Vec<u8> {
 
 #[tokio::test]
 async fn compressed_messages_are_passed_on_as_if_they_were_not_however_they_are_cut() {
-    let room = RequestRoom::default();
+    let room = RequestQuota::default();
     let contents = [0, 3, SMALL_REQUEST_BYTES + 1, 1, 50_000, 2].map(hex_digits);
     let plain = |content: &Vec<u8>| [head(content.len()), content.clone()].concat();
     let sent: Vec<u8> = contents.iter().flat_map(|it| [gzipped(it), plain(it)].concat()).collect();
@@ -205,22 +205,22 @@ async fn compressed_messages_are_passed_on_as_if_they_were_not_however_they_are_
         }
         assert!(passed == all, "cut into parts of {size} bytes");
     }
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES, "all was given back");
+    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES, "all was given back");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_compressed_message_takes_room_for_its_content_and_is_refused_without_it() {
     const CONTENT: usize = 100_000;
     for content in [vec![0; CONTENT], hex_digits(CONTENT)] {
-        let room = RequestRoom::new(LEAST_REQUEST_BYTES);
+        let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
         let mut call = Client::call(&room, false);
         call.send(gzipped(&content));
         assert_eq!(call.passed().len(), HEAD_BYTES + CONTENT);
-        assert_eq!(room.free.available_permits(), LEAST_REQUEST_BYTES - CONTENT);
+        assert_eq!(room.free.available_permits(), MIN_REQUEST_QUOTA_BYTES - CONTENT);
 
         // What is left is enough for the message as it comes, but not for its content.
-        let rest = LEAST_REQUEST_BYTES - 2 * CONTENT + 1;
-        let _held = room.take(&Arc::default(), rest, false, ROOM_PATIENCE);
+        let rest = MIN_REQUEST_QUOTA_BYTES - 2 * CONTENT + 1;
+        let _held = room.take(&Arc::default(), rest, false, UNARY_ADMISSION_TIMEOUT);
         let mut refused = Client::call(&room, false);
         refused.send(gzipped(&content));
         assert_eq!(refused.next().await.unwrap().unwrap(), message(0));
@@ -231,9 +231,10 @@ async fn a_compressed_message_takes_room_for_its_content_and_is_refused_without_
 
 #[tokio::test(start_paused = true)]
 async fn messages_that_are_still_compressed_leave_room_to_decompress_them() {
-    let room = RequestRoom::default();
-    let take =
-        |bytes, is_compressed| room.take(&Arc::default(), bytes, is_compressed, ROOM_PATIENCE);
+    let room = RequestQuota::default();
+    let take = |bytes, is_compressed| {
+        room.take(&Arc::default(), bytes, is_compressed, UNARY_ADMISSION_TIMEOUT)
+    };
     let Some(Place::Taken(first)) = take(LARGE, true) else { panic!("there is room") };
     let Some(Place::Waiting(mut second)) = take(LARGE, true) else { panic!("it has to wait") };
     let Some(Place::Taken(growth)) = take(LARGE, false) else { panic!("there is room") };
@@ -243,7 +244,7 @@ async fn messages_that_are_still_compressed_leave_room_to_decompress_them() {
 
 #[tokio::test]
 async fn gzip_that_is_corrupt_or_declares_a_wrong_length_is_refused() {
-    let room = RequestRoom::default();
+    let room = RequestQuota::default();
     let good = gzipped(&[7; 100_000]);
     let declaring = |length: u32| [&good[..good.len() - 4], &length.to_le_bytes()].concat();
     let mut wrong_checksum = good.clone();
@@ -259,7 +260,7 @@ async fn gzip_that_is_corrupt_or_declares_a_wrong_length_is_refused() {
         call.send(sent);
         let error = call.next().await.expect("an error").expect_err(why);
         assert!(error.to_string().contains(why), "{error}");
-        assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES);
+        assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES);
     }
 }
 
@@ -271,15 +272,17 @@ impl StoreService for Silent {
         StoreId(1)
     }
 
-    fn handle(&self, _: service::Request, _: Caller) -> Answer {
+    fn handle(&self, _: service::Request, _: Caller) -> ResponseFuture {
         pending().boxed()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_large_write_that_is_not_answered_gives_its_room_back_with_an_unknown_outcome() {
-    let (room, intake) = (RequestRoom::default(), Intake::default());
-    let Some(Place::Taken(taken)) = room.take(&Arc::default(), LARGE, false, ROOM_PATIENCE) else {
+    let (room, intake) = (RequestQuota::default(), Intake::default());
+    let Some(Place::Taken(taken)) =
+        room.take(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT)
+    else {
         panic!("there is room");
     };
     intake.0.lock().0 = Admitted::Large(Arc::new(taken));
@@ -291,8 +294,8 @@ async fn a_large_write_that_is_not_answered_gives_its_room_back_with_an_unknown_
     let mut responses = Responses::new(Arc::new(Silent), None, intake, sent);
     let began = Instant::now();
     let mut answer = responses.next().await.expect("an answer").expect("no error");
-    assert_eq!(began.elapsed(), ANSWER_PATIENCE);
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES);
+    assert_eq!(began.elapsed(), RESPONSE_TIMEOUT);
+    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES);
     let bytes = answer.next_piece().expect("a message").split_off(HEAD_BYTES);
     let batch = BatchCommandsResponse::decode(bytes).expect("a batch");
     let Some(BatchedReply::RawPut(put)) = &batch.responses[0].cmd else { panic!("{batch:?}") };
@@ -303,10 +306,11 @@ async fn a_large_write_that_is_not_answered_gives_its_room_back_with_an_unknown_
 #[tokio::test(start_paused = true)]
 async fn a_large_unary_call_that_is_not_answered_is_no_empty_answer_to_any_client() {
     let service = TikvService::new(Arc::new(Silent));
-    let room = RequestRoom::default();
+    let room = RequestQuota::default();
     let scan = |client: &'static str| {
         let mut request = tonic::Request::new(RawScanRequest::default());
-        let Some(Place::Taken(taken)) = room.take(&Arc::default(), LARGE, false, ROOM_PATIENCE)
+        let Some(Place::Taken(taken)) =
+            room.take(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT)
         else {
             panic!("there is room");
         };
@@ -322,18 +326,18 @@ async fn a_large_unary_call_that_is_not_answered_is_no_empty_answer_to_any_clien
     // The client in a published package takes region errors for an end of the data.
     let status = scan("tonic/0.10.2").await.expect_err("it is unknown");
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_BYTES);
+    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES);
 }
 
 #[tokio::test]
 async fn a_connection_with_a_large_message_that_keeps_its_room_is_stuck_whatever_the_others_do() {
-    let (room, connection) = (RequestRoom::default(), Arc::<RequestShare>::default());
+    let (room, connection) = (RequestQuota::default(), Arc::<RequestShare>::default());
     let later = || Instant::now().into_std() + permits::time_with_room(LARGE);
     assert!(!connection.is_stuck(later()), "it has none");
-    let taken = room.take(&connection, LARGE, false, ROOM_PATIENCE);
+    let taken = room.take(&connection, LARGE, false, UNARY_ADMISSION_TIMEOUT);
     let until = later();
-    assert!(!connection.is_stuck(until - ANSWER_PATIENCE));
-    drop(room.take(&connection, 1, false, ROOM_PATIENCE));
+    assert!(!connection.is_stuck(until - RESPONSE_TIMEOUT));
+    drop(room.take(&connection, 1, false, UNARY_ADMISSION_TIMEOUT));
     assert!(connection.is_stuck(until), "another that was answered does not matter");
     drop(taken);
     assert!(!connection.is_stuck(later()));
@@ -343,10 +347,10 @@ async fn a_connection_with_a_large_message_that_keeps_its_room_is_stuck_whatever
 /// waited for, when the first has waited for three quarters of the patience.
 async fn patience_with_the_second(between: usize) -> Duration {
     const PART: usize = 16 << 10;
-    let room = RequestRoom::new(LEAST_REQUEST_BYTES);
+    let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
     let mut call = Client::call(&room, true);
     let mut holder = Client::call(&room, true);
-    holder.send(message(LEAST_REQUEST_BYTES));
+    holder.send(message(MIN_REQUEST_QUOTA_BYTES));
     holder.passed();
     call.send(message(PART));
     for _ in 0..between / SMALL_REQUEST_BYTES {
@@ -354,10 +358,10 @@ async fn patience_with_the_second(between: usize) -> Duration {
     }
     call.send(message(PART));
     assert!(call.passed().is_empty());
-    sleep(ROOM_PATIENCE * 3 / 4).await;
+    sleep(UNARY_ADMISSION_TIMEOUT * 3 / 4).await;
     holder.admitted.clear();
     call.next().await.expect("a message").expect("there is room");
-    holder.send(message(LEAST_REQUEST_BYTES - PART));
+    holder.send(message(MIN_REQUEST_QUOTA_BYTES - PART));
     holder.passed();
     let began = Instant::now();
     while call.next().await.expect("a message, or an error").is_ok() {}
@@ -366,19 +370,23 @@ async fn patience_with_the_second(between: usize) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn what_was_sent_while_a_message_waited_is_as_old() {
-    assert_eq!(patience_with_the_second(0).await, ROOM_PATIENCE / 4);
+    assert_eq!(patience_with_the_second(0).await, UNARY_ADMISSION_TIMEOUT / 4);
     let window = STREAM_WINDOW_BYTES as usize;
-    assert_eq!(patience_with_the_second(2 * window).await, ROOM_PATIENCE, "it was sent later");
+    assert_eq!(
+        patience_with_the_second(2 * window).await,
+        UNARY_ADMISSION_TIMEOUT,
+        "it was sent later"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_sends_half_of_a_message_keeps_its_room_for_a_bounded_time() {
-    let room = RequestRoom::default();
+    let room = RequestQuota::default();
     let mut call = Client::call(&room, true);
     call.send(message(LARGE)[..LARGE].to_vec());
     let began = Instant::now();
     let error = call.next().await.expect("an error").expect_err("the rest does not come");
-    assert_eq!(began.elapsed(), MESSAGE_PATIENCE);
+    assert_eq!(began.elapsed(), MESSAGE_IDLE_TIMEOUT);
     let status = error.downcast::<Status>().expect("a status");
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
 }
@@ -392,8 +400,8 @@ fn a_call_waits_for_half_of_its_deadline() {
     };
     assert_eq!(patience("2S"), Duration::from_secs(1));
     assert_eq!(patience("2000000u"), Duration::from_secs(1));
-    assert_eq!(patience("99999999H"), ROOM_PATIENCE);
+    assert_eq!(patience("99999999H"), UNARY_ADMISSION_TIMEOUT);
     for unreadable in ["", "S", "2", "2X", "-1S"] {
-        assert_eq!(patience(unreadable), ROOM_PATIENCE, "{unreadable}");
+        assert_eq!(patience(unreadable), UNARY_ADMISSION_TIMEOUT, "{unreadable}");
     }
 }

@@ -20,7 +20,7 @@
 
 use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::service::{Caller, ScanHabit};
+use esker_rpc::service::{Caller, ScanQuirk};
 
 use super::rollback::roll_back;
 use crate::txn::key::Key;
@@ -97,7 +97,7 @@ fn alive(key: &Key, lock: &Lock, action: Action) -> CheckTxnStatusResponse {
 impl Check {
     /// Whether this is the lock of an expired async commit, and the caller may be one that cannot decide it.
     fn is_left_to_store(&self, lock: &LockInfo, caller: &Caller) -> bool {
-        let is_version_0_4 = caller.scans == ScanHabit::StopsOrWraps;
+        let is_version_0_4 = caller.scans == ScanQuirk::StopsOrWraps;
         // SurrealDB's fork has no headers of its own. It asks only when it cleans up, and then so.
         let may_be_fork = !self.verifies_primary
             && self.rolls_back_missing

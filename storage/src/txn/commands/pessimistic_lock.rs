@@ -23,10 +23,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
+use esker_rpc::admission::responses::{
+    ConnectionQuota, Reservation, ResponsePermit, SMALL_VALUE_BYTES,
+};
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::{Claim, ConnectionRoom, Room, SMALL_VALUE_BYTES};
-use esker_rpc::service::{Caller, ScanHabit};
+use esker_rpc::service::{Caller, ScanQuirk};
 use tokio::time::Instant;
 
 use crate::reads::check_answer_size;
@@ -71,7 +73,7 @@ struct Got {
 
 /// What came of one attempt.
 enum Attempt {
-    Locked(Vec<Got>, Room),
+    Locked(Vec<Got>, ResponsePermit),
     Waits,
 }
 
@@ -79,7 +81,7 @@ pub(crate) async fn pessimistic_lock(
     storage: &Storage,
     request: PessimisticLockRequest,
     caller: Caller,
-) -> Result<(PessimisticLockResponse, Room), StorageError> {
+) -> Result<(PessimisticLockResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     storage.checked(target.region, request.start_version).await?;
     storage.checked(target.region, request.for_update_ts.max(request.min_commit_ts)).await?;
@@ -113,7 +115,7 @@ pub(crate) async fn pessimistic_lock(
             let results = vec![PessimisticLockKeyResult { r#type: failed, ..Default::default() }];
             Ok((
                 PessimisticLockResponse { errors: vec![*error], results, ..Default::default() },
-                Room::default(),
+                ResponsePermit::default(),
             ))
         }
         Err(error) => Err(error),
@@ -126,8 +128,8 @@ async fn lock_or_wait(
     keys: Arc<[Key]>,
     locking: &Arc<Locking>,
     (waiter, patience): (Arc<Waiter>, Duration),
-    connection: Option<Arc<ConnectionRoom>>,
-) -> Result<(Vec<Got>, Room), StorageError> {
+    connection: Option<Arc<ConnectionQuota>>,
+) -> Result<(Vec<Got>, ResponsePermit), StorageError> {
     let until = Instant::now() + patience;
     let bytes = keys.len() * locking.lock.primary.len();
     let needs = Needs { bytes, safe_point: true, space: true, ..Needs::default() };
@@ -209,7 +211,7 @@ impl Locking {
             },
             read_ts: Timestamp(request.for_update_ts),
             // Its caller gets the newest value, so no update is lost.
-            retries_conflicts: caller.scans != ScanHabit::Walks && request.return_values && !forces,
+            retries_conflicts: caller.scans != ScanQuirk::Walks && request.return_values && !forces,
             must_be_new: request
                 .mutations
                 .iter()
@@ -229,7 +231,7 @@ impl Locking {
         &self,
         mut work: Work<'_>,
         waiter: Option<&Waiter>,
-        mut claim: Claim,
+        mut claim: Reservation,
     ) -> Result<Attempt, StorageError> {
         let start_ts = self.lock.start_ts;
         if start_ts <= work.safe_point {
@@ -262,14 +264,14 @@ impl Locking {
             let got = self.lock_key(&mut work, key, own, *must_be_new)?;
             bytes += got.value.as_ref().map_or(0, Bytes::len);
             check_answer_size(&claim, bytes)?;
-            if bytes > SMALL_VALUE_BYTES && !claim.reach(bytes) {
+            if bytes > SMALL_VALUE_BYTES && !claim.try_reserve(bytes) {
                 return Err(StorageError::QuotaExceeded);
             }
             all.push(got);
         }
         Ok(Attempt::Locked(
             all,
-            if bytes > SMALL_VALUE_BYTES { claim.keep(bytes) } else { Room::default() },
+            if bytes > SMALL_VALUE_BYTES { claim.finish(bytes) } else { ResponsePermit::default() },
         ))
     }
 

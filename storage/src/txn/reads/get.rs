@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_raftstore::RegionSnapshot;
+use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::{Room, SMALL_VALUE_BYTES};
 use esker_rpc::service::Caller;
 
 use super::{Met, Reading};
@@ -68,7 +68,7 @@ pub(crate) async fn get(
     storage: &Storage,
     request: &GetRequest,
     caller: Caller,
-) -> Result<(GetResponse, Room), StorageError> {
+) -> Result<(GetResponse, ResponsePermit), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
     let keys = [Key::new(&target, &request.key)?];
     let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
@@ -83,13 +83,13 @@ pub(crate) async fn get(
         }
         found
     };
-    let (mut found, mut room) = (found, Room::default());
+    let (mut found, mut room) = (found, ResponsePermit::default());
     if let Some(size) =
         found.as_ref().map(|(value, _)| value.len()).filter(|size| *size > SMALL_VALUE_BYTES)
     {
         let mut claim = storage.claim(caller.connection.clone());
-        if claim.reach(size) {
-            room = claim.keep(size);
+        if claim.try_reserve(size) {
+            room = claim.finish(size);
         } else {
             // The value takes no room while its request waits for some.
             drop(found.take());
@@ -150,7 +150,7 @@ async fn read_all(
     caller: Caller,
     reading: Reading,
     keys: Arc<[Key]>,
-) -> Result<(Vec<KvPair>, Room), StorageError> {
+) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
     let reading = Arc::new(reading);
     let begin = |view, _| Gets {
         view,
@@ -166,7 +166,7 @@ pub(crate) async fn batch_get(
     storage: &Storage,
     request: &BatchGetRequest,
     caller: Caller,
-) -> Result<(BatchGetResponse, Room), StorageError> {
+) -> Result<(BatchGetResponse, ResponsePermit), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
     let keys =
         request.keys.iter().map(|key| Key::new(&target, key)).collect::<Result<Arc<[Key]>, _>>()?;

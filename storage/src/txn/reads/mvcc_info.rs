@@ -5,8 +5,8 @@ use esker_engine::Cf;
 use esker_model::Timestamp;
 use esker_raftstore::RegionSnapshot;
 use esker_raftstore::state::bounds;
+use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::room::Room;
 use esker_rpc::service::Caller;
 
 use crate::reads::{Read, Turn};
@@ -87,7 +87,7 @@ async fn look(
     target: Target,
     caller: Caller,
     key: &Key,
-) -> Result<(MvccInfo, Room), StorageError> {
+) -> Result<(MvccInfo, ResponsePermit), StorageError> {
     storage.read(target, caller.connection, |view, _| Look(view, key.clone())).await
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn by_key(
     storage: &Storage,
     request: MvccGetByKeyRequest,
     caller: Caller,
-) -> Result<(MvccGetByKeyResponse, Room), StorageError> {
+) -> Result<(MvccGetByKeyResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let (info, room) = look(storage, target, caller, &Key::new(&target, &request.key)?).await?;
     Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, room))
@@ -126,7 +126,7 @@ pub(crate) async fn by_start_ts(
     storage: &Storage,
     request: MvccGetByStartTsRequest,
     caller: Caller,
-) -> Result<(MvccGetByStartTsResponse, Room), StorageError> {
+) -> Result<(MvccGetByStartTsResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let view = storage.view(target).await?;
     let found = storage

@@ -12,8 +12,8 @@ use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Manner, RegionIter, RegionSnapshot};
+use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::{KvPair, ScanRequest, ScanResponse};
-use esker_rpc::room::Room;
 use esker_rpc::service::Caller;
 
 use super::{Met, Reading};
@@ -350,7 +350,7 @@ pub(crate) async fn scan(
     storage: &Storage,
     request: ScanRequest,
     caller: Caller,
-) -> Result<(ScanResponse, Room), StorageError> {
+) -> Result<(ScanResponse, ResponsePermit), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
     let range = match request.reverse {
         true => key::range(&request.end_key, &request.start_key),

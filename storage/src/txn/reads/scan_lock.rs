@@ -9,8 +9,8 @@ use esker_engine::Cf;
 use esker_model::{KeyRange, Timestamp};
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Manner, RegionSnapshot, RequestContext};
+use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::proto::kvrpcpb::{LockInfo, ScanLockRequest, ScanLockResponse};
-use esker_rpc::room::{ConnectionRoom, Room};
 use esker_rpc::service::Caller;
 
 use crate::reads::{Read, Turn};
@@ -73,8 +73,8 @@ impl Storage {
         range: KeyRange,
         limit: usize,
         wanted: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
-        connection: Option<Arc<ConnectionRoom>>,
-    ) -> Result<(Vec<(Key, LockInfo)>, Room), StorageError> {
+        connection: Option<Arc<ConnectionQuota>>,
+    ) -> Result<(Vec<(Key, LockInfo)>, ResponsePermit), StorageError> {
         let begin = |view: RegionSnapshot, _| {
             let rest = range.intersection(&view.descriptor().range);
             Locks { view, rest, limit, wanted: wanted.clone(), found: Vec::new() }
@@ -88,7 +88,7 @@ pub(crate) async fn scan_lock(
     storage: &Storage,
     request: ScanLockRequest,
     caller: Caller,
-) -> Result<(ScanLockResponse, Room), StorageError> {
+) -> Result<(ScanLockResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let up_to: Timestamp = storage.checked_bound(target.region, request.max_version).await?;
     let Some(range) = key::range(&request.start_key, &request.end_key) else {

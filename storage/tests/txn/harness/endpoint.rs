@@ -9,7 +9,7 @@ use esker_model::{LogIndex, Region};
 use esker_raftstore::RegionStatus;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::*;
-use esker_rpc::service::{Caller, Procedure, Reply, Request, ScanHabit, StoreService};
+use esker_rpc::service::{Caller, Procedure, Reply, Request, ScanQuirk, StoreService};
 use esker_storage::Storage;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -89,7 +89,7 @@ pub struct At {
     pub store: u64,
     pub region: Arc<Region>,
     pub context: Context,
-    habit: ScanHabit,
+    habit: ScanQuirk,
 }
 
 /// A request that is under way.
@@ -152,7 +152,7 @@ impl At {
     ) -> At {
         let region_epoch = Some(region.epoch.into());
         let context = Context { region_id: region.id.0, region_epoch, ..Context::default() };
-        At { runtime, world, store, region, context, habit: ScanHabit::default() }
+        At { runtime, world, store, region, context, habit: ScanQuirk::default() }
     }
 
     /// The same region on another store.
@@ -178,7 +178,7 @@ impl At {
 
     /// For the requests of `tikv-client` 0.4, which a store knows by their headers.
     pub fn of_version_0_4(&self) -> At {
-        At { habit: ScanHabit::StopsOrWraps, ..self.clone() }
+        At { habit: ScanQuirk::StopsOrWraps, ..self.clone() }
     }
 
     fn storage(&self) -> Storage {
