@@ -1,6 +1,6 @@
 //! The clients: each does one thing over and over, and writes down what it saw.
 
-pub mod crowd;
+pub mod hot_keys;
 mod transact;
 
 use std::collections::BTreeMap;

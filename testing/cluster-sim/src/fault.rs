@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::disk::Crash;
 use crate::network::{Host, Quality};
-use crate::office::Ordeal;
+use crate::placement_failover::Ordeal;
 use crate::wal_fault::WalFault;
 
 /// One thing that happens to the cluster, or that an operator does to it.
@@ -124,7 +124,7 @@ pub enum Fault {
         place: usize,
     },
     /// The disk of the store that leads a region is full. This and what follows happens only when
-    /// nothing else does: see [`crate::trial`].
+    /// nothing else does: see [`crate::scenario`].
     FillLeader {
         place: usize,
     },

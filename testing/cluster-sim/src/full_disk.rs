@@ -22,7 +22,7 @@ use crate::history::{Operation, encode, text};
 use crate::machine::Machine;
 use crate::network::Host;
 use crate::run::serve;
-use crate::trial;
+use crate::scenario;
 use crate::world::{Surroundings, World};
 
 /// The size of a disk, and what is free of one that is full and of any other.
@@ -172,7 +172,7 @@ struct Ends {
 /// others lead soon, and decide alone. The store gets nothing of what they write.
 pub async fn withstand(world: &mut World, place: usize) {
     let around = world.around.clone();
-    if !trial::is_whole(world).await {
+    if !scenario::is_whole(world).await {
         return;
     }
     let Some(region) = world.region_at(place) else { return };

@@ -20,11 +20,11 @@
 //! - what a message between stores promises is in its sender's log ([`wire`]);
 //! - no store or member runs with less of its log than it had synced ([`wal_fault`]);
 //! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that does not
-//!   divide is left alone ([`actors::crowd`]);
-//! - what must come of one thing that happens in peace ([`trial`]): one store under force moves no leaders
-//!   but its own, and these only for a bad disk ([`strain`]); a replica whose data was altered is found
-//!   and replaced ([`damage`]); regions whose majority is lost for good go on with all that is left
-//!   ([`loss`]); placement goes on whatever happens to the member that leads it ([`office`]);
+//!   divide is left alone ([`actors::hot_keys`]);
+//! - what must come of one thing that happens in peace ([`scenario`]): one store under force moves no leaders
+//!   but its own, and these only for a bad disk ([`fault_isolation`]); a replica whose data was altered is found
+//!   and replaced ([`corruption`]); regions whose majority is lost for good go on with all that is left
+//!   ([`quorum_loss`]); placement goes on whatever happens to the member that leads it ([`placement_failover`]);
 //! - when the faults are over, the cluster comes to rest within a bound, the regions tile the key
 //!   space, placement knows them, replicas are equal byte for byte, and nothing is left over
 //!   ([`settle`]).
@@ -32,27 +32,27 @@
 pub mod actors;
 pub mod boundaries;
 pub mod clock;
-pub mod damage;
+pub mod corruption;
 pub mod disk;
 pub mod entropy;
 pub mod fault;
-pub mod fleet;
+pub mod fault_isolation;
 pub mod full_disk;
 pub mod history;
 pub mod journal;
-pub mod loss;
 pub mod machine;
 pub mod network;
-pub mod office;
 pub mod operator;
+pub mod placement_failover;
 pub mod plan;
+pub mod quorum_loss;
 pub mod run;
+pub mod runner;
 pub mod safe_points;
+pub mod scenario;
 pub mod settle;
 pub mod shrink;
-pub mod strain;
 pub mod transactions;
-pub mod trial;
 pub mod wal_fault;
 pub mod wire;
 pub mod world;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use esker_simulator::fleet::{Cut, Fleet, Job, Report};
+use esker_simulator::runner::{Cut, Fleet, Job, Report};
 use esker_simulator::{run, shrink};
 
 /// Simulates whole clusters under every fault that a seed can produce: stores, placement members

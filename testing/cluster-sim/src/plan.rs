@@ -12,11 +12,11 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use crate::actors::crowd::Crowd;
+use crate::actors::hot_keys::Crowd;
 use crate::disk::Crash;
 use crate::fault::Fault;
 use crate::network::{Host, Quality};
-use crate::office::Ordeal;
+use crate::placement_failover::Ordeal;
 use crate::wal_fault::WalFault;
 
 /// One client, which does one thing over and over.
@@ -143,7 +143,7 @@ pub struct Plan {
     /// By the millisecond at which they happen.
     pub faults: Vec<(u64, Fault)>,
     pub length_ms: u64,
-    /// One thing happens after another, and what must come of it is looked at: see [`crate::trial`].
+    /// One thing happens after another, and what must come of it is looked at: see [`crate::scenario`].
     pub one_by_one: bool,
     /// What is broken on purpose in all that is simulated.
     #[cfg(feature = "mutants")]

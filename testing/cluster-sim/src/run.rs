@@ -11,7 +11,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::actors::crowd::Crowd;
+use crate::actors::hot_keys::Crowd;
 use crate::actors::{EXPIRING, Given, Work};
 use crate::history::{encode, text};
 use crate::journal::{self, Counts, Journal, Violation};
@@ -20,7 +20,7 @@ use crate::operator::connect;
 use crate::plan::Plan;
 use crate::settle;
 use crate::world::World;
-use crate::{disk, entropy, transactions, trial};
+use crate::{disk, entropy, scenario, transactions};
 
 /// How long the cluster may take to come to rest, and to serve everywhere, when the faults are over.
 const REST_WITHIN: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ pub struct Outcome {
 
 /// Simulates what is planned, on a thread of its own. `tells` prints what happens.
 ///
-/// Only the first run of a process is one that replays: see [`crate::fleet`].
+/// Only the first run of a process is one that replays: see [`crate::runner`].
 pub fn run(plan: &Plan, tells: bool) -> Outcome {
     let plan = plan.clone();
     let simulating = std::thread::Builder::new()
@@ -139,7 +139,7 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
             continue;
         }
         match plan.one_by_one {
-            true => trial::undergo(&mut world, *fault).await,
+            true => scenario::undergo(&mut world, *fault).await,
             false => world.happen(*fault),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::fleet::{Cut, Job, Report};
+use crate::runner::{Cut, Job, Report};
 
 /// Runs that are spent on cutting one down.
 const ATTEMPTS: usize = 120;

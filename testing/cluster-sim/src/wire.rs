@@ -14,7 +14,7 @@ use esker_rpc::proto::esker::RaftMessage;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::actors::crowd::Crowd;
+use crate::actors::hot_keys::Crowd;
 use crate::journal::Journal;
 use crate::network::{Host, Network};
 

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::thread;
 
 use esker_mutants::Bug;
-use esker_simulator::fleet::Job;
 use esker_simulator::plan::ALONE;
+use esker_simulator::runner::Job;
 use parking_lot::Mutex;
 
 /// At least twice as many seeds as the hardest bug took.

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use esker_simulator::fleet::{Fleet, Job};
+use esker_simulator::runner::{Fleet, Job};
 
 /// Seeds of the short test.
 const SEEDS: u64 = 10;

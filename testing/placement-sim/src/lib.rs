@@ -16,17 +16,17 @@
 //! |---|---|
 //! | [`scenario`] | the scenarios by name, and what each must end with |
 //! | [`traffic`] | what clients do |
-//! | [`world`], [`region`], [`store`], [`reporting`], [`agenda`] | the cluster |
+//! | [`world`], [`region`], [`store`], [`heartbeats`], [`event_queue`] | the cluster |
 //! | [`outcome`], [`plot`] | what came of it |
 //!
 //! A scenario and a seed give the same run every time, but for the time that placement's code takes. A new
 //! scheduler needs no change here: it runs with [`Cluster::tick`](esker_placement::cluster::Cluster::tick).
 
-pub mod agenda;
+pub mod event_queue;
+pub mod heartbeats;
 pub mod outcome;
 pub mod plot;
 pub mod region;
-pub mod reporting;
 pub mod scenario;
 pub mod store;
 pub mod traffic;

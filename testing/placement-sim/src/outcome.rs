@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::agenda::Millis;
+use crate::event_queue::Millis;
 
 /// How evenly something is spread over the stores, as parts of the mean.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]

@@ -5,8 +5,8 @@ use esker_model::{
     Role, Term, Traffic,
 };
 
-use crate::agenda::Millis;
-use crate::reporting::Reporting;
+use crate::event_queue::Millis;
+use crate::heartbeats::Reporting;
 
 /// What each request reads or writes.
 const REQUEST_BYTES: u64 = 1 << 10;

@@ -2,7 +2,7 @@
 
 use esker_placement::map::StoreStats;
 
-use crate::agenda::Millis;
+use crate::event_queue::Millis;
 
 /// Microseconds that a write of the log takes on a disk that is well, and on a slow one.
 const LOG_WRITE_US: u64 = 2_000;

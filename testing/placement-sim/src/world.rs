@@ -5,10 +5,10 @@
 //! replica takes as long as the stores at both ends need for its bytes. Elections, changes of members, splits
 //! and merges take moments. Messages are not lost: what becomes of lost orders is tested elsewhere.
 
+mod commands;
 mod count;
-mod fate;
-mod orders;
 mod regions;
+mod steps;
 mod table;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,10 +26,10 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use self::regions::Regions;
-use crate::agenda::{Agenda, Millis};
+use crate::event_queue::{Agenda, Millis};
+use crate::heartbeats::Reporting;
 use crate::outcome::{Outcome, Record};
 use crate::region::Region;
-use crate::reporting::Reporting;
 use crate::scenario::{Scenario, Size};
 use crate::store::Store;
 

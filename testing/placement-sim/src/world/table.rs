@@ -5,7 +5,7 @@ use esker_placement::cluster::Cluster;
 use esker_placement::operator::OperatorKind;
 
 use super::{BEGIN, Event, World, cuts, next_id};
-use crate::agenda::Millis;
+use crate::event_queue::Millis;
 
 /// How soon the client asks again.
 const ASKS_AGAIN: Millis = 1_000;

@@ -11,7 +11,7 @@ use esker_placement::schedule::replicas::audit::Survey;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use crate::obedient::{Obedient, one_of};
+use crate::instant_cluster::{Obedient, one_of};
 use crate::testing::{constraints, labels, peer_id, rule};
 
 const SEEDS: u64 = 3_000;

@@ -5,7 +5,7 @@ use esker_placement::cluster::{Decision, StoreChange};
 use esker_placement::map::StoreStats;
 use esker_placement::operator::OperatorKind::{self, Hot, Leader, Merge, Region, Replica};
 
-use crate::obedient::{Obedient, one_of};
+use crate::instant_cluster::{Obedient, one_of};
 use crate::testing::ReportBuilder;
 
 const REGIONS: u64 = 24;

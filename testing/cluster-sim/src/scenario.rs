@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use crate::fault::Fault;
 use crate::settle::REPLICAS;
 use crate::world::World;
-use crate::{damage, full_disk, loss, office, strain};
+use crate::{corruption, fault_isolation, full_disk, placement_failover, quorum_loss};
 
 /// How long a cluster may take to be whole again after the last thing that happened.
 const WHOLE_WITHIN: Duration = Duration::from_secs(60);
@@ -23,12 +23,12 @@ const LAG: u64 = 20;
 pub async fn undergo(world: &mut World, fault: Fault) {
     match fault {
         Fault::StallDisk { .. } | Fault::StallApply { .. } | Fault::Flood { .. } => {
-            strain::withstand(world, fault).await;
+            fault_isolation::withstand(world, fault).await;
         }
         Fault::FillLeader { place } => full_disk::withstand(world, place).await,
-        Fault::AlterReplica { place, choice } => damage::find(world, place, choice).await,
-        Fault::LoseMajority { place, choice } => loss::recover(world, place, choice).await,
-        Fault::Office(ordeal) => office::endure(world, ordeal).await,
+        Fault::AlterReplica { place, choice } => corruption::find(world, place, choice).await,
+        Fault::LoseMajority { place, choice } => quorum_loss::recover(world, place, choice).await,
+        Fault::Office(ordeal) => placement_failover::endure(world, ordeal).await,
         _ => world.happen(fault),
     }
 }

@@ -4,7 +4,7 @@
 
 use esker_model::RegionId;
 
-use crate::agenda::Millis;
+use crate::event_queue::Millis;
 
 const SECOND: Millis = 1_000;
 const INTERVAL: Millis = 10 * SECOND;

@@ -24,7 +24,7 @@ use crate::history::{Operation, Value, decode, text};
 use crate::machine::Machine;
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
-use crate::trial;
+use crate::scenario;
 use crate::world::{Surroundings, World};
 
 /// Where the operator sits, and who looks at the keys afterwards.
@@ -56,7 +56,7 @@ struct Log {
 /// Loses all stores of the region at a place but one, and follows the recovery.
 pub async fn recover(world: &mut World, place: usize, choice: usize) {
     let around = world.around.clone();
-    if !trial::is_whole(world).await {
+    if !scenario::is_whole(world).await {
         return;
     }
     let Some(region) = world.region_at(place) else { return };

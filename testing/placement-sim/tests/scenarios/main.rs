@@ -6,13 +6,10 @@
 //!
 //! runs a quarter of an hour of a thousand stores and a million regions, and also checks what placement itself costs then.
 
-#[path = "scenarios/assignment.rs"]
 mod assignment;
-#[path = "scenarios/obedient.rs"]
-mod obedient;
-#[path = "scenarios/settings.rs"]
+mod instant_cluster;
 mod settings;
-#[path = "../../../placement/src/testing.rs"]
+#[path = "../../../../placement/src/testing.rs"]
 #[allow(dead_code, reason = "placement's own tests use the rest")]
 mod testing;
 

@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::machine::Machine;
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
+use crate::scenario;
 use crate::settle::REPLICAS;
-use crate::trial;
 use crate::world::{Surroundings, World};
 
 /// Where the operator sits who has the replicas compared.
@@ -37,7 +37,7 @@ const AGAIN: Duration = Duration::from_millis(200);
 /// Alters a replica of the region at a place, the leader's for the choice 0, and follows what comes of it.
 pub async fn find(world: &mut World, place: usize, choice: usize) {
     let around = world.around.clone();
-    if !trial::is_whole(world).await {
+    if !scenario::is_whole(world).await {
         return;
     }
     let Some(region) = world.region_at(place) else { return };
