@@ -16,14 +16,15 @@ use esker_model::{
 use tracing::{debug, info};
 
 use crate::map::{
-    CLAIM_MS, Flows, Memory, RefusedReport, RegionMap, StoreDescriptor, StoreMap, StoreState, bare,
+    CLAIM_MS, Flows, RefusedReport, RegionCache, RegionMap, StoreDescriptor, StoreMap, StoreState,
+    bare,
 };
 use crate::operator::{
     Admission, Asked, Finished, Operator, OperatorKind, OperatorLimits, OperatorSet, Status, Step,
 };
 use crate::schedule::merges::MergeError;
 use crate::schedule::registry::Scheduler;
-use crate::schedule::slow::Doubts;
+use crate::schedule::slow::Suspicions;
 use crate::schedule::{ScheduleConfig, View, merges, replicas, rule_placement};
 
 pub use faults::{Leaderless, MapFaults};
@@ -32,11 +33,11 @@ pub use manual_ops::{Begun, CancelError, MoveRequest};
 pub use overrides::{ALL_SCHEDULERS, Decision, DecisionError, SettingState, StoreChange};
 
 /// Regions that one tick looks at, beside those with an operator, so that a tick takes a bounded time.
-const PATROL_BATCH: usize = 512;
+const PATROL_BATCH_REGIONS: usize = 512;
 /// A leader of placement removes no replica from a region that it has known for less than this. An earlier
 /// leader may have added the replica because a person asked for it. The person's client asks again, and may
 /// have to wait until all stores have reported, which they do every five seconds.
-const NOTHING_GOES_FOR_MS: u64 = 10_000;
+const REMOVAL_GRACE_MS: u64 = 10_000;
 
 /// Draws the id of a new replica; `None` when no id is at hand.
 pub type FreshPeer<'a> = &'a mut dyn FnMut() -> Option<PeerId>;
@@ -48,13 +49,13 @@ pub struct Cluster {
     pub operators: OperatorSet,
     pub config: ScheduleConfig,
     /// What earlier leaders of placement knew of the regions. Clients are told of it, and schedulers are not.
-    pub memory: Memory,
+    pub region_cache: RegionCache,
     /// How much the regions and the stores are read and written.
     pub flows: Flows,
     /// The settings as they were at first, in their order.
     defaults: Vec<u64>,
     /// Which stores may be slow, or well again.
-    doubts: Doubts,
+    suspicions: Suspicions,
     /// When the first region was reported.
     began: Option<Time>,
     /// Where the patrol continues.
@@ -71,8 +72,8 @@ impl Cluster {
             defaults: overrides::settings(&config, &limits),
             operators: OperatorSet::new(limits),
             config,
-            memory: Memory::default(),
-            doubts: Doubts::default(),
+            region_cache: RegionCache::default(),
+            suspicions: Suspicions::default(),
             began: None,
             patrol_from: Bytes::new(),
         }
@@ -122,34 +123,34 @@ impl Cluster {
                 self.log_end(displaced);
             }
         }
-        Ok(self.attend(id, now, fresh))
+        Ok(self.check_region(id, now, fresh))
     }
 
     /// Takes a report into the map, and returns the regions that it displaced. Notes which records of regions
     /// are to be written because of it: those of which clients would be told something else from now on.
     fn learn(&mut self, report: RegionReport, now: Time) -> Result<Vec<RegionId>, RefusedReport> {
         let id = report.region.id;
-        let known = self.regions.get(id).or_else(|| self.memory.recorded(id));
+        let known = self.regions.get(id).or_else(|| self.region_cache.recorded(id));
         let is_recorded = known
             .is_some_and(|known| known.region == report.region && known.leader == report.leader);
-        let whole = self.has_been_cut(&report.region);
+        let whole = self.has_split(&report.region);
         let displaced = match self.may_merge(id, now) {
             true => self.regions.report_merging(report)?,
             false => self.regions.report(report)?,
         };
         if !is_recorded {
-            self.memory.note_changed(id);
+            self.region_cache.mark_dirty(id);
         }
         let known = self.regions.get(id);
         for displaced in &displaced {
             match known.filter(|_| whole == Some(*displaced)) {
-                Some(part) => self.flows.cut(*displaced, part, now),
+                Some(part) => self.flows.on_split(*displaced, part, now),
                 None => self.flows.forget(*displaced),
             }
-            self.memory.note_changed(*displaced);
+            self.region_cache.mark_dirty(*displaced);
         }
         if let Some(known) = known {
-            self.memory.give_way(&known.region);
+            self.region_cache.invalidate(&known.region);
             // What was cut, and merged before its leader reported it, is in the flows alone.
             known.absorbed.iter().for_each(|gone| self.flows.forget(*gone));
         }
@@ -157,7 +158,7 @@ impl Cluster {
     }
 
     /// The region of which a new one was a part until now, if there is one.
-    fn has_been_cut(&self, new: &Region) -> Option<RegionId> {
+    fn has_split(&self, new: &Region) -> Option<RegionId> {
         if self.regions.get(new.id).is_some() {
             return None;
         }
@@ -177,7 +178,7 @@ impl Cluster {
     }
 
     /// Continues a region's operator, or plans one if the region needs one.
-    fn attend(
+    fn check_region(
         &mut self,
         id: RegionId,
         now: Time,
@@ -220,11 +221,11 @@ impl Cluster {
         }
     }
 
-    /// Whether an operator would remove a replica that may be wanted: see [`NOTHING_GOES_FOR_MS`].
+    /// Whether an operator would remove a replica that may be wanted: see [`REMOVAL_GRACE_MS`].
     fn is_early(&self, proposed: &Operator, now: Time) -> bool {
         let known = self.regions.history(proposed.region);
         let is_new =
-            known.is_some_and(|known| now.millis_since(known.shaped) < NOTHING_GOES_FOR_MS);
+            known.is_some_and(|known| now.millis_since(known.range_changed_at) < REMOVAL_GRACE_MS);
         let view = self.view(now);
         let must_go = |store| view.health(store).must_be_left();
         let removes =
@@ -238,9 +239,9 @@ impl Cluster {
         let (operator, view) = (self.operators.get(id)?, self.view(now));
         // It was to have its share of leaders, and has got slow or full since, or stood still.
         let is_for_share = matches!(operator.kind, OperatorKind::Leader | OperatorKind::Hot);
-        let heir = operator.moves_leader_to().filter(|_| is_for_share);
-        let leads_badly = |store: &StoreId| view.leads_badly(*store);
-        if let Some(store) = heir.filter(leads_badly) {
+        let transferee = operator.moves_leader_to().filter(|_| is_for_share);
+        let should_shed_leaders = |store: &StoreId| view.should_shed_leaders(*store);
+        if let Some(store) = transferee.filter(should_shed_leaders) {
             return Some(format!("store {store} is to get no leaders now"));
         }
         operator.counts_on().into_iter().find_map(|store| {
@@ -294,12 +295,12 @@ impl Cluster {
         now: Time,
     ) -> Result<Option<SchedulingCommand>, Admission> {
         let region = operator.region;
-        let told = operator.to_string();
+        let described = operator.to_string();
         if let Err(refused) = self.operators.admit(operator) {
-            debug!(%region, %refused, operator = told, "operator not admitted");
+            debug!(%region, %refused, operator = described, "operator not admitted");
             return Err(refused);
         }
-        info!(%region, operator = told, "operator starts");
+        info!(%region, operator = described, "operator starts");
         let report = self.regions.get(region).cloned();
         Ok(report.and_then(|report| self.proceed(&report, now)))
     }
@@ -309,17 +310,17 @@ impl Cluster {
         self.operators.expire(now);
         self.expire_overrides(now);
         self.regions.advance(now);
-        self.memory.advance(now);
+        self.region_cache.advance(now);
         let from = KeyRange::from(self.patrol_from.clone());
-        let part = self.regions.scan(&from, PATROL_BATCH);
-        self.regions.look_for_silent(&part);
+        let part = self.regions.scan(&from, PATROL_BATCH_REGIONS);
+        self.regions.detect_silent(&part);
         self.patrol_from =
             part.last().and_then(|last| last.region.range.end().cloned()).unwrap_or_default();
         // An order may have been lost, and of a region that rests the next report comes minutes later.
         let mut regions: Vec<_> = self.operators.iter().map(|operator| operator.region).collect();
         regions.extend(part.iter().map(|report| report.region.id));
         let mut orders: Vec<_> =
-            regions.into_iter().filter_map(|id| self.attend(id, now, &mut *fresh)).collect();
+            regions.into_iter().filter_map(|id| self.check_region(id, now, &mut *fresh)).collect();
         if !self.is_paused(Scheduler::Place, now) {
             let may_move = self.operators.may_schedule(OperatorKind::Place);
             let mut fresh = || if may_move { fresh() } else { None };
@@ -327,7 +328,7 @@ impl Cluster {
                 orders.extend(self.start(proposed, now));
             }
         }
-        orders.extend(rule_placement::cuts(&self.view(now), &part));
+        orders.extend(rule_placement::split_commands(&self.view(now), &part));
         if !self.is_paused(Scheduler::Merge, now)
             && let Some(proposed) = merges::small_neighbours(&self.view(now), &part, &mut *fresh)
         {
@@ -491,7 +492,7 @@ mod tests {
     #[test]
     fn a_lost_order_for_a_region_that_nobody_reports_is_sent_again_however_many_others_there_are() {
         let mut cluster = cluster(4);
-        let (now, count) = (Time::from_millis(1), PATROL_BATCH as u64 + 3);
+        let (now, count) = (Time::from_millis(1), PATROL_BATCH_REGIONS as u64 + 3);
         let key = |id: u64| if id == 1 { String::new() } else { format!("{id:04}") };
         for id in 1..=count {
             let end = if id == count { String::new() } else { key(id + 1) };
@@ -510,8 +511,8 @@ mod tests {
         let mut cluster = cluster(2);
         let now = Time::from_millis(1);
         for _ in 0..2 {
-            let resting = RegionReport { rests: true, ..report(1, "", "").version(5).build() };
-            cluster.heartbeat(resting, now, &mut || None).unwrap();
+            let quiescent = RegionReport { rests: true, ..report(1, "", "").version(5).build() };
+            cluster.heartbeat(quiescent, now, &mut || None).unwrap();
         }
         let mut empty = report(9, "", "").build();
         empty.leader.store = StoreId(2);

@@ -71,7 +71,7 @@ impl Automatic {
         self.recent_ms.push_back(now_ms);
     }
 
-    pub fn note_transactions(&mut self) {
+    pub fn record_transactions(&mut self) {
         self.has_transactions = true;
     }
 
@@ -142,7 +142,7 @@ mod tests {
         let mut automatic = Automatic::new(at(0), true);
         run(&mut automatic, 1..=100);
         assert_eq!(automatic.goal(60_000), None, "no store has transactions");
-        automatic.note_transactions();
+        automatic.record_transactions();
         assert_eq!(automatic.goal(60_000), Some(at(40)));
         assert_eq!(automatic.goal(600_000), None, "the cluster is younger");
         assert_eq!(automatic.goal(life_time::OFF), None);
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn a_later_leader_waits_for_the_reports_of_clients() {
         let mut automatic = Automatic::new(Timestamp::ZERO, false);
-        automatic.note_transactions();
+        automatic.record_transactions();
         run(&mut automatic, 1..=HOLD_TICKS - 1);
         assert_eq!(automatic.goal(10_000), None);
         run(&mut automatic, HOLD_TICKS..=HOLD_TICKS);

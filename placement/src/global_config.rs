@@ -26,7 +26,7 @@ pub const MAX_BYTES: usize = 16 << 20;
 pub const MAX_CHANGES: usize = 256;
 pub const MAX_CHANGED_BYTES: usize = 1 << 20;
 /// Changed settings that are remembered for those who watch.
-pub const MAX_REMEMBERED: usize = 256;
+pub const MAX_HISTORY_CHANGES: usize = 256;
 
 /// Why settings were not changed. Nothing was.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -156,7 +156,7 @@ impl GlobalConfig {
             self.bytes -= old.map_or(0, |old| change.name.len() + old.len());
             self.changes.push_back((self.revision, change));
         }
-        while self.changes.len() > MAX_REMEMBERED
+        while self.changes.len() > MAX_HISTORY_CHANGES
             && let Some((revision, _)) = self.changes.pop_front()
         {
             self.forgotten = revision;
@@ -246,9 +246,9 @@ mod tests {
         let many = |count: usize| (0..count).map(|n| put(&n.to_string(), "")).collect::<Vec<_>>();
         config.apply(many(3));
         let first = config.revision();
-        config.apply(many(MAX_REMEMBERED - 1));
+        config.apply(many(MAX_HISTORY_CHANGES - 1));
         assert!(config.since(first, "").is_err());
-        assert_eq!(config.since(first + 1, "").map(|all| all.len()), Ok(MAX_REMEMBERED - 1));
+        assert_eq!(config.since(first + 1, "").map(|all| all.len()), Ok(MAX_HISTORY_CHANGES - 1));
     }
 
     #[test]

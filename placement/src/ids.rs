@@ -65,7 +65,7 @@ impl IdAllocator {
     }
 
     /// Has ids go on behind `last`. Returns whether they do. If not, they will when the next bound is durable.
-    pub fn go_on_behind(&mut self, last: u64) -> bool {
+    pub fn advance_past(&mut self, last: u64) -> bool {
         self.least = self.least.max(last.saturating_add(1));
         self.skip();
         self.next > last
@@ -93,7 +93,7 @@ impl IdAllocator {
     }
 
     /// Whether `id` may have been handed out by this cluster.
-    pub fn may_have_given(&self, id: u64) -> bool {
+    pub fn may_have_allocated(&self, id: u64) -> bool {
         id != 0 && id < self.next
     }
 }
@@ -126,7 +126,7 @@ mod tests {
         let mut new = IdAllocator::resume(Some(bound));
         write_window(&mut new);
         assert!(new.allocate(1).unwrap() > last);
-        assert!(new.may_have_given(last));
+        assert!(new.may_have_allocated(last));
     }
 
     #[test]
@@ -146,14 +146,14 @@ mod tests {
     fn ids_go_on_behind_a_higher_one_when_a_window_reaches_so_far() {
         let mut ids = IdAllocator::resume(None);
         write_window(&mut ids);
-        assert!(ids.go_on_behind(7));
+        assert!(ids.advance_past(7));
         assert_eq!(ids.allocate(1), Ok(8));
-        assert!(ids.go_on_behind(3), "they never go back");
+        assert!(ids.advance_past(3), "they never go back");
         assert_eq!(ids.allocate(1), Ok(9));
-        assert!(!ids.go_on_behind(1_000_000));
+        assert!(!ids.advance_past(1_000_000));
         assert_eq!(ids.allocate(1), Ok(10), "the window is not durable yet");
         let bound = write_window(&mut ids);
-        assert!(bound > 1_000_001 && ids.may_have_given(1_000_000));
+        assert!(bound > 1_000_001 && ids.may_have_allocated(1_000_000));
         assert_eq!(ids.allocate(1), Ok(1_000_001));
     }
 

@@ -22,14 +22,14 @@ pub const MAX_KEYSPACES: usize = 16_384;
 /// key space ends there.
 pub const MAX_KEYSPACE_ID: u32 = (1 << 24) - 2;
 /// Characters of a name.
-pub const MAX_NAME: usize = 64;
+pub const MAX_NAME_CHARS: usize = 64;
 /// Settings of one key space, and the bytes of each of their parts.
 pub const MAX_SETTINGS: usize = 64;
 pub const MAX_SETTING_BYTES: usize = 1 << 10;
 /// Bytes of all key spaces with their settings.
 pub const MAX_BYTES: usize = 16 << 20;
 /// Bytes of what somebody who watches is told in one message. Clients take messages of 4 MiB.
-const MAX_TOLD_BYTES: usize = 1 << 20;
+const MAX_WATCH_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Why a key space was not made or changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -38,7 +38,7 @@ pub enum KeyspaceError {
     Unknown { what: String },
     #[error("key space {name} exists already, with id {id}")]
     Exists { name: String, id: u32 },
-    #[error("`{name}` is no name: it has 1 to {MAX_NAME} letters, digits, `-` and `_`")]
+    #[error("`{name}` is no name: it has 1 to {MAX_NAME_CHARS} letters, digits, `-` and `_`")]
     BadName { name: String },
     #[error("there are {MAX_KEYSPACES} key spaces already, which is the limit")]
     TooMany,
@@ -164,20 +164,20 @@ impl Keyspaces {
         let mut changed: Vec<_> =
             self.by_id.values().filter(|known| known.changed > changes).collect();
         changed.sort_unstable_by_key(|known| known.changed);
-        let (mut seen, mut bytes, mut told) = (changes, 0, Vec::new());
+        let (mut seen, mut bytes, mut batch) = (changes, 0, Vec::new());
         for Known { keyspace, changed } in changed {
             bytes += keyspace.encoded_len();
-            if bytes > MAX_TOLD_BYTES && !told.is_empty() {
+            if bytes > MAX_WATCH_RESPONSE_BYTES && !batch.is_empty() {
                 break;
             }
             seen = *changed;
-            told.push(keyspace.clone());
+            batch.push(keyspace.clone());
         }
-        (seen, told)
+        (seen, batch)
     }
 
     /// Checks that there is room for a key space as it is to be stored.
-    fn check_room(&self, new: KeyspaceMeta) -> Result<KeyspaceMeta, KeyspaceError> {
+    fn check_capacity(&self, new: KeyspaceMeta) -> Result<KeyspaceMeta, KeyspaceError> {
         let known = new.id.and_then(|id| self.get(id)).map_or(0, KeyspaceMeta::encoded_len);
         let grows = new.encoded_len().saturating_sub(known);
         match grows > 0 && self.bytes + grows > MAX_BYTES {
@@ -194,8 +194,8 @@ impl Keyspaces {
         now_s: i64,
     ) -> Result<KeyspaceMeta, KeyspaceError> {
         let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if !(1..=MAX_NAME).contains(&name.len()) || !name.bytes().all(is_fit) {
-            let name = name.chars().take(MAX_NAME).collect();
+        if !(1..=MAX_NAME_CHARS).contains(&name.len()) || !name.bytes().all(is_fit) {
+            let name = name.chars().take(MAX_NAME_CHARS).collect();
             return Err(KeyspaceError::BadName { name });
         }
         if let Some(id) = self.by_name.get(name) {
@@ -206,7 +206,7 @@ impl Keyspaces {
         if self.by_id.len() >= MAX_KEYSPACES || id > MAX_KEYSPACE_ID {
             return Err(KeyspaceError::TooMany);
         }
-        self.check_room(KeyspaceMeta {
+        self.check_capacity(KeyspaceMeta {
             id: Some(id),
             name: name.to_owned(),
             state: KeyspaceState::Enabled.into(),
@@ -264,7 +264,7 @@ impl Keyspaces {
             };
         }
         check_settings(&keyspace.config)?;
-        self.check_room(keyspace)
+        self.check_capacity(keyspace)
     }
 
     /// Takes in a key space that is durable.
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(keyspaces.named("one").and_then(|one| one.id), Some(1));
         assert_eq!(keyspaces.get(2).map(|two| two.name.as_str()), Some("two"));
         let stored: Vec<_> = keyspaces.from(1).cloned().collect();
-        let (again, long) = (Keyspaces::resume(stored), "x".repeat(MAX_NAME + 1));
+        let (again, long) = (Keyspaces::resume(stored), "x".repeat(MAX_NAME_CHARS + 1));
         assert_eq!(again.check_create("three", HashMap::new(), 8).unwrap().id, Some(3));
         for (name, why) in [
             ("two", "exists already, with id 2"),
@@ -398,17 +398,17 @@ mod tests {
         keyspaces.put(changed);
         assert!(keyspaces.check_create("new", large(MAX_SETTINGS - 1), 7).is_ok());
 
-        let (mut seen, mut told) = (0, Vec::new());
+        let (mut seen, mut batch) = (0, Vec::new());
         loop {
             let (now, changed) = keyspaces.since(seen);
             if changed.is_empty() {
                 break;
             }
             let bytes: usize = changed.iter().map(KeyspaceMeta::encoded_len).sum();
-            assert!(now > seen && bytes <= MAX_TOLD_BYTES, "{bytes}");
-            (seen, told) = (now, [told, changed].concat());
+            assert!(now > seen && bytes <= MAX_WATCH_RESPONSE_BYTES, "{bytes}");
+            (seen, batch) = (now, [batch, changed].concat());
         }
-        let mut ids: Vec<_> = told.iter().filter_map(|keyspace| keyspace.id).collect();
+        let mut ids: Vec<_> = batch.iter().filter_map(|keyspace| keyspace.id).collect();
         ids.sort_unstable();
         assert_eq!(ids, (0..=made).collect::<Vec<u32>>());
     }

@@ -2,7 +2,7 @@
 //!
 //! [`term`] begins it: it loads the durable state and secures fresh windows before anything is
 //! served. Then it keeps the windows ahead, runs the schedulers, and ends the term of office. A
-//! [`Lead`] is what the services work with in between. It belongs to one Raft term and is never
+//! [`LeaderState`] is what the services work with in between. It belongs to one Raft term and is never
 //! revived.
 //!
 //! The rule for everything that is handed out: first read from memory, then check that
@@ -31,7 +31,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
 use tracing::debug;
 
-pub use self::write_lock::Turn;
+pub use self::write_lock::WriteGuard;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::global_config::GlobalConfig;
@@ -44,26 +44,26 @@ use crate::server::convert;
 use crate::server::gc::worker::Collector;
 use crate::server::upgrade::Progress;
 use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
-use crate::tso::clock_guard::{Pace, Reading};
+use crate::tso::clock_guard::{ClockGuard, Reading};
 use crate::tso::oracle::{TimestampError, TimestampOracle};
 
 /// How long a request waits for a window, a lease or a new leader. Less than the two seconds after
 /// which published clients give up an attempt.
-pub const PATIENCE: Duration = Duration::from_millis(1_500);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a missing lease is looked for again, because its return is not announced.
-const LEASE_POLL: Duration = Duration::from_millis(5);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How soon there are timestamps again when those of this moment are used up.
-const NEXT_TIME: Duration = Duration::from_millis(1);
+const TIMESTAMP_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 static TIMESTAMPS: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_placement_timestamps_total"));
 
 /// The stream on which a store receives the orders for its leaders.
-pub type OrderStream = mpsc::Sender<Result<pdpb::RegionHeartbeatResponse, Status>>;
+pub type CommandStream = mpsc::Sender<Result<pdpb::RegionHeartbeatResponse, Status>>;
 
 /// Why a leader did not answer.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum LeadError {
+pub enum LeaderError {
     #[error("this member does not lead the placement driver in term {term} any more")]
     Deposed { term: u64 },
     #[error("the placement driver could not reserve more in time; ask again")]
@@ -81,13 +81,13 @@ enum Missing {
     /// Time. It comes by itself.
     Time,
     /// It cannot be had.
-    Never(LeadError),
+    Never(LeaderError),
 }
 
 /// The two sequences. They share a lock, because both only count.
 pub(crate) struct Counters {
     pub(crate) timestamps: TimestampOracle,
-    pub(crate) pace: Pace,
+    pub(crate) clock_guard: ClockGuard,
     pub(crate) ids: IdAllocator,
 }
 
@@ -111,9 +111,9 @@ pub struct Facts {
 }
 
 /// One term of office.
-pub struct Lead {
+pub struct LeaderState {
     /// Itself, for the changes that go on without their callers.
-    me: Weak<Lead>,
+    me: Weak<LeaderState>,
     pub term: u64,
     pub cluster_id: u64,
     state: Arc<dyn ReplicatedState>,
@@ -127,42 +127,42 @@ pub struct Lead {
     /// Counts the reports taken in. Lookups in a gap wait for the next one.
     heard: watch::Sender<u64>,
     bootstrapped: AtomicBool,
-    /// Read under the lock, and changed in a [`Turn`].
+    /// Read under the lock, and changed in a [`WriteGuard`].
     pub facts: Arc<tokio::sync::Mutex<Facts>>,
     /// The same for the pairs of etcd's protocol.
     pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
     /// Held by the task that has key spaces cut, because others would ask for the same cuts.
-    pub cutting: tokio::sync::Mutex<()>,
+    pub splitting: tokio::sync::Mutex<()>,
     pub(crate) gc: Collector,
     /// What the cluster version allows.
     pub features: FeatureGate,
     pub(crate) upgrade: Progress,
-    streams: Mutex<HashMap<StoreId, OrderStream>>,
+    streams: Mutex<HashMap<StoreId, CommandStream>>,
     /// When the stream of a store closed, until it opens another.
     disconnected: Mutex<HashMap<StoreId, tokio::time::Instant>>,
     ended: watch::Sender<bool>,
 }
 
-impl Lead {
+impl LeaderState {
     /// Whether this member leads in this term, right now.
     pub fn is_current(&self) -> bool {
         !*self.ended.borrow() && self.state.lease() == Some(self.term)
     }
 
     /// Waits a moment for a lease that is late. Fails when the term of office is over.
-    pub async fn current(&self) -> Result<(), LeadError> {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+    pub async fn current(&self) -> Result<(), LeaderError> {
+        let deadline = tokio::time::Instant::now() + REQUEST_TIMEOUT;
         while !self.is_current() {
             if *self.ended.borrow() || tokio::time::Instant::now() >= deadline {
                 return Err(self.deposed());
             }
-            tokio::time::sleep(LEASE_POLL).await;
+            tokio::time::sleep(LEASE_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    pub(crate) fn deposed(&self) -> LeadError {
-        LeadError::Deposed { term: self.term }
+    pub(crate) fn deposed(&self) -> LeaderError {
+        LeaderError::Deposed { term: self.term }
     }
 
     /// Ends the term of office. All waits on it fail, and all streams close.
@@ -178,22 +178,22 @@ impl Lead {
     }
 
     /// Draws `count` timestamps and returns the last.
-    pub async fn timestamps(&self, count: u32) -> Result<Timestamp, LeadError> {
+    pub async fn timestamps(&self, count: u32) -> Result<Timestamp, LeaderError> {
         Ok(self.timestamps_for(&[count]).await?[0])
     }
 
     /// Draws timestamps for several requests, in their order. Returns the last of each. So many requests
     /// cost one look at the clocks, and one at the lease.
-    pub async fn timestamps_for(&self, counts: &[u32]) -> Result<Vec<Timestamp>, LeadError> {
+    pub async fn timestamps_for(&self, counts: &[u32]) -> Result<Vec<Timestamp>, LeaderError> {
         let mut given = Vec::with_capacity(counts.len());
         self.draw(|counters| {
-            let now_ms = counters.pace.time(Reading::of(&*self.clock));
+            let now_ms = counters.clock_guard.time(Reading::of(&*self.clock));
             while let Some(count) = counts.get(given.len()) {
                 match counters.timestamps.allocate(*count, now_ms) {
                     Ok(last) => given.push(last),
                     Err(TimestampError::WindowExhausted) => return Err(Missing::Window),
                     Err(TimestampError::TimeExhausted) => return Err(Missing::Time),
-                    Err(error) => return Err(Missing::Never(LeadError::Timestamps(error))),
+                    Err(error) => return Err(Missing::Never(LeaderError::Timestamps(error))),
                 }
             }
             Ok(())
@@ -206,7 +206,7 @@ impl Lead {
     /// The time that timestamps have now, in milliseconds since 1970. It may differ from the clock: see
     /// [`crate::tso::clock_guard`].
     pub fn time_ms(&self) -> u64 {
-        self.counters.lock().pace.time(Reading::of(&*self.clock))
+        self.counters.lock().clock_guard.time(Reading::of(&*self.clock))
     }
 
     /// The same in seconds. Whatever runs out after a while is measured by it, so a clock that leaps ends nothing
@@ -216,11 +216,11 @@ impl Lead {
     }
 
     /// Draws `count` consecutive ids and returns the last.
-    pub async fn ids(&self, count: u32) -> Result<u64, LeadError> {
+    pub async fn ids(&self, count: u32) -> Result<u64, LeaderError> {
         self.draw(|counters| {
             counters.ids.allocate(count).map_err(|error| match error {
                 IdError::WindowExhausted => Missing::Window,
-                other => Missing::Never(LeadError::Ids(other)),
+                other => Missing::Never(LeaderError::Ids(other)),
             })
         })
         .await
@@ -231,8 +231,8 @@ impl Lead {
     async fn draw<T>(
         &self,
         mut take: impl FnMut(&mut Counters) -> Result<T, Missing>,
-    ) -> Result<T, LeadError> {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+    ) -> Result<T, LeaderError> {
+        let deadline = tokio::time::Instant::now() + REQUEST_TIMEOUT;
         let mut windows = self.windows.subscribe();
         loop {
             windows.mark_unchanged();
@@ -247,12 +247,14 @@ impl Lead {
                     self.window_wanted.notify_one();
                     deadline
                 }
-                Err(Missing::Time) => deadline.min(tokio::time::Instant::now() + NEXT_TIME),
+                Err(Missing::Time) => {
+                    deadline.min(tokio::time::Instant::now() + TIMESTAMP_RETRY_DELAY)
+                }
             };
             tokio::select! {
                 changed = tokio::time::timeout_at(again, windows.changed()) => {
                     if changed.is_err() && again == deadline {
-                        return Err(LeadError::Slow);
+                        return Err(LeaderError::Slow);
                     }
                 }
                 () = self.ended() => return Err(self.deposed()),
@@ -272,8 +274,8 @@ impl Lead {
     }
 
     /// Whether this cluster may have handed out `id`.
-    pub fn may_have_given(&self, id: u64) -> bool {
-        self.counters.lock().ids.may_have_given(id)
+    pub fn may_have_allocated(&self, id: u64) -> bool {
+        self.counters.lock().ids.may_have_allocated(id)
     }
 
     /// Whether the first store and region exist.
@@ -287,8 +289,8 @@ impl Lead {
 
     /// Makes it durable how many replicas operators have chosen for regions, if that has changed. Those
     /// who chose hear that it is done only after this. So no later leader undoes it.
-    pub async fn save_chosen(&self) -> Result<(), LeadError> {
-        let facts = self.turn().await;
+    pub async fn save_chosen(&self) -> Result<(), LeaderError> {
+        let facts = self.lock_facts().await;
         let chosen = {
             let cluster = self.cluster.read();
             if cluster.config.chosen == facts.chosen {
@@ -303,8 +305,8 @@ impl Lead {
 
     /// Makes it durable what persons have decided of the schedulers, and which stores are slow, if that has
     /// changed. A person hears that it is done only after this.
-    pub async fn save_tuning(&self) -> Result<(), LeadError> {
-        let facts = self.turn().await;
+    pub async fn save_tuning(&self) -> Result<(), LeaderError> {
+        let facts = self.lock_facts().await;
         let tuning = {
             let cluster = self.cluster.read();
             if cluster.config.tuning == facts.tuning {
@@ -329,7 +331,7 @@ impl Lead {
     }
 
     /// Sends the orders for `store` to this stream from now on.
-    pub fn connect(&self, store: StoreId, stream: OrderStream) {
+    pub fn connect(&self, store: StoreId, stream: CommandStream) {
         let replaced = self.streams.lock().insert(store, stream);
         self.disconnected.lock().remove(&store);
         debug!(%store, again = replaced.is_some(), "a store reports its regions");
@@ -340,17 +342,17 @@ impl Lead {
         }
     }
 
-    /// As [`Lead::connect`], but only if `store` has no open stream. Another stream may have sent a
+    /// As [`LeaderState::connect`], but only if `store` has no open stream. Another stream may have sent a
     /// report in the store's name and closed, and must not leave the store without orders.
-    pub fn stay_connected(&self, store: StoreId, stream: &OrderStream) {
-        let is_open = |known: &OrderStream| !known.is_closed();
+    pub fn stay_connected(&self, store: StoreId, stream: &CommandStream) {
+        let is_open = |known: &CommandStream| !known.is_closed();
         if !self.streams.lock().get(&store).is_some_and(is_open) {
             self.connect(store, stream.clone());
         }
     }
 
     /// Forgets a stream that closed, unless a newer stream took its place.
-    pub fn disconnect(&self, store: StoreId, stream: &OrderStream) {
+    pub fn disconnect(&self, store: StoreId, stream: &CommandStream) {
         let mut streams = self.streams.lock();
         if streams.get(&store).is_some_and(|known| known.same_channel(stream)) {
             streams.remove(&store);
@@ -363,12 +365,12 @@ impl Lead {
         self.disconnected.lock().get(&store).is_some_and(|since| since.elapsed() < period)
     }
 
-    /// Asks the leader of a region to cut it at keys, or without any in the middle. As with [`Lead::tell`], the
+    /// Asks the leader of a region to cut it at keys, or without any in the middle. As with [`LeaderState::send_commands`], the
     /// order may be lost, so the caller looks at the map and asks again.
     pub fn ask_split(&self, report: &RegionReport, keys: Vec<Bytes>) {
         let RegionReport { region, leader, .. } = report;
         let action = if keys.is_empty() { Action::Halve } else { Action::Split(keys) };
-        self.tell([SchedulingCommand {
+        self.send_commands([SchedulingCommand {
             region: region.id,
             epoch: region.epoch,
             leader: *leader,
@@ -378,7 +380,7 @@ impl Lead {
 
     /// Sends orders to the leaders they are for. An order that cannot be sent is dropped. The next
     /// report of its region causes it again.
-    pub fn tell(&self, orders: impl IntoIterator<Item = SchedulingCommand>) {
+    pub fn send_commands(&self, orders: impl IntoIterator<Item = SchedulingCommand>) {
         let streams = self.streams.lock();
         for order in orders {
             let Some(stream) = streams.get(&order.leader.store) else {
@@ -467,27 +469,27 @@ mod tests {
             *self.lease.lock()
         }
 
-        fn hand_over(&self) -> BoxFuture<'static, ()> {
+        fn transfer_leadership(&self) -> BoxFuture<'static, ()> {
             unreachable!("nobody looks after the lease")
         }
     }
 
     /// A term of office with windows that are durable.
-    fn lead(state: Arc<Member>) -> Arc<Lead> {
+    fn leader_state(state: Arc<Member>) -> Arc<LeaderState> {
         let clock = Arc::new(SystemClock::new());
         let mut timestamps = TimestampOracle::resume(None);
         timestamps.bound_is_durable(timestamps.wanted_bound(clock.wall_ms()).expect("the first"));
-        let pace = Pace::resume(clock.wall_ms(), Reading::of(&*clock));
+        let clock_guard = ClockGuard::resume(clock.wall_ms(), Reading::of(&*clock));
         let mut ids = IdAllocator::resume(None);
         ids.bound_is_durable(ids.wanted_bound().expect("the first"));
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
-        Arc::new_cyclic(|me| Lead {
+        Arc::new_cyclic(|me| LeaderState {
             me: me.clone(),
             term: TERM,
             cluster_id: 7,
             state,
             clock,
-            counters: Mutex::new(Counters { timestamps, pace, ids }),
+            counters: Mutex::new(Counters { timestamps, clock_guard, ids }),
             windows: watch::Sender::new(0),
             window_wanted: Notify::new(),
             cluster: RwLock::new(Cluster::new(StoreMap::default(), config, limits)),
@@ -495,7 +497,7 @@ mod tests {
             bootstrapped: AtomicBool::new(true),
             facts: Arc::default(),
             etcd: Arc::new(EtcdPairs::resume(Vec::new()).into()),
-            cutting: tokio::sync::Mutex::default(),
+            splitting: tokio::sync::Mutex::default(),
             gc: Collector::default(),
             features: FeatureGate::new(esker_model::ClusterVersion::LATEST),
             upgrade: Progress::new(esker_model::ClusterVersion::LATEST),
@@ -508,25 +510,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn nothing_is_handed_out_without_the_lease_of_this_term() {
         let state = Member::leading();
-        let lead = lead(state.clone());
-        assert!(lead.ids(1).await.is_ok() && lead.timestamps(1).await.is_ok());
+        let leader_state = leader_state(state.clone());
+        assert!(leader_state.ids(1).await.is_ok() && leader_state.timestamps(1).await.is_ok());
         for lease in [None, Some(TERM + 2)] {
             *state.lease.lock() = lease;
-            let deposed = LeadError::Deposed { term: TERM };
-            assert_eq!(lead.ids(1).await, Err(deposed.clone()), "{lease:?}");
-            assert_eq!(lead.timestamps(1).await, Err(deposed), "{lease:?}");
+            let deposed = LeaderError::Deposed { term: TERM };
+            assert_eq!(leader_state.ids(1).await, Err(deposed.clone()), "{lease:?}");
+            assert_eq!(leader_state.timestamps(1).await, Err(deposed), "{lease:?}");
         }
     }
 
     #[tokio::test]
     async fn requests_for_all_timestamps_of_a_second_wait_for_the_next_ones() {
-        let lead = lead(Member::leading());
+        let leader_state = leader_state(Member::leading());
         let mut last = Timestamp::default();
         for _ in 0..MAX_USED_UP_MS + 50 {
-            let given =
-                lead.timestamps(LOGICAL_LIMIT as u32).await.expect("they come by themselves");
+            let given = leader_state
+                .timestamps(LOGICAL_LIMIT as u32)
+                .await
+                .expect("they come by themselves");
             assert!(given.physical() > last.physical(), "{given} after {last}");
-            assert!(given.physical() <= lead.clock.wall_ms() + MAX_USED_UP_MS, "{given}");
+            assert!(given.physical() <= leader_state.clock.wall_ms() + MAX_USED_UP_MS, "{given}");
             last = given;
         }
     }
@@ -534,35 +538,35 @@ mod tests {
     #[tokio::test]
     async fn the_next_leader_knows_how_many_replicas_an_operator_has_chosen() {
         let state = Member::leading();
-        let lead = lead(state.clone());
-        lead.save_chosen().await.expect("nothing is to be written");
+        let leader_state = leader_state(state.clone());
+        leader_state.save_chosen().await.expect("nothing is to be written");
         let wanted = ReplicaCounts { voters: 4, learners: 1, witnesses: 0 };
-        lead.cluster.write().config.choose(&KeyRange::all(), wanted);
+        leader_state.cluster.write().config.choose(&KeyRange::all(), wanted);
         for _ in 0..2 {
-            lead.save_chosen().await.expect("it leads");
+            leader_state.save_chosen().await.expect("it leads");
         }
         let pairs = state.take_written();
         assert_eq!(pairs.len(), 1, "it is written once");
         let durable = DurableState::decode(pairs).expect("it was written just now");
         let chosen = convert::chosen_replicas(durable.chosen_replicas).expect("as above");
-        assert_eq!(chosen, lead.cluster.read().config.chosen);
+        assert_eq!(chosen, leader_state.cluster.read().config.chosen);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_next_leader_knows_what_persons_have_decided() {
         let state = Member::leading();
-        let lead = lead(state.clone());
-        let (now, wall_ms) = (lead.clock.awake(), lead.clock.wall_ms());
+        let leader_state = leader_state(state.clone());
+        let (now, wall_ms) = (leader_state.clock.awake(), leader_state.clock.wall_ms());
         let decisions = [
             Decision::Pause { name: "balance-region".to_owned(), for_ms: Some(60_000) },
             Decision::Pause { name: "merge".to_owned(), for_ms: None },
             Decision::Set { name: "hot-tolerance-percent".to_owned(), value: "20".to_owned() },
         ];
         for decision in &decisions {
-            lead.cluster.write().decide(decision, now).expect("it makes sense");
+            leader_state.cluster.write().decide(decision, now).expect("it makes sense");
         }
-        lead.save_tuning().await.expect("it leads");
-        assert_eq!(rules::set_voters(&lead, "5").await.expect("it leads"), None);
+        leader_state.save_tuning().await.expect("it leads");
+        assert_eq!(rules::set_voters(&leader_state, "5").await.expect("it leads"), None);
         let durable = DurableState::decode(state.take_written()).expect("it was written just now");
         assert_eq!(durable.max_replicas, Some(5));
         // The next leader's clock began at another time, and its wall clock goes on.
@@ -579,18 +583,18 @@ mod tests {
     #[tokio::test]
     async fn the_next_leader_knows_the_rules() {
         let state = Member::leading();
-        let lead = lead(state.clone());
-        lead.cluster.write().stores = stores(3, lead.clock.awake());
+        let leader_state = leader_state(state.clone());
+        leader_state.cluster.write().stores = stores(3, leader_state.clock.awake());
         let rule = rule("eu", "a", "", &[(ReplicaKind::Voter, 3, vec![])]);
         let rule = Some(convert::rules::rule_message(&rule));
         let request = wire::SetRuleRequest { rule, ..Default::default() };
-        let answer = rules::set_rule(lead.clone(), request).await.expect("it leads");
+        let answer = rules::set_rule(leader_state.clone(), request).await.expect("it leads");
         assert_eq!(answer.refusal, "");
         let durable = DurableState::decode(state.take_written()).expect("it was written just now");
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         let mut next = Cluster::new(StoreMap::default(), config, limits);
         convert::rules::restore(durable.rules, &mut next, Time::default()).expect("as above");
-        assert_eq!(next.config.rules, lead.cluster.read().config.rules);
+        assert_eq!(next.config.rules, leader_state.cluster.read().config.rules);
         assert_eq!(next.config.rules.iter().count(), 1);
     }
 }

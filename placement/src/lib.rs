@@ -57,6 +57,6 @@ pub use operator::OperatorLimits;
 pub use schedule::ScheduleConfig;
 pub use server::{LocalTimestamps, LockResolver, PlacementConfig, PlacementServer};
 pub use state::{
-    DamagedState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite, Versions,
-    behind_lost_windows,
+    CorruptState, Leadership, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite, Versions,
+    skip_lost_windows,
 };

@@ -5,7 +5,7 @@
 //! the schedulers decide on. Stores are durable, and the caller writes them to the replicated state
 //! first. Of the regions the stores own the truth, and a new leader of the placement driver learns it from
 //! their heartbeats within one round. Until then it answers clients from what the leader before it knew:
-//! see [`Memory`].
+//! see [`RegionCache`].
 
 pub mod bounds;
 mod conflicts;
@@ -17,12 +17,12 @@ mod region_cache;
 mod regions;
 mod stores;
 
-pub use conflicts::Dispute;
-pub use descriptor::{Label, StoreDescriptor, StoreMemory, StoreSettings, StoreState};
-pub use flows::{BUSY, Flow, Flows};
+pub use conflicts::Conflict;
+pub use descriptor::{Label, StoreDescriptor, StoreSettings, StoreStamp, StoreState};
+pub use flows::{BUSY_THRESHOLD, Flow, Flows};
 pub use loads::StoreLoad;
 pub use location::{Nearness, Place, Site, SiteError};
-pub use region_cache::{Memory, bare};
+pub use region_cache::{RegionCache, bare};
 pub(crate) use regions::scan_ranges;
 pub use regions::{CLAIM_MS, Gap, History, RefusedReport, RegionMap, StaleReport};
 pub use stores::{Liveness, PutStoreError, Store, StoreConfig, StoreHealth, StoreMap, StoreStats};

@@ -20,7 +20,7 @@ mod limits;
 mod set;
 mod step;
 
-pub use limits::{MAX_OPERATORS, OperatorLimits, Room, ScheduleLimits, StoreLimits};
+pub use limits::{MAX_OPERATORS, OperatorLimits, ScheduleLimits, StoreHeadroom, StoreLimits};
 pub use set::{Admission, Finished, OperatorSet, RESEND_AFTER_MS};
 pub use step::{Exchange, Progress, Step};
 
@@ -34,15 +34,15 @@ use esker_model::{
 
 /// How long the stores may take to carry out a merge when all is ready for it. They need a few seconds
 /// at most, and both regions are left alone meanwhile.
-const MERGE_WITHIN_MS: u64 = 30_000;
+const MERGE_TIMEOUT_MS: u64 = 30_000;
 /// How long an operator may take that copies a replica: by a snapshot with a limited rate.
-const COPY_WITHIN_MS: u64 = 10 * 60_000;
+const COPY_TIMEOUT_MS: u64 = 10 * 60_000;
 /// How long a manual operator may try to take a vote away before it yields to a repair.
 const REMOVAL_STALL_MS: u64 = 10_000;
 /// So many bytes of the replica give it another millisecond: a large one would be copied in vain again and again.
-const COPIED_IN_A_MS: u64 = 4 << 10;
+const COPY_BYTES_PER_MS: u64 = 4 << 10;
 /// Why an operator ends whose region has other members than it was planned for.
-const CHANGED: &str = "somebody else changed its members";
+const MEMBERS_CHANGED_REASON: &str = "somebody else changed its members";
 
 /// Why an operator exists, as far as limits and timeouts are concerned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,7 +74,7 @@ impl OperatorKind {
     pub fn timeout_ms(self) -> u64 {
         match self {
             Self::Replica | Self::Place | Self::Merge | Self::Admin | Self::Region => {
-                COPY_WITHIN_MS
+                COPY_TIMEOUT_MS
             }
             Self::Leader | Self::Scatter | Self::Hot => 10_000,
             Self::Split => 40_000,
@@ -268,9 +268,12 @@ impl Operator {
                 Step::Exchange(votes)
                     if votes.demote.iter().any(|location| location.peer == leader.id) =>
                 {
-                    outcome.leader = votes.heir.map(|heir| heir.store).or(outcome.leader);
+                    outcome.leader =
+                        votes.transferee.map(|transferee| transferee.store).or(outcome.leader);
                 }
-                Step::TransferLeader { to, .. } | Step::Lead(to) => outcome.leader = Some(to.store),
+                Step::TransferLeader { to, .. } | Step::MoveLeader(to) => {
+                    outcome.leader = Some(to.store)
+                }
                 _ => {}
             }
         }
@@ -280,7 +283,7 @@ impl Operator {
     /// The target of the operator's last transfer of leadership; `None` if none is left to do.
     pub fn moves_leader_to(&self) -> Option<StoreId> {
         self.steps[self.current..].iter().rev().find_map(|step| match step {
-            Step::TransferLeader { to, .. } | Step::Lead(to) => Some(to.store),
+            Step::TransferLeader { to, .. } | Step::MoveLeader(to) => Some(to.store),
             _ => None,
         })
     }
@@ -304,8 +307,8 @@ impl Operator {
     }
 
     /// Whether the region is to be cut.
-    pub(crate) fn divides(&self) -> bool {
-        matches!(self.steps[..], [Step::Divide])
+    pub(crate) fn splits_by_load(&self) -> bool {
+        matches!(self.steps[..], [Step::SplitByLoad])
     }
 
     /// Whether all is ready for the merge, and its stores have to carry it out.
@@ -336,7 +339,7 @@ impl Operator {
                 _ if self.is_late(now) => return Advance::Ended(Status::Timeout),
                 // What it waits for may have gone with a member.
                 Progress::Wait if !self.has_its_members(step, &report.region) => {
-                    return Advance::Ended(Status::Cancelled(CHANGED.to_owned()));
+                    return Advance::Ended(Status::Cancelled(MEMBERS_CHANGED_REASON.to_owned()));
                 }
                 Progress::Wait => match step.detour(report) {
                     None => return Advance::Wait,
@@ -351,7 +354,7 @@ impl Operator {
                 },
                 // The learner that nobody needed may be a voter now.
                 Progress::Send(_) if self.is_changed(step, &report.region) => {
-                    return Advance::Ended(Status::Cancelled(CHANGED.to_owned()));
+                    return Advance::Ended(Status::Cancelled(MEMBERS_CHANGED_REASON.to_owned()));
                 }
                 Progress::Send(action) => return Advance::Send(action),
             }
@@ -360,7 +363,7 @@ impl Operator {
     }
 
     /// Why an operator ends whose region's leader does not do what it was ordered to do for so long.
-    fn in_vain(&self, for_ms: u64) -> String {
+    fn unexecuted_reason(&self, for_ms: u64) -> String {
         let step = self.steps.get(self.current).map_or_else(String::new, ToString::to_string);
         format!("the region's leader did not do it within {} s: {step}", for_ms / 1_000)
     }
@@ -370,7 +373,7 @@ impl Operator {
     /// soon, and the region is not reported any more, or it goes on under the version after that.
     fn on_new_version(&self, region: &Region, now: Time) -> Advance {
         let version = region.epoch.version;
-        if self.divides() {
+        if self.splits_by_load() {
             return Advance::Ended(Status::Success);
         }
         let is_merging = self.is_merging() && region.range == self.range;
@@ -408,8 +411,9 @@ impl Operator {
     }
 
     /// Whether it gives way to the repair of its region. One that only moves the leader is over in a moment.
-    pub(crate) fn gives_way(&self) -> bool {
-        let is_short = |step: &Step| matches!(step, Step::TransferLeader { .. } | Step::Lead(_));
+    pub(crate) fn yields_to_repair(&self) -> bool {
+        let is_short =
+            |step: &Step| matches!(step, Step::TransferLeader { .. } | Step::MoveLeader(_));
         !self.kind.comes_first() && !self.steps.iter().all(is_short)
     }
 
@@ -430,9 +434,9 @@ impl Operator {
         let copies = self.steps.iter().any(|step| matches!(step, Step::AddLearner(_)));
         // Another operator may have begun to copy what this one waits for.
         let waits = |step: &Step| matches!(step, Step::CatchUp(_) | Step::Promote(_));
-        let within = if copies { COPY_WITHIN_MS } else { self.kind.timeout_ms() };
+        let within = if copies { COPY_TIMEOUT_MS } else { self.kind.timeout_ms() };
         match copies || self.steps.iter().any(waits) {
-            true => within.saturating_add(self.size / COPIED_IN_A_MS),
+            true => within.saturating_add(self.size / COPY_BYTES_PER_MS),
             false => within,
         }
     }
@@ -440,7 +444,7 @@ impl Operator {
     /// Whether the operator's time is over.
     pub fn is_late(&self, now: Time) -> bool {
         now.millis_since(self.created) >= self.timeout_ms()
-            || self.is_merging() && now.millis_since(self.reached) >= MERGE_WITHIN_MS
+            || self.is_merging() && now.millis_since(self.reached) >= MERGE_TIMEOUT_MS
     }
 }
 
@@ -491,7 +495,8 @@ mod tests {
 
     /// Gives the place of the voter on store 1 to the learner. It was planned while store 2 led.
     fn replacement(kind: OperatorKind) -> Operator {
-        let votes = Exchange { promote: vec![location(4)], demote: vec![location(1)], heir: None };
+        let votes =
+            Exchange { promote: vec![location(4)], demote: vec![location(1)], transferee: None };
         let steps = vec![Step::Exchange(votes), Step::LeaveJoint, Step::Remove(location(1))];
         let planned = region(&[1, 2]).leader(2).build();
         Operator::plan(&planned, kind, "for the test".to_owned(), steps, Time(0))
@@ -505,7 +510,10 @@ mod tests {
     fn an_operator_does_not_wait_for_a_heir_that_somebody_else_has_removed() {
         for kind in [OperatorKind::Replica, OperatorKind::Admin] {
             let alone = region(&[1]).conf_ver(2).build();
-            assert_eq!(replacement(kind).advance(&alone, Time(0)), cancelled(CHANGED));
+            assert_eq!(
+                replacement(kind).advance(&alone, Time(0)),
+                cancelled(MEMBERS_CHANGED_REASON)
+            );
         }
     }
 

@@ -244,7 +244,7 @@ impl Rules {
 
     /// Where a region has to be cut, so that one rule holds for all of its keys, or none does. Where there are
     /// many such keys, the first of them.
-    pub fn cuts(&self, region: &KeyRange) -> Vec<Bytes> {
+    pub fn split_keys(&self, region: &KeyRange) -> Vec<Bytes> {
         let ranges = self.by_range.overlapping(region).map(|(range, _)| range);
         let bounds = ranges.flat_map(|range| [Some(range.start()), range.end()]).flatten();
         let inside = bounds.filter(|key| *key > region.start() && region.is_above(key));
@@ -351,9 +351,9 @@ mod tests {
         assert_eq!(of(&rules, "", "b"), None);
         assert_eq!(of(&rules, "c", "d").as_deref(), Some("a"));
         assert_eq!(of(&rules, "z", "").as_deref(), Some("b"));
-        assert_eq!(rules.cuts(&range("", "")), ["b", "m"]);
-        assert_eq!(rules.cuts(&range("b", "n")), ["m"]);
-        assert!(rules.cuts(&range("c", "m")).is_empty());
+        assert_eq!(rules.split_keys(&range("", "")), ["b", "m"]);
+        assert_eq!(rules.split_keys(&range("b", "n")), ["m"]);
+        assert!(rules.split_keys(&range("c", "m")).is_empty());
         let bounds = ["b", "m", "c", "", "z"].map(|key| rules.have_bound(key.as_bytes()));
         assert_eq!(bounds, [true, true, false, false, false]);
         let regions = [("", ""), ("b", "n"), ("", "c"), ("b", "m"), ("", "b"), ("n", "")];
@@ -363,7 +363,7 @@ mod tests {
         rules.set(rule("a", "c", "d", &voters(5))).unwrap();
         assert_eq!((of(&rules, "b", "c"), rules.iter().count()), (None, 2));
         assert!(rules.remove("a") && !rules.remove("a"));
-        assert_eq!(rules.cuts(&range("", "")), ["m"]);
+        assert_eq!(rules.split_keys(&range("", "")), ["m"]);
     }
 
     #[test]

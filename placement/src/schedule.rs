@@ -69,7 +69,7 @@ pub struct ScheduleConfig {
     /// there, and no rule names another label.
     pub isolation: Option<String>,
     /// For how many milliseconds all stores must have been where they are before replicas move for their places.
-    pub place_rest_ms: u64,
+    pub place_cooldown_ms: u64,
     pub stores: StoreConfig,
     /// By how many hundredths of their shares two stores may differ in the regions that they lead.
     pub leader_tolerance: u64,
@@ -81,9 +81,9 @@ pub struct ScheduleConfig {
     pub hot_tolerance: u64,
     /// For how many milliseconds balance does not move a region's leader again, because each move
     /// costs its clients a retry.
-    pub leader_rest_ms: u64,
+    pub leader_cooldown_ms: u64,
     /// The same for its replicas, because each move copies all data.
-    pub region_rest_ms: u64,
+    pub region_cooldown_ms: u64,
     /// Transfers that one round of balance proposes at most where the stores differ little.
     pub leader_batch: usize,
     /// The same however much they differ.
@@ -107,7 +107,7 @@ pub struct ScheduleConfig {
     /// none are.
     pub merge_below: u64,
     /// For how many milliseconds both must have had their ranges before that.
-    pub merge_rest_ms: u64,
+    pub merge_cooldown_ms: u64,
     /// For how many milliseconds old versions are kept. See [`crate::gc::life_time`].
     pub gc_life_time_ms: u64,
     /// Stores cut a region that has so many bytes.
@@ -125,14 +125,14 @@ impl Default for ScheduleConfig {
             rules: Rules::default(),
             chosen: ChosenReplicas::default(),
             isolation: None,
-            place_rest_ms: 60_000,
+            place_cooldown_ms: 60_000,
             stores: StoreConfig::default(),
             leader_tolerance: 4,
             data_tolerance: 4,
             region_tolerance: 10,
             hot_tolerance: 12,
-            leader_rest_ms: 10_000,
-            region_rest_ms: 2 * 60_000,
+            leader_cooldown_ms: 10_000,
+            region_cooldown_ms: 2 * 60_000,
             leader_batch: 8,
             max_leader_batch: 384,
             evict_batch: 384,
@@ -143,7 +143,7 @@ impl Default for ScheduleConfig {
             max_pending_peers: 0,
             max_merge_keys: u32::MAX.into(),
             merge_below: 20 << 20,
-            merge_rest_ms: 60 * 60_000,
+            merge_cooldown_ms: 60 * 60_000,
             gc_life_time_ms: crate::gc::life_time::DEFAULT_MS,
             region_max: 144 << 20,
             low_space_permille: 950,
@@ -176,7 +176,7 @@ impl ScheduleConfig {
 
 /// The replica on `store`, if it could take over from the region's leader at once. Whether the store is to lead is
 /// another question.
-fn heir_on(report: &RegionReport, store: StoreId) -> Option<Peer> {
+fn transferee_on(report: &RegionReport, store: StoreId) -> Option<Peer> {
     let peer = *report.region.peer_on(store)?;
     let is_able = peer.role == Role::Voter
         && !peer.witness
@@ -228,9 +228,9 @@ impl View<'_> {
 
     /// Whether `store` is to lead as few regions as possible, because its disk is full or slow, or because a
     /// person wants that.
-    pub fn leads_badly(&self, store: StoreId) -> bool {
+    pub fn should_shed_leaders(&self, store: StoreId) -> bool {
         let policy = self.config.tuning.store(store);
-        let reports = self.stores.get(store).is_none_or(|store| store.stats.leads_badly());
+        let reports = self.stores.get(store).is_none_or(|store| store.stats.should_shed_leaders());
         policy.leads_nothing || policy.leader_weight == 0 || policy.is_slow || reports
     }
 
@@ -253,11 +253,11 @@ impl View<'_> {
     }
 
     /// Whether something was done to a region so lately that balance leaves it alone for now.
-    pub fn rests(&self, region: RegionId, rest_ms: u64) -> bool {
+    pub fn is_cooling_down(&self, region: RegionId, cooldown_ms: u64) -> bool {
         self.operators.last_finished(region).is_some_and(|last| {
             // The parts of a region that was cut are to be spread.
             let counts = !matches!(last.operator.kind, OperatorKind::Replica | OperatorKind::Split);
-            counts && self.now.millis_since(last.at) < rest_ms
+            counts && self.now.millis_since(last.at) < cooldown_ms
         })
     }
 
@@ -279,12 +279,12 @@ impl View<'_> {
     }
 
     /// Whether the limits leave room for one more operator at `store`.
-    pub fn has_room(&self, store: StoreId, kind: OperatorKind) -> bool {
-        self.operators.has_room(store, kind) && self.pending_room(store) > 0
+    pub fn has_capacity(&self, store: StoreId, kind: OperatorKind) -> bool {
+        self.operators.has_capacity(store, kind) && self.pending_headroom(store) > 0
     }
 
     /// How many more replicas `store` may get before it has too many that are not caught up.
-    pub fn pending_room(&self, store: StoreId) -> usize {
+    pub fn pending_headroom(&self, store: StoreId) -> usize {
         if self.config.max_pending_peers == 0 {
             return usize::MAX;
         }

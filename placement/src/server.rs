@@ -2,7 +2,7 @@
 //! `keyspacepb.Keyspace` and `esker.PlacementAdmin`, a part of etcd's, and the HTTP pages that tools read.
 //! Requests for the last two are passed on to the leader.
 //!
-//! A member that does not lead answers `GetMembers` with the leader's address (`server/roll.rs`), and
+//! A member that does not lead answers `GetMembers` with the leader's address (`server/probe.rs`), and
 //! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
 //! again. The wait matters, because published clients retry at once a small number of times, but
 //! look up the leader at most once a second. For the calls that it forwards instead, see
@@ -49,11 +49,11 @@ use tonic::{Response, Status};
 
 use self::grpc::forwarding::LeaderChannel;
 use self::grpc::headers::ResponseWithHeader;
-use self::member_probe::{Roll, RollCall};
-use crate::leader::{Lead, LeadError, PATIENCE, term};
+use self::member_probe::{MemberProbe, ProbeResult};
+use crate::leader::{LeaderError, LeaderState, REQUEST_TIMEOUT, term};
 use crate::operator::OperatorLimits;
 use crate::schedule::ScheduleConfig;
-use crate::state::{DamagedState, MemberInfo, ReplicatedState};
+use crate::state::{CorruptState, MemberInfo, ReplicatedState};
 
 pub use gc::worker::LockResolver;
 pub use grpc::admin::AdminService;
@@ -68,7 +68,7 @@ pub use upgrade::UpgradeService;
 /// How long a member that does not lead waits for a leader before it refuses. Clients try up to ten
 /// times in a row. Ten refusals last longer than the second for which clients do not look up the
 /// leader again.
-const REFUSAL_PATIENCE: Duration = Duration::from_millis(250);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The shortest life of a stream of timestamps, also of one that is refused. A published client
 /// fails every request at once when its stream is gone, and opens a new stream only when it last
@@ -76,9 +76,9 @@ const REFUSAL_PATIENCE: Duration = Duration::from_millis(250);
 pub(crate) const MIN_STREAM_LIFE: Duration = Duration::from_millis(1_100);
 
 /// How long the leader may take until its response to a request that was passed on begins.
-const PASSED_ON_WITHIN: Duration = Duration::from_secs(10);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Marks a request that another member has passed on. It is not passed on again.
-const PASSED_ON: &str = "esker-passed-on";
+const FORWARDED_HEADER: &str = "esker-passed-on";
 
 /// How a member of the placement driver runs.
 #[derive(Clone, Debug)]
@@ -112,10 +112,10 @@ pub(crate) struct Shared {
     pub clock: Arc<dyn Clock>,
     /// Zero until the id is known.
     cluster_id: AtomicU64,
-    pub lead: watch::Sender<Option<Arc<Lead>>>,
+    pub leader_state: watch::Sender<Option<Arc<LeaderState>>>,
     /// The background task has ended, or was dropped: no term of office will begin.
     is_stopped: watch::Sender<bool>,
-    roll_call: RollCall,
+    member_probe: MemberProbe,
     leader_channel: LeaderChannel,
 }
 
@@ -142,51 +142,54 @@ impl Shared {
 
     /// This member's lead. Waits a moment for a term of office that is about to begin, and for a
     /// lease that is late.
-    pub async fn lead(&self) -> Result<Arc<Lead>, Status> {
-        self.lead_within(REFUSAL_PATIENCE).await
+    pub async fn leader_state(&self) -> Result<Arc<LeaderState>, Status> {
+        self.leader_state_within(LEADER_WAIT_TIMEOUT).await
     }
 
-    /// As [`Shared::lead`], but waits for `patience` if this member is not elected, and longer if
+    /// As [`Shared::leader_state`], but waits for `max_wait` if this member is not elected, and longer if
     /// it is elected and only has to load its state. A member that stops keeps nobody waiting: another
     /// one has taken over, and requests for keys may be waiting for the answer.
-    pub async fn lead_within(&self, patience: Duration) -> Result<Arc<Lead>, Status> {
+    pub async fn leader_state_within(
+        &self,
+        max_wait: Duration,
+    ) -> Result<Arc<LeaderState>, Status> {
         let stopped = async {
             // The sender is a field of `self`, so the wait ends only with a value.
             let _ = self.is_stopped.subscribe().wait_for(|is_stopped| *is_stopped).await;
         };
         tokio::select! {
             biased;
-            lead = self.await_lead(patience) => lead,
+            leader_state = self.await_leader_state(max_wait) => leader_state,
             () = stopped => Err(self.not_leader()),
         }
     }
 
-    async fn await_lead(&self, patience: Duration) -> Result<Arc<Lead>, Status> {
-        let mut leads = self.lead.subscribe();
+    async fn await_leader_state(&self, max_wait: Duration) -> Result<Arc<LeaderState>, Status> {
+        let mut leads = self.leader_state.subscribe();
         let is_elected = self.state.leadership().borrow().is_self;
-        let patience = if is_elected { PATIENCE } else { patience };
-        let lead = tokio::time::timeout(patience, leads.wait_for(Option::is_some))
+        let max_wait = if is_elected { REQUEST_TIMEOUT } else { max_wait };
+        let leader_state = tokio::time::timeout(max_wait, leads.wait_for(Option::is_some))
             .await
             .ok()
             .and_then(Result::ok)
-            .and_then(|lead| lead.clone());
-        let Some(lead) = lead else {
+            .and_then(|leader_state| leader_state.clone());
+        let Some(leader_state) = leader_state else {
             return Err(self.not_leader());
         };
-        match lead.current().await {
-            Ok(()) => Ok(lead),
+        match leader_state.current().await {
+            Ok(()) => Ok(leader_state),
             Err(_) => Err(self.not_leader()),
         }
     }
 
     /// Whether this member leads and serves, under a lease that holds right now.
     pub fn leads(&self) -> bool {
-        self.lead.borrow().as_ref().is_some_and(|lead| lead.is_current())
+        self.leader_state.borrow().as_ref().is_some_and(|leader_state| leader_state.is_current())
     }
 
     /// Which members answer, and which one leads.
-    pub async fn roll(&self) -> Arc<Roll> {
-        self.roll_call.take(self).await
+    pub async fn probe_members(&self) -> Arc<ProbeResult> {
+        self.member_probe.take(self).await
     }
 
     /// What the clocks of the other members show, of those that answer within a second.
@@ -215,11 +218,11 @@ impl Shared {
     }
 
     /// Gives a response its header.
-    pub fn answer<R: ResponseWithHeader>(
+    pub fn respond<R: ResponseWithHeader>(
         &self,
-        answer: Result<R, Refusal>,
+        result: Result<R, Refusal>,
     ) -> Result<Response<R>, Status> {
-        let (mut response, error) = match answer {
+        let (mut response, error) = match result {
             Ok(response) => (response, None),
             Err(Refusal::Header(error)) => (R::default(), Some(error)),
             Err(Refusal::Status(status)) => return Err(status),
@@ -232,16 +235,16 @@ impl Shared {
     /// Whether a request is meant for this cluster.
     pub fn check_cluster(
         &self,
-        lead: &Lead,
+        leader_state: &LeaderState,
         header: Option<&pdpb::RequestHeader>,
     ) -> Result<(), Refusal> {
         let asked = header.map_or(0, |header| header.cluster_id);
-        if asked == lead.cluster_id {
+        if asked == leader_state.cluster_id {
             return Ok(());
         }
-        let ours = lead.cluster_id;
+        let ours = leader_state.cluster_id;
         let why = format!("the request is for cluster {asked}, but this is cluster {ours}");
-        validation::turn_away(&why);
+        validation::log_foreign_caller(&why);
         Err(Refusal::header(pdpb::ErrorType::Unknown, why))
     }
 }
@@ -270,14 +273,14 @@ impl From<convert::Malformed> for Refusal {
     }
 }
 
-impl From<LeadError> for Refusal {
-    fn from(error: LeadError) -> Self {
+impl From<LeaderError> for Refusal {
+    fn from(error: LeaderError) -> Self {
         match error {
-            LeadError::Deposed { .. } => {
+            LeaderError::Deposed { .. } => {
                 Self::Status(Status::unavailable(format!("not leader; {error}")))
             }
-            LeadError::Slow => Self::Status(Status::unavailable(error.to_string())),
-            LeadError::Ids(_) | LeadError::Timestamps(_) => Self::invalid(error.to_string()),
+            LeaderError::Slow => Self::Status(Status::unavailable(error.to_string())),
+            LeaderError::Ids(_) | LeaderError::Timestamps(_) => Self::invalid(error.to_string()),
         }
     }
 }
@@ -302,9 +305,9 @@ impl PlacementServer {
                 state,
                 clock,
                 cluster_id: AtomicU64::new(0),
-                lead: watch::Sender::new(None),
+                leader_state: watch::Sender::new(None),
                 is_stopped: watch::Sender::new(false),
-                roll_call: RollCall::default(),
+                member_probe: MemberProbe::default(),
                 leader_channel: LeaderChannel::default(),
             }),
         }
@@ -365,7 +368,7 @@ impl PlacementServer {
     /// The background task, which follows elections and serves while this member leads. It ends
     /// when the group of members ends, or with an error when the stored state cannot be read. Then
     /// the node should stop.
-    pub fn run(&self) -> impl Future<Output = Result<(), DamagedState>> + Send + 'static {
+    pub fn run(&self) -> impl Future<Output = Result<(), CorruptState>> + Send + 'static {
         let running = Running(Arc::clone(&self.shared));
         async move { term::run(Arc::clone(&running.0)).await }
     }
@@ -382,7 +385,7 @@ impl PlacementServer {
     /// Completes when this member leads and serves, for programs that start the member in their own
     /// process.
     pub async fn serving(&self) {
-        let mut leads = self.shared.lead.subscribe();
+        let mut leads = self.shared.leader_state.subscribe();
         // The sender is a field of `self`, so the wait ends only with a value.
         let _ = leads.wait_for(Option::is_some).await;
     }

@@ -102,7 +102,7 @@ pub trait ReplicatedState: Send + Sync + 'static {
 
     /// Asks another member to lead. Called when this one leads and has had no lease for long. A leader that
     /// has ordered another member to take over gets no lease any more, also if that order was lost.
-    fn hand_over(&self) -> BoxFuture<'static, ()>;
+    fn transfer_leadership(&self) -> BoxFuture<'static, ()>;
 
     /// Makes releases below the cluster version's floor refuse this member's directory. Returns whether
     /// that is durable. A state without a directory has nothing to seal.
@@ -153,7 +153,7 @@ pub const CLUSTER_ID_PREFIX: &[u8] = CLUSTER_ID;
     "the placement driver's stored value at {} is not readable: {why}",
     esker_rpc::display_key(key)
 )]
-pub struct DamagedState {
+pub struct CorruptState {
     pub key: Vec<u8>,
     pub why: String,
 }
@@ -323,10 +323,10 @@ fn put(key: &[u8], payload: &[u8]) -> StateWrite {
 impl DurableState {
     /// Reads the pairs under [`PREFIX`]. Keys that this release does not know are ignored. Values
     /// that it cannot read are errors.
-    pub fn decode(pairs: Pairs) -> Result<Self, DamagedState> {
+    pub fn decode(pairs: Pairs) -> Result<Self, CorruptState> {
         let mut state = Self::default();
         for (key, value) in pairs {
-            state.take(&key, &value).map_err(|why| DamagedState { key, why })?;
+            state.take(&key, &value).map_err(|why| CorruptState { key, why })?;
         }
         Ok(state)
     }
@@ -404,20 +404,20 @@ impl DurableState {
     }
 }
 
-/// Ids that are skipped by [`behind_lost_windows`]: far more than a cluster uses while one of its
+/// Ids that are skipped by [`skip_lost_windows`]: far more than a cluster uses while one of its
 /// placement members is away.
-const LOST_IDS: u64 = 1_000_000_000;
+const LOST_WINDOW_IDS: u64 = 1_000_000_000;
 /// The same for timestamps, in milliseconds: more than the clocks of two machines differ.
-const LOST_MS: u64 = 60_000;
+const LOST_WINDOW_MS: u64 = 60_000;
 
 /// What a member must write before it goes on alone, because the majority of its group is lost for
 /// good. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids and
 /// timestamps, and nothing of them may be handed out again.
-pub fn behind_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, DamagedState> {
+pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, CorruptState> {
     let known = DurableState::decode(pairs)?;
 
-    let ids = known.id_bound.unwrap_or(1).saturating_add(LOST_IDS);
-    let timestamps = known.timestamp_bound.unwrap_or(0).max(wall_ms).saturating_add(LOST_MS);
+    let ids = known.id_bound.unwrap_or(1).saturating_add(LOST_WINDOW_IDS);
+    let timestamps = known.timestamp_bound.unwrap_or(0).max(wall_ms).saturating_add(LOST_WINDOW_MS);
     let facts = [Fact::IdBound(ids), Fact::TimestampBound(timestamps)];
     Ok(facts.into_iter().map(Fact::into_write).collect())
 }
@@ -511,7 +511,7 @@ mod tests {
         let (ids, ms) = (5_000, 1_700_000_000_000);
         let known = [Fact::IdBound(ids), Fact::TimestampBound(ms)].map(Fact::into_write).map(pair);
         // Its clock is behind that of the leader that was lost.
-        let written = behind_lost_windows(known.to_vec(), ms - 10_000).unwrap();
+        let written = skip_lost_windows(known.to_vec(), ms - 10_000).unwrap();
         let next = DurableState::decode(written.into_iter().map(pair).collect()).unwrap();
         assert!(next.id_bound > Some(ids + 1_000_000), "{next:?}");
         assert!(next.timestamp_bound > Some(ms + 30_000), "{next:?}");
@@ -529,8 +529,8 @@ mod tests {
     #[test]
     fn a_value_of_a_later_format_or_a_damaged_one_is_an_error_that_names_its_key() {
         for value in [vec![], vec![FORMAT + 1, 0], vec![FORMAT, 1, 2]] {
-            let damaged = DurableState::decode(vec![(CLUSTER_ID.to_vec(), value)]);
-            assert!(damaged.unwrap_err().to_string().contains("pd/cluster_id"));
+            let corrupt = DurableState::decode(vec![(CLUSTER_ID.to_vec(), value)]);
+            assert!(corrupt.unwrap_err().to_string().contains("pd/cluster_id"));
         }
     }
 }

@@ -29,9 +29,9 @@ const REPLICAS: u64 = 3;
 const REPORTED_EVERY_MS: u64 = 10_000;
 
 /// What a region may take in memory, what one core has to handle, and how long a round may take.
-const MOST_BYTES: usize = 1 << 10;
-const LEAST_HEARTBEATS: f64 = 100_000.0;
-const LONGEST_ROUND: Duration = Duration::from_millis(50);
+const MAX_BYTES_PER_REGION: usize = 1 << 10;
+const MIN_HEARTBEATS_PER_S: f64 = 100_000.0;
+const MAX_ROUND_DURATION: Duration = Duration::from_millis(50);
 
 /// Counts the bytes that are in use.
 struct Counting;
@@ -128,11 +128,11 @@ impl Scene {
 
     /// Every region is reported once. Returns how long placement took for that.
     fn hear_all(&mut self, uneven: bool) -> Duration {
-        const AT_ONCE: u64 = 10_000;
+        const BATCH_REGIONS: u64 = 10_000;
         self.pass(REPORTED_EVERY_MS);
         let mut took = Duration::ZERO;
-        for first in (0..self.regions).step_by(AT_ONCE as usize) {
-            let last = self.regions.min(first + AT_ONCE);
+        for first in (0..self.regions).step_by(BATCH_REGIONS as usize) {
+            let last = self.regions.min(first + BATCH_REGIONS);
             // As they come from the stores.
             let messages: Vec<Vec<u8>> = (first..last)
                 .map(|number| RegionHeartbeatRequest::from(self.report(number, uneven)))
@@ -172,7 +172,7 @@ fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
     assert!(scene.cluster.regions.covers_all_keys());
     let again = scene.hear_all(false);
     let bytes = (IN_USE.load(Ordering::Relaxed) - before) / scene.regions as usize;
-    let (at_rest, orders) = scene.rounds(20);
+    let (converged, orders) = scene.rounds(20);
     assert_eq!(orders, 0, "every store leads as many regions");
     scene.hear_all(true);
     let (busy, orders) = scene.rounds(4);
@@ -183,10 +183,14 @@ fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
     println!("{bytes} bytes for each region");
     println!("{:.0} heartbeats a second of regions that are new", a_second(first));
     println!("{:.0} heartbeats a second of regions that are known", a_second(again));
-    println!("{at_rest:?} for the longest round at rest, {busy:?} where leaders are to move");
-    assert!(bytes <= MOST_BYTES, "{bytes} bytes for each region");
+    println!("{converged:?} for the longest round at rest, {busy:?} where leaders are to move");
+    assert!(bytes <= MAX_BYTES_PER_REGION, "{bytes} bytes for each region");
     if esker_testing::scale() > 1 {
-        assert!(a_second(again) >= LEAST_HEARTBEATS, "{:.0} heartbeats a second", a_second(again));
-        assert!(at_rest <= LONGEST_ROUND, "a round takes {at_rest:?}");
+        assert!(
+            a_second(again) >= MIN_HEARTBEATS_PER_S,
+            "{:.0} heartbeats a second",
+            a_second(again)
+        );
+        assert!(converged <= MAX_ROUND_DURATION, "a round takes {converged:?}");
     }
 }

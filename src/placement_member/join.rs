@@ -248,9 +248,9 @@ impl ReplicatedState for MemberSlot {
         self.state.get()?.lease()
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, ()> {
+    fn transfer_leadership(&self) -> BoxFuture<'static, ()> {
         match self.state.get() {
-            Some(state) => state.hand_over(),
+            Some(state) => state.transfer_leadership(),
             None => Box::pin(std::future::ready(())),
         }
     }

@@ -491,7 +491,7 @@ impl ReplicatedState for MemberState {
             .is_none_or(|directory| crate::store::upgrade::seal(directory, floor))
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, ()> {
+    fn transfer_leadership(&self) -> BoxFuture<'static, ()> {
         let (store, context) = (self.store.clone(), self.context());
         Box::pin(async move {
             let Ok(RequestContext { epoch, .. }) = context else { return };

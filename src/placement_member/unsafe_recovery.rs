@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_placement::state::PREFIX;
-use esker_placement::{MemberId, ReplicatedState, behind_lost_windows};
+use esker_placement::{MemberId, ReplicatedState, skip_lost_windows};
 use esker_raftstore::Mutation;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::GroupMember;
@@ -130,7 +130,7 @@ async fn go_on(state: &MemberState) -> Result<(), String> {
         return Err("this member never got the group's data; ask another".to_owned());
     }
     let known = state.scan_stale(PREFIX.to_vec()).await.map_err(|error| error.to_string())?;
-    let windows = behind_lost_windows(known, store.clock().wall_ms());
+    let windows = skip_lost_windows(known, store.clock().wall_ms());
     let windows = windows.map_err(|error| error.to_string())?;
     let lost = group.into_iter().filter(|member| store_of(MemberId(member.id)) != me);
     let given_up = lost.map(|member| give_up(member.id));

@@ -13,7 +13,7 @@ use crate::schedule::{evict, hot, leaders, regions, slow};
 
 /// After so long a leader of placement has heard of all regions that it will hear of: stores report all of
 /// theirs to a new leader within seconds. If some keys still have no region then, the others are balanced.
-const INFORMED_AFTER_MS: u64 = 60_000;
+const WARM_UP_MS: u64 = 60_000;
 
 impl Cluster {
     /// Runs the schedulers that are not paused. If only a part of the map were counted, leaders and replicas
@@ -23,7 +23,7 @@ impl Cluster {
             info!(%scheduler, "the scheduler's pause is over");
         }
         let mut orders = Vec::new();
-        let had_time = self.began.is_some_and(|began| now.millis_since(began) >= INFORMED_AFTER_MS);
+        let had_time = self.began.is_some_and(|began| now.millis_since(began) >= WARM_UP_MS);
         if !had_time && !self.regions.covers_all_keys() {
             return orders;
         }
@@ -32,7 +32,7 @@ impl Cluster {
                 continue;
             }
             if scheduler == Scheduler::EvictSlowStore {
-                self.judge_stores(now);
+                self.detect_slow_stores(now);
             }
             let (view, flows) = (self.view(now), &self.flows);
             let may_schedule = |kind| self.operators.may_schedule(kind);
@@ -61,9 +61,9 @@ impl Cluster {
     }
 
     /// Finds the stores that are slow, and those that are well again.
-    fn judge_stores(&mut self, now: Time) {
-        let (changed, doubts) = slow::judge(&self.view(now), &self.doubts);
-        self.doubts = doubts;
+    fn detect_slow_stores(&mut self, now: Time) {
+        let (changed, suspicions) = slow::judge(&self.view(now), &self.suspicions);
+        self.suspicions = suspicions;
         for (store, is_slow) in changed {
             let known = self.config.tuning.store(store);
             self.config.tuning.decide(store, StorePolicy { is_slow, ..known });
@@ -78,7 +78,7 @@ impl Cluster {
     /// repaired first. What was copied so far can take the place of the lost one.
     pub(super) fn is_to_be_repaired(&self, report: &RegionReport, now: Time) -> Option<String> {
         let running = self.operators.get(report.region.id)?;
-        let yields = running.gives_way() || running.is_removal_stalled(now);
+        let yields = running.yields_to_repair() || running.is_removal_stalled(now);
         if !yields || running.is_merging() {
             return None;
         }
@@ -183,7 +183,7 @@ mod tests {
             let region = report(id, start, end).voters(&[1, 2, 3]).build();
             cluster.heartbeat(region, NOW, &mut || None).unwrap();
         }
-        let later = NOW.plus_millis(INFORMED_AFTER_MS);
+        let later = NOW.plus_millis(WARM_UP_MS);
         cluster.stores = stores(3, later);
         assert!(cluster.tick(Time(later.0 - 1), &mut || None).is_empty());
         assert!(!cluster.tick(later, &mut || None).is_empty());
@@ -238,7 +238,7 @@ mod tests {
             Operator::plan(&region, OperatorKind::Region, "for the test".into(), steps, NOW);
         assert!(cluster.start(operator, NOW).is_some());
         assert_eq!(cluster.is_to_be_repaired(&region, NOW), None);
-        cluster.stores.mark(StoreId(2), StoreState::Tombstone, NOW);
+        cluster.stores.set_state(StoreId(2), StoreState::Tombstone, NOW);
         let said = cluster.is_to_be_repaired(&region, NOW);
         assert_eq!(said.as_deref(), Some("the replica on store 2 is to be replaced first"));
     }
@@ -247,11 +247,11 @@ mod tests {
     fn a_region_that_waits_for_its_repair_is_not_moved_for_balance() {
         // The best place for what store 3 has is store 4, which takes one replica at a time.
         let stores = labelled(&["zone=a", "zone=b", "zone=c", "zone=c", "zone=a"], NOW);
-        let one = StoreLimits { incoming: 1, ..StoreLimits::AS_USUAL };
+        let one = StoreLimits { incoming: 1, ..StoreLimits::INHERITED };
         let limits = BTreeMap::from([(StoreId(4), one)]);
         let limits = OperatorLimits { stores: limits, ..OperatorLimits::default() };
         let mut cluster = Cluster::new(stores, ScheduleConfig::default(), limits);
-        cluster.stores.mark(StoreId(3), StoreState::Offline, NOW);
+        cluster.stores.set_state(StoreId(3), StoreState::Offline, NOW);
         let mut fresh = ids();
         for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
             let region = report(id, start, end).voters(&[1, 2, 3]).leader(id).size(10 << 30);
@@ -271,7 +271,7 @@ mod tests {
         let mut cluster = cluster(3);
         let region = report(1, "", "").voters(&[1, 2, 3]).build();
         cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
-        cluster.stores.mark(StoreId(3), StoreState::Tombstone, NOW);
+        cluster.stores.set_state(StoreId(3), StoreState::Tombstone, NOW);
         let step = Step::TransferLeader {
             from: StoreId(1),
             to: PeerLocation::from(region.region.peers[1]),
@@ -289,7 +289,7 @@ mod tests {
         let region = report(1, "", "").voters(&[1, 2, 3, 4]).build();
         cluster.heartbeat(region.clone(), NOW, &mut || None).unwrap();
         cluster.operators.cancel(RegionId(1), "for the test", NOW);
-        cluster.stores.mark(StoreId(3), StoreState::Tombstone, NOW);
+        cluster.stores.set_state(StoreId(3), StoreState::Tombstone, NOW);
         let step = Step::Remove(PeerLocation::from(region.region.peers[1]));
         let (kind, why) = (OperatorKind::Admin, "for the test".to_owned());
         cluster.operators.admit(Operator::plan(&region, kind, why, vec![step], NOW)).unwrap();

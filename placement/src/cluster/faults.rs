@@ -7,7 +7,7 @@ use std::sync::Arc;
 use esker_model::{KeyRange, RegionId, RegionReport, StoreId, Time};
 
 use super::Cluster;
-use crate::map::{Dispute, StoreState};
+use crate::map::{Conflict, StoreState};
 
 /// The most that is listed of each kind. Where there are more, the cluster has one great fault, and not many
 /// small ones.
@@ -29,7 +29,7 @@ pub struct MapFaults {
     pub holes: Vec<KeyRange>,
     pub leaderless: Vec<Leaderless>,
     /// Regions that are reported with keys that others have.
-    pub disputes: Vec<Dispute>,
+    pub disputes: Vec<Conflict>,
 }
 
 impl Cluster {
@@ -51,14 +51,14 @@ impl Cluster {
         let lost = lost.filter(|store| self.is_lost(*store, now));
         let left = lost.filter_map(|store| self.regions.load(store));
         let left = left.flat_map(|load| load.leaders.iter().copied().take(MAX_LISTED));
-        let patience = self.config.stores.disconnected_after_ms;
+        let max_wait = self.config.stores.disconnected_after_ms;
         let reported = silent.chain(left).filter_map(|region| {
             let report = Arc::clone(self.regions.get(region)?);
             let heard = self.regions.history(region).map_or(now, |history| history.heard);
             let silent_ms = now.millis_since(heard);
-            (silent_ms >= patience).then_some((region, Leaderless { report, silent_ms }))
+            (silent_ms >= max_wait).then_some((region, Leaderless { report, silent_ms }))
         });
-        let remembered = self.memory.lost().take(MAX_LISTED).map(|(known, since)| {
+        let remembered = self.region_cache.lost().take(MAX_LISTED).map(|(known, since)| {
             let silent_ms = now.millis_since(since);
             (known.region.id, Leaderless { report: Arc::clone(known), silent_ms })
         });
@@ -120,13 +120,13 @@ mod tests {
     #[test]
     fn a_region_that_nobody_leads_is_found_by_its_silence_and_by_that_of_its_store() {
         let mut cluster = cluster();
-        let resting = |id, start, end, leader| RegionReport {
+        let quiescent = |id, start, end, leader| RegionReport {
             rests: true,
             ..report(id, start, end).voters(&[1, 2, 3]).leader(leader).build()
         };
         for _ in 0..2 {
-            hear(&mut cluster, resting(1, "", "g", 1), NOW);
-            hear(&mut cluster, resting(2, "g", "m", 2), NOW);
+            hear(&mut cluster, quiescent(1, "", "g", 1), NOW);
+            hear(&mut cluster, quiescent(2, "g", "m", 2), NOW);
         }
         hear(&mut cluster, report(3, "m", "").voters(&[1, 2, 3]).build(), NOW);
         let late = NOW.plus_millis(CLAIM_MS);
@@ -136,7 +136,7 @@ mod tests {
         cluster.tick(late, &mut || None);
         assert_eq!(leaderless(&cluster, late), [2, 3]);
         // Both have new leaders.
-        hear(&mut cluster, resting(2, "g", "m", 3), late);
+        hear(&mut cluster, quiescent(2, "g", "m", 3), late);
         hear(&mut cluster, report(3, "m", "").voters(&[1, 2, 3]).leader(3).build(), late);
         assert_eq!(leaderless(&cluster, late), [] as [u64; 0]);
     }
@@ -157,8 +157,8 @@ mod tests {
     #[test]
     fn a_region_that_only_an_earlier_leader_of_placement_has_heard_of_is_missed() {
         let mut cluster = cluster();
-        cluster.recall(report(1, "", "g").build(), NOW);
-        cluster.recall(report(2, "g", "").build(), NOW);
+        cluster.restore(report(1, "", "g").build(), NOW);
+        cluster.restore(report(2, "g", "").build(), NOW);
         hear(&mut cluster, report(2, "g", "").build(), NOW);
         assert_eq!(leaderless(&cluster, NOW), [] as [u64; 0], "there was no time to report it");
         let late = NOW.plus_millis(CLAIM_MS);

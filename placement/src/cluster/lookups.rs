@@ -1,7 +1,7 @@
 //! What clients are told of the regions, and what of it outlives a leader of placement.
 //!
 //! A region that its leader has reported comes first. Where none is known for a key, what an earlier leader
-//! of placement knew is better than an error, for a while: see [`Memory`](crate::map::Memory).
+//! of placement knew is better than an error, for a while: see [`RegionCache`](crate::map::RegionCache).
 
 use std::sync::Arc;
 
@@ -16,18 +16,20 @@ pub type Unsaved = (RegionId, Option<Arc<RegionReport>>);
 impl Cluster {
     /// The region that holds `key`.
     pub fn region_of(&self, key: &[u8]) -> Option<&Arc<RegionReport>> {
-        self.regions.by_key(key).or_else(|| self.memory.by_key(key).filter(|of| self.lives(of)))
+        self.regions
+            .by_key(key)
+            .or_else(|| self.region_cache.by_key(key).filter(|of| self.lives(of)))
     }
 
     /// The region with this id.
     pub fn region(&self, id: RegionId) -> Option<&Arc<RegionReport>> {
-        self.regions.get(id).or_else(|| self.memory.get(id).filter(|of| self.lives(of)))
+        self.regions.get(id).or_else(|| self.region_cache.get(id).filter(|of| self.lives(of)))
     }
 
     /// The region that ends where the region that holds `key` starts.
     pub fn region_before(&self, key: &[u8]) -> Option<&Arc<RegionReport>> {
         let start = self.region_of(key)?.region.range.start();
-        let remembered = || self.memory.ending_at(start).filter(|of| self.lives(of));
+        let remembered = || self.region_cache.ending_at(start).filter(|of| self.lives(of));
         self.regions.ending_at(start).or_else(remembered)
     }
 
@@ -49,7 +51,7 @@ impl Cluster {
         scan_ranges(ranges, limit, need_all, |range, limit| {
             let mut found = self.regions.scan(range, limit);
             let before = found.len();
-            let remembered = self.memory.within(range).filter(|of| self.lives(of));
+            let remembered = self.region_cache.within(range).filter(|of| self.lives(of));
             found.extend(remembered.take(limit).cloned());
             if found.len() > before {
                 found
@@ -62,17 +64,17 @@ impl Cluster {
 
     /// Takes in the record of a region that an earlier leader has left, unless a leader has reported for its
     /// keys since.
-    pub fn recall(&mut self, record: RegionReport, now: Time) {
+    pub fn restore(&mut self, record: RegionReport, now: Time) {
         let id = record.region.id;
         match self.regions.get(id) {
             Some(known) if known.region == record.region && known.leader == record.leader => {
-                self.memory.note_saved(id);
+                self.region_cache.mark_saved(id);
             }
             None if !self.regions.knows_some_of(&record.region.range) => {
-                self.memory.recall(record, now);
+                self.region_cache.restore(record, now);
             }
             // The record is out of date.
-            Some(_) | None => self.memory.note_changed(id),
+            Some(_) | None => self.region_cache.mark_dirty(id),
         }
     }
 
@@ -87,7 +89,7 @@ impl Cluster {
     ) -> Vec<Unsaved> {
         let (mut taken, mut size) = (Vec::new(), 0);
         while taken.len() < count && size < limit {
-            let Some(id) = self.memory.take_unsaved() else { break };
+            let Some(id) = self.region_cache.take_unsaved() else { break };
             let known = self.regions.get(id).cloned();
             size += known.as_deref().map_or(0, &weight);
             taken.push((id, known));
@@ -112,7 +114,7 @@ mod tests {
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         let mut cluster = Cluster::new(stores, config, limits);
         for record in [report(1, "", "g"), report(2, "g", "")] {
-            cluster.recall(record.build(), NOW);
+            cluster.restore(record.build(), NOW);
         }
         cluster
     }
@@ -199,8 +201,8 @@ mod tests {
         assert_eq!(unsaved(&mut cluster), [(1, false), (3, true)]);
         // What was reported before the records were read is compared with them.
         hear(&mut cluster, report(4, "p", "t").version(4).build());
-        cluster.recall(report(4, "p", "t").version(4).build(), NOW);
-        cluster.recall(report(5, "a", "c").build(), NOW);
+        cluster.restore(report(4, "p", "t").version(4).build(), NOW);
+        cluster.restore(report(5, "a", "c").build(), NOW);
         assert_eq!(unsaved(&mut cluster), [(2, false), (5, false)]);
     }
 

@@ -10,7 +10,7 @@ use crate::schedule::moves::{self, MoveError};
 
 /// For how long the end of an operator is told again to a person who asks for it again. A client repeats
 /// a call for as long, because the answer may have been lost.
-const REPEATED_WITHIN_MS: u64 = 10_000;
+const RETRY_WINDOW_MS: u64 = 10_000;
 /// Why an operator ended that a person has ended.
 const CANCELLED: &str = "somebody has cancelled it";
 
@@ -107,7 +107,7 @@ impl Cluster {
         }
         let last = self.operators.last_finished(region);
         let ended = last.filter(|last| {
-            let is_recent = now.millis_since(last.at) < REPEATED_WITHIN_MS;
+            let is_recent = now.millis_since(last.at) < RETRY_WINDOW_MS;
             is_recent && matches!(&last.status, Status::Cancelled(why) if why == CANCELLED)
         });
         ended.ok_or(CancelError::Idle { region })
@@ -122,7 +122,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::cluster::NOTHING_GOES_FOR_MS;
+    use crate::cluster::REMOVAL_GRACE_MS;
     use crate::operator::{OperatorLimits, Step};
     use crate::schedule::ScheduleConfig;
     use crate::testing::{obey, report, stores};
@@ -148,7 +148,7 @@ mod tests {
     fn what_somebody_asked_for_is_begun_once_and_stays_when_it_is_done() {
         let (mut cluster, mut region, request) = asked();
         // From then on it would be undone.
-        let now = Time::from_millis(1 + NOTHING_GOES_FOR_MS);
+        let now = Time::from_millis(1 + REMOVAL_GRACE_MS);
         let mut next = 900;
         let mut fresh = || {
             next += 1;
@@ -190,7 +190,7 @@ mod tests {
         // Nobody comes.
         let mut cluster = self::cluster(4);
         assert_eq!(cluster.heartbeat(begun.clone(), now, &mut || None), Ok(None));
-        let later = now.plus_millis(NOTHING_GOES_FOR_MS);
+        let later = now.plus_millis(REMOVAL_GRACE_MS);
         let order = cluster.heartbeat(begun, later, &mut || None).unwrap().unwrap();
         assert_eq!(order.action, Action::ChangePeers(vec![PeerChange::Remove(learner)]));
     }
@@ -223,7 +223,7 @@ mod tests {
         cluster.change_replicas(&request, now, &mut || Some(PeerId(901))).unwrap();
         assert_eq!(cancel(&mut cluster, now), Ok(77));
         assert_eq!(cancel(&mut cluster, now), Ok(77));
-        assert_eq!(cancel(&mut cluster, now.plus_millis(REPEATED_WITHIN_MS)), idle);
+        assert_eq!(cancel(&mut cluster, now.plus_millis(RETRY_WINDOW_MS)), idle);
         let mut cluster = self::cluster(3);
         for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
             let region = report(id, start, end).voters(&[1, 2, 3]).build();

@@ -52,7 +52,7 @@ pub struct StoreChange {
     /// In hundredths of that of a usual store.
     pub data_weight: Option<u32>,
     pub leads_nothing: Option<bool>,
-    /// These take the place of the store's limits. With [`StoreLimits::AS_USUAL`] it has none of its own.
+    /// These take the place of the store's limits. With [`StoreLimits::INHERITED`] it has none of its own.
     pub limits: Option<StoreLimits>,
 }
 
@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Takes up what was decided under earlier leaders.
-    pub fn take_up(&mut self, tuning: Tuning) {
+    pub fn restore_tuning(&mut self, tuning: Tuning) {
         let overrides = tuning.overrides.iter().map(|(name, (value, _))| (name, value));
         for (name, value) in tuning.set.iter().chain(overrides) {
             // A setting that only a later release knows is kept for that.
@@ -196,7 +196,7 @@ impl Cluster {
             leads_nothing: change.leads_nothing.unwrap_or(known.leads_nothing),
             // A person knows better. If it is still slow, that is found again.
             is_slow: known.is_slow && change.leads_nothing != Some(false),
-            limits: change.limits.or(known.limits).filter(|own| *own != StoreLimits::AS_USUAL),
+            limits: change.limits.or(known.limits).filter(|own| *own != StoreLimits::INHERITED),
         };
         self.config.tuning.decide(store, policy);
         self.apply_limits();
@@ -270,7 +270,7 @@ mod tests {
         let mut next = cluster();
         let mut tuning = first.config.tuning.clone();
         tuning.set.insert("of-a-later-release".to_owned(), 7);
-        next.take_up(tuning);
+        next.restore_tuning(tuning);
         assert_eq!(value(&next, "merge-below-mib"), (20, 30));
         assert_eq!(value(&next, "store-outgoing-replicas").0, 2);
         set(&mut next, "merge-below-mib", "default").unwrap();
@@ -322,9 +322,9 @@ mod tests {
             (cluster.operators.limits.of(StoreId(1)), cluster.config.tuning.stores().count())
         };
         let usual = StoreLimits::default();
-        let own = StoreLimits { outgoing: 1, ..StoreLimits::AS_USUAL };
+        let own = StoreLimits { outgoing: 1, ..StoreLimits::INHERITED };
         assert_eq!(limit(own), (StoreLimits { outgoing: 1, ..usual }, 1));
-        assert_eq!(limit(StoreLimits::AS_USUAL), (usual, 0));
+        assert_eq!(limit(StoreLimits::INHERITED), (usual, 0));
     }
 
     #[test]

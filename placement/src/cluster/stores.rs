@@ -9,9 +9,9 @@ use crate::schedule::drain;
 impl Cluster {
     /// The stores that are to leave the cluster and have nothing left, as tombstones.
     pub fn emptied(&mut self, now: Time) -> Vec<StoreDescriptor> {
-        let leaving = self.stores.iter().filter(|store| drain::is_leaving(store));
-        let leaving: Vec<_> = leaving.map(|store| store.descriptor.clone()).collect();
-        if leaving.is_empty() {
+        let draining = self.stores.iter().filter(|store| drain::is_draining(store));
+        let draining: Vec<_> = draining.map(|store| store.descriptor.clone()).collect();
+        if draining.is_empty() {
             return Vec::new();
         }
         let knows_all = self.regions.covers_all_keys();
@@ -20,11 +20,11 @@ impl Cluster {
         let is_free = |store: &StoreId| {
             knows_all && self.regions.replica_count(*store) == 0 && !is_used(store)
         };
-        let free: Vec<_> = leaving.into_iter().map(|store| (is_free(&store.id), store)).collect();
+        let free: Vec<_> = draining.into_iter().map(|store| (is_free(&store.id), store)).collect();
         let config = &self.config.stores;
         let done = free
             .into_iter()
-            .filter(|(is_free, store)| self.stores.is_done_with(store.id, *is_free, config, now));
+            .filter(|(is_free, store)| self.stores.check_drained(store.id, *is_free, config, now));
         let state = StoreState::Tombstone;
         done.map(|(_, store)| StoreDescriptor { state, ..store }).collect()
     }
@@ -50,7 +50,7 @@ mod tests {
             let stats = StoreStats { region_count, ..StoreStats::default() };
             cluster.stores.heartbeat(StoreId(4), stats, at(now), 0).unwrap();
         };
-        cluster.stores.mark(StoreId(4), StoreState::Offline, at(1));
+        cluster.stores.set_state(StoreId(4), StoreState::Offline, at(1));
         let left = |cluster: &mut Cluster, now| {
             let left = cluster.emptied(at(now)).pop();
             left.map(|store| (store.id.0, store.state))
@@ -80,7 +80,7 @@ mod tests {
             cluster.stores.heartbeat(StoreId(store), StoreStats::default(), at(silent), 0).unwrap();
         }
         cluster.heartbeat(region, at(silent), &mut || None).unwrap();
-        cluster.stores.mark(StoreId(4), StoreState::Offline, at(silent));
+        cluster.stores.set_state(StoreId(4), StoreState::Offline, at(silent));
         assert!(cluster.emptied(at(silent)).is_empty());
         assert!(cluster.emptied(at(silent + 9_999)).is_empty());
         assert_eq!(cluster.emptied(at(silent + 10_000)).len(), 1);

@@ -14,7 +14,7 @@
 //!   the log. At most [`MAX_RECORDS`] and [`MAX_RECORD_BYTES`] go at once, so that the windows of timestamps
 //!   never wait behind them for long. Where more changes, the next second goes on.
 //!
-//! So the records may lack the last second, or more after a great change. [`Memory`](crate::map::Memory) says
+//! So the records may lack the last second, or more after a great change. [`RegionCache`](crate::map::RegionCache) says
 //! why that does no harm.
 
 use std::time::Duration;
@@ -23,7 +23,7 @@ use esker_model::RegionReport;
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info};
 
-use super::Lead;
+use super::LeaderState;
 use crate::state::{Pairs, records};
 
 /// How often the records of regions that have changed are written.
@@ -35,28 +35,28 @@ const MAX_RECORD_BYTES: usize = 512 << 10;
 /// About what a record takes besides the bounds of its region.
 const RECORD_BYTES: usize = 96;
 /// Records that are taken in under one lock, so that look-ups wait for a millisecond at most.
-const RECALLED_AT_ONCE: usize = 512;
+const RESTORE_BATCH_RECORDS: usize = 512;
 
 /// Reads the records that earlier leaders have left, and then keeps them as they should be. Never ends.
-pub(super) async fn keep(lead: &Lead) {
-    recall(lead).await;
+pub(super) async fn keep(leader_state: &LeaderState) {
+    restore(leader_state).await;
     let mut interval = tokio::time::interval(SAVE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        if lead.is_current() {
-            save(lead).await;
+        if leader_state.is_current() {
+            save(leader_state).await;
         }
     }
 }
 
-async fn recall(lead: &Lead) {
+async fn restore(leader_state: &LeaderState) {
     let (mut page, mut count) = (0, 0);
     // Zero is no id.
-    while lead.may_have_given(records::first_on(page).max(1)) {
+    while leader_state.may_have_allocated(records::first_on(page).max(1)) {
         // This member has applied whatever was acknowledged before its term of office began.
-        match lead.state.scan_stale(records::prefix(page)).await {
-            Ok(pairs) => count += take_in(lead, pairs),
+        match leader_state.state.scan_stale(records::prefix(page)).await {
+            Ok(pairs) => count += restore_page(leader_state, pairs),
             Err(error) => debug!(%error, page, "records of regions could not be read"),
         }
         page += 1;
@@ -66,29 +66,29 @@ async fn recall(lead: &Lead) {
 }
 
 /// Takes in a page of records, and wakes the look-ups that wait for one of them.
-fn take_in(lead: &Lead, pairs: Pairs) -> usize {
-    let now = lead.clock.awake();
+fn restore_page(leader_state: &LeaderState, pairs: Pairs) -> usize {
+    let now = leader_state.clock.awake();
     let mut records: Vec<RegionReport> = records::read(pairs).collect();
     let count = records.len();
     while !records.is_empty() {
-        let mut cluster = lead.cluster.write();
-        let rest = records.len().saturating_sub(RECALLED_AT_ONCE);
-        for record in records.drain(rest..) {
-            cluster.recall(record, now);
+        let mut cluster = leader_state.cluster.write();
+        let batch_start = records.len().saturating_sub(RESTORE_BATCH_RECORDS);
+        for record in records.drain(batch_start..) {
+            cluster.restore(record, now);
         }
     }
     if count > 0 {
-        lead.map_changed();
+        leader_state.map_changed();
     }
     count
 }
 
-async fn save(lead: &Lead) {
+async fn save(leader_state: &LeaderState) {
     let weight = |report: &RegionReport| {
         let range = &report.region.range;
         RECORD_BYTES + range.start().len() + range.end().map_or(0, |end| end.len())
     };
-    let unsaved = lead.cluster.write().take_unsaved(MAX_RECORDS, MAX_RECORD_BYTES, weight);
+    let unsaved = leader_state.cluster.write().take_unsaved(MAX_RECORDS, MAX_RECORD_BYTES, weight);
     if unsaved.is_empty() {
         return;
     }
@@ -97,11 +97,11 @@ async fn save(lead: &Lead) {
         None => records::delete(*id),
     };
     let writes = unsaved.iter().map(write).collect();
-    if let Err(error) = lead.state.write(writes, lead.term).await {
+    if let Err(error) = leader_state.state.write(writes, leader_state.term).await {
         debug!(%error, regions = unsaved.len(), "records of regions are to be written again");
-        let mut cluster = lead.cluster.write();
+        let mut cluster = leader_state.cluster.write();
         for (id, _) in unsaved {
-            cluster.memory.note_changed(id);
+            cluster.region_cache.mark_dirty(id);
         }
     }
 }

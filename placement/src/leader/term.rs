@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-use super::{Counters, Facts, Lead, region_cache, tombstones};
+use super::{Counters, Facts, LeaderState, region_cache, tombstones};
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
 use crate::gc::Automatic;
@@ -26,9 +26,9 @@ use crate::server::gc::{upgrade, worker::Collector};
 use crate::server::upgrade::{self as cluster_version, Progress};
 use crate::server::{Shared, convert};
 use crate::state::{
-    CLUSTER_ID_PREFIX, DamagedState, DurableState, Fact, Leadership, PREFIX, StateError,
+    CLUSTER_ID_PREFIX, CorruptState, DurableState, Fact, Leadership, PREFIX, StateError,
 };
-use crate::tso::clock_guard::{Pace, Reading, is_shared, is_time_of_stores, usual};
+use crate::tso::clock_guard::{ClockGuard, Reading, is_shared, is_time_of_stores, usual};
 use crate::tso::oracle::TimestampOracle;
 
 /// How often the windows are looked after. Far below the low mark of the timestamps' window, so
@@ -36,56 +36,60 @@ use crate::tso::oracle::TimestampOracle;
 /// wakes once for all three.
 const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
 /// The wait before another attempt at something that failed for an unknown reason.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often the clock is compared with the time of the timestamps.
 const CLOCK_INTERVAL: Duration = WINDOW_INTERVAL;
 /// How long a clock that has leapt is taken for wrong before the other members are asked again.
-const CLOCKS_AGAIN: Duration = Duration::from_secs(5);
+const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a clock must have kept to a leap until a member without others believes it. What sets clocks
 /// right soon takes a wild time back.
-const BELIEVED_ALONE_MS: u64 = 10_000;
+const LONE_JUMP_CONFIRM_MS: u64 = 10_000;
 /// How often the lease is looked after, and how long a leader may have none before another member is to lead:
 /// longer than a change of members or a late heartbeat take.
 const LEASE_INTERVAL: Duration = WINDOW_INTERVAL;
-const LEASE_MISSED: Duration = Duration::from_secs(1);
+const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a term of office did not begin.
 #[derive(Debug, Error)]
-enum OfficeError {
+enum TermError {
     #[error(transparent)]
     State(#[from] StateError),
     #[error(transparent)]
-    Damaged(#[from] DamagedState),
+    Corrupt(#[from] CorruptState),
 }
 
 /// Follows the elections of the placement driver's group for ever. Serves while this member leads,
 /// and not a moment longer. Ends only when the group itself ends, or with an error when the stored
 /// state cannot be read.
-pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), DamagedState> {
+pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
     let mut leadership = shared.state.leadership();
     loop {
         let seen = *leadership.borrow_and_update();
         if seen.is_self {
-            match take_office(&shared, seen.term).await {
-                Ok(lead) => {
-                    info!(term = seen.term, cluster_id = lead.cluster_id, "placement leads");
-                    shared.lead.send_replace(Some(Arc::clone(&lead)));
-                    hold_office(&shared, &lead, &mut leadership, seen).await;
-                    shared.lead.send_replace(None);
-                    lead.end();
+            match begin_term(&shared, seen.term).await {
+                Ok(leader_state) => {
+                    info!(
+                        term = seen.term,
+                        cluster_id = leader_state.cluster_id,
+                        "placement leads"
+                    );
+                    shared.leader_state.send_replace(Some(Arc::clone(&leader_state)));
+                    serve_term(&shared, &leader_state, &mut leadership, seen).await;
+                    shared.leader_state.send_replace(None);
+                    leader_state.end();
                     info!(term = seen.term, "placement leads no more");
                     // If the term of office ended although this member still leads, it begins
                     // again.
                     if *leadership.borrow() == seen {
-                        tokio::time::sleep(RETRY).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                         continue;
                     }
                 }
-                Err(OfficeError::Damaged(damaged)) => return Err(damaged),
-                Err(OfficeError::State(error)) => {
+                Err(TermError::Corrupt(corrupt)) => return Err(corrupt),
+                Err(TermError::State(error)) => {
                     debug!(term = seen.term, %error, "could not take up office yet");
                     // Tried again after a pause, or at the next change.
-                    let _ = tokio::time::timeout(RETRY, leadership.changed()).await;
+                    let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await;
                     if leadership.has_changed().is_err() {
                         return Ok(());
                     }
@@ -95,7 +99,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), DamagedState> {
         } else if shared.cluster_id().is_none() {
             learn_cluster_id(&shared).await?;
             if shared.cluster_id().is_none() {
-                let _ = tokio::time::timeout(RETRY, leadership.changed()).await;
+                let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await;
                 if leadership.has_changed().is_err() {
                     return Ok(());
                 }
@@ -110,7 +114,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), DamagedState> {
 
 /// Learns the cluster's id from what this member applied, if it has never led, because every member
 /// answers it to clients.
-async fn learn_cluster_id(shared: &Shared) -> Result<(), DamagedState> {
+async fn learn_cluster_id(shared: &Shared) -> Result<(), CorruptState> {
     match shared.state.scan_stale(CLUSTER_ID_PREFIX.to_vec()).await {
         Ok(pairs) => {
             if let Some(id) = DurableState::decode(pairs)?.cluster_id {
@@ -124,7 +128,7 @@ async fn learn_cluster_id(shared: &Shared) -> Result<(), DamagedState> {
 
 /// Loads the durable state and secures windows behind everything that earlier leaders may have
 /// given. Only then does it return a lead to serve with.
-async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeError> {
+async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, TermError> {
     let known = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
     let mut facts = Vec::new();
     let cluster_id = known.cluster_id.unwrap_or_else(|| {
@@ -146,7 +150,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
     facts.extend(upgrade::corrections(&known, begin_ms));
     let mut counters = Counters {
         timestamps: TimestampOracle::resume(timestamp_bound),
-        pace: Pace::resume(begin_ms, Reading::of(&*shared.clock)),
+        clock_guard: ClockGuard::resume(begin_ms, Reading::of(&*shared.clock)),
         ids: IdAllocator::resume(known.id_bound),
     };
     let windows = wanted_windows(&mut counters, Reading::of(&*shared.clock));
@@ -159,7 +163,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
     let durable = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
 
     let now = shared.clock.awake();
-    let time_ms = counters.pace.time(Reading::of(&*shared.clock));
+    let time_ms = counters.clock_guard.time(Reading::of(&*shared.clock));
     let mut stores = StoreMap::default();
     let newest_ms = durable.stores.iter().map(convert::last_heartbeat_ms).max().unwrap_or_default();
     for store in durable.stores {
@@ -169,13 +173,13 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
             // If the store were left out, its address and its id could be given to another store.
             Err(error) => {
                 let (key, why) = (b"pd/store/".to_vec(), error.to_string());
-                return Err(DamagedState { key, why }.into());
+                return Err(CorruptState { key, why }.into());
             }
         }
     }
     let chosen = convert::chosen_replicas(durable.chosen_replicas).map_err(|error| {
         let (key, why) = (b"pd/chosen_replicas".to_vec(), error.to_string());
-        DamagedState { key, why }
+        CorruptState { key, why }
     })?;
     let tuning = convert::tuning(durable.tuning, now, time_ms);
     let (schedule, limits) = (shared.config.schedule.clone(), shared.config.limits.clone());
@@ -184,16 +188,16 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
     if let Some(count) = durable.max_replicas.and_then(|count| usize::try_from(count).ok()) {
         cluster.config.max_replicas = count;
     }
-    cluster.take_up(tuning.clone());
+    cluster.restore_tuning(tuning.clone());
     for (store, settings) in durable.store_settings {
         cluster.stores.set(StoreId(store), convert::rules::settings(settings), now);
     }
     let layers = convert::rules::restore(durable.rules, &mut cluster, now).map_err(|error| {
         let (key, why) = (b"pd/rules".to_vec(), error.to_string());
-        DamagedState { key, why }
+        CorruptState { key, why }
     })?;
     let history_start = Timestamp(durable.gc_history_start.unwrap_or_default());
-    Ok(Arc::new_cyclic(|me| Lead {
+    Ok(Arc::new_cyclic(|me| LeaderState {
         me: me.clone(),
         term,
         cluster_id,
@@ -218,7 +222,7 @@ async fn take_office(shared: &Shared, term: u64) -> Result<Arc<Lead>, OfficeErro
             changes: watch::Sender::new(0),
         })),
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
-        cutting: tokio::sync::Mutex::default(),
+        splitting: tokio::sync::Mutex::default(),
         gc: Collector::new(Automatic::new(history_start, !durable.bootstrapped)),
         features: FeatureGate::new(durable.versions.current),
         upgrade: Progress::new(durable.versions.floor),
@@ -236,7 +240,7 @@ struct Windows {
 }
 
 fn wanted_windows(counters: &mut Counters, at: Reading) -> Windows {
-    let now_ms = counters.pace.time(at);
+    let now_ms = counters.clock_guard.time(at);
     Windows {
         timestamps: counters.timestamps.wanted_bound(now_ms),
         ids: counters.ids.wanted_bound(),
@@ -261,9 +265,9 @@ impl Windows {
 }
 
 /// Serves until leadership changes or the term of office ends by itself.
-async fn hold_office(
+async fn serve_term(
     shared: &Shared,
-    lead: &Lead,
+    leader_state: &LeaderState,
     leadership: &mut watch::Receiver<Leadership>,
     seen: Leadership,
 ) {
@@ -273,73 +277,73 @@ async fn hold_office(
     };
     tokio::select! {
         () = lost => {}
-        () = lead.ended() => {}
-        () = keep_windows(lead) => {}
-        () = schedule(shared, lead) => {}
-        never = watch_clock(shared, lead) => match never {},
-        never = watch_lease(shared, lead) => match never {},
-        never = cluster_version::run(shared, lead) => match never {},
-        () = region_cache::keep(lead) => {}
+        () = leader_state.ended() => {}
+        () = keep_windows(leader_state) => {}
+        () = schedule(shared, leader_state) => {}
+        never = watch_clock(shared, leader_state) => match never {},
+        never = watch_lease(shared, leader_state) => match never {},
+        never = cluster_version::run(shared, leader_state) => match never {},
+        () = region_cache::keep(leader_state) => {}
     }
 }
 
 /// Keeps both sequences' windows ahead. Ends with the term of office.
-async fn keep_windows(lead: &Lead) {
+async fn keep_windows(leader_state: &LeaderState) {
     let mut interval = tokio::time::interval(WINDOW_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let at = Reading::of(&*lead.clock);
-        let windows = wanted_windows(&mut lead.counters.lock(), at);
+        let at = Reading::of(&*leader_state.clock);
+        let windows = wanted_windows(&mut leader_state.counters.lock(), at);
         let facts = windows.facts();
         if !facts.is_empty() {
-            if lead.write(facts).await.is_err() {
+            if leader_state.write(facts).await.is_err() {
                 return;
             }
-            windows.are_durable(&mut lead.counters.lock());
-            lead.windows.send_modify(|count| *count += 1);
+            windows.are_durable(&mut leader_state.counters.lock());
+            leader_state.windows.send_modify(|count| *count += 1);
         }
         tokio::select! {
             _ = interval.tick() => {}
-            () = lead.window_wanted.notified() => {}
+            () = leader_state.window_wanted.notified() => {}
         }
     }
 }
 
 /// Finds out whether a clock that has leapt ahead is right after all. Timestamps go on without it until
 /// then, so no term of office begins later for it.
-async fn watch_clock(shared: &Shared, lead: &Lead) -> Infallible {
+async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut interval = tokio::time::interval(CLOCK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut leapt, mut wrong): (Option<Time>, _) = (None, Repeated::new());
+    let (mut jumped_at, mut wrong): (Option<Time>, _) = (None, Repeated::new());
     loop {
         interval.tick().await;
-        let at = Reading::of(&*lead.clock);
-        let (time_ms, leap) = {
-            let counters = &mut *lead.counters.lock();
-            (counters.pace.time(at), counters.pace.leap(at))
+        let at = Reading::of(&*leader_state.clock);
+        let (time_ms, jump) = {
+            let counters = &mut *leader_state.counters.lock();
+            (counters.clock_guard.time(at), counters.clock_guard.jump(at))
         };
         metrics::gauge!("esker_placement_timestamps_ahead_seconds")
             .set((time_ms as f64 - at.wall_ms as f64) / 1e3);
-        let Some(ahead_ms) = leap else {
-            leapt = None;
+        let Some(ahead_ms) = jump else {
+            jumped_at = None;
             continue;
         };
-        let since = *leapt.get_or_insert(at.now);
+        let since = *jumped_at.get_or_insert(at.now);
         let members = shared.state.members().len();
         let others = if members > 1 { shared.clocks().await } else { Vec::new() };
         // The only other member may stand by, and be gone.
         let is_alone = members <= 2 && others.is_empty();
-        if is_alone && at.now.millis_since(since) < BELIEVED_ALONE_MS {
+        if is_alone && at.now.millis_since(since) < LONE_JUMP_CONFIRM_MS {
             continue;
         }
         let is_right = match is_alone {
-            true => is_time_of_stores(at.wall_ms, &clocks_of_stores(lead)),
+            true => is_time_of_stores(at.wall_ms, &clocks_of_stores(leader_state)),
             false => is_shared(at.wall_ms, &others, members),
         };
         let seconds = ahead_ms / 1_000;
         if is_right {
             info!(seconds, "timestamps follow the clock, which is ahead of them");
-            lead.counters.lock().pace.follow(at);
+            leader_state.counters.lock().clock_guard.follow(at);
             continue;
         }
         if let Some(times) = wrong.failed(Instant::now()) {
@@ -350,67 +354,67 @@ async fn watch_clock(shared: &Shared, lead: &Lead) -> Infallible {
                  timestamps do not follow it: set it right"
             );
         }
-        tokio::time::sleep(CLOCKS_AGAIN).await;
+        tokio::time::sleep(CLOCK_RECHECK_INTERVAL).await;
     }
 }
 
-fn clocks_of_stores(lead: &Lead) -> Vec<u64> {
-    let cluster = lead.cluster.read();
-    cluster.stores.clocks(&cluster.config.stores, lead.clock.awake())
+fn clocks_of_stores(leader_state: &LeaderState) -> Vec<u64> {
+    let cluster = leader_state.cluster.read();
+    cluster.stores.clocks(&cluster.config.stores, leader_state.clock.awake())
 }
 
 /// Has another member lead when this one's lease does not come back. A leader that has ordered another one to
 /// take over has no lease from then on. If the order came to nothing, it goes on to lead, and nobody is served.
-async fn watch_lease(shared: &Shared, lead: &Lead) -> Infallible {
+async fn watch_lease(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut interval = tokio::time::interval(LEASE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut missed, mut failed) = (None, Repeated::new());
     loop {
         interval.tick().await;
-        if lead.is_current() {
+        if leader_state.is_current() {
             missed = None;
             continue;
         }
         let now = tokio::time::Instant::now();
-        if now.duration_since(*missed.get_or_insert(now)) < LEASE_MISSED {
+        if now.duration_since(*missed.get_or_insert(now)) < LEASE_LOSS_TIMEOUT {
             continue;
         }
         if let Some(times) = failed.failed(Instant::now()) {
             warn!(
-                term = lead.term,
+                term = leader_state.term,
                 times, "this placement member leads without a lease, and asks another one to lead"
             );
         }
-        shared.state.hand_over().await;
+        shared.state.transfer_leadership().await;
     }
 }
 
 /// Runs the schedulers at their interval, under a lease.
-async fn schedule(shared: &Shared, lead: &Lead) {
+async fn schedule(shared: &Shared, leader_state: &LeaderState) {
     let mut interval = tokio::time::interval(shared.config.schedule_interval);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        if !lead.is_bootstrapped() || !lead.is_current() {
+        if !leader_state.is_bootstrapped() || !leader_state.is_current() {
             continue;
         }
-        let (now, began) = (lead.clock.awake(), Instant::now());
-        let orders = lead.cluster.write().tick(now, &mut || lead.fresh_peer());
+        let (now, began) = (leader_state.clock.awake(), Instant::now());
+        let orders = leader_state.cluster.write().tick(now, &mut || leader_state.fresh_peer());
         metrics::histogram!("esker_placement_round_seconds").record(began.elapsed());
-        lead.tell(orders);
+        leader_state.send_commands(orders);
         let saved = async {
-            lead.save_chosen().await?;
-            lead.save_tuning().await?;
-            tombstones::let_go(lead).await
+            leader_state.save_chosen().await?;
+            leader_state.save_tuning().await?;
+            tombstones::tombstone_drained_stores(leader_state).await
         };
         if saved.await.is_err() {
             return;
         }
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         metrics::gauge!("esker_placement_regions").set(cluster.regions.len() as f64);
         metrics::gauge!("esker_placement_stores").set(cluster.stores.iter().count() as f64);
         metrics::gauge!("esker_placement_operators").set(cluster.operators.iter().count() as f64);
-        let faults = cluster.map_faults(lead.clock.awake());
+        let faults = cluster.map_faults(leader_state.clock.awake());
         metrics::gauge!("esker_placement_unknown_ranges").set(faults.holes.len() as f64);
         metrics::gauge!("esker_placement_regions_leaderless").set(faults.leaderless.len() as f64);
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tracing::{debug, warn};
 
-use super::{Facts, Lead, LeadError};
+use super::{Facts, LeaderError, LeaderState};
 use crate::etcd::EtcdPairs;
 use crate::state::{Fact, StateError};
 
@@ -20,12 +20,12 @@ const WRITE_ATTEMPTS: usize = 3;
 
 /// The right to change durable facts. It is held from the check of a change until memory shows it, so that two
 /// conflicting changes never both pass their check.
-pub struct Turn<T = Facts> {
-    lead: Arc<Lead>,
+pub struct WriteGuard<T = Facts> {
+    leader_state: Arc<LeaderState>,
     held: OwnedMutexGuard<T>,
 }
 
-impl<T> Deref for Turn<T> {
+impl<T> Deref for WriteGuard<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -33,51 +33,51 @@ impl<T> Deref for Turn<T> {
     }
 }
 
-impl<T: Send + 'static> Turn<T> {
+impl<T: Send + 'static> WriteGuard<T> {
     /// Makes facts durable, if there are any, and then has `show` put them into memory. Once this is polled, it
     /// goes on without its caller. Returns the turn. After a failure the term of office is over.
     pub async fn commit(
         mut self,
         facts: Vec<Fact>,
-        show: impl FnOnce(&Lead, &mut T) + Send + 'static,
-    ) -> Result<Self, LeadError> {
-        let lead = Arc::clone(&self.lead);
+        show: impl FnOnce(&LeaderState, &mut T) + Send + 'static,
+    ) -> Result<Self, LeaderError> {
+        let leader_state = Arc::clone(&self.leader_state);
         let task = tokio::spawn(async move {
             if !facts.is_empty() {
-                self.lead.write(facts).await?;
+                self.leader_state.write(facts).await?;
             }
-            show(&self.lead, &mut self.held);
+            show(&self.leader_state, &mut self.held);
             Ok(self)
         });
         task.await.unwrap_or_else(|error| {
             warn!(%error, "a change was left half done; the placement driver reloads its state");
-            lead.end();
-            Err(lead.deposed())
+            leader_state.end();
+            Err(leader_state.deposed())
         })
     }
 }
 
-impl Lead {
+impl LeaderState {
     /// Waits for the turn to change durable facts, of stores and rules as well.
-    pub async fn turn(&self) -> Turn {
-        self.turn_at(&self.facts).await
+    pub async fn lock_facts(&self) -> WriteGuard {
+        self.lock_for_write(&self.facts).await
     }
 
     /// The same for the pairs of etcd's protocol.
-    pub async fn etcd_turn(&self) -> Turn<EtcdPairs> {
-        self.turn_at(&self.etcd).await
+    pub async fn lock_etcd(&self) -> WriteGuard<EtcdPairs> {
+        self.lock_for_write(&self.etcd).await
     }
 
-    async fn turn_at<T>(&self, lock: &Arc<Mutex<T>>) -> Turn<T> {
-        let lead = self.me.upgrade().expect("a lead that is borrowed is alive");
-        Turn { lead, held: Arc::clone(lock).lock_owned().await }
+    async fn lock_for_write<T>(&self, lock: &Arc<Mutex<T>>) -> WriteGuard<T> {
+        let leader_state = self.me.upgrade().expect("a lead that is borrowed is alive");
+        WriteGuard { leader_state, held: Arc::clone(lock).lock_owned().await }
     }
 
     /// Makes facts durable in this term. When the outcome stays unknown, memory and disk may
     /// differ. So the term of office ends, and the next one reads the disk.
     ///
-    /// Whoever may be dropped while the term of office goes on uses [`Turn::commit`].
-    pub(super) async fn write(&self, facts: Vec<Fact>) -> Result<(), LeadError> {
+    /// Whoever may be dropped while the term of office goes on uses [`WriteGuard::commit`].
+    pub(super) async fn write(&self, facts: Vec<Fact>) -> Result<(), LeaderError> {
         let writes: Vec<_> = facts.into_iter().map(Fact::into_write).collect();
         for _ in 0..WRITE_ATTEMPTS {
             let written = tokio::select! {

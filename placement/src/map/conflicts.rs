@@ -11,13 +11,13 @@ use esker_model::{KeyRange, RegionId, RegionReport, StoreId, Time};
 use super::CLAIM_MS;
 
 /// The most of them that are remembered.
-const MAX_DISPUTES: usize = 256;
+const MAX_CONFLICTS: usize = 256;
 /// A report is one of these when it was refused, and refused again so much later.
 const REPEATED_AFTER_MS: u64 = 5_000;
 
 /// A region whose reports contradict what is known of another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dispute {
+pub struct Conflict {
     pub region: RegionId,
     /// The store that leads it, as it says.
     pub store: StoreId,
@@ -31,22 +31,22 @@ pub struct Dispute {
 
 /// All of them, by the regions that are refused.
 #[derive(Debug, Default)]
-pub(super) struct Disputes(BTreeMap<RegionId, Dispute>);
+pub(super) struct Conflicts(BTreeMap<RegionId, Conflict>);
 
-impl Disputes {
+impl Conflicts {
     /// A report was refused because of what is known of a region.
     pub fn refused(&mut self, report: &RegionReport, known: RegionId, now: Time) {
         let region = report.region.id;
         let before = self.0.get(&region).filter(|before| before.is_recent(now));
         let since = before.map_or(now, |before| before.since);
-        if self.0.len() >= MAX_DISPUTES && !self.0.contains_key(&region) {
+        if self.0.len() >= MAX_CONFLICTS && !self.0.contains_key(&region) {
             self.0.retain(|_, dispute| dispute.is_recent(now));
-            if self.0.len() >= MAX_DISPUTES {
+            if self.0.len() >= MAX_CONFLICTS {
                 return;
             }
         }
         let (store, range) = (report.leader.store, report.region.range.clone());
-        self.0.insert(region, Dispute { region, store, range, known, since, heard: now });
+        self.0.insert(region, Conflict { region, store, range, known, since, heard: now });
     }
 
     /// A report of the region was accepted.
@@ -55,7 +55,7 @@ impl Disputes {
     }
 
     /// Those that go on.
-    pub fn iter(&self, now: Time) -> impl Iterator<Item = &Dispute> {
+    pub fn iter(&self, now: Time) -> impl Iterator<Item = &Conflict> {
         self.0.values().filter(move |dispute| {
             let lasted = dispute.heard.millis_since(dispute.since);
             dispute.is_recent(now) && lasted >= REPEATED_AFTER_MS
@@ -63,7 +63,7 @@ impl Disputes {
     }
 }
 
-impl Dispute {
+impl Conflict {
     fn is_recent(&self, now: Time) -> bool {
         now.millis_since(self.heard) < CLAIM_MS
     }

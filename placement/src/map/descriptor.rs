@@ -23,7 +23,7 @@ pub struct Label {
 
 /// How far a store's memory had come. It only grows, so less means an older copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoreMemory {
+pub struct StoreStamp {
     /// Drawn when the store's directory was first used. Zero from stores that do not report it.
     pub lineage: u64,
     /// How often the directory was started.
@@ -34,9 +34,9 @@ pub struct StoreMemory {
     pub start: u64,
 }
 
-impl StoreMemory {
+impl StoreStamp {
     /// Whether a store that was last known as `self` may come back as `now`.
-    pub(super) fn may_become(&self, now: &StoreMemory) -> bool {
+    pub(super) fn may_become(&self, now: &StoreStamp) -> bool {
         if self.lineage == 0 {
             return true;
         }
@@ -63,7 +63,7 @@ pub struct StoreDescriptor {
     pub deploy_path: String,
     /// Seconds since the Unix epoch.
     pub start_timestamp: i64,
-    pub memory: StoreMemory,
+    pub stamp: StoreStamp,
 }
 
 /// What operators have set of a store. Durable, and kept apart from the descriptor: the store's next start

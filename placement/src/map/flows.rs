@@ -5,7 +5,7 @@
 //! kept up to date with each report, so that no scheduler has to look at all regions.
 //!
 //! Leaders report what was read and written since their last report. From that comes an average over about
-//! [`MEMORY_MS`]: a burst of some seconds is no reason to move a region.
+//! [`AVERAGING_WINDOW_MS`]: a burst of some seconds is no reason to move a region.
 //!
 //! A region's leader does all that clients ask for. What is written, every replica with data writes.
 
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashMap};
 use esker_model::{RegionId, RegionReport, StoreId, Time};
 
 /// The time over which averages are taken, in milliseconds.
-const MEMORY_MS: u64 = 30_000;
+const AVERAGING_WINDOW_MS: u64 = 30_000;
 /// Regions with most traffic that are remembered for each store.
 const MAX_BUSIEST: usize = 32;
 
@@ -29,7 +29,7 @@ pub struct Flow {
 }
 
 /// A store with less than this of something in a second is not busy with it, and nothing is moved for it.
-pub const BUSY: Flow = Flow {
+pub const BUSY_THRESHOLD: Flow = Flow {
     requests: 5_000,
     bytes_read: 128 << 20,
     keys_read: 50_000,
@@ -50,16 +50,16 @@ impl Flow {
 
     /// How much work this is for the leader: thousandths of what makes a store busy.
     fn for_leader(self) -> u64 {
-        let requests = self.requests.saturating_mul(1_000) / BUSY.requests;
-        let bytes = self.bytes_read.saturating_mul(1_000) / BUSY.bytes_read;
-        let keys = self.keys_read.saturating_mul(1_000) / BUSY.keys_read;
+        let requests = self.requests.saturating_mul(1_000) / BUSY_THRESHOLD.requests;
+        let bytes = self.bytes_read.saturating_mul(1_000) / BUSY_THRESHOLD.bytes_read;
+        let keys = self.keys_read.saturating_mul(1_000) / BUSY_THRESHOLD.keys_read;
         requests.max(bytes).max(keys)
     }
 
     /// The same for each replica with data.
     fn for_replica(self) -> u64 {
-        let bytes = self.bytes_written.saturating_mul(1_000) / BUSY.bytes_written;
-        bytes.max(self.keys_written.saturating_mul(1_000) / BUSY.keys_written)
+        let bytes = self.bytes_written.saturating_mul(1_000) / BUSY_THRESHOLD.bytes_written;
+        bytes.max(self.keys_written.saturating_mul(1_000) / BUSY_THRESHOLD.keys_written)
     }
 }
 
@@ -69,7 +69,7 @@ struct Busiest(Vec<(u64, RegionId)>);
 
 impl Busiest {
     /// Takes in how much work a region is for the store now.
-    fn note(&mut self, region: RegionId, work: u64) {
+    fn record(&mut self, region: RegionId, work: u64) {
         let known = self.0.iter().position(|(_, known)| *known == region);
         match known {
             Some(at) if work == 0 => {
@@ -118,11 +118,11 @@ impl AtStores {
             |sum: Flow| sum.with(before, u64::saturating_sub).with(now, u64::saturating_add);
         let at = self.0.entry(known.leader).or_default();
         at.led = changed(at.led);
-        at.busiest_led.note(region, now.for_leader());
+        at.busiest_led.record(region, now.for_leader());
         for store in &known.holders {
             let at = self.0.entry(*store).or_default();
             at.held = changed(at.held);
-            at.busiest_held.note(region, now.for_replica());
+            at.busiest_held.record(region, now.for_replica());
         }
     }
 
@@ -214,11 +214,11 @@ impl Flows {
     /// A region has been cut, and this is the first that is heard of a part of it. Nothing is known of what happens to
     /// the parts, so each gets half. If they counted for nothing until they have reported twice, their store would seem
     /// to be idle, and get the load of others.
-    pub fn cut(&mut self, whole: RegionId, part: &RegionReport, now: Time) {
+    pub fn on_split(&mut self, whole: RegionId, part: &RegionReport, now: Time) {
         let Some(known) = self.remove(whole) else { return };
-        let rest = Known { flow: known.flow.with(known.flow, |all, _| all / 2), ..known };
-        let new = Known { leader: part.leader.store, heard: now, ..rest.clone() };
-        self.insert(whole, rest);
+        let remainder = Known { flow: known.flow.with(known.flow, |all, _| all / 2), ..known };
+        let new = Known { leader: part.leader.store, heard: now, ..remainder.clone() };
+        self.insert(whole, remainder);
         self.insert(part.region.id, new);
     }
 
@@ -269,10 +269,10 @@ impl Flows {
 fn averaged(before: Flow, report: &RegionReport, millis: u64) -> Flow {
     let traffic = report.traffic;
     // What is known counts as if it had lasted for all of the memory.
-    let all = MEMORY_MS + millis;
+    let all = AVERAGING_WINDOW_MS + millis;
     // `since` is in thousandths.
     let average = |before: u64, since: u64| {
-        let sum = before.saturating_mul(MEMORY_MS).saturating_add(since);
+        let sum = before.saturating_mul(AVERAGING_WINDOW_MS).saturating_add(since);
         // Towards what is new. Otherwise many regions with few requests each would seem to have none.
         match since > before.saturating_mul(millis) {
             true => sum.div_ceil(all),
@@ -341,8 +341,8 @@ mod tests {
         assert_eq!(scene.written(3), (0, 0), "a witness has no data");
         let keys = |store| scene.flows.led_by(StoreId(store)).keys_read;
         assert!(is_about(keys(1), 1_000) && keys(2) == 0, "{}", keys(1));
-        let resting = RegionReport { rests: true, ..region().build() };
-        scene.flows.take(&resting, scene.now);
+        let quiescent = RegionReport { rests: true, ..region().build() };
+        scene.flows.take(&quiescent, scene.now);
         assert_eq!((scene.written(1), scene.written(2)), ((0, 0), (0, 0)));
         assert!(scene.flows.busiest_held(StoreId(1)).is_empty());
     }
@@ -380,7 +380,7 @@ mod tests {
         scene.report(&region, 1_000_000, 30);
         let before = scene.written(1);
         let part = report(2, "", "m").voters(&[1, 2, 3]).version(2).build();
-        scene.flows.cut(RegionId(1), &part, scene.now);
+        scene.flows.on_split(RegionId(1), &part, scene.now);
         assert!(is_about(scene.written(1).0, before.0) && is_about(scene.written(2).1, before.1));
         let flow = |region| scene.flows.of(RegionId(region)).bytes_written;
         assert!(is_about(flow(1), 500_000) && flow(1) == flow(2), "{} {}", flow(1), flow(2));

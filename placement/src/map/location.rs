@@ -9,7 +9,7 @@ use super::Label;
 /// Labels that say where a store is.
 const MAX_LOCATION_LABELS: usize = 8;
 /// Those of a site for which nothing else was set.
-const USUAL: [&str; 3] = ["zone", "rack", "host"];
+const DEFAULT_LABELS: [&str; 3] = ["zone", "rack", "host"];
 
 /// The labels that say where a store is, from the largest place to the smallest. A rack of one zone is another
 /// place than a rack of the same name in another zone.
@@ -47,7 +47,7 @@ pub struct Nearness {
 
 impl Default for Site {
     fn default() -> Self {
-        Self { labels: USUAL.map(str::to_owned).to_vec(), in_use: Default::default() }
+        Self { labels: DEFAULT_LABELS.map(str::to_owned).to_vec(), in_use: Default::default() }
     }
 }
 
@@ -78,7 +78,7 @@ impl Site {
     }
 
     /// Whether any store says where it is.
-    pub fn tells_places_apart(&self) -> bool {
+    pub fn has_locations(&self) -> bool {
         self.in_use.contains(&true)
     }
 
@@ -93,7 +93,7 @@ impl Site {
     }
 
     /// Takes in where all stores are.
-    pub(super) fn survey(&mut self, places: impl Iterator<Item = Place>) {
+    pub(super) fn detect_used_labels(&mut self, places: impl Iterator<Item = Place>) {
         self.in_use = Default::default();
         for place in places {
             for (in_use, number) in self.in_use.iter_mut().zip(place.0) {
@@ -145,7 +145,7 @@ mod tests {
         let others =
             ["zone=a,rack=1,host=x", "zone=a,rack=1,host=y", "zone=a,rack=2", "zone=b,rack=1"];
         let places = others.map(|other| site.place(&labels(other)));
-        site.survey(places.into_iter());
+        site.detect_used_labels(places.into_iter());
         let near =
             |isolation| places.map(|place| site.nearness(here, std::iter::once(place), isolation));
         assert!(near(None).windows(2).all(|two| two[0] > two[1]), "{:?}", near(None));
@@ -165,7 +165,7 @@ mod tests {
         };
         let far = Nearness::default();
         assert_eq!(near(&site, 0, 2), far, "no store has said anything yet");
-        site.survey(places.into_iter());
+        site.detect_used_labels(places.into_iter());
         assert_eq!(near(&site, 0, 1), far);
         assert!(near(&site, 0, 2) > far && near(&site, 2, 2) > far);
     }

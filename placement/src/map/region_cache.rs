@@ -10,7 +10,7 @@
 //! - Clients are told nothing of a region whose store has not been heard of yet. It may have died together
 //!   with the last leader of placement. Any other store knows better where something is out of date, and says
 //!   so to the client.
-//! - Nothing is told any more after [`TOLD_FOR_MS`]. By then every leader that lives has reported.
+//! - Nothing is told any more after [`CACHE_TTL_MS`]. By then every leader that lives has reported.
 //! - No scheduler sees it.
 //!
 //! What is left after that time is of regions without a leader. So these are found, too.
@@ -28,7 +28,7 @@ use esker_model::{KeyRange, Peer, Region, RegionId, RegionReport, Time, Traffic}
 use super::CLAIM_MS;
 
 /// How long clients are told of what is remembered: as long as a report holds that is not repeated.
-const TOLD_FOR_MS: u64 = CLAIM_MS;
+const CACHE_TTL_MS: u64 = CLAIM_MS;
 
 /// A report that says nothing of a region but who leads it.
 pub fn bare(region: Region, leader: Peer) -> RegionReport {
@@ -49,7 +49,7 @@ pub fn bare(region: Region, leader: Peer) -> RegionReport {
 /// What an earlier leader of placement knew of the regions that nobody has reported to this one, and what
 /// the next leader is to know.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct RegionCache {
     /// By their first keys. They overlap neither each other nor a region of the map.
     by_start: BTreeMap<Bytes, Arc<RegionReport>>,
     starts: BTreeMap<RegionId, Bytes>,
@@ -63,10 +63,10 @@ pub struct Memory {
     next: RegionId,
 }
 
-impl Memory {
+impl RegionCache {
     /// Takes in a record. Where two of them have the same keys, because the leader before was deposed
     /// between two writes, the later version is right.
-    pub fn recall(&mut self, report: RegionReport, now: Time) {
+    pub fn restore(&mut self, report: RegionReport, now: Time) {
         self.since = self.since.or(Some(now));
         let (id, version) = (report.region.id, report.region.epoch.version);
         let others = self.overlapping(&report.region.range);
@@ -86,12 +86,12 @@ impl Memory {
 
     /// Passes the time.
     pub fn advance(&mut self, now: Time) {
-        let is_late = |since| now.millis_since(since) >= TOLD_FOR_MS;
+        let is_late = |since| now.millis_since(since) >= CACHE_TTL_MS;
         self.is_over |= self.since.is_some_and(is_late);
     }
 
     /// A leader has reported a region. Forgets what is remembered of it, and of its keys.
-    pub fn give_way(&mut self, region: &Region) {
+    pub fn invalidate(&mut self, region: &Region) {
         if self.by_start.is_empty() {
             return;
         }
@@ -158,8 +158,8 @@ impl Memory {
         range: &'a KeyRange,
     ) -> impl Iterator<Item = &'a Arc<RegionReport>> {
         // What is left then is of no use to clients, and may be very much.
-        let told = (!self.is_over).then(|| self.overlapping(range));
-        told.into_iter().flatten()
+        let served = (!self.is_over).then(|| self.overlapping(range));
+        served.into_iter().flatten()
     }
 
     /// Regions of which no leader has reported in all the time in which clients were told of them, and since
@@ -172,17 +172,17 @@ impl Memory {
     }
 
     /// The record of a region is to be written, or to go.
-    pub fn note_changed(&mut self, id: RegionId) {
+    pub fn mark_dirty(&mut self, id: RegionId) {
         self.unsaved.insert(id);
     }
 
     /// The record of a region is as it should be.
-    pub fn note_saved(&mut self, id: RegionId) {
+    pub fn mark_saved(&mut self, id: RegionId) {
         self.unsaved.remove(&id);
     }
 
     /// The next region whose record is to be written, or to go. If that fails, the caller
-    /// [says so](Self::note_changed).
+    /// [says so](Self::mark_dirty).
     pub fn take_unsaved(&mut self) -> Option<RegionId> {
         let next = self.unsaved.range(self.next..).next().or_else(|| self.unsaved.first());
         let id = *next?;
@@ -197,8 +197,8 @@ mod tests {
     use super::*;
     use crate::testing::report;
 
-    fn ids(memory: &Memory) -> Vec<u64> {
-        memory.within(&KeyRange::all()).map(|known| known.region.id.0).collect()
+    fn ids(region_cache: &RegionCache) -> Vec<u64> {
+        region_cache.within(&KeyRange::all()).map(|known| known.region.id.0).collect()
     }
 
     #[test]
@@ -208,28 +208,28 @@ mod tests {
         // The leader before was deposed when it had written this one of the two parts.
         let left = report(2, "", "m").version(2).build();
         for order in [[&whole, &left], [&left, &whole]] {
-            let mut memory = Memory::default();
+            let mut region_cache = RegionCache::default();
             for record in order {
-                memory.recall(record.clone(), now);
+                region_cache.restore(record.clone(), now);
             }
-            assert_eq!(ids(&memory), [2]);
-            assert_eq!(memory.by_key(b"z"), None);
-            assert_eq!(memory.ending_at(b"m").unwrap().region.id, RegionId(2));
-            assert_eq!(memory.take_unsaved(), Some(RegionId(1)), "its record is to go");
-            assert_eq!(memory.take_unsaved(), None);
+            assert_eq!(ids(&region_cache), [2]);
+            assert_eq!(region_cache.by_key(b"z"), None);
+            assert_eq!(region_cache.ending_at(b"m").unwrap().region.id, RegionId(2));
+            assert_eq!(region_cache.take_unsaved(), Some(RegionId(1)), "its record is to go");
+            assert_eq!(region_cache.take_unsaved(), None);
         }
     }
 
     #[test]
     fn each_changed_region_has_its_turn_however_often_others_change() {
-        let mut memory = Memory::default();
+        let mut region_cache = RegionCache::default();
         for id in 1..=3 {
-            memory.note_changed(RegionId(id));
+            region_cache.mark_dirty(RegionId(id));
         }
         let mut taken = Vec::new();
         for _ in 0..4 {
-            taken.extend(memory.take_unsaved());
-            memory.note_changed(RegionId(1));
+            taken.extend(region_cache.take_unsaved());
+            region_cache.mark_dirty(RegionId(1));
         }
         assert_eq!(taken, [1, 2, 3, 1].map(RegionId));
     }

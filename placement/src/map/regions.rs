@@ -32,7 +32,7 @@ use esker_model::{
 };
 use thiserror::Error;
 
-use super::conflicts::{Dispute, Disputes};
+use super::conflicts::{Conflict, Conflicts};
 use super::loads::{Loads, StoreLoad};
 
 /// How long a report holds its range against others without being repeated: three times the
@@ -81,7 +81,7 @@ pub struct History {
     /// When the region was last reported.
     pub heard: Time,
     /// Since when it has been reported with its version, and so with its range.
-    pub shaped: Time,
+    pub range_changed_at: Time,
     /// When it was last reported to be in use. Before that, when it was first reported.
     pub used: Time,
 }
@@ -110,7 +110,7 @@ pub struct RegionMap {
     loose_ends: BTreeSet<Bytes>,
     /// Regions whose report was due and did not come, as far as anybody has looked.
     silent: BTreeSet<RegionId>,
-    disputes: Disputes,
+    disputes: Conflicts,
     now: Time,
 }
 
@@ -248,14 +248,14 @@ impl RegionMap {
         let now = self.now;
         let known = self.by_id.get(&report.region.id).filter(|known| !known.is_released);
         let Some(Known { report: known, history: before, .. }) = known else {
-            return History { heard: now, shaped: now, used: now };
+            return History { heard: now, range_changed_at: now, used: now };
         };
         let is_same_range = known.region.epoch.is_same_range(report.region.epoch);
         let Traffic { keys_read, keys_written, .. } = report.traffic;
         let is_used = keys_read.saturating_add(keys_written) >= IN_USE_KEYS;
         History {
             heard: now,
-            shaped: if is_same_range { before.shaped } else { now },
+            range_changed_at: if is_same_range { before.range_changed_at } else { now },
             used: if is_used { now } else { before.used },
         }
     }
@@ -365,7 +365,7 @@ impl RegionMap {
 
     /// Notes which of these regions were not reported when they should have been. The caller passes over all
     /// regions in time, and a part of them at once.
-    pub fn look_for_silent(&mut self, part: &[Arc<RegionReport>]) {
+    pub fn detect_silent(&mut self, part: &[Arc<RegionReport>]) {
         for id in part.iter().map(|report| report.region.id) {
             if self.by_id.get(&id).is_some_and(|known| !self.holds(known)) {
                 self.silent.insert(id);
@@ -374,13 +374,13 @@ impl RegionMap {
     }
 
     /// Regions that were due to be reported, and were not, as far as
-    /// [`look_for_silent`](Self::look_for_silent) has passed over them since.
+    /// [`detect_silent`](Self::detect_silent) has passed over them since.
     pub fn silent(&self) -> impl Iterator<Item = RegionId> {
         self.silent.iter().copied()
     }
 
     /// Regions that go on to be reported with keys that others have.
-    pub fn disputes(&self) -> impl Iterator<Item = &Dispute> {
+    pub fn disputes(&self) -> impl Iterator<Item = &Conflict> {
         self.disputes.iter(self.now)
     }
 
@@ -489,15 +489,15 @@ pub(crate) fn scan_ranges(
         if found.len() >= limit {
             break;
         }
-        let room = limit - found.len();
+        let remaining = limit - found.len();
         // One more than there is room for, because the region found last may come first again.
-        let mut part = scan(range, room.saturating_add(1));
+        let mut part = scan(range, remaining.saturating_add(1));
         let last = found.last().map(|report| report.region.id);
         let again = usize::from(part.first().is_some_and(|first| Some(first.region.id) == last));
         if need_all {
-            covers(range, &part, room.saturating_add(again))?;
+            covers(range, &part, remaining.saturating_add(again))?;
         }
-        found.extend(part.drain(..).skip(again).take(room));
+        found.extend(part.drain(..).skip(again).take(remaining));
     }
     Ok(found)
 }

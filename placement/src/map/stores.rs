@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use esker_model::{StoreId, Time};
 use thiserror::Error;
 
-use super::{Label, Place, Site, StoreDescriptor, StoreMemory, StoreSettings, StoreState};
+use super::{Label, Place, Site, StoreDescriptor, StoreSettings, StoreStamp, StoreState};
 
 /// What a store reports of itself with each heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl StoreStats {
 
     /// Whether the store is to lead as few regions as possible: its disk is slow, and it would hand a
     /// region over at once, or its disk is full, and it would take no data.
-    pub fn leads_badly(&self) -> bool {
+    pub fn should_shed_leaders(&self) -> bool {
         self.is_busy || self.is_full()
     }
 }
@@ -151,7 +151,7 @@ impl Store {
     ///
     /// # Errors
     /// When the store was heard of less than 10 s ago.
-    pub fn given_up(&self, now: Time) -> Result<StoreDescriptor, PutStoreError> {
+    pub fn to_tombstone(&self, now: Time) -> Result<StoreDescriptor, PutStoreError> {
         let silent_ms = now.millis_since(self.last_seen);
         // A leader that has just begun has not heard of any store yet.
         if silent_ms < REPLACED_AFTER_MS {
@@ -163,7 +163,7 @@ impl Store {
 }
 
 /// How often a store's memory, and the fact that the store is alive, are made durable.
-const SAVE_MEMORY_EVERY_MS: u64 = 60_000;
+const SAVE_STAMP_INTERVAL_MS: u64 = 60_000;
 /// How long a store must be silent before it can be given up for good: longer than the time between
 /// two heartbeats of a running store.
 const REPLACED_AFTER_MS: u64 = 10_000;
@@ -198,7 +198,7 @@ pub enum PutStoreError {
          good, empty the directory and start with --replace",
         now.generation, now.log_sequence, last.generation, last.log_sequence
     )]
-    OlderCopy { id: StoreId, now: StoreMemory, last: StoreMemory },
+    OlderCopy { id: StoreId, now: StoreStamp, last: StoreStamp },
     #[error(
         "store {id} was started again since this process was, from a copy of its data directory: \
          one of the two must not go on, and the later one does"
@@ -241,8 +241,8 @@ impl StoreMap {
         let Some(known) = known else {
             return Ok(StoreDescriptor { state: StoreState::Up, ..descriptor });
         };
-        if !known.memory.may_become(&descriptor.memory) {
-            let (now, last) = (descriptor.memory, known.memory);
+        if !known.stamp.may_become(&descriptor.stamp) {
+            let (now, last) = (descriptor.stamp, known.stamp);
             return Err(PutStoreError::OlderCopy { id, now, last });
         }
         Ok(StoreDescriptor { state: known.state, ..descriptor })
@@ -277,7 +277,7 @@ impl StoreMap {
             let (address, holder) = (descriptor.address.clone(), holder.descriptor.id);
             return Err(PutStoreError::OnlyStore { address, holder });
         }
-        holder.given_up(now).map(Some)
+        holder.to_tombstone(now).map(Some)
     }
 
     /// Takes in a store as an earlier leader knew it. `heartbeat_ms` and `newest_ms` are wall
@@ -299,7 +299,7 @@ impl StoreMap {
                 store.last_heartbeat_ms = heartbeat_ms;
                 // The store may have been heard of until its next heartbeat was to be made durable.
                 let silent_ms = newest_ms.saturating_sub(heartbeat_ms);
-                store.silent_before_ms = silent_ms.saturating_sub(SAVE_MEMORY_EVERY_MS);
+                store.silent_before_ms = silent_ms.saturating_sub(SAVE_STAMP_INTERVAL_MS);
             }
         }
     }
@@ -346,15 +346,15 @@ impl StoreMap {
         }
         if !is_as_before {
             self.locate(id);
-            self.survey(now);
+            self.detect_used_labels(now);
         }
     }
 
     /// Takes in that an operator wants something else of a store. That is no sign of life of the store.
-    pub fn mark(&mut self, id: StoreId, state: StoreState, now: Time) {
+    pub fn set_state(&mut self, id: StoreId, state: StoreState, now: Time) {
         if let Some(store) = self.stores.get_mut(&id) {
             store.descriptor.state = state;
-            self.survey(now);
+            self.detect_used_labels(now);
         }
     }
 
@@ -363,7 +363,7 @@ impl StoreMap {
         if let Some(store) = self.stores.get_mut(&id) {
             store.settings = settings;
             self.locate(id);
-            self.survey(now);
+            self.detect_used_labels(now);
         }
     }
 
@@ -379,7 +379,7 @@ impl StoreMap {
         for id in all {
             self.locate(id);
         }
-        self.survey(now);
+        self.detect_used_labels(now);
     }
 
     /// When a store last came or went, or changed its place or its state.
@@ -397,17 +397,17 @@ impl StoreMap {
 
     /// Looks which labels tell the places of stores apart. A new leader does so for each store that it reads, so
     /// this has to be quick.
-    fn survey(&mut self, now: Time) {
+    fn detect_used_labels(&mut self, now: Time) {
         let is_in_use = |store: &&Store| store.descriptor.state != StoreState::Tombstone;
         let places = self.stores.values().filter(is_in_use).map(|store| store.place);
-        self.site.survey(places);
+        self.site.detect_used_labels(places);
         self.changed = now;
     }
 
     /// Whether a store that is to leave has nothing left, so that it can go. `is_free` says whether placement
     /// knows all regions, and none of them has a replica on the store. If the store answers, it must have said
     /// the same since. So no replica is lost of which placement has not heard.
-    pub fn is_done_with(
+    pub fn check_drained(
         &mut self,
         id: StoreId,
         is_free: bool,
@@ -430,7 +430,7 @@ impl StoreMap {
     /// process of an earlier start may still be alive if its directory was copied and the copy was
     /// started.
     pub fn check_start(&self, id: StoreId, stats: &StoreStats) -> Result<(), PutStoreError> {
-        let known = self.stores.get(&id).map_or_else(StoreMemory::default, |s| s.descriptor.memory);
+        let known = self.stores.get(&id).map_or_else(StoreStamp::default, |s| s.descriptor.stamp);
         let differ = known.start != 0 && stats.start != 0 && known.start != stats.start;
         // If this placement driver's own memory went back, it may know only an earlier start.
         match differ && known.generation >= stats.generation {
@@ -448,8 +448,8 @@ impl StoreMap {
         wall_ms: u64,
     ) -> Option<&Store> {
         let store = self.stores.get_mut(&id)?;
-        let memory = &mut store.descriptor.memory;
-        memory.log_sequence = memory.log_sequence.max(stats.log_sequence);
+        let stamp = &mut store.descriptor.stamp;
+        stamp.log_sequence = stamp.log_sequence.max(stats.log_sequence);
         store.bare_at = (stats.region_count == 0).then_some(now);
         store.stats = stats;
         store.last_seen = now;
@@ -462,7 +462,7 @@ impl StoreMap {
     /// Whether it is time to make the store's memory durable. Returns true once each time.
     pub fn take_unsaved(&mut self, id: StoreId, now: Time) -> bool {
         let due = |store: &&mut Store| {
-            store.saved.is_none_or(|saved| now.millis_since(saved) >= SAVE_MEMORY_EVERY_MS)
+            store.saved.is_none_or(|saved| now.millis_since(saved) >= SAVE_STAMP_INTERVAL_MS)
         };
         match self.stores.get_mut(&id).filter(due) {
             Some(store) => {
@@ -493,10 +493,11 @@ impl StoreMap {
 
     /// What the clocks of the stores that answer show now, in milliseconds.
     pub fn clocks(&self, config: &StoreConfig, now: Time) -> Vec<u64> {
-        let answers = |store: &&Store| {
+        let is_responsive = |store: &&Store| {
             store.is_heard && Self::liveness(store, config, now) == Liveness::Alive
         };
-        let known = self.stores.values().filter(answers).filter(|store| store.stats.clock_s != 0);
+        let known =
+            self.stores.values().filter(is_responsive).filter(|store| store.stats.clock_s != 0);
         let clock = |store: &Store| {
             let passed = now.millis_since(store.last_seen);
             store.stats.clock_s.saturating_mul(1_000).saturating_add(passed)

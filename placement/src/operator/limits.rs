@@ -5,7 +5,7 @@
 //!
 //! Repairs come before balance. Balance has half of the places, so that the others are free for repairs. What
 //! copies nothing is over soon, and repairs have as many places for it as balance, beside those.
-//! And a repair may begin up to [`AHEAD_MS`] before the store has had the time for what was copied already.
+//! And a repair may begin up to [`REPAIR_BURST_MS`] before the store has had the time for what was copied already.
 //! What a person asks for waits for no rate, but counts: the others wait for it.
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,10 +15,10 @@ use esker_model::{StoreId, Time};
 use super::{Admission, Operator, OperatorKind};
 
 /// How far repairs may be ahead of what a store copies in a second, in milliseconds.
-const AHEAD_MS: u64 = 10_000;
+const REPAIR_BURST_MS: u64 = 10_000;
 /// However much has begun, the next copy does not wait for longer than this, in milliseconds: a repair would
 /// wait, too.
-const LONGEST_WAIT_MS: u64 = 60_000;
+const MAX_COPY_WAIT_MS: u64 = 60_000;
 
 /// The most operators that a cluster can be set to run at once.
 pub const MAX_OPERATORS: usize = 65_536;
@@ -110,14 +110,14 @@ impl Default for OperatorLimits {
 
 impl StoreLimits {
     /// No limits of a store's own.
-    pub const AS_USUAL: Self = Self { incoming: 0, outgoing: 0, bytes_in: 0, bytes_out: 0 };
+    pub const INHERITED: Self = Self { incoming: 0, outgoing: 0, bytes_in: 0, bytes_out: 0 };
 }
 
 impl OperatorLimits {
     /// The limits of a store.
     pub fn of(&self, store: StoreId) -> StoreLimits {
         let usual = self.store;
-        let own = self.stores.get(&store).unwrap_or(&StoreLimits::AS_USUAL);
+        let own = self.stores.get(&store).unwrap_or(&StoreLimits::INHERITED);
         let most = self.max_snapshots.max(1);
         StoreLimits {
             incoming: most.min(if own.incoming == 0 { usual.incoming } else { own.incoming }),
@@ -130,7 +130,7 @@ impl OperatorLimits {
 
 /// How many more operators for balance a store may take part in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct StoreHeadroom {
     /// Those that copy nothing.
     pub leaders: usize,
     pub incoming: usize,
@@ -152,7 +152,7 @@ struct Copies {
 
 impl Copies {
     /// How many more may begin now.
-    fn places(self, limit: usize, kind: OperatorKind, now: Time) -> usize {
+    fn free_slots(self, limit: usize, kind: OperatorKind, now: Time) -> usize {
         if self.wait_ms(kind, now) > 0 {
             return 0;
         }
@@ -163,7 +163,7 @@ impl Copies {
     fn wait_ms(self, kind: OperatorKind, now: Time) -> u64 {
         match kind {
             OperatorKind::Admin => 0,
-            OperatorKind::Replica => self.paid.millis_since(now.plus_millis(AHEAD_MS)),
+            OperatorKind::Replica => self.paid.millis_since(now.plus_millis(REPAIR_BURST_MS)),
             _ => self.paid.millis_since(now),
         }
     }
@@ -172,7 +172,7 @@ impl Copies {
         self.count += 1;
         let takes_ms = bytes.saturating_mul(1_000) / rate.max(1);
         let paid = self.paid.max(now).plus_millis(takes_ms);
-        self.paid = paid.min(now.plus_millis(LONGEST_WAIT_MS));
+        self.paid = paid.min(now.plus_millis(MAX_COPY_WAIT_MS));
     }
 }
 
@@ -202,7 +202,7 @@ impl Usage {
         }
         let refused = |copies: Option<&Copies>, store, limit, what| {
             let copies = copies.copied().unwrap_or_default();
-            if copies.places(limit, operator.kind, now) > 0 {
+            if copies.free_slots(limit, operator.kind, now) > 0 {
                 return None;
             }
             let limit = part(limit, operator.kind);
@@ -261,7 +261,7 @@ impl Usage {
     }
 
     /// How many more operators of a kind may fill a replica on a store.
-    pub fn places(
+    pub fn free_slots(
         &self,
         store: StoreId,
         kind: OperatorKind,
@@ -269,24 +269,24 @@ impl Usage {
         now: Time,
     ) -> usize {
         let copies = self.incoming.get(&store).copied().unwrap_or_default();
-        copies.places(limits.of(store).incoming, kind, now)
+        copies.free_slots(limits.of(store).incoming, kind, now)
     }
 
     /// How many more operators for balance a store may take part in.
-    pub fn room(&self, store: StoreId, limits: &OperatorLimits, now: Time) -> Room {
+    pub fn headroom(&self, store: StoreId, limits: &OperatorLimits, now: Time) -> StoreHeadroom {
         let outgoing = self.outgoing.get(&store).copied().unwrap_or_default();
         let kind = OperatorKind::Region;
-        Room {
+        StoreHeadroom {
             leaders: limits.leader_per_store.saturating_sub(self.changes_at(store)),
-            incoming: self.places(store, kind, limits, now),
-            outgoing: outgoing.places(limits.of(store).outgoing, kind, now),
+            incoming: self.free_slots(store, kind, limits, now),
+            outgoing: outgoing.free_slots(limits.of(store).outgoing, kind, now),
         }
     }
 
     /// Whether a repair could have a replica copied from a store now.
     pub fn may_send(&self, store: StoreId, limits: &OperatorLimits, now: Time) -> bool {
         let outgoing = self.outgoing.get(&store).copied().unwrap_or_default();
-        outgoing.places(limits.of(store).outgoing, OperatorKind::Replica, now) > 0
+        outgoing.free_slots(limits.of(store).outgoing, OperatorKind::Replica, now) > 0
     }
 }
 
@@ -338,8 +338,8 @@ mod tests {
             let report = report(region, "", "").voters(&[1, 2]).build();
             Operator::plan(&report, kind, "for the test".to_owned(), vec![step(location)], Time(0))
         };
-        set.admit(of(1, OperatorKind::Leader, Step::Lead)).unwrap();
-        assert!(set.admit(of(2, OperatorKind::Leader, Step::Lead)).is_err());
+        set.admit(of(1, OperatorKind::Leader, Step::MoveLeader)).unwrap();
+        assert!(set.admit(of(2, OperatorKind::Leader, Step::MoveLeader)).is_err());
         set.admit(of(2, OperatorKind::Replica, Step::Remove)).unwrap();
         assert!(set.admit(of(3, OperatorKind::Replica, Step::Remove)).is_err());
     }
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(set.admit(balance(2, 2, 4_000)), waits(2, 6_000));
         assert_eq!(set.admit(balance(2, 3, 4_000)), waits(1, 1_000));
         set.admit(balance(2, 3, 5_000)).unwrap();
-        assert_eq!(set.room(StoreId(2)).incoming, 0);
+        assert_eq!(set.headroom(StoreId(2)).incoming, 0);
         set.admit(balance(3, 2, 10_000)).unwrap();
 
         // Repairs may be ten seconds ahead, and a person waits for nothing.
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn a_store_may_have_limits_of_its_own() {
-        let own = StoreLimits { incoming: 1, ..StoreLimits::AS_USUAL };
+        let own = StoreLimits { incoming: 1, ..StoreLimits::INHERITED };
         let stores = BTreeMap::from([(StoreId(2), own)]);
         let mut set = OperatorSet::new(OperatorLimits { stores, ..OperatorLimits::default() });
         let repair = |region, to| copy(region, 0, to, OperatorKind::Replica, 0);

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use esker_model::{Action, RegionId, RegionReport, SchedulingCommand, StoreId, Time};
 use thiserror::Error;
 
-use super::limits::{OperatorLimits, Room, Usage, part};
+use super::limits::{OperatorLimits, StoreHeadroom, Usage, part};
 use super::{Advance, Operator, OperatorKind, Status};
 
 /// Ended operators that are remembered, for a question about how one ended, and so that what has moved rests. Where
 /// most stores lead nothing, some hundreds end in a second.
-const MAX_FINISHED: usize = 16_384;
+const MAX_FINISHED_OPERATORS: usize = 16_384;
 /// The same is ordered again after this long without a report that shows it done.
 pub const RESEND_AFTER_MS: u64 = 2_000;
 /// An operator is abandoned when its region's leader has not done for so long what it was ordered to do.
-const ORDERED_FOR_MS: u64 = 60_000;
+const COMMAND_TIMEOUT_MS: u64 = 60_000;
 /// Balance is at work for so long after its last operator.
-const AT_WORK_FOR_MS: u64 = 60_000;
+const BALANCE_ACTIVE_MS: u64 = 60_000;
 
 /// Why an operator was not admitted.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -45,11 +45,11 @@ pub struct Finished {
 struct Running {
     operator: Operator,
     /// What was ordered last.
-    told: Option<Told>,
+    sent: Option<SentCommand>,
 }
 
 /// An order that was sent. Only used to hold back repetitions, and to see that it is in vain.
-struct Told {
+struct SentCommand {
     action: Action,
     first: Time,
     last: Time,
@@ -129,13 +129,13 @@ impl OperatorSet {
     }
 
     /// Whether `store` may get one more replica by an operator of this kind.
-    pub fn has_room(&self, store: StoreId, kind: OperatorKind) -> bool {
-        self.usage.places(store, kind, &self.limits, self.now) > 0
+    pub fn has_capacity(&self, store: StoreId, kind: OperatorKind) -> bool {
+        self.usage.free_slots(store, kind, &self.limits, self.now) > 0
     }
 
     /// How many more operators for balance `store` may take part in.
-    pub fn room(&self, store: StoreId) -> Room {
-        self.usage.room(store, &self.limits, self.now)
+    pub fn headroom(&self, store: StoreId) -> StoreHeadroom {
+        self.usage.headroom(store, &self.limits, self.now)
     }
 
     /// Whether a repair may have a replica copied from `store` now.
@@ -146,7 +146,7 @@ impl OperatorSet {
     /// Whether an operator of this kind runs, or has succeeded lately.
     pub fn is_at_work(&self, kind: OperatorKind, now: Time) -> bool {
         let lately = self.finished.iter().rev();
-        let mut lately = lately.take_while(|ended| now.millis_since(ended.at) < AT_WORK_FOR_MS);
+        let mut lately = lately.take_while(|ended| now.millis_since(ended.at) < BALANCE_ACTIVE_MS);
         self.iter().any(|running| running.kind == kind)
             || lately.any(|ended| ended.operator.kind == kind && ended.status == Status::Success)
     }
@@ -186,8 +186,8 @@ impl OperatorSet {
         self.balancing += usize::from(balances);
         *self.by_kind.entry(operator.kind).or_default() += 1;
         self.merge_targets.extend(into.map(|into| (into, operator.region)));
-        let told = None;
-        self.running.insert(operator.region, Running { operator, told });
+        let sent = None;
+        self.running.insert(operator.region, Running { operator, sent });
         Ok(())
     }
 
@@ -201,18 +201,18 @@ impl OperatorSet {
                 None
             }
             Advance::Send(action) => {
-                let told = running.told.as_ref().filter(|told| told.action == action);
-                let first = told.map_or(now, |told| told.first);
-                if now.millis_since(first) >= ORDERED_FOR_MS {
-                    let why = running.operator.in_vain(ORDERED_FOR_MS);
+                let sent = running.sent.as_ref().filter(|sent| sent.action == action);
+                let first = sent.map_or(now, |sent| sent.first);
+                if now.millis_since(first) >= COMMAND_TIMEOUT_MS {
+                    let why = running.operator.unexecuted_reason(COMMAND_TIMEOUT_MS);
                     self.end(report.region.id, Status::Cancelled(why), now);
                     return None;
                 }
-                let is_recent = |told: &Told| now.millis_since(told.last) < RESEND_AFTER_MS;
-                if told.is_some_and(is_recent) {
+                let is_recent = |sent: &SentCommand| now.millis_since(sent.last) < RESEND_AFTER_MS;
+                if sent.is_some_and(is_recent) {
                     return None;
                 }
-                running.told = Some(Told { action: action.clone(), first, last: now });
+                running.sent = Some(SentCommand { action: action.clone(), first, last: now });
                 Some(SchedulingCommand {
                     region: report.region.id,
                     epoch: report.region.epoch,
@@ -245,7 +245,8 @@ impl OperatorSet {
     /// Ends the operator of a region of whose range another region holds a part now. That is a success if the
     /// region was to be merged into that one, or to be cut. Returns false when the region has no operator.
     pub fn taken_over(&mut self, region: RegionId, by: RegionId, now: Time) -> bool {
-        let is_done = |running: &Operator| running.merges_into() == Some(by) || running.divides();
+        let is_done =
+            |running: &Operator| running.merges_into() == Some(by) || running.splits_by_load();
         let status = match self.get(region).is_some_and(is_done) {
             true => Status::Success,
             false => Status::Cancelled("another region holds its range".to_owned()),
@@ -271,7 +272,7 @@ impl OperatorSet {
         self.usage.end(&operator);
         *self.by_kind.get_mut(&operator.kind).expect("a running operator is counted") -= 1;
         self.balancing -= usize::from(!operator.kind.comes_first());
-        if self.finished.len() == MAX_FINISHED
+        if self.finished.len() == MAX_FINISHED_OPERATORS
             && let Some(oldest) = self.finished.pop_front()
         {
             let region = oldest.operator.region;
@@ -442,7 +443,7 @@ mod tests {
             set
         };
         let ended = |set: &OperatorSet| set.last_finished(RegionId(1)).unwrap().status.clone();
-        let given_up = |set: &OperatorSet, why: &str| {
+        let abandoned = |set: &OperatorSet, why: &str| {
             let status = ended(set);
             assert!(matches!(&status, Status::Cancelled(said) if said.contains(why)), "{status:?}");
         };
@@ -453,14 +454,14 @@ mod tests {
         assert_eq!(ended(&set), Status::Success);
         let mut set = begun();
         assert!(set.taken_over(RegionId(1), RegionId(7), soon));
-        given_up(&set, "another region holds its range");
+        abandoned(&set, "another region holds its range");
         let mut set = begun();
         assert_eq!(set.on_report(&at(3), soon), None);
-        given_up(&set, "region 2 did not take it over");
+        abandoned(&set, "region 2 did not take it over");
         let mut set = begun();
         let split = report(1, "c", "m").voters(&[1, 2, 3]).version(4).build();
         assert_eq!(set.on_report(&split, soon), None);
-        given_up(&set, "the range changed");
+        abandoned(&set, "the range changed");
         let mut set = begun();
         assert_eq!(set.on_report(&at(2), Time::from_millis(MERGE_WITHIN_MS)), None);
         assert_eq!(ended(&set), Status::Timeout);
@@ -471,7 +472,7 @@ mod tests {
         let mut set = set();
         let (kind, why) = (OperatorKind::Split, "for the test".to_owned());
         let region = report(1, "", "").build();
-        set.admit(Operator::plan(&region, kind, why, vec![Step::Divide], Time(0))).unwrap();
+        set.admit(Operator::plan(&region, kind, why, vec![Step::SplitByLoad], Time(0))).unwrap();
         assert!(set.taken_over(RegionId(1), RegionId(2), Time(0)));
         assert_eq!(set.last_finished(RegionId(1)).unwrap().status, Status::Success);
     }
@@ -500,7 +501,7 @@ mod tests {
         set.expire(late);
         assert!(set.get(RegionId(1)).is_none());
         assert_eq!(set.last_finished(RegionId(1)).unwrap().status, Status::Timeout);
-        assert!(set.has_room(StoreId(2), OperatorKind::Replica));
+        assert!(set.has_capacity(StoreId(2), OperatorKind::Replica));
     }
 
     #[test]
@@ -522,7 +523,7 @@ mod tests {
             let order = set.on_report(&empty, Time::from_millis(second * 1_000));
             assert!(order.is_some(), "it is ordered again after {second} s");
         }
-        assert_eq!(set.on_report(&empty, Time::from_millis(ORDERED_FOR_MS)), None);
+        assert_eq!(set.on_report(&empty, Time::from_millis(COMMAND_TIMEOUT_MS)), None);
         let Status::Cancelled(why) = &set.last_finished(RegionId(1)).unwrap().status else {
             panic!("it was not done");
         };
@@ -538,7 +539,7 @@ mod tests {
         let led = report(1, "", "").voters(&[1, 2, 3]).build();
         assert!(matches!(remove.progress(&led), Progress::Impossible(_)));
         let (promote, demote) = (vec![location(1, 4)], vec![location(1, 3)]);
-        let swap = Step::Exchange(Exchange { promote, demote, heir: None });
+        let swap = Step::Exchange(Exchange { promote, demote, transferee: None });
         let pending = report(1, "", "").voters(&[1, 2, 3]).with(4, Role::Learner).pending(4);
         assert_eq!(swap.progress(&pending.build()), Progress::Wait);
         let ready = report(1, "", "").voters(&[1, 2, 3]).with(4, Role::Learner);

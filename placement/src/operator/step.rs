@@ -32,7 +32,7 @@ pub enum Step {
     /// Makes another voter the leader.
     TransferLeader { from: StoreId, to: PeerLocation },
     /// Makes a voter the leader, whichever leads.
-    Lead(PeerLocation),
+    MoveLeader(PeerLocation),
     /// Has the store that leads the region cut it where its requests divide. It takes the store some seconds to
     /// see that, and where they do not divide, it does nothing. This is an operator's only step.
     Divide,
@@ -49,7 +49,7 @@ pub struct Exchange {
     /// Voters that become learners.
     pub demote: Vec<PeerLocation>,
     /// The voter that takes over from a leader that is to lose its vote, if it can.
-    pub heir: Option<PeerLocation>,
+    pub transferee: Option<PeerLocation>,
 }
 
 /// The progress of a step as of the last report.
@@ -78,12 +78,12 @@ impl Step {
             | Self::CatchUp(location)
             | Self::Promote(location)
             | Self::Remove(location)
-            | Self::Lead(location) => vec![location.store],
+            | Self::MoveLeader(location) => vec![location.store],
             Self::Exchange(votes) => {
                 votes.promote.iter().chain(&votes.demote).map(|location| location.store).collect()
             }
             Self::ExchangeWitness { add, remove } => vec![add.store, remove.store],
-            Self::LeaveJoint | Self::Divide | Self::Merge { .. } => Vec::new(),
+            Self::LeaveJoint | Self::SplitByLoad | Self::Merge { .. } => Vec::new(),
             Self::TransferLeader { from, to } => vec![*from, to.store],
         }
     }
@@ -95,11 +95,13 @@ impl Step {
             | Self::AddWitness(location)
             | Self::CatchUp(location)
             | Self::Promote(location)
-            | Self::Lead(location) => vec![location.store],
+            | Self::MoveLeader(location) => vec![location.store],
             Self::Exchange(votes) => votes.promote.iter().map(|location| location.store).collect(),
             Self::ExchangeWitness { add, .. } => vec![add.store],
             Self::TransferLeader { to, .. } => vec![to.store],
-            Self::LeaveJoint | Self::Remove(_) | Self::Divide | Self::Merge { .. } => Vec::new(),
+            Self::LeaveJoint | Self::Remove(_) | Self::SplitByLoad | Self::Merge { .. } => {
+                Vec::new()
+            }
         }
     }
 
@@ -122,8 +124,8 @@ impl Step {
             Self::CatchUp(_)
             | Self::LeaveJoint
             | Self::TransferLeader { .. }
-            | Self::Lead(_)
-            | Self::Divide
+            | Self::MoveLeader(_)
+            | Self::SplitByLoad
             | Self::Merge { .. } => {}
         }
     }
@@ -135,13 +137,14 @@ impl Step {
         let (leader, successor) = (PeerLocation::from(report.leader), *votes.promote.first()?);
         if !votes.demote.contains(&leader)
             || !votes.is_ready(report)
-            || votes.heir(report).is_some()
+            || votes.transferee(report).is_some()
         {
             return None;
         }
         let others = votes.demote.iter().copied().filter(|location| *location != leader).collect();
-        let first = Exchange { promote: votes.promote.clone(), demote: others, heir: None };
-        let last = Exchange { promote: Vec::new(), demote: vec![leader], heir: Some(successor) };
+        let first = Exchange { promote: votes.promote.clone(), demote: others, transferee: None };
+        let last =
+            Exchange { promote: Vec::new(), demote: vec![leader], transferee: Some(successor) };
         Some(vec![Self::Exchange(first), Self::LeaveJoint, Self::Exchange(last)])
     }
 
@@ -207,11 +210,11 @@ impl Step {
                     lead(report, to)
                 }
             }
-            Self::Lead(to) if report.leader.id == to.peer => Progress::Done,
-            Self::Lead(to) => lead(report, to),
-            Self::Divide | Self::Merge { .. } if region.in_joint() => Progress::Wait,
+            Self::MoveLeader(to) if report.leader.id == to.peer => Progress::Done,
+            Self::MoveLeader(to) => lead(report, to),
+            Self::SplitByLoad | Self::Merge { .. } if region.in_joint() => Progress::Wait,
             // A new version shows that it is done.
-            Self::Divide => Progress::Send(Action::Divide),
+            Self::SplitByLoad => Progress::Send(Action::Divide),
             Self::Merge { into } => Progress::Send(Action::Merge(*into)),
         }
     }
@@ -243,8 +246,8 @@ impl Exchange {
         }
         let leads = |location: &PeerLocation| location.peer == report.leader.id;
         if self.demote.iter().any(leads) {
-            return match self.heir(report) {
-                Some(heir) => Progress::Send(Action::TransferLeader(heir)),
+            return match self.transferee(report) {
+                Some(transferee) => Progress::Send(Action::TransferLeader(transferee)),
                 None => Progress::Wait,
             };
         }
@@ -261,7 +264,7 @@ impl Exchange {
     }
 
     /// A voter that keeps its vote, and could lead at once.
-    fn heir(&self, report: &RegionReport) -> Option<PeerLocation> {
+    fn transferee(&self, report: &RegionReport) -> Option<PeerLocation> {
         let is_able = |peer: &&Peer| {
             peer.role == Role::Voter
                 && !peer.witness
@@ -271,7 +274,9 @@ impl Exchange {
         };
         let able: Vec<PeerLocation> =
             report.region.peers.iter().filter(is_able).map(PeerLocation::from).collect();
-        self.heir.filter(|heir| able.contains(heir)).or_else(|| able.first().copied())
+        self.transferee
+            .filter(|transferee| able.contains(transferee))
+            .or_else(|| able.first().copied())
     }
 }
 
@@ -365,8 +370,8 @@ impl fmt::Display for Step {
             Self::TransferLeader { from, to } => {
                 write!(f, "move the leader from store {from} to {to}")
             }
-            Self::Lead(location) => write!(f, "move the leader to {location}"),
-            Self::Divide => f.write_str("cut it where its requests divide"),
+            Self::MoveLeader(location) => write!(f, "move the leader to {location}"),
+            Self::SplitByLoad => f.write_str("cut it where its requests divide"),
             Self::Merge { into } => write!(f, "merge into region {into}"),
         }
     }
@@ -389,7 +394,7 @@ mod tests {
         Step::Exchange(Exchange {
             promote: locations(promote),
             demote: locations(demote),
-            heir: None,
+            transferee: None,
         })
     }
 
@@ -414,8 +419,11 @@ mod tests {
 
     #[test]
     fn the_chosen_heir_leads_if_it_can() {
-        let votes =
-            Exchange { promote: Vec::new(), demote: locations(&[1]), heir: Some(location(3)) };
+        let votes = Exchange {
+            promote: Vec::new(),
+            demote: locations(&[1]),
+            transferee: Some(location(3)),
+        };
         let of = |region: ReportBuilder| Step::Exchange(votes.clone()).progress(&region.build());
         let three = || report(1, "", "").voters(&[1, 2, 3]);
         assert_eq!(of(three()), Progress::Send(Action::TransferLeader(location(3))));

@@ -489,7 +489,7 @@ mod tests {
     }
 
     /// Each rule as its name, its keys, and how many replicas of each kind it wants.
-    fn told(layers: &Layers) -> Vec<String> {
+    fn described(layers: &Layers) -> Vec<String> {
         let rules = layers.flat().unwrap();
         let rules = rules.iter().map(|rule| {
             let parts = rule.parts.iter().map(|part| format!("{} {}", part.count, part.kind));
@@ -503,23 +503,26 @@ mod tests {
 
     #[test]
     fn what_several_rules_ask_for_the_same_keys_adds_up_unless_one_takes_the_place_of_others() {
-        assert!(told(&with([])).is_empty());
+        assert!(described(&with([])).is_empty());
         let tiflash = layer("tiflash/t-71", ("b", "d"), Learner, 1);
         let mut all = with([tiflash, layer("eu/a", ("c", "m"), Voter, 2)]);
         // Groups are in the order of their names, and a rule has the name of the last one.
         let sums =
             ["tiflash b..c: 3 voter, 1 learner", "tiflash-2 c..d: 2 voter, 3 voter, 1 learner"];
-        assert_eq!(told(&all), [sums[0], sums[1], "pd d..m: 2 voter, 3 voter"]);
+        assert_eq!(described(&all), [sums[0], sums[1], "pd d..m: 2 voter, 3 voter"]);
         all.set_rank("eu", Rank { index: 1, overrides: false }).unwrap();
         let sums = ["eu c..d: 3 voter, 1 learner, 2 voter", "eu-2 d..m: 3 voter, 2 voter"];
-        assert_eq!(told(&all)[1..], sums);
+        assert_eq!(described(&all)[1..], sums);
         all.set_rank("eu", Rank { index: 1, overrides: true }).unwrap();
         all.set_rank("tiflash", Rank { index: 2, overrides: false }).unwrap();
-        assert_eq!(told(&all)[1..], ["tiflash-2 c..d: 2 voter, 1 learner", "eu d..m: 2 voter"]);
+        assert_eq!(
+            described(&all)[1..],
+            ["tiflash-2 c..d: 2 voter, 1 learner", "eu d..m: 2 voter"]
+        );
 
         let second = Layer { index: 1, overrides: true, ..layer("eu/b", ("k", "z"), Voter, 5) };
         all.set(second).unwrap();
-        assert_eq!(told(&all)[2..], ["eu d..k: 2 voter", "eu-2 k..z: 5 voter"]);
+        assert_eq!(described(&all)[2..], ["eu d..k: 2 voter", "eu-2 k..z: 5 voter"]);
         assert_eq!((all.remove("eu", |id| id == "b"), all.remove("eu", |id| id == "b")), (1, 0));
         let ids = |region| all.over(&region).iter().map(|of| of.id.clone()).collect::<Vec<_>>();
         assert_eq!(ids(range("c", "d")), ["a", "t-71"]);
@@ -530,7 +533,7 @@ mod tests {
         let refused = few.flat().unwrap_err().to_string();
         assert!(refused.contains("for the keys from \"\" on"), "{refused}");
         few.set(layer("pd/rest", ("", ""), Voter, 3)).unwrap();
-        assert_eq!(told(&few), ["pd ..: 3 voter"]);
+        assert_eq!(described(&few), ["pd ..: 3 voter"]);
     }
 
     #[test]

@@ -112,7 +112,7 @@ impl<T: Clone> RangeMap<T> {
 
 impl ChosenReplicas {
     /// Whether there is room for more.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.bytes < MAX_CHOSEN_BYTES
     }
 }
@@ -172,7 +172,7 @@ mod tests {
         let mut chosen = ChosenReplicas::default();
         let key = |number: usize| format!("{number:08}");
         let mut made = 0;
-        while chosen.has_room() {
+        while chosen.has_capacity() {
             chosen.set(&range(&key(made), &key(made + 1)), Some(voters(4)));
             made += 1;
         }

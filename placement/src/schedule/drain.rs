@@ -12,11 +12,11 @@ use crate::map::{PutStoreError, Store, StoreState};
 use crate::operator::{OperatorLimits, OperatorSet};
 
 /// Regions of a store that are asked whether they have another store to go to.
-const MAX_ASKED: usize = 256;
+const MAX_CHECKED_REGIONS: usize = 256;
 
 /// How a store is to leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retirement {
+pub enum RemovalMode {
     /// It is emptied, and leaves then.
     Drain,
     /// The same, also if it does not answer. Its replicas are made anew from the others then.
@@ -31,7 +31,7 @@ pub enum Retirement {
 
 /// What is to be noted of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leaving {
+pub struct DrainPlan {
     pub state: StoreState,
     pub successor: Option<StoreId>,
 }
@@ -93,46 +93,48 @@ impl LeaveError {
 }
 
 /// Decides what becomes of a store. To ask for the same again changes nothing.
-pub fn plan(view: &View<'_>, store: StoreId, how: Retirement) -> Result<Leaving, LeaveError> {
+pub fn plan(view: &View<'_>, store: StoreId, how: RemovalMode) -> Result<DrainPlan, LeaveError> {
     let known = view.stores.get(store).ok_or(LeaveError::Unknown)?;
-    let leaving = |successor| Leaving { state: StoreState::Offline, successor };
+    let draining = |successor| DrainPlan { state: StoreState::Offline, successor };
     match (known.descriptor.state, how) {
-        (StoreState::Tombstone, Retirement::Cancel) => return Err(LeaveError::Gone),
-        (state @ StoreState::Tombstone, _) => return Ok(Leaving { state, successor: None }),
-        (_, Retirement::Cancel) => return Ok(Leaving { state: StoreState::Up, successor: None }),
+        (StoreState::Tombstone, RemovalMode::Cancel) => return Err(LeaveError::Gone),
+        (state @ StoreState::Tombstone, _) => return Ok(DrainPlan { state, successor: None }),
+        (_, RemovalMode::Cancel) => {
+            return Ok(DrainPlan { state: StoreState::Up, successor: None });
+        }
         _ => {}
     }
     if !view.good_stores().any(|other| other.descriptor.id != store) {
         return Err(LeaveError::LastStore);
     }
-    let answers = !view.is_silent(store);
+    let is_responsive = !view.is_silent(store);
     let successor = match how {
-        Retirement::Drain | Retirement::Replace(_) if !answers => {
+        RemovalMode::Drain | RemovalMode::Replace(_) if !is_responsive => {
             return Err(LeaveError::Silent { store, is_passing: !known.is_heard });
         }
-        Retirement::Replace(named) => {
+        RemovalMode::Replace(named) => {
             // It may have been chosen when this was asked for first, and is not empty any more.
-            let chosen = known.settings.successor.filter(|_| is_leaving(known));
+            let chosen = known.settings.successor.filter(|_| is_draining(known));
             Some(successor(view, store, named.or(chosen))?)
         }
-        Retirement::Force => {
-            let gone = known.given_up(view.now).map_err(|lives| match lives {
+        RemovalMode::Force => {
+            let gone = known.to_tombstone(view.now).map_err(|lives| match lives {
                 PutStoreError::StillAlive { silent_ms, .. } => {
                     LeaveError::Lives { store, silent_ms }
                 }
                 _ => LeaveError::Gone,
             })?;
             check_majorities(view, store)?;
-            return Ok(Leaving { state: gone.state, successor: None });
+            return Ok(DrainPlan { state: gone.state, successor: None });
         }
         _ => None,
     };
-    if !answers {
+    if !is_responsive {
         check_majorities(view, store)?;
     }
-    match stranded(view, store, MAX_ASKED) {
+    match stranded(view, store, MAX_CHECKED_REGIONS) {
         Some(region) => Err(LeaveError::Stranded { region }),
-        None => Ok(leaving(successor)),
+        None => Ok(draining(successor)),
     }
 }
 
@@ -165,12 +167,12 @@ fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
         let Some(report) = view.regions.get(region) else { return false };
         let voters = report.region.peers.iter();
         let voters = voters.filter(|peer| ReplicaKind::from(*peer) != ReplicaKind::Learner);
-        let answers = voters.clone().filter(|peer| {
+        let is_responsive = voters.clone().filter(|peer| {
             peer.store != store
                 && view.health(peer.store).is_live()
                 && !report.down.iter().any(|down| down.peer == peer.id)
         });
-        answers.count() * 2 <= voters.count()
+        is_responsive.count() * 2 <= voters.count()
     };
     let regions = view.regions.load(store).into_iter().flat_map(|load| &load.replicas);
     match regions.copied().find(|region| needs_it(*region)) {
@@ -183,7 +185,7 @@ fn check_majorities(view: &View<'_>, store: StoreId) -> Result<(), LeaveError> {
 /// the store's regions, as if nothing else were to be done. One that waits for a replica is not asked.
 pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId> {
     let mut stores = view.stores.clone();
-    stores.mark(store, StoreState::Offline, view.now);
+    stores.set_state(store, StoreState::Offline, view.now);
     let operators = OperatorSet::new(OperatorLimits::default());
     let View { regions, config, now, .. } = *view;
     let later = View { stores: &stores, regions, operators: &operators, config, now };
@@ -199,7 +201,7 @@ pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId
 }
 
 /// Whether a store is on its way out of the cluster, and still there.
-pub fn is_leaving(store: &Store) -> bool {
+pub fn is_draining(store: &Store) -> bool {
     store.descriptor.state == StoreState::Offline
 }
 
@@ -238,7 +240,7 @@ mod tests {
             self
         }
 
-        fn plan(&self, store: StoreId, how: Retirement) -> Result<Leaving, LeaveError> {
+        fn plan(&self, store: StoreId, how: RemovalMode) -> Result<DrainPlan, LeaveError> {
             let operators = OperatorSet::new(OperatorLimits::default());
             let (stores, regions, config) = (&self.stores, &self.regions, &self.config);
             plan(&View { stores, regions, operators: &operators, config, now: NOW }, store, how)
@@ -249,13 +251,13 @@ mod tests {
         report(1, "", "").voters(&[1, 2, 3])
     }
 
-    fn offline(successor: Option<u64>) -> Result<Leaving, LeaveError> {
-        Ok(Leaving { state: StoreState::Offline, successor: successor.map(StoreId) })
+    fn offline(successor: Option<u64>) -> Result<DrainPlan, LeaveError> {
+        Ok(DrainPlan { state: StoreState::Offline, successor: successor.map(StoreId) })
     }
 
     #[test]
     fn a_store_leaves_only_if_what_it_has_can_go_elsewhere() {
-        use Retirement::{Drain, Remove};
+        use RemovalMode::{Drain, Remove};
         let (region, store) = (RegionId(1), THREE);
         let stranded = Err(LeaveError::Stranded { region });
         for how in [Drain, Remove] {
@@ -282,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_store_whose_disk_is_gone_leaves_at_once_unless_a_region_needs_it() {
-        let force = |scene: Scene| scene.plan(THREE, Retirement::Force).map(|gone| gone.state);
+        let force = |scene: Scene| scene.plan(THREE, RemovalMode::Force).map(|gone| gone.state);
         let lives = LeaveError::Lives { store: THREE, silent_ms: 0 };
         assert_eq!(force(Scene::new(3, three())), Err(lives));
         assert_eq!(force(Scene::new(3, three()).silent(&[3])), Ok(StoreState::Tombstone));
@@ -296,7 +298,7 @@ mod tests {
     #[test]
     fn the_only_empty_store_takes_the_place_of_another_or_the_one_that_is_named() {
         let replace = |stores: usize, by: Option<u64>| {
-            Scene::new(stores, three()).plan(THREE, Retirement::Replace(by.map(StoreId)))
+            Scene::new(stores, three()).plan(THREE, RemovalMode::Replace(by.map(StoreId)))
         };
         assert_eq!(replace(3, None), Err(LeaveError::NoSuccessor));
         assert_eq!(replace(4, None), offline(Some(4)));
@@ -312,19 +314,19 @@ mod tests {
     #[test]
     fn what_was_asked_for_can_be_asked_again_and_taken_back() {
         let mut scene = Scene::new(4, three());
-        scene.stores.mark(THREE, StoreState::Offline, NOW);
-        assert_eq!(scene.plan(THREE, Retirement::Drain), offline(None));
+        scene.stores.set_state(THREE, StoreState::Offline, NOW);
+        assert_eq!(scene.plan(THREE, RemovalMode::Drain), offline(None));
         // The only empty store has begun to take its place.
         let settings = StoreSettings { successor: Some(StoreId(4)), ..StoreSettings::default() };
         scene.stores.set(THREE, settings, NOW);
         let filled = three().with(4, Role::Learner).conf_ver(2).build();
         scene.regions.report(filled).unwrap();
-        assert_eq!(scene.plan(THREE, Retirement::Replace(None)), offline(Some(4)));
-        let up = Leaving { state: StoreState::Up, successor: None };
-        assert_eq!(scene.plan(THREE, Retirement::Cancel), Ok(up));
-        scene.stores.mark(THREE, StoreState::Tombstone, NOW);
-        let gone = Leaving { state: StoreState::Tombstone, successor: None };
-        assert_eq!(scene.plan(THREE, Retirement::Drain), Ok(gone));
-        assert_eq!(scene.plan(THREE, Retirement::Cancel), Err(LeaveError::Gone));
+        assert_eq!(scene.plan(THREE, RemovalMode::Replace(None)), offline(Some(4)));
+        let up = DrainPlan { state: StoreState::Up, successor: None };
+        assert_eq!(scene.plan(THREE, RemovalMode::Cancel), Ok(up));
+        scene.stores.set_state(THREE, StoreState::Tombstone, NOW);
+        let gone = DrainPlan { state: StoreState::Tombstone, successor: None };
+        assert_eq!(scene.plan(THREE, RemovalMode::Drain), Ok(gone));
+        assert_eq!(scene.plan(THREE, RemovalMode::Cancel), Err(LeaveError::Gone));
     }
 }

@@ -155,7 +155,7 @@ impl<'a> Fit<'a> {
     /// Whether a replica would lie as well on any store as on any other: there is no rule, and no store says where it
     /// is.
     pub fn is_indifferent(&self) -> bool {
-        self.rule.is_none() && !self.view.stores.site().tells_places_apart()
+        self.rule.is_none() && !self.view.stores.site().has_locations()
     }
 
     /// Whether the rule likes leaders on a store.
@@ -209,7 +209,7 @@ pub fn may_move(
 
 /// The stores on which one of a region's voters would lie best, if it would lie better there than where it is. `voters`
 /// as for [`may_move`].
-pub fn better_places(
+pub fn better_locations(
     view: &View<'_>,
     report: &RegionReport,
     voters: &[StoreId],
@@ -293,11 +293,11 @@ mod tests {
     fn with_view<T>(
         stores: &StoreMap,
         config: &ScheduleConfig,
-        look: impl FnOnce(&View<'_>) -> T,
+        inspect: impl FnOnce(&View<'_>) -> T,
     ) -> T {
         let (regions, operators) =
             (RegionMap::default(), OperatorSet::new(OperatorLimits::default()));
-        look(&View { stores, regions: &regions, operators: &operators, config, now: NOW })
+        inspect(&View { stores, regions: &regions, operators: &operators, config, now: NOW })
     }
 
     #[test]
@@ -332,8 +332,8 @@ mod tests {
         for (parts, expected) in cases {
             let found =
                 with_view(&stores, &ScheduleConfig::default(), |view| shortages(view, &parts));
-            let told: Vec<_> = found.iter().map(Shortage::to_string).collect();
-            assert_eq!(told.join("; "), expected, "{parts:?}");
+            let described: Vec<_> = found.iter().map(Shortage::to_string).collect();
+            assert_eq!(described.join("; "), expected, "{parts:?}");
         }
     }
 

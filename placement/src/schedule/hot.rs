@@ -34,28 +34,28 @@ use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
 /// Stores that one round looks at for each thing that is read or written.
-const MAX_LOOKS: usize = 32;
+const MAX_STORES_PER_ROUND: usize = 32;
 /// Leaders that move in one round, at most.
-const MAX_TRANSFERS: usize = 32;
+const MAX_TRANSFERS_PER_ROUND: usize = 32;
 /// Replicas that move in one round, at most.
-const MAX_MOVES: usize = 4;
+const MAX_MOVES_PER_ROUND: usize = 4;
 /// Regions of one store that are looked at, beside the busiest.
-const SAMPLE: usize = 16;
+const SAMPLED_REGIONS: usize = 16;
 /// Of a store's busiest regions, so many are waited for before others are copied.
-const AWAITED: usize = 4;
+const AWAITED_HOT_REGIONS: usize = 4;
 /// A copy evens out so many times what it upsets. A transfer only has to do more good than harm.
-const OUTWEIGHS: f64 = 2.0;
+const MIN_GAIN_RATIO: f64 = 2.0;
 /// Which part of a difference may be left the other way round.
-const TURNS: f64 = 0.75;
+const MAX_OVERSHOOT_RATIO: f64 = 0.75;
 /// What a region has of a store's share when it is worth cutting.
-const LARGE_PART: f64 = 0.25;
+const MIN_SPLIT_SHARE_RATIO: f64 = 0.25;
 /// And which part it has of what makes a store busy.
-const BUSY_PART: f64 = 0.4;
+const MIN_SPLIT_BUSY_RATIO: f64 = 0.4;
 /// A region makes a difference that has one in so many of what its store has too much, or of its share if that is less.
 /// Otherwise none would leave a store that has hundreds of equal parts of a region that was cut.
-const NOTICED_ONE_IN: f64 = 100.0;
+const SIGNIFICANT_LOAD_DIVISOR: f64 = 100.0;
 /// Where there is little to do, a share is what counts at all. A store below its share is left alone then.
-const NOTICED: f64 = 1.0;
+const MIN_SHARE_RATIO: f64 = 1.0;
 
 /// Proposes to move leaders and replicas of busy regions, and to cut some. `fresh` draws the id of a new
 /// replica, and returns `None` when no id is at hand.
@@ -69,7 +69,13 @@ pub fn balance(
     let below = Some(view.config.hot_target_tolerance).filter(|percent| *percent > 0);
     let goal = |round: &Round<'_>, measure| {
         let ceiling = below.map(|by| round.shares.middle(measure) / (1.0 + by as f64 / 100.0));
-        Goal { measure, gap, outweighs: OUTWEIGHS, turns: TURNS, ceiling }
+        Goal {
+            measure,
+            gap,
+            min_gain_ratio: MIN_GAIN_RATIO,
+            max_overshoot: MAX_OVERSHOOT_RATIO,
+            ceiling,
+        }
     };
     for measure in [Measure::Requests, Measure::BytesRead, Measure::KeysRead] {
         let goal = goal(&round, measure);
@@ -87,23 +93,23 @@ fn too_busy(round: &Round<'_>, goal: &Goal, spent: &[bool]) -> Option<usize> {
     let (shares, measure) = (&round.shares, goal.measure);
     let most = shares.most(measure, |at| !spent[at])?;
     let level = shares.level(most, measure)?;
-    (level >= NOTICED && level > shares.middle(measure) + goal.gap).then_some(most)
+    (level >= MIN_SHARE_RATIO && level > shares.middle(measure) + goal.gap).then_some(most)
 }
 
 fn spread_reads(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Option<PeerId>) {
-    let (measure, of_transfer) = (goal.measure, Goal { outweighs: 1.0, ..*goal });
-    let (mut spent, mut moves) = (round.out_of_turn(MAX_LOOKS), 0);
-    for _ in 0..MAX_LOOKS {
-        if round.proposed.len() >= MAX_TRANSFERS {
+    let (measure, of_transfer) = (goal.measure, Goal { min_gain_ratio: 1.0, ..*goal });
+    let (mut spent, mut moves) = (round.skipped_stores(MAX_STORES_PER_ROUND), 0);
+    for _ in 0..MAX_STORES_PER_ROUND {
+        if round.proposed.len() >= MAX_TRANSFERS_PER_ROUND {
             return;
         }
         let Some(from) = too_busy(round, goal, &spent) else { return };
         let busiest = round.flows.busiest_led(round.shares.store(from));
         let others = match round.load(from) {
-            Some(load) => round.some(&load.leaders, SAMPLE),
+            Some(load) => round.some(&load.leaders, SAMPLED_REGIONS),
             None => Vec::new(),
         };
-        let known = that_matter(round, from, measure, &busiest, others);
+        let known = significant_regions(round, from, measure, &busiest, others);
         if let Some(best) = round.best_transfer(known.iter().copied(), None, &of_transfer) {
             let to = round.shares.place(best.to.store).unwrap_or(from);
             let why = reason(&round.shares, from, to, measure);
@@ -111,22 +117,23 @@ fn spread_reads(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> O
             continue;
         }
         let (waits, targets) = (waits(round, &known), takers(&round.shares, from, goal));
-        let may_copy = moves < MAX_MOVES && round.shares.has(from, measure) >= busy(measure);
+        let may_copy =
+            moves < MAX_MOVES_PER_ROUND && round.shares.has(from, measure) >= busy(measure);
         if may_copy && !waits && relocate(round, from, &targets, known, true, goal, fresh) {
             moves += 1;
             continue;
         }
         spent[from] = true;
         let why = "is too busy, and one region has much of that";
-        divide(round, from, busiest.first().copied(), waits, measure, why);
+        split_by_load(round, from, busiest.first().copied(), waits, measure, why);
     }
 }
 
 fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Option<PeerId>) {
     let measure = goal.measure;
-    let (mut spent, mut moves) = (round.out_of_turn(MAX_LOOKS), 0);
-    for _ in 0..MAX_LOOKS {
-        if moves >= MAX_MOVES {
+    let (mut spent, mut moves) = (round.skipped_stores(MAX_STORES_PER_ROUND), 0);
+    for _ in 0..MAX_STORES_PER_ROUND {
+        if moves >= MAX_MOVES_PER_ROUND {
             return;
         }
         let Some(from) = too_busy(round, goal, &spent) else { return };
@@ -136,10 +143,10 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
         }
         let busiest = round.flows.busiest_held(round.shares.store(from));
         let others = match round.load(from) {
-            Some(load) => round.some(&load.replicas, SAMPLE),
+            Some(load) => round.some(&load.replicas, SAMPLED_REGIONS),
             None => Vec::new(),
         };
-        let known = that_matter(round, from, measure, &busiest, others);
+        let known = significant_regions(round, from, measure, &busiest, others);
         let waits = waits(round, &known);
         if !waits && relocate(round, from, &targets, known, false, goal, fresh) {
             moves += 1;
@@ -147,18 +154,18 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
         }
         spent[from] = true;
         let why = "is written too much, and one region has much of that";
-        divide(round, from, busiest.first().copied(), waits, measure, why);
+        split_by_load(round, from, busiest.first().copied(), waits, measure, why);
     }
 }
 
 /// Whether one of a store's busiest regions is being moved, or was so lately that its replicas rest. The busiest come
 /// first.
 fn waits(round: &Round<'_>, regions: &[RegionId]) -> bool {
-    let (view, rest_ms) = (round.view, round.view.config.region_rest_ms);
+    let (view, cooldown_ms) = (round.view, round.view.config.region_cooldown_ms);
     let moves = |region: &RegionId| {
-        view.operators.concerning(*region).is_some() || view.rests(*region, rest_ms)
+        view.operators.concerning(*region).is_some() || view.is_cooling_down(*region, cooldown_ms)
     };
-    regions.iter().take(AWAITED).any(moves)
+    regions.iter().take(AWAITED_HOT_REGIONS).any(moves)
 }
 
 /// Proposes to move a replica of one of some regions away from a store that is too busy, to one of others. Returns
@@ -179,7 +186,7 @@ fn relocate(
 }
 
 /// Those of some regions that make a difference if they leave a store that is too busy.
-fn that_matter(
+fn significant_regions(
     round: &Round<'_>,
     from: usize,
     measure: Measure,
@@ -190,8 +197,8 @@ fn that_matter(
     let excess = shares.level(from, measure).unwrap_or(0.0) - shares.middle(measure);
     // Beside one that alone is too much for a store, the small ones make none.
     let least = match busiest.first() {
-        Some(first) if part_of_share(round, from, *first, measure) > 1.0 => LARGE_PART,
-        _ => excess.min(1.0) / NOTICED_ONE_IN,
+        Some(first) if part_of_share(round, from, *first, measure) > 1.0 => MIN_SPLIT_SHARE_RATIO,
+        _ => excess.min(1.0) / SIGNIFICANT_LOAD_DIVISOR,
     };
     let all = busiest.iter().copied().chain(others);
     all.filter(|region| part_of_share(round, from, *region, measure) >= least).collect()
@@ -218,7 +225,7 @@ fn part_of_share(round: &Round<'_>, at: usize, region: RegionId, measure: Measur
 
 /// Has the busiest region of a store cut, if that is worth it. While others are waited for, only one that is too much
 /// for any store.
-fn divide(
+fn split_by_load(
     round: &mut Round<'_>,
     at: usize,
     busiest: Option<RegionId>,
@@ -226,14 +233,15 @@ fn divide(
     measure: Measure,
     why: &str,
 ) {
-    let least = if waits { 1.0 } else { LARGE_PART };
+    let least = if waits { 1.0 } else { MIN_SPLIT_SHARE_RATIO };
     let is_large = |region: &RegionId| {
         let part = part_of_share(round, at, *region, measure);
-        part >= least && part * round.shares.share(at, measure) >= busy(measure) * BUSY_PART
+        part >= least
+            && part * round.shares.share(at, measure) >= busy(measure) * MIN_SPLIT_BUSY_RATIO
     };
     if let Some(region) = busiest.filter(is_large) {
         let why = format!("store {} {why}", round.shares.store(at));
-        round.divide(region, &why);
+        round.split_by_load(region, &why);
     }
 }
 
@@ -245,7 +253,7 @@ mod tests {
     use crate::map::RegionMap;
     use crate::operator::{OperatorLimits, OperatorSet, Step};
     use crate::schedule::ScheduleConfig;
-    use crate::schedule::round::DIVIDE_AGAIN_MS;
+    use crate::schedule::round::SPLIT_RETRY_MS;
     use crate::testing::{ReportBuilder, report, stores};
 
     const START: Time = Time::from_millis(10_000_000);
@@ -347,7 +355,7 @@ mod tests {
         assert!(stayed == 4 && after[5..] == [2, 2, 3, 3], "{after:?}");
     }
 
-    fn told(scene: &Scene) -> String {
+    fn described(scene: &Scene) -> String {
         let proposed = scene.balance();
         proposed.iter().map(Operator::to_string).collect::<Vec<_>>().join("; ")
     }
@@ -355,15 +363,15 @@ mod tests {
     #[test]
     fn a_region_that_is_too_much_for_any_store_is_to_be_cut_and_moves_nothing() {
         let mut scene = Scene::new(3, led(&[(1, 40_000), (1, 300), (1, 200), (2, 100), (3, 100)]));
-        let cut = "region 1: store 1 is too busy, and one region has much of that: \
+        let split = "region 1: store 1 is too busy, and one region has much of that: \
                    cut it where its requests divide";
-        assert_eq!(told(&scene), cut);
+        assert_eq!(described(&scene), split);
         // It was asked for in vain.
         scene.operators.admit(scene.balance().remove(0)).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);
-        assert_eq!(told(&scene), "");
-        scene.now = scene.now.plus_millis(DIVIDE_AGAIN_MS);
-        assert_eq!(told(&scene), cut);
+        assert_eq!(described(&scene), "");
+        scene.now = scene.now.plus_millis(SPLIT_RETRY_MS);
+        assert_eq!(described(&scene), split);
     }
 
     /// Thirty regions with so many requests each, on three of five stores, all of which lead as many.
@@ -378,11 +386,11 @@ mod tests {
 
     #[test]
     fn what_clients_ask_moves_to_stores_without_replicas_if_all_others_are_as_busy() {
-        let moved = told(&on_three_of_five(2_000));
+        let moved = described(&on_three_of_five(2_000));
         assert!(moved.contains("add learner 7777 on store 4"), "{moved}");
         assert!(moved.contains("move the leader to 7777 on store 4"), "{moved}");
         // Ten of these are no reason to copy anything.
-        assert_eq!(told(&on_three_of_five(400)), "");
+        assert_eq!(described(&on_three_of_five(400)), "");
     }
 
     #[test]
@@ -392,14 +400,14 @@ mod tests {
         for id in [28, 29, 30] {
             let region = scene.regions.get(RegionId(id)).unwrap();
             let (kind, why) = (OperatorKind::Leader, "for the test".to_owned());
-            let steps = vec![Step::Lead(PeerLocation::from(region.region.peers[0]))];
+            let steps = vec![Step::MoveLeader(PeerLocation::from(region.region.peers[0]))];
             let moved = Operator::plan(region, kind, why, steps, scene.now);
             scene.operators.admit(moved).unwrap();
             scene.operators.cancel(RegionId(id), "for the test", scene.now);
         }
-        assert_eq!(told(&scene), "");
-        scene.now = scene.now.plus_millis(ScheduleConfig::default().region_rest_ms);
-        assert!(told(&scene).contains("add learner 7777 on store 4"), "{}", told(&scene));
+        assert_eq!(described(&scene), "");
+        scene.now = scene.now.plus_millis(ScheduleConfig::default().region_cooldown_ms);
+        assert!(described(&scene).contains("add learner 7777 on store 4"), "{}", described(&scene));
     }
 
     #[test]
@@ -424,8 +432,8 @@ mod tests {
         }
         let proposed = scene.balance();
         let to: Vec<_> = proposed.iter().filter_map(Operator::adds_replica_on).collect();
-        assert!(to.contains(&StoreId(4)) && to.contains(&StoreId(5)), "{}", told(&scene));
-        assert!(told(&scene).contains("of its share of what is written"));
+        assert!(to.contains(&StoreId(4)) && to.contains(&StoreId(5)), "{}", described(&scene));
+        assert!(described(&scene).contains("of its share of what is written"));
     }
 
     #[test]
@@ -447,8 +455,8 @@ mod tests {
         // Each store has its turn in some of the rounds.
         let leaves = (0..20).any(|_| {
             scene.now = scene.now.plus_millis(500);
-            told(&scene).contains("store 1 has 1367 % of its share of what is written")
+            described(&scene).contains("store 1 has 1367 % of its share of what is written")
         });
-        assert!(leaves, "{}", told(&scene));
+        assert!(leaves, "{}", described(&scene));
     }
 }

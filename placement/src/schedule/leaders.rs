@@ -20,12 +20,12 @@ use crate::operator::{Operator, OperatorKind};
 /// One round evens out this part of what stores lead beyond their shares, where that is more than
 /// `leader_batch` transfers. So a store with thousands of regions gets its share within seconds, and a small
 /// difference causes no stir.
-const SHARE_OF_SURPLUS: f64 = 4.0;
+const SURPLUS_DIVISOR: f64 = 4.0;
 /// Regions that one round looks at, so that it takes a bounded time. Among a million, each takes some microseconds,
 /// because hardly anything of it is in the processor's caches.
-const MAX_REGIONS: usize = 2_048;
+const MAX_REGIONS_PER_ROUND: usize = 2_048;
 /// Regions of one store that are looked at for one transfer. The more leaders are to move, the fewer.
-const SAMPLE: std::ops::RangeInclusive<usize> = 4..=32;
+const SAMPLED_REGIONS: std::ops::RangeInclusive<usize> = 4..=32;
 
 /// Proposes transfers, more of them the more the stores differ.
 pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
@@ -33,18 +33,19 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     let mut round = Round::new(view, flows);
     // What a store with a slow disk still leads is on its way to others, and one of them may get all of it.
     let slow = view.stores.iter().filter(|store| store.stats.is_busy);
-    let under_way: usize = slow.map(|store| view.regions.leader_count(store.descriptor.id)).sum();
-    let on_its_way = under_way as f64 / round.shares.mean(measure);
-    let gap = view.gap(config.leader_tolerance, OperatorKind::Leader) + on_its_way;
-    let goal = Goal { measure, gap, outweighs: 1.0, turns: 0.0, ceiling: None };
-    let wanted = (round.shares.surplus(measure) / SHARE_OF_SURPLUS) as usize;
+    let in_flight: usize = slow.map(|store| view.regions.leader_count(store.descriptor.id)).sum();
+    let pending_transfer = in_flight as f64 / round.shares.mean(measure);
+    let gap = view.gap(config.leader_tolerance, OperatorKind::Leader) + pending_transfer;
+    let goal = Goal { measure, gap, min_gain_ratio: 1.0, max_overshoot: 0.0, ceiling: None };
+    let wanted = (round.shares.surplus(measure) / SURPLUS_DIVISOR) as usize;
     let batch = wanted.max(config.leader_batch).min(config.max_leader_batch);
-    let sample = (MAX_REGIONS / batch.max(1)).clamp(*SAMPLE.start(), *SAMPLE.end());
+    let sample = (MAX_REGIONS_PER_ROUND / batch.max(1))
+        .clamp(*SAMPLED_REGIONS.start(), *SAMPLED_REGIONS.end());
     // The leaders that move change nothing about it.
     let middle = round.shares.middle(measure);
     let mut spent = Spent::of(&round.shares);
-    let (looks, mut in_vain) = (MAX_REGIONS / sample, 0);
-    for _ in 0..looks {
+    let (budget, mut unexecuted_reason) = (MAX_REGIONS_PER_ROUND / sample, 0);
+    for _ in 0..budget {
         if round.proposed.len() >= batch {
             break;
         }
@@ -56,10 +57,10 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
             }
             None => {
                 spent.mark(end);
-                in_vain += 1;
+                unexecuted_reason += 1;
                 // The next round would look at the same stores first. Each of the others takes up to two looks.
-                if in_vain == looks / 2 {
-                    spent.pass_over(&round.out_of_turn(looks / 4));
+                if unexecuted_reason == budget / 2 {
+                    spent.skip_stores(&round.skipped_stores(budget / 4));
                 }
             }
         }
@@ -111,8 +112,8 @@ impl Spent {
     }
 
     /// Leaves out the stores at these places.
-    fn pass_over(&mut self, places: &[bool]) {
-        for (at, _) in places.iter().enumerate().filter(|(_, is_out)| **is_out) {
+    fn skip_stores(&mut self, skipped: &[bool]) {
+        for (at, _) in skipped.iter().enumerate().filter(|(_, is_out)| **is_out) {
             (self.givers[at], self.getters[at]) = (true, true);
         }
     }
@@ -246,7 +247,7 @@ mod tests {
         let mut scene = Scene::new([20, 1, 0]);
         for _ in 0..10 {
             scene.balance_and_obey();
-            scene.wait(scene.config.leader_rest_ms);
+            scene.wait(scene.config.leader_cooldown_ms);
         }
         assert_eq!(scene.led(), [7, 7, 7]);
         assert_eq!(scene.balance_and_obey(), 0);
@@ -308,7 +309,7 @@ mod tests {
         scene.config.tuning.decide(StoreId(2), policy);
         for _ in 0..20 {
             scene.balance_and_obey();
-            scene.wait(scene.config.leader_rest_ms);
+            scene.wait(scene.config.leader_cooldown_ms);
         }
         let led = scene.led();
         assert!((58..=62).contains(&led[1]) && led[0].abs_diff(led[2]) <= 1, "{led:?}");
@@ -365,7 +366,7 @@ mod tests {
         assert!(scene.balance().is_empty());
         let other = other[0].region;
         scene.operators.cancel(other, "for the test", scene.now);
-        scene.wait(scene.config.leader_rest_ms);
+        scene.wait(scene.config.leader_cooldown_ms);
         assert_eq!(scene.balance().len(), 1);
     }
 
@@ -419,7 +420,7 @@ mod tests {
         let mut scene = Scene::new([4, 4, 4]);
         let mut rounds = |full: &[u64]| {
             for _ in 0..10 {
-                scene.wait(scene.config.leader_rest_ms);
+                scene.wait(scene.config.leader_cooldown_ms);
                 for store in full {
                     let stats = StoreStats { capacity: 1_000, ..StoreStats::default() };
                     scene.stores.heartbeat(StoreId(*store), stats, scene.now, 0);

@@ -19,9 +19,9 @@ use super::{View, moves};
 use crate::map::{StoreHealth, bounds};
 use crate::operator::{Admission, Operator, OperatorKind, Step};
 
-/// For this part of [`ScheduleConfig::merge_rest_ms`](super::ScheduleConfig) (one in so many) neither
+/// For this part of [`ScheduleConfig::merge_cooldown_ms`](super::ScheduleConfig) (one in so many) neither
 /// region may have been in use.
-const UNUSED_ONE_IN: u64 = 6;
+const IDLE_PERIOD_DIVISOR: u64 = 6;
 
 /// Why a region is not merged into another. Each message goes on from "region A was not merged into
 /// region B".
@@ -169,11 +169,11 @@ fn steps(
     if let Some(taken) = only_in(there, here).find(|peer| here.peer_on(peer.store).is_some()) {
         return Err(MergeError::OtherKinds { store: taken.store });
     }
-    let (leaving_witnesses, leaving): (Vec<&Peer>, Vec<&Peer>) =
+    let (outgoing_witnesses, outgoing): (Vec<&Peer>, Vec<&Peer>) =
         only_in(here, there).partition(|peer| peer.witness);
     let (coming_witnesses, coming): (Vec<&Peer>, Vec<&Peer>) =
         only_in(there, here).partition(|peer| peer.witness);
-    if coming.len() != leaving.len() || coming_witnesses.len() != leaving_witnesses.len() {
+    if coming.len() != outgoing.len() || coming_witnesses.len() != outgoing_witnesses.len() {
         return Err(MergeError::OtherReplicas);
     }
     if coming_witnesses.len() > 1 {
@@ -182,12 +182,12 @@ fn steps(
     let stays = |peer: &&Peer| !peer.witness && there.peer_on(peer.store).is_some();
     let mut voters: Vec<PeerLocation> =
         here.peers.iter().filter(stays).map(PeerLocation::from).collect();
-    let mut leaving: Vec<PeerLocation> = leaving.into_iter().map(PeerLocation::from).collect();
+    let mut outgoing: Vec<PeerLocation> = outgoing.into_iter().map(PeerLocation::from).collect();
     let mut coming: Vec<StoreId> = coming.into_iter().map(|peer| peer.store).collect();
     let mut leader = PeerLocation::from(report.leader);
     // The new leader's replica is the first to vote, and the old one's the last to lose its vote.
     coming.sort_by_key(|store| *store != goal);
-    leaving.sort_by_key(|location| *location == leader);
+    outgoing.sort_by_key(|location| *location == leader);
     let mut steps = Vec::new();
     let mut added = Vec::new();
     for store in coming {
@@ -196,9 +196,9 @@ fn steps(
         added.push(location);
     }
     // Only one: an operator adds nobody after a joint change, as it would not know the members' version.
-    for (coming, leaving) in coming_witnesses.into_iter().zip(leaving_witnesses) {
+    for (coming, outgoing) in coming_witnesses.into_iter().zip(outgoing_witnesses) {
         let add = PeerLocation { peer: fresh_peer().ok_or(MergeError::NoId)?, store: coming.store };
-        let exchange = Step::ExchangeWitness { add, remove: PeerLocation::from(leaving) };
+        let exchange = Step::ExchangeWitness { add, remove: PeerLocation::from(outgoing) };
         steps.extend([exchange, Step::LeaveJoint]);
     }
     let mut lead = |steps: &mut Vec<Step>, to: PeerLocation| {
@@ -207,7 +207,7 @@ fn steps(
             leader = to;
         }
     };
-    for (promote, demote) in added.into_iter().zip(&leaving) {
+    for (promote, demote) in added.into_iter().zip(&outgoing) {
         if demote.peer == report.leader.id {
             let other =
                 voters.iter().min_by_key(|location| (location.store != goal, location.store));
@@ -217,7 +217,7 @@ fn steps(
         steps.extend(moves::exchange(vec![promote], vec![*demote], None));
         voters.push(promote);
     }
-    steps.extend(leaving.into_iter().map(Step::Remove));
+    steps.extend(outgoing.into_iter().map(Step::Remove));
     let successor = voters.iter().find(|location| location.store == goal);
     lead(&mut steps, *successor.ok_or(MergeError::OtherReplicas)?);
     steps.push(Step::Merge { into: there.id });
@@ -288,10 +288,10 @@ pub fn small_neighbours(
 /// Whether a region has had its range for long, was not in use lately, and was neither to be merged in
 /// vain nor changed by a person lately. A leader of placement knows that only of its own time.
 fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
-    let (region, rest) = (report.region.id, view.config.merge_rest_ms);
+    let (region, rest) = (report.region.id, view.config.merge_cooldown_ms);
     let is_past = |time, for_ms| view.now.millis_since(time) >= for_ms;
     let is_quiet = view.regions.history(region).is_some_and(|history| {
-        is_past(history.shaped, rest) && is_past(history.used, rest / UNUSED_ONE_IN)
+        is_past(history.range_changed_at, rest) && is_past(history.used, rest / IDLE_PERIOD_DIVISOR)
     });
     // Its leader may have moved since.
     let last = view.operators.last_settled(region);
@@ -494,16 +494,16 @@ mod tests {
         let leaders = |(ours, theirs): ([u64; 3], [u64; 3])| {
             ours.into_iter().flat_map(move |from| theirs.map(|to| (ours, from, theirs, to)))
         };
-        for way @ (ours, from, theirs, to) in ways.flat_map(leaders) {
+        for layout @ (ours, from, theirs, to) in ways.flat_map(leaders) {
             let left = report(1, "", "m").voters(&ours).leader(from);
             let right = report(2, "m", "").voters(&theirs).leader(to);
             let mut scene = Scene::new([left, right]);
             let operator = scene.plan(1, 2).unwrap();
-            let region = moved(&mut scene, operator, &format!("{way:?}"));
+            let region = moved(&mut scene, operator, &format!("{layout:?}"));
             assert_eq!(
                 (stores_of(&region), region.leader.store.0),
                 (theirs.to_vec(), to),
-                "{way:?}"
+                "{layout:?}"
             );
         }
     }
@@ -515,21 +515,21 @@ mod tests {
     }
 
     /// Carries out a merge up to its last step, and returns where the region is then.
-    fn moved(scene: &mut Scene, operator: Operator, way: &str) -> RegionReport {
-        let told = format!("{way}: {operator}");
+    fn moved(scene: &mut Scene, operator: Operator, layout: &str) -> RegionReport {
+        let described = format!("{layout}: {operator}");
         scene.operators.admit(operator).unwrap();
         let mut region = (**scene.regions.get(RegionId(1)).unwrap()).clone();
         loop {
             let order = scene.operators.on_report(&region, scene.now);
-            let action = order.unwrap_or_else(|| panic!("{told}: it ended early")).action;
+            let action = order.unwrap_or_else(|| panic!("{described}: it ended early")).action;
             if action == Action::Merge(RegionId(2)) {
                 return region;
             }
             obey(&mut region, &action);
             let votes = |peer: &&Peer| matches!(peer.role, Role::Voter | Role::IncomingVoter);
-            assert_eq!(region.region.peers.iter().filter(votes).count(), 3, "{told}");
+            assert_eq!(region.region.peers.iter().filter(votes).count(), 3, "{described}");
             let leader = region.region.peer(region.leader.id).expect("the leader stays");
-            assert!(leader.role == Role::Voter && !leader.witness, "{told}");
+            assert!(leader.role == Role::Voter && !leader.witness, "{described}");
         }
     }
 
@@ -541,23 +541,23 @@ mod tests {
         let orders = |[a, b, c]: [u64; 3]| [[a, b, c], [a, c, b], [b, c, a], [c, b, a]];
         for ours in threes().into_iter().flat_map(orders) {
             for theirs in threes().into_iter().flat_map(orders) {
-                let way = format!("from {ours:?} to {theirs:?}");
+                let layout = format!("from {ours:?} to {theirs:?}");
                 let parts = [region(1, "", "m", ours), region(2, "m", "", theirs)];
                 let mut scene = Scene::new(parts);
                 let is_taken = ours[..2].contains(&theirs[2]) || theirs[..2].contains(&ours[2]);
                 let planned = scene.plan(1, 2);
                 if is_taken {
                     let is_refused = matches!(planned, Err(MergeError::OtherKinds { .. }));
-                    assert!(is_refused, "{way}: {planned:?}");
+                    assert!(is_refused, "{layout}: {planned:?}");
                     continue;
                 }
-                let after = moved(&mut scene, planned.unwrap(), &way);
+                let after = moved(&mut scene, planned.unwrap(), &layout);
                 let mut sorted = theirs;
                 sorted.sort_unstable();
                 assert_eq!((stores_of(&after), after.leader.store.0), (sorted.to_vec(), theirs[0]));
                 let witnesses = after.region.peers.iter().filter(|peer| peer.witness);
                 let on: Vec<_> = witnesses.map(|peer| peer.store.0).collect();
-                assert_eq!(on, theirs[2..], "{way}");
+                assert_eq!(on, theirs[2..], "{layout}");
             }
         }
     }
@@ -590,7 +590,7 @@ mod tests {
     fn small_regions_that_are_hardly_used_are_merged_after_an_hour() {
         let parts = || [on_three(1, "", "m").size(MIB), on_three(2, "m", "").size(2 * MIB)];
         let mut scene = Scene::new(parts());
-        let hour = scene.config.merge_rest_ms;
+        let hour = scene.config.merge_cooldown_ms;
         scene.wait(hour - 1);
         assert_eq!(scene.proposed(), None);
         scene.wait(1);
@@ -608,14 +608,14 @@ mod tests {
         used.traffic.keys_read = 1_000;
         scene.regions.report(used).unwrap();
         assert_eq!(scene.proposed(), None);
-        scene.wait(hour / UNUSED_ONE_IN);
+        scene.wait(hour / IDLE_PERIOD_DIVISOR);
         assert!(scene.proposed().is_some());
 
         // A merge was given up, and another store leads the region since.
         scene.operators.admit(scene.proposal().unwrap()).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);
         let (region, why) = (on_three(1, "", "m").build(), "for the test".to_owned());
-        let away = vec![Step::Lead(PeerLocation::from(region.region.peers[1]))];
+        let away = vec![Step::MoveLeader(PeerLocation::from(region.region.peers[1]))];
         let moved = Operator::plan(&region, OperatorKind::Leader, why, away, scene.now);
         scene.operators.admit(moved).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);
@@ -642,7 +642,7 @@ mod tests {
         ] {
             let parts = [on_three(1, "", "m").size(left), on_three(2, "m", "").size(right)];
             let mut scene = Scene::new(parts);
-            scene.wait(scene.config.merge_rest_ms);
+            scene.wait(scene.config.merge_cooldown_ms);
             assert_eq!(scene.proposed().is_some(), is_merged, "{left} and {right} bytes");
         }
     }
@@ -659,7 +659,7 @@ mod tests {
             }
         });
         let mut scene = Scene::new(regions);
-        scene.wait(scene.config.merge_rest_ms);
+        scene.wait(scene.config.merge_cooldown_ms);
         let mut proposed = Vec::new();
         while let Some(operator) = scene.proposal() {
             proposed.push((operator.region.0, operator.merges_into().unwrap().0));
@@ -677,7 +677,7 @@ mod tests {
             on_three(3, "m", "").size(MIB),
         ];
         let mut scene = Scene::new(regions);
-        scene.wait(scene.config.merge_rest_ms);
+        scene.wait(scene.config.merge_cooldown_ms);
         // Region 1 has only one neighbour.
         let first = scene.proposal().unwrap();
         assert_eq!((first.region, first.merges_into()), (RegionId(1), Some(RegionId(2))));

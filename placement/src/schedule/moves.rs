@@ -68,7 +68,7 @@ pub enum MoveError {
         "only {answering} of {voters} voters would answer, and it needs a majority: start the stores \
          that are down, or replace their replicas first"
     )]
-    TooFewAnswer { answering: usize, voters: usize },
+    TooFewResponsive { answering: usize, voters: usize },
     #[error(
         "only {left} of the {wanted} voters that the rules want would be left: if that is meant, add --force to \
          `esker region remove-replica`"
@@ -123,7 +123,7 @@ impl MoveError {
             | Self::NoVoter
             | Self::WitnessMajority { .. }
             | Self::SecondWitness
-            | Self::TooFewAnswer { .. }
+            | Self::TooFewResponsive { .. }
             | Self::TooFewLeft { .. }
             | Self::WitnessNeeded
             | Self::Unwanted { .. }
@@ -178,23 +178,23 @@ pub fn plan(
     let change = Change::new(view, report, &changes, begun.is_some())?;
     let wanted = begun.unwrap_or_else(|| change.wanted());
     let is_new = wanted != view.config.wanted(&report.region.range);
-    if is_new && !view.config.chosen.has_room() {
+    if is_new && !view.config.chosen.has_capacity() {
         return Err(MoveError::TooManyChosen);
     }
-    let leaving = change.check()?;
+    let outgoing = change.check()?;
     if begun.is_none() {
         if !changes.force {
             change.check_number()?;
         }
-        change.check_places(wanted)?;
+        change.check_locations(wanted)?;
     }
-    Ok(Plan { steps: change.steps(leaving, fresh_peer)?, wanted })
+    Ok(Plan { steps: change.steps(outgoing, fresh_peer)?, wanted })
 }
 
 /// Whether placement leaves the replicas of a region where these changes put them.
 pub fn are_kept(view: &View<'_>, report: &RegionReport, changes: &ReplicaChanges) -> bool {
     let change = Change::new(view, report, changes, false);
-    change.is_ok_and(|change| change.check_places(change.wanted()).is_ok())
+    change.is_ok_and(|change| change.check_locations(change.wanted()).is_ok())
 }
 
 /// The changes with each replica that moves as a new one on one store, and one that goes on another. The new
@@ -250,14 +250,14 @@ fn check_store(view: &View<'_>, store: StoreId) -> Result<(), MoveError> {
 struct Vote {
     store: StoreId,
     has_data: bool,
-    answers: bool,
+    is_responsive: bool,
 }
 
 /// Checks that a region with these voters can decide, and keeps its data.
 fn check_votes(votes: &[Vote]) -> Result<(), MoveError> {
     let voters = votes.len();
     let witnesses = votes.iter().filter(|vote| !vote.has_data).count();
-    let answering = votes.iter().filter(|vote| vote.answers).count();
+    let answering = votes.iter().filter(|vote| vote.is_responsive).count();
     if witnesses == voters {
         return Err(MoveError::NoVoter);
     }
@@ -265,7 +265,7 @@ fn check_votes(votes: &[Vote]) -> Result<(), MoveError> {
         return Err(MoveError::WitnessMajority { witnesses, voters });
     }
     if answering * 2 <= voters {
-        return Err(MoveError::TooFewAnswer { answering, voters });
+        return Err(MoveError::TooFewResponsive { answering, voters });
     }
     Ok(())
 }
@@ -284,7 +284,7 @@ struct Change<'a> {
 }
 
 /// Which voters lose their votes in the joint change, and which one does so later.
-struct Leaving {
+struct Demotions {
     at_once: Vec<PeerLocation>,
     /// The leader, if nobody can take over before.
     later: Option<PeerLocation>,
@@ -339,7 +339,7 @@ impl<'a> Change<'a> {
         Ok(Self { view, report, promoted, unfilled, added, removed, leader: changes.leader })
     }
 
-    fn answers(&self, peer: &Peer) -> bool {
+    fn is_responsive(&self, peer: &Peer) -> bool {
         self.view.health(peer.store).is_live()
             && !self.report.down.iter().any(|down| down.peer == peer.id)
     }
@@ -374,21 +374,21 @@ impl<'a> Change<'a> {
         let removed = self.removed.iter().map(ReplicaKind::from);
         let gone = removed.chain(promoted.clone()).collect();
         let is_good = |peer: &&Peer| self.view.health(peer.store) == StoreHealth::Good;
-        let given_up = self.removed.iter().filter(is_good).map(ReplicaKind::from);
-        let given_up = given_up.chain(promoted).collect();
+        let released = self.removed.iter().filter(is_good).map(ReplicaKind::from);
+        let released = released.chain(promoted).collect();
         let known = self.view.config.wanted(&self.report.region.range);
-        wanted(known, present, come, gone, given_up)
+        wanted(known, present, come, gone, released)
     }
 
     /// Checks each configuration that the region has on the way.
-    fn check(&self) -> Result<Leaving, MoveError> {
+    fn check(&self) -> Result<Demotions, MoveError> {
         let peers = &self.report.region.peers;
         let voters = peers.iter().filter(|peer| ReplicaKind::from(*peer) != ReplicaKind::Learner);
         let mut votes: Vec<Vote> = voters
             .map(|peer| Vote {
                 store: peer.store,
                 has_data: !peer.witness,
-                answers: self.answers(peer),
+                is_responsive: self.is_responsive(peer),
             })
             .collect();
         check_votes(&votes)?;
@@ -398,29 +398,29 @@ impl<'a> Change<'a> {
                 return Err(MoveError::SecondWitness);
             }
             // The others must not need it before it answers.
-            let unheard = Vote { store: new.store, has_data: false, answers: false };
+            let unheard = Vote { store: new.store, has_data: false, is_responsive: false };
             let beside = check_votes(&[&votes[..], &[unheard]].concat());
             beside.map_err(|error| match error {
-                MoveError::TooFewAnswer { .. } => MoveError::WitnessNeeded,
+                MoveError::TooFewResponsive { .. } => MoveError::WitnessNeeded,
                 other => other,
             })?;
-            votes.push(Vote { answers: true, ..unheard });
+            votes.push(Vote { is_responsive: true, ..unheard });
         }
-        let leaving = self.leaving();
-        votes.retain(|vote| !leaving.at_once.iter().any(|location| location.store == vote.store));
-        votes.extend(self.gains().map(|store| Vote { store, has_data: true, answers: true }));
+        let outgoing = self.outgoing();
+        votes.retain(|vote| !outgoing.at_once.iter().any(|location| location.store == vote.store));
+        votes.extend(self.gains().map(|store| Vote { store, has_data: true, is_responsive: true }));
         check_votes(&votes)?;
         let witnesses = self.removed.iter().filter(|peer| peer.witness).map(|peer| peer.store);
-        for store in leaving.later.iter().map(|location| location.store).chain(witnesses) {
+        for store in outgoing.later.iter().map(|location| location.store).chain(witnesses) {
             votes.retain(|vote| vote.store != store);
             check_votes(&votes)?;
         }
         let can_lead = |store: &StoreId| {
-            votes.iter().any(|vote| vote.store == *store && vote.has_data && vote.answers)
+            votes.iter().any(|vote| vote.store == *store && vote.has_data && vote.is_responsive)
         };
         match self.leader.filter(|store| !can_lead(store)) {
             Some(store) => Err(MoveError::CannotLead { store }),
-            None => Ok(leaving),
+            None => Ok(outgoing),
         }
     }
 
@@ -440,7 +440,7 @@ impl<'a> Change<'a> {
     }
 
     /// Checks that the new replicas are where placement will leave them.
-    fn check_places(&self, wanted: ReplicaCounts) -> Result<(), MoveError> {
+    fn check_locations(&self, wanted: ReplicaCounts) -> Result<(), MoveError> {
         let held = |store, kind| Some(Held { store: self.view.stores.get(store)?, kind });
         let stay = self.report.region.peers.iter().filter(|peer| {
             !self.is_removed(peer) && !self.promoted.contains(&PeerLocation::from(**peer))
@@ -478,27 +478,27 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    fn leaving(&self) -> Leaving {
+    fn outgoing(&self) -> Demotions {
         let is_voter = |peer: &&Peer| ReplicaKind::from(*peer) == ReplicaKind::Voter;
         let mut at_once: Vec<PeerLocation> =
             self.removed.iter().filter(is_voter).map(PeerLocation::from).collect();
         let leader = PeerLocation::from(self.report.leader);
-        let has_heir = self.heir().is_some() || self.gains().next().is_none();
-        if has_heir || !at_once.contains(&leader) {
-            return Leaving { at_once, later: None };
+        let has_transferee = self.transferee().is_some() || self.gains().next().is_none();
+        if has_transferee || !at_once.contains(&leader) {
+            return Demotions { at_once, later: None };
         }
         at_once.retain(|location| *location != leader);
-        Leaving { at_once, later: Some(leader) }
+        Demotions { at_once, later: Some(leader) }
     }
 
     /// The voter that takes over if the leader goes.
-    fn heir(&self) -> Option<PeerLocation> {
-        heir(self.view, self.report, self.leader, |peer| !self.is_removed(peer))
+    fn transferee(&self) -> Option<PeerLocation> {
+        transferee(self.view, self.report, self.leader, |peer| !self.is_removed(peer))
     }
 
     fn steps(
         &self,
-        leaving: Leaving,
+        outgoing: Demotions,
         fresh_peer: &mut dyn FnMut() -> Option<PeerId>,
     ) -> Result<Vec<Step>, MoveError> {
         let (mut filled, mut witnesses) = (Vec::new(), Vec::new());
@@ -533,14 +533,14 @@ impl<'a> Change<'a> {
         let mut locations = present.chain(gained.iter().copied());
         let leader =
             self.leader.and_then(|store| locations.find(|location| location.store == store));
-        steps.extend(exchange(gained.clone(), leaving.at_once, self.heir()));
-        if let Some(last) = leaving.later {
+        steps.extend(exchange(gained.clone(), outgoing.at_once, self.transferee()));
+        if let Some(last) = outgoing.later {
             steps.extend(exchange(Vec::new(), vec![last], leader.or(successor)));
         }
         if let Some(leader) = leader
             && (!steps.is_empty() || leader.store != self.report.leader.store)
         {
-            steps.push(Step::Lead(leader));
+            steps.push(Step::MoveLeader(leader));
         }
         steps.extend(self.removed.iter().map(PeerLocation::from).map(Step::Remove));
         Ok(steps)
@@ -549,7 +549,7 @@ impl<'a> Change<'a> {
 
 /// The best of the voters that stay and could lead at once: the one on the store that is to lead in the end, or
 /// the one whose store leads least.
-pub(super) fn heir(
+pub(super) fn transferee(
     view: &View<'_>,
     report: &RegionReport,
     to_lead: Option<StoreId>,
@@ -564,7 +564,12 @@ pub(super) fn heir(
     };
     let best = report.region.peers.iter().filter(is_able).min_by_key(|peer| {
         let store = peer.store;
-        (Some(store) != to_lead, view.leads_badly(store), view.regions.leader_count(store), store)
+        (
+            Some(store) != to_lead,
+            view.should_shed_leaders(store),
+            view.regions.leader_count(store),
+            store,
+        )
     });
     best.map(PeerLocation::from)
 }
@@ -573,12 +578,12 @@ pub(super) fn heir(
 pub(super) fn exchange(
     promote: Vec<PeerLocation>,
     demote: Vec<PeerLocation>,
-    heir: Option<PeerLocation>,
+    transferee: Option<PeerLocation>,
 ) -> Vec<Step> {
     match promote.len() + demote.len() {
         0 => Vec::new(),
-        1 => vec![Step::Exchange(Exchange { promote, demote, heir })],
-        _ => vec![Step::Exchange(Exchange { promote, demote, heir }), Step::LeaveJoint],
+        1 => vec![Step::Exchange(Exchange { promote, demote, transferee })],
+        _ => vec![Step::Exchange(Exchange { promote, demote, transferee }), Step::LeaveJoint],
     }
 }
 
@@ -587,17 +592,17 @@ pub(super) fn exchange(
 ///
 /// More of a kind come than go: it is to have as many as it has then. So a person who helps out with a
 /// replica that was missing anyway does not get another one. Fewer come: it is to have so many fewer.
-/// One that was missing before is still added, and one that was too many may be the one that goes. As many come as go: nothing changes, because they only moved. Of those that go, `given_up` are
+/// One that was missing before is still added, and one that was too many may be the one that goes. As many come as go: nothing changes, because they only moved. Of those that go, `released` are
 /// the ones on stores that are well. Any other is to be replaced where nothing comes for it.
 fn wanted(
     known: ReplicaCounts,
     present: ReplicaCounts,
     come: ReplicaCounts,
     gone: ReplicaCounts,
-    given_up: ReplicaCounts,
+    released: ReplicaCounts,
 ) -> ReplicaCounts {
     let pick = |of: fn(&ReplicaCounts) -> usize| {
-        let gone = of(&gone).min(of(&come)).max(of(&given_up));
+        let gone = of(&gone).min(of(&come)).max(of(&released));
         let after = of(&present) + of(&come) - gone;
         match of(&come).cmp(&gone) {
             Ordering::Greater => of(&known).max(after),

@@ -24,17 +24,17 @@ use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
 /// Stores that one round looks at for the data, and as many for the number of replicas.
-const MAX_LOOKS: usize = 128;
+const MAX_STORES_PER_ROUND: usize = 128;
 /// Replicas that one round has moved, at most.
-const MAX_MOVES: usize = 64;
+const MAX_MOVES_PER_ROUND: usize = 64;
 /// Regions of one store that are looked at for one move.
-const SAMPLE: usize = 16;
+const SAMPLED_REGIONS: usize = 16;
 /// Stores that could get a replica, of which each region is looked at.
-const TARGETS: usize = 8;
+const MAX_TARGET_STORES: usize = 8;
 /// A region is small that has less than this part of what one has on average.
-const SMALL: f64 = 0.5;
+const SMALL_REGION_RATIO: f64 = 0.5;
 /// A move evens out so many times what it upsets.
-const OUTWEIGHS: f64 = 2.0;
+const MIN_GAIN_RATIO: f64 = 2.0;
 
 /// Proposes to move replicas. `fresh` draws the id of a new replica, and returns `None` when no id is at
 /// hand.
@@ -50,7 +50,13 @@ pub fn balance(
         [(Measure::Data, config.data_tolerance), (Measure::Replicas, config.region_tolerance)]
     {
         let gap = view.gap(tolerance, OperatorKind::Region);
-        let goal = Goal { measure, gap, outweighs: OUTWEIGHS, turns: 0.0, ceiling: None };
+        let goal = Goal {
+            measure,
+            gap,
+            min_gain_ratio: MIN_GAIN_RATIO,
+            max_overshoot: 0.0,
+            ceiling: None,
+        };
         even_out(&mut round, &goal, fresh);
     }
     round.proposed
@@ -59,21 +65,26 @@ pub fn balance(
 /// Moves replicas away from the stores of weight 0.
 fn vacate(round: &mut Round<'_>, fresh: &mut dyn FnMut() -> Option<PeerId>) {
     let view = round.view;
-    let goal =
-        Goal { measure: Measure::Replicas, gap: 0.0, outweighs: 0.0, turns: 0.0, ceiling: None };
+    let goal = Goal {
+        measure: Measure::Replicas,
+        gap: 0.0,
+        min_gain_ratio: 0.0,
+        max_overshoot: 0.0,
+        ceiling: None,
+    };
     let stores = view.good_stores().map(|store| store.descriptor.id);
     for store in stores.filter(|store| view.has_no_data_weight(*store)) {
         let Some(from) = round.shares.place(store) else { continue };
         let Some(load) = round.load(from) else { continue };
         // The emptiest stores may all be ruled out by their labels, so in a large cluster the stores take turns.
-        let out_of_turn = round.out_of_turn(MAX_LOOKS);
-        for region in round.some(&load.replicas, SAMPLE) {
-            if round.proposed.len() >= MAX_MOVES {
+        let skipped_stores = round.skipped_stores(MAX_STORES_PER_ROUND);
+        for region in round.some(&load.replicas, SAMPLED_REGIONS) {
+            if round.proposed.len() >= MAX_MOVES_PER_ROUND {
                 return;
             }
             let shares = &round.shares;
-            let may_take = |at: usize| !out_of_turn[at] && shares.may_receive(at);
-            let targets = shares.lowest(Measure::Data, MAX_LOOKS, may_take);
+            let may_take = |at: usize| !skipped_stores[at] && shares.may_receive(at);
+            let targets = shares.lowest(Measure::Data, MAX_STORES_PER_ROUND, may_take);
             if let Some(best) = round.best_relocation([region], from, &targets, false, &goal) {
                 let why = format!("store {store} has a region weight of 0");
                 round.relocate(&best, OperatorKind::Region, &why, fresh);
@@ -84,9 +95,9 @@ fn vacate(round: &mut Round<'_>, fresh: &mut dyn FnMut() -> Option<PeerId>) {
 
 fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Option<PeerId>) {
     let measure = goal.measure;
-    let mut spent = round.out_of_turn(MAX_LOOKS);
-    for _ in 0..MAX_LOOKS {
-        if round.proposed.len() >= MAX_MOVES {
+    let mut spent = round.skipped_stores(MAX_STORES_PER_ROUND);
+    for _ in 0..MAX_STORES_PER_ROUND {
+        if round.proposed.len() >= MAX_MOVES_PER_ROUND {
             return;
         }
         let shares = &round.shares;
@@ -98,7 +109,7 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
         }
         spent[from] = true;
         let Some(load) = round.load(from) else { continue };
-        let mut regions = round.some(&load.replicas, SAMPLE);
+        let mut regions = round.some(&load.replicas, SAMPLED_REGIONS);
         if measure == Measure::Replicas {
             regions.retain(|region| is_small(round, *region));
         }
@@ -116,7 +127,7 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
 fn is_small(round: &Round<'_>, region: RegionId) -> bool {
     let bytes = round.view.regions.get(region).map_or(0, |report| report.approximate_size);
     let usual = round.shares.mean(Measure::Data) / round.shares.mean(Measure::Replicas);
-    (bytes as f64) < usual * SMALL
+    (bytes as f64) < usual * SMALL_REGION_RATIO
 }
 
 /// The stores with least that could get a replica, and have so much less than another one.
@@ -124,7 +135,7 @@ pub(super) fn takers(shares: &Shares, from: usize, goal: &Goal) -> Vec<usize> {
     let measure = goal.measure;
     let level = |at| shares.level(at, measure).unwrap_or(0.0);
     let has_less = |at: usize| level(from) - level(at) > goal.gap;
-    shares.lowest(measure, TARGETS, |at| shares.may_receive(at) && has_less(at))
+    shares.lowest(measure, MAX_TARGET_STORES, |at| shares.may_receive(at) && has_less(at))
 }
 
 /// What two stores have, for a person.
@@ -183,8 +194,8 @@ mod tests {
             now: NOW,
         };
         let proposed = balance(&view, &flows, &mut || Some(PeerId(7_777)));
-        let told: Vec<_> = proposed.iter().map(Operator::to_string).collect();
-        if told.is_empty() { "nothing".to_owned() } else { told.join("; ") }
+        let described: Vec<_> = proposed.iter().map(Operator::to_string).collect();
+        if described.is_empty() { "nothing".to_owned() } else { described.join("; ") }
     }
 
     fn region(id: u64, gib: u64) -> ReportBuilder {
@@ -200,18 +211,18 @@ mod tests {
 
     #[test]
     fn a_replica_moves_to_the_store_without_data_and_the_reason_is_told() {
-        let told = balanced(|_, _| {}, [region(1, 10), region(2, 10)]);
+        let described = balanced(|_, _| {}, [region(1, 10), region(2, 10)]);
         // Whichever of the two regions it is.
         let why =
             "store 1 has 133 % of its share of the data, and store 4 has 0 %: add learner 7777";
-        assert_eq!(told.matches(why).count(), 1, "{told}");
-        assert_eq!(told.matches("add learner").count(), 1, "{told}");
-        assert!(told.contains("promote 7777 on store 4 and demote"), "{told}");
+        assert_eq!(described.matches(why).count(), 1, "{described}");
+        assert_eq!(described.matches("add learner").count(), 1, "{described}");
+        assert!(described.contains("promote 7777 on store 4 and demote"), "{described}");
     }
 
     #[test]
     fn what_is_not_worth_it_or_not_possible_is_not_done() {
-        let nothing = |told: String, why: &str| assert_eq!(told, "nothing", "{why}");
+        let nothing = |described: String, why: &str| assert_eq!(described, "nothing", "{why}");
         nothing(balanced(|_, _| {}, [region(1, 0), region(2, 0)]), "there is no data");
         let even =
             [region(1, 10), region(2, 10).voters(&[2, 3, 4]), region(3, 10).voters(&[3, 4, 1])];
@@ -224,19 +235,19 @@ mod tests {
         let one = |_: &mut StoreMap, config: &mut ScheduleConfig| config.max_replicas = 1;
         let alone = |id: u64, store: u64, gib| region(id, gib).voters(&[store]);
         let many = (1..=90).map(|id| alone(id, (id - 1) / 30 + 1, 10));
-        let told = balanced(one, many.chain([alone(91, 4, 300)]));
-        nothing(told, "it would upset the data more than it evens out the numbers");
+        let described = balanced(one, many.chain([alone(91, 4, 300)]));
+        nothing(described, "it would upset the data more than it evens out the numbers");
         // What has no data is not moved for data.
         let with_witness = |id| region(id, 10).leader(2).witness(1);
-        let told = balanced(|_, _| {}, [with_witness(1), with_witness(2)]);
-        let stays = |replica: &str| !told.contains(&format!("remove {replica}"));
-        assert!(told.contains("add learner") && stays("101") && stays("201"), "{told}");
+        let described = balanced(|_, _| {}, [with_witness(1), with_witness(2)]);
+        let stays = |replica: &str| !described.contains(&format!("remove {replica}"));
+        assert!(described.contains("add learner") && stays("101") && stays("201"), "{described}");
     }
 
     #[test]
     fn the_replica_of_a_busy_leader_stays_where_its_heir_would_have_too_much_to_do() {
         // Each store is as busy as the others. Store 1 has a little too much data, and leads what could move.
-        let told = |requests: u64| {
+        let described = |requests: u64| {
             let two = |_: &mut StoreMap, config: &mut ScheduleConfig| config.max_replicas = 2;
             let on = |id, gib, stores: [u64; 2]| region(id, gib).voters(&stores).leader(stores[0]);
             let regions = [
@@ -249,8 +260,8 @@ mod tests {
             ];
             balanced(two, regions)
         };
-        assert!(told(0).contains("add learner 7777 on store 4"), "{}", told(0));
-        assert_eq!(told(20_000), "nothing");
+        assert!(described(0).contains("add learner 7777 on store 4"), "{}", described(0));
+        assert_eq!(described(20_000), "nothing");
     }
 
     #[test]
@@ -268,8 +279,8 @@ mod tests {
             (1..=3).for_each(|store| disk(stores, store, 1_000, 900));
             disk(stores, 4, 2_000, 1_900);
         };
-        let told = balanced(larger, regions());
-        assert!(told.contains("add learner 7777 on store 4"), "{told}");
+        let described = balanced(larger, regions());
+        assert!(described.contains("add learner 7777 on store 4"), "{described}");
         let heavier = |_: &mut StoreMap, config: &mut ScheduleConfig| {
             let policy = config.tuning.store(StoreId(2));
             let policy = crate::schedule::tuning::StorePolicy { data_weight: 200, ..policy };
@@ -280,8 +291,11 @@ mod tests {
 
     #[test]
     fn many_regions_without_data_are_spread_and_a_few_are_not() {
-        let told = balanced(|_, _| {}, (1..=600).map(|id| region(id, 0)));
-        assert!(told.contains("of its share of the replicas, and store 4 has 0 %"), "{told}");
+        let described = balanced(|_, _| {}, (1..=600).map(|id| region(id, 0)));
+        assert!(
+            described.contains("of its share of the replicas, and store 4 has 0 %"),
+            "{described}"
+        );
         assert_eq!(balanced(|_, _| {}, (1..=15).map(|id| region(id, 0))), "nothing");
     }
 }

@@ -84,9 +84,9 @@ pub fn meets_rule(view: &View<'_>, report: &RegionReport) -> bool {
 
 /// Whether no replica of a region could lie better, whatever stores there were. To know that takes a moment, and to
 /// look for a better store takes longer.
-pub fn lie_well(view: &View<'_>, report: &RegionReport) -> bool {
+pub fn is_well_placed(view: &View<'_>, report: &RegionReport) -> bool {
     Fit::of(view, &report.region.range).is_indifferent()
-        || Replicas::of(view, report).lying_badly().is_empty()
+        || Replicas::of(view, report).badly_placed().is_empty()
 }
 
 /// Proposes to move a replica of a region to where it lies better. Does nothing as long as [`check`] has something
@@ -102,7 +102,7 @@ pub fn misplaced(
     }
     let replicas = Replicas::of(view, report);
     let is_well = |replica: &Replica| replica.health == StoreHealth::Good && replica.is_caught_up;
-    if !replicas.all().all(is_well) || replicas.is_to_be_cut() {
+    if !replicas.all().all(is_well) || replicas.needs_split() {
         return None;
     }
     match Target::of(&replicas) {
@@ -246,7 +246,7 @@ impl<'a> Replicas<'a> {
     }
 
     /// Whether a rule begins or ends inside the region.
-    fn is_to_be_cut(&self) -> bool {
+    fn needs_split(&self) -> bool {
         self.view.config.rules.have_bound_in(&self.report.region.range)
     }
 
@@ -280,9 +280,9 @@ impl<'a> Replicas<'a> {
             .min_by_key(|voter| {
                 let store = voter.peer.store;
                 let known = self.view.stores.get(store);
-                let leads_badly = self.view.leads_badly(store);
+                let should_shed_leaders = self.view.should_shed_leaders(store);
                 let is_meant = known.is_some_and(|store| self.fit.leads_well(store));
-                (leads_badly, !is_meant, self.view.regions.leader_count(store), store)
+                (should_shed_leaders, !is_meant, self.view.regions.leader_count(store), store)
             })
             .map(|voter| {
                 vec![Step::TransferLeader { from: replica.peer.store, to: location(&voter.peer) }]
@@ -291,7 +291,7 @@ impl<'a> Replicas<'a> {
 
     /// Removes a voter if there are more than wanted.
     fn surplus(&self) -> Option<Operator> {
-        if self.voters.len() <= self.wanted || self.is_to_be_cut() {
+        if self.voters.len() <= self.wanted || self.needs_split() {
             return None;
         }
         let removable = self.voters.iter().filter(|voter| self.can_do_without(voter));
@@ -367,12 +367,13 @@ impl<'a> Replicas<'a> {
 
     /// Removes a learner if there are more than wanted.
     fn surplus_learner(&self) -> Option<Operator> {
-        if self.learners.len() <= self.wanted_learners || self.is_to_be_cut() {
+        if self.learners.len() <= self.wanted_learners || self.needs_split() {
             return None;
         }
         // A replica was on its way to a better place when placement changed its leader.
         let moving = self.learners.iter().find_map(|learner| {
-            let worse = self.voters.iter().find(|voter| self.lies_worse_than(voter, learner))?;
+            let worse =
+                self.voters.iter().find(|voter| self.is_placed_worse_than(voter, learner))?;
             Some((worse, self.replace(worse, location(&learner.peer))))
         });
         if let Some((worse, steps)) = moving {
@@ -469,7 +470,7 @@ impl<'a> Replicas<'a> {
     }
 
     /// Whether a voter would lie better where a learner is.
-    fn lies_worse_than(&self, voter: &Replica, learner: &Replica) -> bool {
+    fn is_placed_worse_than(&self, voter: &Replica, learner: &Replica) -> bool {
         let others = self.beside(&[voter.peer.id, learner.peer.id]);
         let (Some(here), Some(there)) = (self.held(voter), self.held(learner)) else {
             return false;
@@ -482,7 +483,7 @@ impl<'a> Replicas<'a> {
 
     /// The replicas that could lie better if there were the right stores, the worst first. A copy without a vote may
     /// be near to the others.
-    fn lying_badly(&self) -> Vec<&Replica> {
+    fn badly_placed(&self) -> Vec<&Replica> {
         let is_bad = |replica: &Replica, (is_misfit, standing): (bool, Standing)| {
             is_misfit || replica.peer.role != Role::Learner && standing.is_bad()
         };
@@ -497,7 +498,7 @@ impl<'a> Replicas<'a> {
 
     /// Moves the first replica that lies badly and for which there is a better store.
     fn misplaced(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
-        let mut badly = self.lying_badly().into_iter();
+        let mut badly = self.badly_placed().into_iter();
         let (worse, store) = badly.find_map(|worse| Some((worse, self.better_store(worse)?)))?;
         let (add, remove) = (PeerLocation { peer: fresh_peer()?, store }, location(&worse.peer));
         let steps = match ReplicaKind::from(&worse.peer) {
@@ -548,10 +549,14 @@ impl<'a> Replicas<'a> {
     }
 
     /// The store for a new replica, perhaps in the place of one that goes.
-    fn choose_store(&self, kind: ReplicaKind, leaving: Option<&Replica>) -> Option<StoreId> {
-        let gone: Vec<_> = leaving.map(|replica| replica.peer.id).into_iter().collect();
+    fn choose_store(
+        &self,
+        kind: ReplicaKind,
+        replaced_replica: Option<&Replica>,
+    ) -> Option<StoreId> {
+        let gone: Vec<_> = replaced_replica.map(|replica| replica.peer.id).into_iter().collect();
         let candidates = self.candidates(kind, &self.beside(&gone));
-        self.best(candidates, leaving, OperatorKind::Replica)
+        self.best(candidates, replaced_replica, OperatorKind::Replica)
     }
 
     /// The stores on which a replica would lie better than where it is.
@@ -584,11 +589,12 @@ impl<'a> Replicas<'a> {
     fn best(
         &self,
         mut candidates: Vec<(Standing, &Store)>,
-        leaving: Option<&Replica>,
+        replaced_replica: Option<&Replica>,
         kind: OperatorKind,
     ) -> Option<StoreId> {
         let least = candidates.iter().map(|(standing, _)| *standing).min()?;
-        let successor = leaving.and_then(|leaving| self.view.stores.get(leaving.peer.store));
+        let successor = replaced_replica
+            .and_then(|replaced_replica| self.view.stores.get(replaced_replica.peer.store));
         let successor = successor.and_then(|store| store.settings.successor);
         let is_successor = |store: &Store| Some(store.descriptor.id) == successor;
         candidates.retain(|(standing, _)| *standing == least);
@@ -606,7 +612,7 @@ impl<'a> Replicas<'a> {
         candidates
             .into_iter()
             .map(|(_, store)| (self.view.is_slow(store), store.descriptor.id))
-            .filter(|(_, store)| self.view.has_room(*store, kind))
+            .filter(|(_, store)| self.view.has_capacity(*store, kind))
             // A slow disk is better than a replica less.
             .min_by_key(|(is_slow, store)| {
                 let coming = coming.get(store).copied().unwrap_or(0);

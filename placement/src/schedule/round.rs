@@ -10,15 +10,15 @@ use esker_model::{
 };
 
 use super::shares::{Amounts, Goal, Measure, Shares, of_leader, of_replica, together};
-use super::{View, heir_on, moves, replicas, rule_placement};
+use super::{View, moves, replicas, rule_placement, transferee_on};
 use crate::map::{Flows, StoreLoad};
 use crate::operator::{Operator, OperatorKind, Status, Step};
 
 /// How long a store is not asked again to cut a region that it has cut, in milliseconds. Before that, nobody knows how
 /// busy the parts are.
-const CUT_RESTS_MS: u64 = 20_000;
+const SPLIT_COOLDOWN_MS: u64 = 20_000;
 /// The same if it has not cut it.
-pub(super) const DIVIDE_AGAIN_MS: u64 = 5 * 60_000;
+pub(super) const SPLIT_RETRY_MS: u64 = 5 * 60_000;
 
 /// What a round works with.
 pub(super) struct Round<'a> {
@@ -77,16 +77,16 @@ impl<'a> Round<'a> {
 
     /// Which stores do not have their turns in this round, of which each can look at so many. Otherwise those for
     /// which nothing can be done would keep the others waiting for ever, where there are very many stores.
-    pub fn out_of_turn(&self, looks: usize) -> Vec<bool> {
-        let groups = self.shares.count().div_ceil(looks).max(1) as u64;
+    pub fn skipped_stores(&self, budget: usize) -> Vec<bool> {
+        let groups = self.shares.count().div_ceil(budget).max(1) as u64;
         let number = |at: usize| self.view.now.0 ^ self.shares.store(at).0;
-        let has_turn = |at: usize| scattered(number(at)).is_multiple_of(groups);
-        (0..self.shares.count()).map(|at| !has_turn(at)).collect()
+        let is_selected = |at: usize| scattered(number(at)).is_multiple_of(groups);
+        (0..self.shares.count()).map(|at| !is_selected(at)).collect()
     }
 
     /// Whether balance may touch a region now, where what has moved rests for so long.
-    fn is_free(&self, region: RegionId, rest_ms: u64) -> bool {
-        !self.view.rests(region, rest_ms)
+    fn is_free(&self, region: RegionId, cooldown_ms: u64) -> bool {
+        !self.view.is_cooling_down(region, cooldown_ms)
             && !self.taken.contains(&region)
             && self.view.operators.concerning(region).is_none()
     }
@@ -95,11 +95,11 @@ impl<'a> Round<'a> {
     /// the leader where it is.
     fn can_lead(&self, report: &RegionReport, at: usize) -> Option<Peer> {
         let store = self.shares.store(at);
-        let heir = heir_on(report, store)?;
+        let transferee = transferee_on(report, store)?;
         let is_able = self.shares.may_lead(at)
             && self.shares.may_transfer(at)
             && !rule_placement::keeps_leader(self.view, report, store);
-        is_able.then_some(heir)
+        is_able.then_some(transferee)
     }
 
     /// Of some regions, the one whose leader is most worth moving, and to whom. `only_to` is the place of the
@@ -117,7 +117,7 @@ impl<'a> Round<'a> {
             let Some(from) = self.shares.place(report.leader.store) else { continue };
             // The regions of a store that does not answer elect new leaders by themselves.
             let is_able = self.shares.is_live(from) && self.shares.may_transfer(from);
-            if !is_able || !self.is_free(region, view.config.leader_rest_ms) {
+            if !is_able || !self.is_free(region, view.config.leader_cooldown_ms) {
                 continue;
             }
             let amounts = of_leader(self.flows.of(region));
@@ -174,17 +174,17 @@ impl<'a> Round<'a> {
 
     /// The place of the store that leads a region when its leader's replica has moved to `to`, and is not asked to lead
     /// there. Another voter takes over if one can.
-    fn heir(&self, report: &RegionReport, to: usize) -> usize {
-        let heir = moves::heir(self.view, report, None, |_| true);
-        heir.and_then(|heir| self.shares.place(heir.store)).unwrap_or(to)
+    fn transferee(&self, report: &RegionReport, to: usize) -> usize {
+        let transferee = moves::transferee(self.view, report, None, |_| true);
+        transferee.and_then(|transferee| self.shares.place(transferee.store)).unwrap_or(to)
     }
 
     /// What it upsets that the heir gets all that clients ask of a region. That it leads one region more does not
     /// count: any other leader makes up for that, and regions with one replica could hardly move otherwise.
-    fn upset_by_heir(&self, report: &RegionReport, from: usize, to: usize) -> f64 {
+    fn transferee_imbalance(&self, report: &RegionReport, from: usize, to: usize) -> f64 {
         let mut asked = of_leader(self.flows.of(report.region.id));
         asked[Measure::Leaders as usize] = 0.0;
-        self.shares.upset(from, self.heir(report, to), &asked)
+        self.shares.upset(from, self.transferee(report, to), &asked)
     }
 
     /// Of some regions, the one whose replica is most worth moving away from a store, to one of some others,
@@ -204,15 +204,19 @@ impl<'a> Round<'a> {
             // A leader that moves costs its clients a retry.
             let is_follower = report.leader.store != store;
             let is_meant = !(leads && is_follower) && self.may_move(report, store);
-            if !is_meant || !self.is_free(region, view.config.region_rest_ms) {
+            if !is_meant || !self.is_free(region, view.config.region_cooldown_ms) {
                 continue;
             }
             let amounts = self.amounts(report, leads);
             let is_free = |to: &usize| report.region.peer_on(self.shares.store(*to)).is_none();
             for to in targets.iter().copied().filter(is_free) {
                 let least = best.as_ref().map(|(follows, best)| (*follows, best.worth));
-                let hands_over = !is_follower && !leads;
-                let upset = if hands_over { self.upset_by_heir(report, from, to) } else { 0.0 };
+                let transfers_leadership = !is_follower && !leads;
+                let upset = if transfers_leadership {
+                    self.transferee_imbalance(report, from, to)
+                } else {
+                    0.0
+                };
                 let worth = self.shares.worth_beside(from, to, &amounts, goal, upset);
                 let better = worth.filter(|worth| least.is_none_or(|l| (is_follower, *worth) > l));
                 // The next ones have more already.
@@ -247,8 +251,8 @@ impl<'a> Round<'a> {
     /// Whether a person has changed the region's replicas lately, or it was merged.
     fn is_chosen(&self, region: RegionId) -> bool {
         let last = self.view.operators.last_settled(region);
-        let rest_ms = self.view.config.merge_rest_ms;
-        last.is_some_and(|last| self.view.now.millis_since(last.at) < rest_ms)
+        let cooldown_ms = self.view.config.merge_cooldown_ms;
+        last.is_some_and(|last| self.view.now.millis_since(last.at) < cooldown_ms)
     }
 
     /// Proposes to move a replica. Returns false if that is not possible now.
@@ -276,29 +280,29 @@ impl<'a> Round<'a> {
         if let Some(leader) = self.shares.place(report.leader.store) {
             self.shares.relocate(from, to, leader, &amounts);
             if leader == from && !leads {
-                let heir = self.heir(report, to);
-                self.shares.shift(from, heir, &of_leader(self.flows.of(region)));
+                let transferee = self.transferee(report, to);
+                self.shares.shift(from, transferee, &of_leader(self.flows.of(region)));
             }
         }
         true
     }
 
     /// Proposes to have a region cut where its requests divide, if it may be touched.
-    pub fn divide(&mut self, region: RegionId, why: &str) {
+    pub fn split_by_load(&mut self, region: RegionId, why: &str) {
         let Some(report) = self.view.regions.get(region) else { return };
         let last = self.view.operators.last_finished(region);
         let was_asked = last.is_some_and(|last| {
-            let rests_ms = match last.status {
-                Status::Success => CUT_RESTS_MS,
-                _ => DIVIDE_AGAIN_MS,
+            let cooldown_ms = match last.status {
+                Status::Success => SPLIT_COOLDOWN_MS,
+                _ => SPLIT_RETRY_MS,
             };
-            let is_recent = self.view.now.millis_since(last.at) < rests_ms;
+            let is_recent = self.view.now.millis_since(last.at) < cooldown_ms;
             last.operator.kind == OperatorKind::Split && is_recent
         });
         if was_asked || !self.is_free(region, 0) {
             return;
         }
-        let (reason, steps) = (format!("region {region}: {why}"), vec![Step::Divide]);
+        let (reason, steps) = (format!("region {region}: {why}"), vec![Step::SplitByLoad]);
         let operator = Operator::plan(report, OperatorKind::Split, reason, steps, self.view.now);
         self.proposed.push(operator);
         self.taken.insert(region);

@@ -11,15 +11,15 @@ use std::sync::Arc;
 use esker_model::{Action, Peer, PeerId, PeerLocation, RegionReport, SchedulingCommand, StoreId};
 
 use super::fit::Fit;
-use super::{View, heir_on, replicas};
+use super::{View, replicas, transferee_on};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 use crate::rules::labels;
 
 /// Moves that one round proposes at most.
-const MAX_PROPOSED: usize = 8;
+const MAX_MOVES_PER_ROUND: usize = 8;
 /// How many stores one round compares at most, counted for each region for which it looks for a better one.
-const MAX_COMPARED: usize = 50_000;
+const MAX_COMPARED_STORES: usize = 50_000;
 
 /// Proposes to move replicas and leaders of `part` of the regions to where they lie better.
 pub fn improve(
@@ -27,11 +27,11 @@ pub fn improve(
     part: &[Arc<RegionReport>],
     fresh_peer: &mut dyn FnMut() -> Option<PeerId>,
 ) -> Vec<Operator> {
-    let is_settled = view.now.millis_since(view.stores.changed()) >= view.config.place_rest_ms;
-    let mut searches = MAX_COMPARED / view.stores.iter().count().max(1);
+    let is_settled = view.now.millis_since(view.stores.changed()) >= view.config.place_cooldown_ms;
+    let mut searches = MAX_COMPARED_STORES / view.stores.iter().count().max(1);
     let mut proposed = Vec::new();
-    for report in from_somewhere(view, part) {
-        if proposed.len() == MAX_PROPOSED || view.operators.is_full() {
+    for report in rotated(view, part) {
+        if proposed.len() == MAX_MOVES_PER_ROUND || view.operators.is_full() {
             break;
         }
         if view.operators.concerning(report.region.id).is_some() {
@@ -39,7 +39,7 @@ pub fn improve(
         }
         if let Some(transfer) = lead_where_wanted(view, report) {
             proposed.push(transfer);
-        } else if is_settled && searches > 0 && !replicas::lie_well(view, report) {
+        } else if is_settled && searches > 0 && !replicas::is_well_placed(view, report) {
             searches -= 1;
             proposed.extend(replicas::misplaced(view, report, &mut *fresh_peer));
         }
@@ -49,13 +49,13 @@ pub fn improve(
 
 /// The regions, each time from another one on. So none is left out for ever where there is too much to do for one
 /// round.
-fn from_somewhere<'a>(
+fn rotated<'a>(
     view: &View<'_>,
     part: &'a [Arc<RegionReport>],
 ) -> impl Iterator<Item = &'a Arc<RegionReport>> {
     let since_ever = view.now.millis_since(Default::default());
-    let rest = usize::try_from(since_ever).unwrap_or(0).checked_rem(part.len()).unwrap_or(0);
-    let (before, from) = part.split_at(rest);
+    let offset = usize::try_from(since_ever).unwrap_or(0).checked_rem(part.len()).unwrap_or(0);
+    let (before, from) = part.split_at(offset);
     from.iter().chain(before)
 }
 
@@ -64,19 +64,20 @@ fn lead_where_wanted(view: &View<'_>, report: &RegionReport) -> Option<Operator>
     let (region, from) = (report.region.id, report.leader.store);
     let fit = Fit::of(view, &report.region.range);
     let is_wanted = |store| view.stores.get(store).is_none_or(|store| fit.leads_well(store));
-    if is_wanted(from) || view.rests(region, view.config.leader_rest_ms) {
+    if is_wanted(from) || view.is_cooling_down(region, view.config.leader_cooldown_ms) {
         return None;
     }
-    let heirs = report.region.peers.iter().filter_map(|peer| heir_on(report, peer.store));
-    let may_lead = |heir: &Peer| {
-        is_wanted(heir.store)
-            && view.health(heir.store) == StoreHealth::Good
-            && !view.leads_badly(heir.store)
-            && view.operators.room(heir.store).leaders > 0
+    let transferees =
+        report.region.peers.iter().filter_map(|peer| transferee_on(report, peer.store));
+    let may_lead = |transferee: &Peer| {
+        is_wanted(transferee.store)
+            && view.health(transferee.store) == StoreHealth::Good
+            && !view.should_shed_leaders(transferee.store)
+            && view.operators.headroom(transferee.store).leaders > 0
     };
-    let to = heirs
+    let to = transferees
         .filter(may_lead)
-        .min_by_key(|heir| (view.regions.leader_count(heir.store), heir.store))?;
+        .min_by_key(|transferee| (view.regions.leader_count(transferee.store), transferee.store))?;
     let rule = fit.rule_name();
     let reason = format!(
         "region {region}: the rule `{rule}` wants its leader elsewhere than on store {from}"
@@ -92,16 +93,16 @@ pub(super) fn keeps_leader(view: &View<'_>, report: &RegionReport, to: StoreId) 
     let here = report.leader.store;
     let is_wanted = |store: &Store| labels::are_met(&rule.leaders, &store.labels);
     let is_wanted = |store| view.stores.get(store).is_some_and(is_wanted);
-    !view.leads_badly(here) && is_wanted(here) && !is_wanted(to)
+    !view.should_shed_leaders(here) && is_wanted(here) && !is_wanted(to)
 }
 
 /// Orders to cut regions where a rule begins or ends. They are given again until the regions are cut.
-pub fn cuts(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<SchedulingCommand> {
-    let is_at_rest = |report: &&Arc<RegionReport>| {
+pub fn split_commands(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<SchedulingCommand> {
+    let is_idle = |report: &&Arc<RegionReport>| {
         !report.region.in_joint() && view.operators.concerning(report.region.id).is_none()
     };
-    let cut = |report: &Arc<RegionReport>| {
-        let keys = view.config.rules.cuts(&report.region.range);
+    let split = |report: &Arc<RegionReport>| {
+        let keys = view.config.rules.split_keys(&report.region.range);
         let (region, epoch, leader) = (report.region.id, report.region.epoch, report.leader);
         (!keys.is_empty()).then(|| SchedulingCommand {
             region,
@@ -110,7 +111,7 @@ pub fn cuts(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<SchedulingComman
             action: Action::Split(keys),
         })
     };
-    part.iter().filter(is_at_rest).filter_map(cut).collect()
+    part.iter().filter(is_idle).filter_map(split).collect()
 }
 
 #[cfg(test)]
@@ -139,7 +140,7 @@ mod tests {
             let mut regions = RegionMap::default();
             regions.report(report(1, "", "").voters(&[1, 2, 3]).build()).unwrap();
             let config = ScheduleConfig::default();
-            let now = BEGIN.plus_millis(config.place_rest_ms);
+            let now = BEGIN.plus_millis(config.place_cooldown_ms);
             let mut stores = labelled(labels, BEGIN);
             for id in (1..).map(StoreId).take(labels.len()) {
                 stores.heartbeat(id, Default::default(), now, 0).unwrap();
@@ -166,7 +167,7 @@ mod tests {
             improve(&self.view(), &self.part(), &mut || Some(PeerId(7_777)))
         }
 
-        fn told(&self) -> Vec<String> {
+        fn described(&self) -> Vec<String> {
             self.proposed().iter().map(Operator::to_string).collect()
         }
 
@@ -190,7 +191,7 @@ mod tests {
     fn replicas_move_apart_when_all_stores_have_been_where_they_are_for_a_while() {
         let mut scene = Scene::new(&["zone=a,host=x", "zone=a,host=x", "zone=b", "zone=c"]);
         scene.now = Time(scene.now.0 - 1);
-        assert_eq!(scene.told(), [""; 0], "more labels may follow");
+        assert_eq!(scene.described(), [""; 0], "more labels may follow");
         scene.now = Time(scene.now.0 + 1);
         let moved = "region 1: store 2 is nearer to its other replicas than it could be: add learner 7777 on \
                      store 4, promote 7777 on store 4 and demote 102 on store 2, leave the joint \
@@ -199,17 +200,17 @@ mod tests {
             let region = scene.regions.get(RegionId(1)).unwrap();
             verdict(&scene.view(), region, &mut 0) == Verdict::AsWanted
         };
-        assert_eq!(scene.told(), [moved]);
+        assert_eq!(scene.described(), [moved]);
         assert!(!is_as_wanted(&scene));
         scene.carry_out();
-        assert_eq!(scene.told(), [""; 0]);
+        assert_eq!(scene.described(), [""; 0]);
         assert!(is_as_wanted(&scene));
         // In two zones no three replicas are apart.
         let mut scene = Scene::new(&["zone=a", "zone=b", "zone=b", "zone=a"]);
-        assert_eq!(scene.told(), [""; 0]);
+        assert_eq!(scene.described(), [""; 0]);
         assert!(is_as_wanted(&scene));
         scene.config.isolation = Some("zone".to_owned());
-        assert_eq!(scene.told(), [""; 0]);
+        assert_eq!(scene.described(), [""; 0]);
     }
 
     #[test]
@@ -223,7 +224,7 @@ mod tests {
             let mut scene = Scene::new(&labels);
             scene.regions = RegionMap::default();
             scene.regions.report(region.build()).unwrap();
-            assert_eq!(scene.told(), [""; 0]);
+            assert_eq!(scene.described(), [""; 0]);
         }
     }
 
@@ -235,9 +236,9 @@ mod tests {
         scene.config.rules.set(wanted).unwrap();
         let moved = "region 1: the rule `near` wants its leader elsewhere than on store 1: move the leader from \
                      store 1 to 103 on store 3";
-        assert_eq!(scene.told(), [moved]);
+        assert_eq!(scene.described(), [moved]);
         scene.carry_out();
-        assert_eq!(scene.told(), [""; 0]);
+        assert_eq!(scene.described(), [""; 0]);
         let known = scene.regions.get(RegionId(1)).unwrap();
         let stays = |store| keeps_leader(&scene.view(), known, StoreId(store));
         assert!(stays(1) && stays(2) && !stays(3));
@@ -248,7 +249,7 @@ mod tests {
         let mut scene = Scene::new(&["", "", "", ""]);
         let voters = [(ReplicaKind::Voter, 3, vec![])];
         scene.config.rules.set(rule("some", "g", "p", &voters)).unwrap();
-        let orders = cuts(&scene.view(), &scene.part());
+        let orders = split_commands(&scene.view(), &scene.part());
         let keys = vec!["g".into(), "p".into()];
         assert_eq!(orders.len(), 1);
         assert_eq!((orders[0].region, &orders[0].action), (RegionId(1), &Action::Split(keys)));
@@ -256,6 +257,6 @@ mod tests {
         let (why, steps) = ("for the test".to_owned(), vec![crate::operator::Step::LeaveJoint]);
         let busy = Operator::plan(&region, OperatorKind::Admin, why, steps, scene.now);
         scene.operators.admit(busy).unwrap();
-        assert!(cuts(&scene.view(), &scene.part()).is_empty());
+        assert!(split_commands(&scene.view(), &scene.part()).is_empty());
     }
 }

@@ -24,7 +24,7 @@ use crate::operator::OperatorKind;
 const MAX_ROUNDS: usize = 16;
 /// Ways for a replica to move that one plan compares at most, because look-ups wait for it. What it does not get to
 /// stays where it is.
-const MAX_WAYS: usize = 50_000;
+const MAX_CANDIDATE_MOVES: usize = 50_000;
 
 /// What is to change of each region, or what has to be waited for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -156,16 +156,16 @@ fn changes_of(view: &View<'_>, regions: Vec<&RegionReport>) -> Vec<(RegionId, Re
     let mut spread: Vec<Spread<'_>> = spread.collect();
     spread_replicas(view, &mut spread);
     spread_leaders(view, &mut spread);
-    let mut looks = MAX_WAYS / view.stores.iter().count().max(1);
+    let mut budget = MAX_CANDIDATE_MOVES / view.stores.iter().count().max(1);
     let mut planned = Vec::new();
     for spread in &spread {
         let Some(changes) = spread.changes() else { continue };
         // One move may have made a better place for what was moved before. What is not looked at now is
         // looked at when it is to be done.
-        if looks == 0 || moves::are_kept(view, spread.report, &changes) {
+        if budget == 0 || moves::are_kept(view, spread.report, &changes) {
             planned.push((spread.report.region.id, changes));
         }
-        looks = looks.saturating_sub(1);
+        budget = budget.saturating_sub(1);
     }
     planned
 }
@@ -176,16 +176,16 @@ fn spread_replicas(view: &View<'_>, regions: &mut [Spread<'_>]) {
         let here = regions.iter().filter(|spread| spread.voters.contains(&store)).count();
         loads.set(store, (here, view.regions.replica_count(store)));
     }
-    let mut ways_left = MAX_WAYS;
+    let mut ways_left = MAX_CANDIDATE_MOVES;
     let targets: BTreeSet<StoreId> = view
         .good_stores()
         .filter(|store| view.has_free_disk(store) && !view.is_slow(store))
         .map(|store| store.descriptor.id)
-        .filter(|store| !view.has_no_data_weight(*store) && view.pending_room(*store) > 0)
+        .filter(|store| !view.has_no_data_weight(*store) && view.pending_headroom(*store) > 0)
         .collect();
-    let mut searches = MAX_WAYS / view.stores.iter().count().max(1);
+    let mut searches = MAX_CANDIDATE_MOVES / view.stores.iter().count().max(1);
     for spread in &mut *regions {
-        spread.lie_better(view, &mut loads, &targets, &mut searches);
+        spread.improve_placement(view, &mut loads, &targets, &mut searches);
     }
     for _ in 0..MAX_ROUNDS {
         let mut has_moved = false;
@@ -237,7 +237,8 @@ fn spread_leaders(view: &View<'_>, regions: &mut [Spread<'_>]) {
             let is_unwanted = |store: StoreId| {
                 view.stores.get(store).is_some_and(|store| !rule.leads_well(store))
             };
-            let able = spread.voters.iter().copied().filter(|store| !view.leads_badly(*store));
+            let able =
+                spread.voters.iter().copied().filter(|store| !view.should_shed_leaders(*store));
             let best = able.min_by_key(|store| (is_unwanted(*store), loads.of(*store), *store));
             let Some(to) = best.filter(|to| *to != spread.leader) else { continue };
             let is_gone = !spread.voters.contains(&spread.leader);
@@ -261,14 +262,14 @@ fn spread_leaders(view: &View<'_>, regions: &mut [Spread<'_>]) {
 impl Spread<'_> {
     /// Has voters that lie badly go to where they lie better, if one of the targets is such a place. Placement would
     /// do the same later. `searches` counts how often it may still look for a place.
-    fn lie_better(
+    fn improve_placement(
         &mut self,
         view: &View<'_>,
         loads: &mut Loads,
         targets: &BTreeSet<StoreId>,
         searches: &mut usize,
     ) {
-        if replicas::lie_well(view, self.report) {
+        if replicas::is_well_placed(view, self.report) {
             return;
         }
         // The leader moves only if no other voter would do as well.
@@ -283,7 +284,7 @@ impl Spread<'_> {
             }
             *searches -= 1;
             let from = self.voters[at];
-            let better = fit::better_places(view, self.report, &self.voters, from).into_iter();
+            let better = fit::better_locations(view, self.report, &self.voters, from).into_iter();
             let best = better
                 .filter(|store| targets.contains(store))
                 .min_by_key(|store| (loads.of(*store), *store));

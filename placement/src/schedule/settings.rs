@@ -83,8 +83,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "region-rest-ms",
         range: 0..=86_400_000,
         meaning: "cooldown before balance moves a region's replicas again",
-        read: |config, _| config.region_rest_ms,
-        write: |config, _, value| config.region_rest_ms = value,
+        read: |config, _| config.region_cooldown_ms,
+        write: |config, _, value| config.region_cooldown_ms = value,
     },
     Setting {
         name: "merge-below-mib",
@@ -97,8 +97,8 @@ pub const SETTINGS: &[Setting] = &[
         name: "merge-rest-ms",
         range: 0..=2_592_000_000,
         meaning: "cooldown before a merge after either range changed, and before balance undoes a manual move",
-        read: |config, _| config.merge_rest_ms,
-        write: |config, _, value| config.merge_rest_ms = value,
+        read: |config, _| config.merge_cooldown_ms,
+        write: |config, _, value| config.merge_cooldown_ms = value,
     },
     Setting {
         name: "leader-schedule-limit",

@@ -8,7 +8,7 @@
 //! drive them apart in others. What it evens out must outweigh that. The sum of all differences, squared,
 //! falls with every move of every scheduler, so the moves come to an end, however the schedulers differ in
 //! what they want. And no move turns a difference around in what it is made for, unless much less of it is left
-//! ([`Goal::turns`]).
+//! ([`Goal::max_overshoot`]).
 //!
 //! Where there is little of something, differences do not matter: each measure has a least share. What costs a
 //! copy is not moved for what clients do with a store that is not [`busy`].
@@ -19,8 +19,8 @@ use std::collections::HashMap;
 use esker_model::{RegionReport, StoreId};
 
 use super::View;
-use crate::map::{BUSY, Flow, Flows, Store, StoreHealth, StoreState};
-use crate::operator::{Operator, Room};
+use crate::map::{BUSY_THRESHOLD, Flow, Flows, Store, StoreHealth, StoreState};
+use crate::operator::{Operator, StoreHeadroom};
 
 /// Something that is spread over the stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,49 +40,49 @@ pub enum Measure {
     KeysWritten,
 }
 
-const MEASURES: usize = 8;
+const MEASURE_COUNT: usize = 8;
 
 /// So much of each [`Measure`].
-pub type Amounts = [f64; MEASURES];
+pub type Amounts = [f64; MEASURE_COUNT];
 
 /// The least share of a store. A hundredth of it makes no difference to anybody. A store has time for many more
 /// requests than this. But a leader moves at next to no cost, and people see a store that has thrice as many as the
 /// others.
-const LEAST: Amounts = [
+const MIN_SHARES: Amounts = [
     25.0,
     1_500.0,
-    BUSY.bytes_read as f64,
-    BUSY.keys_read as f64,
+    BUSY_THRESHOLD.bytes_read as f64,
+    BUSY_THRESHOLD.keys_read as f64,
     (4u64 << 30) as f64,
     200.0,
-    BUSY.bytes_written as f64,
-    BUSY.keys_written as f64,
+    BUSY_THRESHOLD.bytes_written as f64,
+    BUSY_THRESHOLD.keys_written as f64,
 ];
 
 /// See [`busy`].
-const BUSY_WITH: Amounts = [
+const BUSY_THRESHOLDS: Amounts = [
     0.0,
-    BUSY.requests as f64,
-    BUSY.bytes_read as f64,
-    BUSY.keys_read as f64,
+    BUSY_THRESHOLD.requests as f64,
+    BUSY_THRESHOLD.bytes_read as f64,
+    BUSY_THRESHOLD.keys_read as f64,
     0.0,
     0.0,
-    BUSY.bytes_written as f64,
-    BUSY.keys_written as f64,
+    BUSY_THRESHOLD.bytes_written as f64,
+    BUSY_THRESHOLD.keys_written as f64,
 ];
 
 /// With how much of something a store is busy. Zero for what it only has.
 pub fn busy(measure: Measure) -> f64 {
-    BUSY_WITH[measure as usize]
+    BUSY_THRESHOLDS[measure as usize]
 }
 
 /// What a difference weighs. What is read shows in three measures, and what is written in two. A region more
 /// or less costs a store little, so the number of regions gives way to their data. And where no store is busy, what
 /// clients do gives way to the rest.
-const WEIGHTS: Amounts = [1.0, 1.0 / 3.0, 1.0 / 3.0, 1.0 / 3.0, 1.0, 0.2, 0.5, 0.5];
+const MEASURE_WEIGHTS: Amounts = [1.0, 1.0 / 3.0, 1.0 / 3.0, 1.0 / 3.0, 1.0, 0.2, 0.5, 0.5];
 
 /// Differences that are smaller come from rounding.
-pub(super) const ROUNDING: f64 = 1e-9;
+pub(super) const ROUNDING_EPSILON: f64 = 1e-9;
 
 fn in_order(one: &(f64, usize), other: &(f64, usize)) -> Ordering {
     one.0.total_cmp(&other.0).then(one.1.cmp(&other.1))
@@ -112,10 +112,10 @@ pub struct Goal {
     /// The levels of two stores must differ by more than this.
     pub gap: f64,
     /// What the move evens out must be worth so many times what it upsets.
-    pub outweighs: f64,
+    pub min_gain_ratio: f64,
     /// Which part of the difference there may be afterwards the other way round. Always less than one: then the same
     /// thing does not move back for what is left.
-    pub turns: f64,
+    pub max_overshoot: f64,
     /// The highest level of a store that gets something.
     pub ceiling: Option<f64>,
 }
@@ -141,7 +141,7 @@ struct Row {
     /// How much it leads, and how much data it has, beside other stores. Zero if it is to get none.
     weights: (f64, f64),
     is_live: bool,
-    room: Room,
+    headroom: StoreHeadroom,
 }
 
 impl Row {
@@ -159,7 +159,7 @@ impl Row {
         has[Measure::Replicas as usize] = replicas as f64;
         has[Measure::BytesWritten as usize] = held.bytes_written as f64;
         has[Measure::KeysWritten as usize] = held.keys_written as f64;
-        let leader_weight = match is_good && !view.leads_badly(id) {
+        let leader_weight = match is_good && !view.should_shed_leaders(id) {
             true => f64::from(policy.leader_weight),
             false => 0.0,
         };
@@ -167,19 +167,19 @@ impl Row {
             true => f64::from(policy.data_weight),
             false => 0.0,
         };
-        let mut room = view.operators.room(id);
+        let mut headroom = view.operators.headroom(id);
         // A disk that does not keep up gets no more to do.
         if !view.has_free_disk(store) || view.is_slow(store) {
-            room.incoming = 0;
+            headroom.incoming = 0;
         }
-        room.incoming = room.incoming.min(view.pending_room(id));
+        headroom.incoming = headroom.incoming.min(view.pending_headroom(id));
         Self {
             store: id,
             has,
-            share: [0.0; MEASURES],
+            share: [0.0; MEASURE_COUNT],
             weights: (leader_weight, data_weight),
             is_live: health.is_live(),
-            room,
+            headroom,
         }
     }
 }
@@ -188,7 +188,7 @@ impl Row {
 #[derive(Clone, Debug)]
 pub struct Shares {
     rows: Vec<Row>,
-    places: HashMap<StoreId, usize>,
+    row_index: HashMap<StoreId, usize>,
     /// The share of an average store.
     mean: Amounts,
 }
@@ -209,12 +209,12 @@ impl Shares {
                 row.weights.1 *= store.stats.capacity as f64 / average;
             }
         }
-        let places = rows.iter().enumerate().map(|(at, row)| (row.store, at)).collect();
-        let mut shares = Self { rows, places, mean: [0.0; MEASURES] };
+        let row_index = rows.iter().enumerate().map(|(at, row)| (row.store, at)).collect();
+        let mut shares = Self { rows, row_index, mean: [0.0; MEASURE_COUNT] };
         for operator in view.operators.iter() {
             shares.anticipate(view, flows, operator);
         }
-        shares.divide();
+        shares.assign_shares();
         shares
     }
 
@@ -244,8 +244,8 @@ impl Shares {
     }
 
     /// Gives each store its share of what those have that are to have some.
-    fn divide(&mut self) {
-        for (at, least) in LEAST.iter().enumerate() {
+    fn assign_shares(&mut self) {
+        for (at, least) in MIN_SHARES.iter().enumerate() {
             let of_leaders = at < Measure::Data as usize;
             let weight = |row: &Row| if of_leaders { row.weights.0 } else { row.weights.1 };
             let weights: f64 = self.rows.iter().map(weight).sum();
@@ -266,7 +266,7 @@ impl Shares {
 
     /// The place of a store.
     pub fn place(&self, store: StoreId) -> Option<usize> {
-        self.places.get(&store).copied()
+        self.row_index.get(&store).copied()
     }
 
     /// The store at a place.
@@ -355,17 +355,17 @@ impl Shares {
 
     /// Whether a store may take part in one more transfer of a leader.
     pub fn may_transfer(&self, at: usize) -> bool {
-        self.rows[at].room.leaders > 0
+        self.rows[at].headroom.leaders > 0
     }
 
     /// Whether one more replica may be copied to a store.
     pub fn may_receive(&self, at: usize) -> bool {
-        self.rows[at].room.incoming > 0
+        self.rows[at].headroom.incoming > 0
     }
 
     /// Whether one more replica may be copied from a store.
     pub fn may_send(&self, at: usize) -> bool {
-        self.rows[at].room.outgoing > 0
+        self.rows[at].headroom.outgoing > 0
     }
 
     /// What it is worth to move so much from one store to another. `None` if it is not worth it.
@@ -393,13 +393,13 @@ impl Shares {
         let mut evened = 0.0;
         for Effect { at, before, after, change } in self.effects(from, to, amounts) {
             let is_goal = at == goal.measure as usize;
-            let turns_around = after < -ROUNDING - goal.turns * before;
-            if is_goal && (before <= goal.gap + ROUNDING || turns_around) {
+            let overshoots = after < -ROUNDING_EPSILON - goal.max_overshoot * before;
+            if is_goal && (before <= goal.gap + ROUNDING_EPSILON || overshoots) {
                 return None;
             }
             if change > 0.0 { evened += change } else { upset -= change }
         }
-        let is_worth = evened > 0.0 && evened >= upset * goal.outweighs;
+        let is_worth = evened > 0.0 && evened >= upset * goal.min_gain_ratio;
         is_worth.then_some(evened - upset)
     }
 
@@ -418,7 +418,7 @@ impl Shares {
             }
             let before = giver.has[at] / share - taker.has[at] / other;
             let after = before - amount / share - amount / other;
-            let weight = WEIGHTS[at] / self.mean[at].max(BUSY_WITH[at]);
+            let weight = MEASURE_WEIGHTS[at] / self.mean[at].max(BUSY_THRESHOLDS[at]);
             Some(Effect { at, before, after, change: weight * amount * (before + after) })
         })
     }
@@ -427,7 +427,7 @@ impl Shares {
     pub fn transfer(&mut self, from: usize, to: usize, amounts: &Amounts) {
         self.shift(from, to, amounts);
         for at in [from, to] {
-            let leaders = &mut self.rows[at].room.leaders;
+            let leaders = &mut self.rows[at].headroom.leaders;
             *leaders = leaders.saturating_sub(1);
         }
     }
@@ -436,11 +436,11 @@ impl Shares {
     pub fn relocate(&mut self, from: usize, to: usize, leader: usize, amounts: &Amounts) {
         self.shift(from, to, amounts);
         // Of large ones, only one begins at a time: the store has to have the time for it.
-        let is_large = amounts[Measure::Data as usize] > LARGE;
-        let room = &mut self.rows[to].room.incoming;
-        *room = if is_large { 0 } else { room.saturating_sub(1) };
-        let room = &mut self.rows[leader].room.outgoing;
-        *room = if is_large { 0 } else { room.saturating_sub(1) };
+        let is_large = amounts[Measure::Data as usize] > LARGE_REPLICA_BYTES;
+        let headroom = &mut self.rows[to].headroom.incoming;
+        *headroom = if is_large { 0 } else { headroom.saturating_sub(1) };
+        let headroom = &mut self.rows[leader].headroom.outgoing;
+        *headroom = if is_large { 0 } else { headroom.saturating_sub(1) };
     }
 
     /// Counts so much as moved, which takes none of the stores' room for operators.
@@ -454,4 +454,4 @@ impl Shares {
 }
 
 /// Bytes of a replica that takes a while to copy.
-const LARGE: f64 = (1u64 << 20) as f64;
+const LARGE_REPLICA_BYTES: f64 = (1u64 << 20) as f64;

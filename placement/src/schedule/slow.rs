@@ -18,21 +18,21 @@ use crate::map::{Store, StoreHealth};
 
 /// A store is slow whose writes take so many times as long as those of the others, and this many
 /// microseconds.
-const SLOW: (u64, u64) = (5, 50_000);
+const SLOW_THRESHOLD: (u64, u64) = (5, 50_000);
 /// It is well again when they take less than this.
-const WELL: (u64, u64) = (2, 20_000);
+const RECOVERED_THRESHOLD: (u64, u64) = (2, 20_000);
 /// For how many milliseconds a store must have been slow, or well.
 const SLOW_FOR_MS: u64 = 60_000;
-const WELL_FOR_MS: u64 = 10 * 60_000;
+const RECOVERED_FOR_MS: u64 = 10 * 60_000;
 /// Of so many stores one may count as slow.
-const ONE_IN: usize = 10;
+const STORES_PER_SLOW_STORE: usize = 10;
 
 /// Since when stores have been otherwise than it is written down.
-pub type Doubts = BTreeMap<StoreId, Time>;
+pub type Suspicions = BTreeMap<StoreId, Time>;
 
-/// The stores that count as slow from now on, or do not any more, and what is in doubt after that. `doubts`
+/// The stores that count as slow from now on, or do not any more, and what is in doubt after that. `suspicions`
 /// is what was in doubt before.
-pub fn judge(view: &View<'_>, doubts: &Doubts) -> (Vec<(StoreId, bool)>, Doubts) {
+pub fn judge(view: &View<'_>, suspicions: &Suspicions) -> (Vec<(StoreId, bool)>, Suspicions) {
     let is_slow = |store: &Store| view.config.tuning.store(store.descriptor.id).is_slow;
     // A store that does not answer says nothing of its disk.
     let is_heard = |store: &&Store| view.health(store.descriptor.id) == StoreHealth::Good;
@@ -45,19 +45,20 @@ pub fn judge(view: &View<'_>, doubts: &Doubts) -> (Vec<(StoreId, bool)>, Doubts)
         latency >= least && latency >= usual.saturating_mul(times)
     };
     let mut slow = heard.iter().filter(|store| is_slow(store)).count();
-    let (mut changed, mut after) = (Vec::new(), Doubts::new());
+    let (mut changed, mut after) = (Vec::new(), Suspicions::new());
     for store in &heard {
         let (id, stats, known) = (store.descriptor.id, &store.stats, is_slow(store));
         let seems_slow = match known {
-            true => stats.is_busy || is_over(stats.log_write_us, WELL),
-            false => stats.is_busy || is_over(stats.log_write_us, SLOW),
+            true => stats.is_busy || is_over(stats.log_write_us, RECOVERED_THRESHOLD),
+            false => stats.is_busy || is_over(stats.log_write_us, SLOW_THRESHOLD),
         };
         if seems_slow == known {
             continue;
         }
-        let since = doubts.get(&id).copied().unwrap_or(view.now);
-        let lasts = if seems_slow { SLOW_FOR_MS } else { WELL_FOR_MS };
-        let may_change = !seems_slow || heard.len() > 1 && slow < (heard.len() / ONE_IN).max(1);
+        let since = suspicions.get(&id).copied().unwrap_or(view.now);
+        let lasts = if seems_slow { SLOW_FOR_MS } else { RECOVERED_FOR_MS };
+        let may_change =
+            !seems_slow || heard.len() > 1 && slow < (heard.len() / STORES_PER_SLOW_STORE).max(1);
         if view.now.millis_since(since) >= lasts && may_change {
             slow += usize::from(seems_slow);
             changed.push((id, seems_slow));
@@ -80,7 +81,7 @@ mod tests {
     struct Scene {
         stores: StoreMap,
         config: ScheduleConfig,
-        doubts: Doubts,
+        suspicions: Suspicions,
         now: Time,
     }
 
@@ -88,7 +89,7 @@ mod tests {
         fn new(count: u64) -> Self {
             let now = Time::from_millis(10_000_000);
             let config = ScheduleConfig::default();
-            Self { stores: stores(count, now), config, doubts: Doubts::new(), now }
+            Self { stores: stores(count, now), config, suspicions: Suspicions::new(), now }
         }
 
         /// For so many seconds each store writes with its latency, in milliseconds. A latency of 0 stands for
@@ -116,8 +117,8 @@ mod tests {
                 config: &self.config,
                 now: self.now,
             };
-            let (changed, doubts) = judge(&view, &self.doubts);
-            self.doubts = doubts;
+            let (changed, suspicions) = judge(&view, &self.suspicions);
+            self.suspicions = suspicions;
             for (store, is_slow) in changed {
                 let policy = self.config.tuning.store(store);
                 let policy = crate::schedule::tuning::StorePolicy { is_slow, ..policy };

@@ -9,7 +9,7 @@ use super::registry::Scheduler;
 use crate::operator::StoreLimits;
 
 /// The weight of a store for which nothing else was decided, in hundredths.
-pub const USUAL_WEIGHT: u32 = 100;
+pub const DEFAULT_WEIGHT: u32 = 100;
 
 /// What is wanted of one store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,8 +29,8 @@ pub struct StorePolicy {
 impl Default for StorePolicy {
     fn default() -> Self {
         Self {
-            leader_weight: USUAL_WEIGHT,
-            data_weight: USUAL_WEIGHT,
+            leader_weight: DEFAULT_WEIGHT,
+            data_weight: DEFAULT_WEIGHT,
             leads_nothing: false,
             is_slow: false,
             limits: None,

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::validation::MAX_AHEAD_MS;
 use super::{Refusal, Shared, convert, gc, splits};
 use crate::cluster::{CancelError, MoveRequest};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::schedule::merges::MergeError;
 use crate::schedule::moves::MoveError;
 
@@ -33,18 +33,18 @@ pub use settings::{
     schedule_settings, scheduler_settings,
 };
 pub use store::{
-    Copies, give_up_store, keep_store, label_store, limit_store, limit_stores, remove_store,
+    Copies, force_remove_store, keep_store, label_store, limit_store, limit_stores, remove_store,
     store_limits, weigh_store,
 };
 
 /// How long the members may take to take one of them out, or to have another one lead.
-const MEMBERS_CHANGE_WITHIN: Duration = Duration::from_secs(8);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How soon they are asked again when the leader has changed.
-const MEMBERS_CHANGE_AGAIN: Duration = Duration::from_millis(100);
+const MEMBER_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Milliseconds in an hour.
 const HOUR_MS: u64 = 60 * 60 * 1_000;
 /// How far ahead of the present timestamps may be moved by somebody who insists: a year.
-const FORCED_AHEAD_MS: u64 = 365 * 24 * HOUR_MS;
+const MAX_FORCED_AHEAD_MS: u64 = 365 * 24 * HOUR_MS;
 /// How far ids may be moved ahead at once. They are never used up so, and a new leader of placement, which looks
 /// for the records of all regions by their ids, begins no later.
 const MAX_IDS_AHEAD: u64 = 1_000_000_000;
@@ -97,7 +97,7 @@ impl From<CancelError> for Refusal {
 
 /// Begins to change the replicas of a region, or its leader.
 pub async fn change_replicas(
-    lead: &Lead,
+    leader_state: &LeaderState,
     region: RegionId,
     changes: ReplicaChanges,
 ) -> Result<(), Refusal> {
@@ -107,34 +107,38 @@ pub async fn change_replicas(
     // Nobody asks for the change again under its ticket.
     let ticket = rand::random::<u64>().max(1);
     let request = MoveRequest { region, changes, ticket, begun: None };
-    let now = lead.clock.awake();
-    let begun = lead.cluster.write().change_replicas(&request, now, &mut || lead.fresh_peer())?;
-    lead.tell(begun.order);
+    let now = leader_state.clock.awake();
+    let begun = leader_state
+        .cluster
+        .write()
+        .change_replicas(&request, now, &mut || leader_state.fresh_peer())?;
+    leader_state.send_commands(begun.order);
     if begun.is_done {
-        lead.save_chosen().await?;
+        leader_state.save_chosen().await?;
     }
     Ok(())
 }
 
 /// Begins to merge a region into a neighbour.
-pub fn merge(lead: &Lead, region: RegionId, into: RegionId) -> Result<(), Refusal> {
-    let now = lead.clock.awake();
-    let order = lead.cluster.write().merge(region, into, now, &mut || lead.fresh_peer())?;
-    lead.tell(order);
+pub fn merge(leader_state: &LeaderState, region: RegionId, into: RegionId) -> Result<(), Refusal> {
+    let now = leader_state.clock.awake();
+    let order =
+        leader_state.cluster.write().merge(region, into, now, &mut || leader_state.fresh_peer())?;
+    leader_state.send_commands(order);
     Ok(())
 }
 
 /// Ends the operator of a region.
-pub fn cancel(lead: &Lead, region: RegionId) -> Result<(), Refusal> {
-    let now = lead.clock.awake();
-    lead.cluster.write().cancel(region, now)?;
+pub fn cancel(leader_state: &LeaderState, region: RegionId) -> Result<(), Refusal> {
+    let now = leader_state.clock.awake();
+    leader_state.cluster.write().cancel(region, now)?;
     Ok(())
 }
 
 /// Ends the operators of all regions. Regions that the stores are merging already go on.
-pub fn cancel_all(lead: &Lead) {
-    let now = lead.clock.awake();
-    let mut cluster = lead.cluster.write();
+pub fn cancel_all(leader_state: &LeaderState) {
+    let now = leader_state.clock.awake();
+    let mut cluster = leader_state.cluster.write();
     let regions: Vec<_> = cluster.operators.iter().map(|operator| operator.region).collect();
     for region in regions {
         let _ = cluster.cancel(region, now);
@@ -142,8 +146,12 @@ pub fn cancel_all(lead: &Lead) {
 }
 
 /// Asks the leader of a region to cut it: at keys, or without any where it finds the middle.
-pub fn split(lead: &Lead, region: RegionId, keys: Vec<Bytes>) -> Result<(), Refusal> {
-    let known = lead.cluster.read().regions.get(region).cloned();
+pub fn split(
+    leader_state: &LeaderState,
+    region: RegionId,
+    keys: Vec<Bytes>,
+) -> Result<(), Refusal> {
+    let known = leader_state.cluster.read().regions.get(region).cloned();
     let Some(report) = known else {
         return Err(MoveError::Unknown { is_passing: false }.into());
     };
@@ -153,7 +161,7 @@ pub fn split(lead: &Lead, region: RegionId, keys: Vec<Bytes>) -> Result<(), Refu
             "region {region} is cut at up to {MAX_SPLIT_KEYS} keys that lie inside it"
         )));
     }
-    lead.ask_split(&report, keys);
+    leader_state.ask_split(&report, keys);
     Ok(())
 }
 
@@ -162,14 +170,14 @@ pub async fn transfer_leadership(shared: &Shared, to: Option<&str>) -> Result<()
     let leader = shared.leader().ok_or_else(|| Refusal::Status(shared.not_leader()))?;
     // The leader knows which of the others have a vote, and answer.
     let name = to.unwrap_or_default().to_owned();
-    let (dialer, within) = (&shared.config.dialer, MEMBERS_CHANGE_WITHIN);
+    let (dialer, within) = (&shared.config.dialer, MEMBER_CHANGE_TIMEOUT);
     let asked = members::transfer_leader(dialer, &leader.address, name.clone(), within).await;
     of_member(shared, &name, asked.map_err(unavailable)?)
 }
 
 /// Takes a member of placement out for good. Every member can be asked.
 pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
-    let (dialer, within) = (&shared.config.dialer, MEMBERS_CHANGE_WITHIN);
+    let (dialer, within) = (&shared.config.dialer, MEMBER_CHANGE_TIMEOUT);
     let until = Instant::now() + within;
     loop {
         let asked = match shared.leader() {
@@ -180,7 +188,7 @@ pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
             Ok(refusal) => return of_member(shared, name, refusal),
             Err(why) if Instant::now() >= until => return Err(unavailable(why)),
             // A leader that is to go hands over first, and the next one goes on.
-            Err(_) => sleep(MEMBERS_CHANGE_AGAIN).await,
+            Err(_) => sleep(MEMBER_CHANGE_RETRY_DELAY).await,
         }
     }
 }
@@ -211,10 +219,14 @@ fn unavailable(why: String) -> Refusal {
 
 /// Has timestamps go on behind one that is in use elsewhere. They never go back. With `is_forced` it is no
 /// mistake if they are behind it already, and it may be farther ahead.
-pub async fn raise_timestamps(lead: &Lead, last: u64, is_forced: bool) -> Result<(), Refusal> {
+pub async fn raise_timestamps(
+    leader_state: &LeaderState,
+    last: u64,
+    is_forced: bool,
+) -> Result<(), Refusal> {
     let last = Timestamp(last);
-    let ahead_ms = last.physical().saturating_sub(lead.time_ms());
-    let most = if is_forced { FORCED_AHEAD_MS } else { MAX_AHEAD_MS };
+    let ahead_ms = last.physical().saturating_sub(leader_state.time_ms());
+    let most = if is_forced { MAX_FORCED_AHEAD_MS } else { MAX_AHEAD_MS };
     if ahead_ms > most {
         return Err(Refusal::invalid(format!(
             "the timestamp {} is {} hours ahead of the present, and this can never be taken back: {} are possible",
@@ -223,7 +235,7 @@ pub async fn raise_timestamps(lead: &Lead, last: u64, is_forced: bool) -> Result
             most / HOUR_MS
         )));
     }
-    let known = lead.timestamps(1).await?;
+    let known = leader_state.timestamps(1).await?;
     if known >= last {
         return match is_forced {
             true => Ok(()),
@@ -234,21 +246,22 @@ pub async fn raise_timestamps(lead: &Lead, last: u64, is_forced: bool) -> Result
         };
     }
     // Nobody sets a barrier by the old time meanwhile.
-    let _turn = gc::put_off(lead, lead.turn().await, ahead_ms).await?;
-    lead.timestamps_behind(last).await?;
+    let _guard =
+        gc::extend_barriers(leader_state, leader_state.lock_facts().await, ahead_ms).await?;
+    leader_state.advance_timestamps_past(last).await?;
     tracing::warn!(%last, "timestamps were moved ahead, because a tool asked for it");
     Ok(())
 }
 
 /// Has ids go on behind one that is in use elsewhere. Nothing changes if they do already.
-pub async fn raise_ids(lead: &Lead, last: u64) -> Result<(), Refusal> {
-    let known = lead.ids(1).await?;
+pub async fn raise_ids(leader_state: &LeaderState, last: u64) -> Result<(), Refusal> {
+    let known = leader_state.ids(1).await?;
     if last > known.saturating_add(MAX_IDS_AHEAD) {
         return Err(Refusal::invalid(format!(
             "ids are at {known}, and move ahead by up to {MAX_IDS_AHEAD}: {last} is farther"
         )));
     }
-    lead.ids_behind(last).await?;
+    leader_state.advance_ids_past(last).await?;
     tracing::info!(last, "ids go on behind this one, because a tool asked for it");
     Ok(())
 }

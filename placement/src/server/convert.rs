@@ -66,11 +66,11 @@ pub fn store_descriptor(message: metapb::Store) -> Result<StoreDescriptor, Malfo
         git_hash: message.git_hash,
         deploy_path: message.deploy_path,
         start_timestamp: message.start_timestamp,
-        memory: message.esker_memory.map_or_else(StoreMemory::default, |memory| StoreMemory {
-            lineage: memory.lineage,
-            generation: memory.generation,
-            log_sequence: memory.log_sequence,
-            start: memory.start,
+        stamp: message.esker_memory.map_or_else(StoreMemory::default, |stamp| StoreMemory {
+            lineage: stamp.lineage,
+            generation: stamp.generation,
+            log_sequence: stamp.log_sequence,
+            start: stamp.start,
         }),
     };
     validation::store(&descriptor)?;
@@ -103,22 +103,22 @@ pub fn descriptor_message(store: &StoreDescriptor) -> metapb::Store {
         start_timestamp: store.start_timestamp,
         deploy_path: store.deploy_path.clone(),
         node_state: node_state.into(),
-        esker_memory: (store.memory != StoreMemory::default()).then_some(metapb::StoreMemory {
-            lineage: store.memory.lineage,
-            generation: store.memory.generation,
-            log_sequence: store.memory.log_sequence,
-            start: store.memory.start,
+        esker_memory: (store.stamp != StoreMemory::default()).then_some(metapb::StoreMemory {
+            lineage: store.stamp.lineage,
+            generation: store.stamp.generation,
+            log_sequence: store.stamp.log_sequence,
+            start: store.stamp.start,
         }),
         ..Default::default()
     }
 }
 
 /// Nanoseconds in a millisecond.
-const NANOS: u64 = 1_000_000;
+const NANOS_PER_MS: u64 = 1_000_000;
 
 /// A store in its form on disk, with the time of its last heartbeat in nanoseconds.
 pub fn stored_store(store: &Store) -> metapb::Store {
-    let nanos = store.last_heartbeat_ms.saturating_mul(NANOS);
+    let nanos = store.last_heartbeat_ms.saturating_mul(NANOS_PER_MS);
     metapb::Store {
         last_heartbeat: i64::try_from(nanos).unwrap_or(i64::MAX),
         ..descriptor_message(&store.descriptor)
@@ -140,7 +140,7 @@ pub fn advertised_store(store: &Store) -> metapb::Store {
 
 /// The time of a store's last heartbeat in milliseconds. Zero if there was none.
 pub fn last_heartbeat_ms(message: &metapb::Store) -> u64 {
-    u64::try_from(message.last_heartbeat).unwrap_or_default() / NANOS
+    u64::try_from(message.last_heartbeat).unwrap_or_default() / NANOS_PER_MS
 }
 
 pub fn stats(message: &pdpb::StoreStats) -> Result<StoreStats, Malformed> {

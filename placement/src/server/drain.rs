@@ -12,9 +12,9 @@ use thiserror::Error;
 
 use super::validation::{self, MAX_LABELS};
 use super::{Refusal, convert};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::{Label, StoreSettings, StoreState};
-use crate::schedule::drain::{self, Leaving, Retirement};
+use crate::schedule::drain::{self, DrainPlan, Retirement};
 use crate::state::Fact;
 
 /// Why something is not set of a store. Each message goes on from "store A was not changed".
@@ -34,7 +34,7 @@ enum SettingError {
 
 /// Has a store leave, or stay after all.
 pub async fn retire_store(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::RetireStoreRequest,
 ) -> Result<wire::RetireStoreResponse, Refusal> {
     let id = StoreId(request.store_id);
@@ -49,10 +49,10 @@ pub async fn retire_store(
             return Err(Refusal::invalid("the request does not say how the store is to leave"));
         }
     };
-    let turn = lead.turn().await;
-    let now = lead.clock.awake();
-    let planned = drain::plan(&lead.cluster.read().view(now), id, how);
-    let Leaving { state, successor } = match planned {
+    let guard = leader_state.lock_facts().await;
+    let now = leader_state.clock.awake();
+    let planned = drain::plan(&leader_state.cluster.read().view(now), id, how);
+    let DrainPlan { state, successor } = match planned {
         Ok(planned) => planned,
         Err(refused) => {
             return Ok(wire::RetireStoreResponse {
@@ -62,7 +62,8 @@ pub async fn retire_store(
             });
         }
     };
-    let mut store = lead.cluster.read().stores.get(id).cloned().ok_or_else(|| unknown(id))?;
+    let mut store =
+        leader_state.cluster.read().stores.get(id).cloned().ok_or_else(|| unknown(id))?;
     let is_new = store.descriptor.state != state;
     store.descriptor.state = state;
     if state == StoreState::Tombstone {
@@ -75,27 +76,28 @@ pub async fn retire_store(
     if is_new {
         facts.push(Fact::Store(Box::new(convert::stored_store(&store))));
     }
-    turn.commit(facts, move |lead, _| {
-        tracing::info!(store = %id, ?how, "an operator has decided over a store");
-        let mut cluster = lead.cluster.write();
-        cluster.stores.set(id, store.settings, now);
-        if state == StoreState::Tombstone {
-            cluster.put_store(store.descriptor, now);
-        } else if is_new {
-            cluster.stores.mark(id, state, now);
-        }
-    })
-    .await?;
+    guard
+        .commit(facts, move |leader_state, _| {
+            tracing::info!(store = %id, ?how, "an operator has decided over a store");
+            let mut cluster = leader_state.cluster.write();
+            cluster.stores.set(id, store.settings, now);
+            if state == StoreState::Tombstone {
+                cluster.put_store(store.descriptor, now);
+            } else if is_new {
+                cluster.stores.set_state(id, state, now);
+            }
+        })
+        .await?;
     let successor_store_id = successor.map_or(0, |store| store.0);
     Ok(wire::RetireStoreResponse { successor_store_id, ..Default::default() })
 }
 
 /// Leaves the tombstones out of all lists from now on. One on which a region still has a replica stays listed, because
 /// a recovery of that region has to know that the store is lost.
-pub(super) async fn prune_tombstones(lead: &Lead) -> Result<(), Refusal> {
-    let turn = lead.turn().await;
+pub(super) async fn prune_tombstones(leader_state: &LeaderState) -> Result<(), Refusal> {
+    let guard = leader_state.lock_facts().await;
     let pruned: Vec<StoreId> = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let gone = cluster.stores.listed().map(|store| &store.descriptor);
         let gone = gone.filter(|store| store.state == StoreState::Tombstone).map(|store| store.id);
         let gone: Vec<_> = gone.filter(|id| cluster.regions.replica_count(*id) == 0).collect();
@@ -110,15 +112,16 @@ pub(super) async fn prune_tombstones(lead: &Lead) -> Result<(), Refusal> {
     };
     let settings = StoreSettings { is_pruned: true, ..StoreSettings::default() };
     let facts = pruned.iter().map(|id| settings_fact(*id, &settings)).collect();
-    turn.commit(facts, move |lead, _| {
-        let mut cluster = lead.cluster.write();
-        // No store comes or goes, so replicas need not wait before they move.
-        let changed = cluster.stores.changed();
-        for id in pruned {
-            cluster.stores.set(id, settings.clone(), changed);
-        }
-    })
-    .await?;
+    guard
+        .commit(facts, move |leader_state, _| {
+            let mut cluster = leader_state.cluster.write();
+            // No store comes or goes, so replicas need not wait before they move.
+            let changed = cluster.stores.changed();
+            for id in pruned {
+                cluster.stores.set(id, settings.clone(), changed);
+            }
+        })
+        .await?;
     Ok(())
 }
 
@@ -132,12 +135,12 @@ fn settings_fact(id: StoreId, settings: &StoreSettings) -> Fact {
 
 /// Sets labels of a store.
 pub async fn set_store(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::SetStoreRequest,
 ) -> Result<wire::SetStoreResponse, Refusal> {
     let id = StoreId(request.store_id);
-    let turn = lead.turn().await;
-    let known = lead.cluster.read().stores.get(id).cloned();
+    let guard = leader_state.lock_facts().await;
+    let known = leader_state.cluster.read().stores.get(id).cloned();
     let settings = match known {
         None => Err(SettingError::Unknown),
         Some(store) if store.descriptor.state == StoreState::Tombstone => Err(SettingError::Gone),
@@ -151,10 +154,11 @@ pub async fn set_store(
             return Ok(wire::SetStoreResponse { refusal, ..Default::default() });
         }
     };
-    turn.commit(vec![settings_fact(id, &settings)], move |lead, _| {
-        lead.cluster.write().stores.set(id, settings, lead.clock.awake());
-    })
-    .await?;
+    guard
+        .commit(vec![settings_fact(id, &settings)], move |leader_state, _| {
+            leader_state.cluster.write().stores.set(id, settings, leader_state.clock.awake());
+        })
+        .await?;
     Ok(wire::SetStoreResponse::default())
 }
 

@@ -22,7 +22,7 @@ use esker_rpc::proto::{esker as wire, pdpb};
 
 use super::Refusal;
 use super::stores::{MAX_GC_SERVICE_ID, MAX_GC_SERVICES};
-use crate::leader::{Facts, Lead, LeadError, Turn};
+use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::state::{Fact, ServiceSafePoint};
 
 /// The keyspace id by which clients name the whole cluster.
@@ -32,14 +32,17 @@ const ETCD_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 /// The service whose safe point is that of the transactions.
 pub(super) const GC_WORKER: &[u8] = b"gc_worker";
 /// Stands for no end.
-const FOR_EVER: i64 = i64::MAX;
+const NEVER_EXPIRES: i64 = i64::MAX;
 
 type Services = HashMap<Vec<u8>, ServiceSafePoint>;
 
 /// Refuses a point that is later than a fresh timestamp. A safe point never moves back, and every transaction
 /// would be refused until its time has come.
-pub(super) async fn check_not_future(lead: &Lead, point: u64) -> Result<(), Refusal> {
-    let now = lead.timestamps(1).await?;
+pub(super) async fn check_not_future(
+    leader_state: &LeaderState,
+    point: u64,
+) -> Result<(), Refusal> {
+    let now = leader_state.timestamps(1).await?;
     if bug!(AcceptFutureSafePoint) {
         return Ok(());
     }
@@ -54,9 +57,13 @@ pub(super) async fn check_not_future(lead: &Lead, point: u64) -> Result<(), Refu
 }
 
 /// The same for a pair that is put by etcd's protocol. Go clients refuse to read before the point in it.
-pub(super) async fn check_etcd_pair(lead: &Lead, key: &[u8], value: &[u8]) -> Result<(), Refusal> {
+pub(super) async fn check_etcd_pair(
+    leader_state: &LeaderState,
+    key: &[u8],
+    value: &[u8],
+) -> Result<(), Refusal> {
     match str::from_utf8(value).ok().and_then(|text| text.parse().ok()) {
-        Some(point) if key == ETCD_SAFE_POINT => check_not_future(lead, point).await,
+        Some(point) if key == ETCD_SAFE_POINT => check_not_future(leader_state, point).await,
         _ => Ok(()),
     }
 }
@@ -106,41 +113,45 @@ fn first_barrier(facts: &Facts, target: u64, now_s: i64) -> Option<(u64, String)
 
 /// Requests the GC safe point to move to `target`, or to the first barrier before it. Returns the accepted
 /// point. A target that was passed already changes nothing.
-pub(super) async fn request(lead: &Lead, facts: Turn, target: u64) -> Result<u64, LeadError> {
-    let point = first_barrier(&facts, target, lead.time_s()).map_or(target, |(at, _)| at);
+pub(super) async fn request(
+    leader_state: &LeaderState,
+    facts: WriteGuard,
+    target: u64,
+) -> Result<u64, LeaderError> {
+    let point = first_barrier(&facts, target, leader_state.time_s()).map_or(target, |(at, _)| at);
     let point = point.max(accepted_safe_point(&facts));
-    worker::submit(lead, facts, point).await?;
+    worker::submit(leader_state, facts, point).await?;
     Ok(point)
 }
 
 /// The published safe point. Stores ask for it every second once they have transactional data.
-pub(super) async fn published_safe_point(lead: &Lead) -> u64 {
-    lead.gc.automatic.lock().note_transactions();
-    lead.facts.lock().await.gc_safe_point
+pub(super) async fn published_safe_point(leader_state: &LeaderState) -> u64 {
+    leader_state.gc.automatic.lock().record_transactions();
+    leader_state.facts.lock().await.gc_safe_point
 }
 
 /// Takes a client's report of its oldest live transaction or snapshot.
 pub async fn hold_snapshots(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::HoldSnapshotsRequest,
 ) -> Result<wire::HoldSnapshotsResponse, Refusal> {
     // Under the lock, so that no point is published between this answer and the hold.
-    let facts = lead.facts.lock().await;
-    lead.gc.automatic.lock().hold(request.client_id, request.oldest_ts.map(Timestamp));
+    let facts = leader_state.facts.lock().await;
+    leader_state.gc.automatic.lock().hold(request.client_id, request.oldest_ts.map(Timestamp));
     Ok(esker_rpc::message!(wire::HoldSnapshotsResponse { safe_point: facts.gc_safe_point }))
 }
 
 /// Where collection stands, for operators.
 pub async fn gc_status(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: wire::GcStatusRequest,
 ) -> Result<wire::GcStatusResponse, Refusal> {
-    let facts = lead.facts.lock().await;
-    let obstacle = lead.gc.obstacle.lock().clone();
+    let facts = leader_state.facts.lock().await;
+    let obstacle = leader_state.gc.obstacle.lock().clone();
     Ok(esker_rpc::message!(wire::GcStatusResponse {
-        life_time_ms: worker::life_time_ms(&lead),
+        life_time_ms: worker::life_time_ms(&leader_state),
         safe_point: facts.gc_safe_point,
-        held_by: obstacle.or_else(|| worker::target(&lead, &facts).1).unwrap_or_default(),
+        held_by: obstacle.or_else(|| worker::target(&leader_state, &facts).1).unwrap_or_default(),
     }))
 }
 
@@ -149,7 +160,7 @@ fn barrier_message(id: &[u8], point: &ServiceSafePoint, now_s: i64) -> pdpb::GcB
         barrier_id: String::from_utf8_lossy(id).into_owned(),
         barrier_ts: point.safe_point,
         ttl_seconds: match point.expires_at_s {
-            FOR_EVER => FOR_EVER,
+            NEVER_EXPIRES => NEVER_EXPIRES,
             expires_at_s => expires_at_s.saturating_sub(now_s),
         },
     }
@@ -168,17 +179,17 @@ fn barrier_id(id: &str) -> Result<Vec<u8>, Refusal> {
 /// Moves the transactions' safe point forward: to the target, or to the first barrier before it. Returns the
 /// turn, and that barrier for a person. A target that was passed already changes nothing.
 pub(super) async fn advance(
-    lead: &Lead,
-    mut facts: Turn,
+    leader_state: &LeaderState,
+    mut facts: WriteGuard,
     target: u64,
-) -> Result<(Turn, Option<String>), LeadError> {
+) -> Result<(WriteGuard, Option<String>), LeaderError> {
     let old = txn_safe_point(&facts);
-    let first = first_barrier(&facts, target, lead.time_s());
+    let first = first_barrier(&facts, target, leader_state.time_s());
     let new = first.as_ref().map_or(target, |(at, _)| *at);
     if new > old {
-        let point = ServiceSafePoint { safe_point: new, expires_at_s: FOR_EVER };
+        let point = ServiceSafePoint { safe_point: new, expires_at_s: NEVER_EXPIRES };
         let writes = vec![Fact::Service(GC_WORKER.to_vec(), point.clone())];
-        let show = |_: &Lead, facts: &mut Facts| {
+        let show = |_: &LeaderState, facts: &mut Facts| {
             facts.services.insert(GC_WORKER.to_vec(), point);
         };
         facts = facts.commit(writes, show).await?;
@@ -188,20 +199,20 @@ pub(super) async fn advance(
 
 /// Moves the transactions' safe point forward, as far as barriers allow.
 pub async fn advance_txn_safe_point(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::AdvanceTxnSafePointRequest,
 ) -> Result<pdpb::AdvanceTxnSafePointResponse, Refusal> {
     let target = request.target;
     check_unscoped(request.keyspace_scope.as_ref())?;
-    check_not_future(&lead, target).await?;
-    let facts = lead.turn().await;
+    check_not_future(&leader_state, target).await?;
+    let facts = leader_state.lock_facts().await;
     let old = txn_safe_point(&facts);
     if target < old {
         return Err(Refusal::invalid(format!(
             "the transactions' safe point is {old}, and does not go back to {target}"
         )));
     }
-    let (facts, blocker) = advance(&lead, facts, target).await?;
+    let (facts, blocker) = advance(&leader_state, facts, target).await?;
     Ok(pdpb::AdvanceTxnSafePointResponse {
         old_txn_safe_point: old,
         new_txn_safe_point: txn_safe_point(&facts),
@@ -212,13 +223,13 @@ pub async fn advance_txn_safe_point(
 
 /// Requests the GC safe point to move forward. It stays behind that of the transactions.
 pub async fn advance_gc_safe_point(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::AdvanceGcSafePointRequest,
 ) -> Result<pdpb::AdvanceGcSafePointResponse, Refusal> {
     let target = request.target;
     check_unscoped(request.keyspace_scope.as_ref())?;
-    check_not_future(&lead, target).await?;
-    let facts = lead.turn().await;
+    check_not_future(&leader_state, target).await?;
+    let facts = leader_state.lock_facts().await;
     let (old, txn) = (accepted_safe_point(&facts), txn_safe_point(&facts));
     if target < old || target > txn {
         return Err(Refusal::invalid(format!(
@@ -228,14 +239,14 @@ pub async fn advance_gc_safe_point(
     }
     Ok(pdpb::AdvanceGcSafePointResponse {
         old_gc_safe_point: old,
-        new_gc_safe_point: self::request(&lead, facts, target).await?,
+        new_gc_safe_point: self::request(&leader_state, facts, target).await?,
         ..Default::default()
     })
 }
 
 /// Keeps what transactions can still read from a time on, for as long as is asked.
 pub async fn set_gc_barrier(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::SetGcBarrierRequest,
 ) -> Result<pdpb::SetGcBarrierResponse, Refusal> {
     check_unscoped(request.keyspace_scope.as_ref())?;
@@ -243,9 +254,9 @@ pub async fn set_gc_barrier(
     if request.ttl_seconds <= 0 {
         return Err(Refusal::invalid("a barrier holds for at least a second"));
     }
-    check_not_future(&lead, request.barrier_ts).await?;
-    let now_s = lead.time_s();
-    let facts = lead.turn().await;
+    check_not_future(&leader_state, request.barrier_ts).await?;
+    let now_s = leader_state.time_s();
+    let facts = leader_state.lock_facts().await;
     let txn = txn_safe_point(&facts);
     if request.barrier_ts < txn {
         return Err(Refusal::invalid(format!(
@@ -267,7 +278,7 @@ pub async fn set_gc_barrier(
         expired.iter().filter(|old| **old != id).cloned().map(Fact::ServiceGone).collect();
     writes.push(Fact::Service(id.clone(), point.clone()));
     let message = barrier_message(&id, &point, now_s);
-    let show = move |_: &Lead, facts: &mut Facts| {
+    let show = move |_: &LeaderState, facts: &mut Facts| {
         for old in expired {
             facts.services.remove(&old);
         }
@@ -278,11 +289,15 @@ pub async fn set_gc_barrier(
 }
 
 /// Has barriers hold for as long as they were to, although time is about to leap by so many milliseconds.
-pub(super) async fn put_off(lead: &Lead, facts: Turn, by_ms: u64) -> Result<Turn, LeadError> {
+pub(super) async fn extend_barriers(
+    leader_state: &LeaderState,
+    facts: WriteGuard,
+    by_ms: u64,
+) -> Result<WriteGuard, LeaderError> {
     let by_s = i64::try_from(by_ms.div_ceil(1_000)).unwrap_or(i64::MAX);
-    let now_s = lead.time_s();
+    let now_s = leader_state.time_s();
     let mut services = facts.services.clone();
-    services.retain(|_, point| (now_s + 1..FOR_EVER).contains(&point.expires_at_s));
+    services.retain(|_, point| (now_s + 1..NEVER_EXPIRES).contains(&point.expires_at_s));
     if services.is_empty() {
         return Ok(facts);
     }
@@ -295,18 +310,18 @@ pub(super) async fn put_off(lead: &Lead, facts: Turn, by_ms: u64) -> Result<Turn
 
 /// Gives up a barrier. The response has it, if there was one.
 pub async fn delete_gc_barrier(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::DeleteGcBarrierRequest,
 ) -> Result<pdpb::DeleteGcBarrierResponse, Refusal> {
     check_unscoped(request.keyspace_scope.as_ref())?;
     let id = barrier_id(&request.barrier_id)?;
-    let facts = lead.turn().await;
+    let facts = leader_state.lock_facts().await;
     let Some(point) = facts.services.get(&id).cloned() else {
         return Ok(pdpb::DeleteGcBarrierResponse::default());
     };
-    let deleted_barrier_info = Some(barrier_message(&id, &point, lead.time_s()));
+    let deleted_barrier_info = Some(barrier_message(&id, &point, leader_state.time_s()));
     let writes = vec![Fact::ServiceGone(id.clone())];
-    let show = move |_: &Lead, facts: &mut Facts| {
+    let show = move |_: &LeaderState, facts: &mut Facts| {
         facts.services.remove(&id);
     };
     facts.commit(writes, show).await?;
@@ -314,11 +329,11 @@ pub async fn delete_gc_barrier(
 }
 
 pub async fn get_gc_state(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetGcStateRequest,
 ) -> Result<pdpb::GetGcStateResponse, Refusal> {
-    let now_s = lead.time_s();
-    let facts = lead.facts.lock().await;
+    let now_s = leader_state.time_s();
+    let facts = leader_state.facts.lock().await;
     let barriers = match request.exclude_gc_barriers {
         true => Vec::new(),
         false => barriers(&facts.services, now_s),
@@ -335,11 +350,11 @@ pub async fn get_gc_state(
 
 /// Moves the external timestamp forward, to a time that has come.
 pub async fn set_external_timestamp(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::SetExternalTimestampRequest,
 ) -> Result<pdpb::SetExternalTimestampResponse, Refusal> {
-    let (asked, now) = (request.timestamp, lead.timestamps(1).await?.0);
-    let facts = lead.turn().await;
+    let (asked, now) = (request.timestamp, leader_state.timestamps(1).await?.0);
+    let facts = leader_state.lock_facts().await;
     let known = facts.external_timestamp;
     if asked > now || asked < known {
         return Err(Refusal::invalid(format!(
@@ -355,9 +370,9 @@ pub async fn set_external_timestamp(
 }
 
 pub async fn get_external_timestamp(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: pdpb::GetExternalTimestampRequest,
 ) -> Result<pdpb::GetExternalTimestampResponse, Refusal> {
-    let timestamp = lead.facts.lock().await.external_timestamp;
+    let timestamp = leader_state.facts.lock().await.external_timestamp;
     Ok(pdpb::GetExternalTimestampResponse { timestamp, ..Default::default() })
 }

@@ -35,19 +35,19 @@ use axum::{Extension, Json, Router};
 use esker_rpc::members::forward_http;
 use serde_json::Value;
 
-use self::error::Problem;
+use self::error::ApiError;
 use super::grpc::pd;
-use super::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared};
-use crate::leader::Lead;
+use super::{FORWARD_TIMEOUT, FORWARDED_HEADER, Refusal, Shared};
+use crate::leader::LeaderState;
 use crate::state::MemberInfo;
 
 /// The most bytes of a request's body.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// The lead, for a page that only the leader has.
-type Led = Extension<Arc<Lead>>;
+type LeaderExtension = Extension<Arc<LeaderState>>;
 /// A page, or why there is none.
-type Page = Result<Json<Value>, Problem>;
+type JsonResult = Result<Json<Value>, ApiError>;
 
 /// The page after a change that has nothing to tell.
 const DONE: Json<Value> = Json(Value::Null);
@@ -63,7 +63,7 @@ pub(super) fn router(shared: Arc<Shared>) -> Router {
         .merge(rules::routes())
         .merge(schedulers::routes())
         .merge(stores::routes())
-        .route_layer(from_fn_with_state(Arc::clone(&shared), led));
+        .route_layer(from_fn_with_state(Arc::clone(&shared), on_leader));
     members::routes()
         .merge(members::changes())
         .merge(of_the_leader)
@@ -72,48 +72,53 @@ pub(super) fn router(shared: Arc<Shared>) -> Router {
 }
 
 /// Has a page made with this member's lead, or by the member that leads.
-async fn led(State(shared): State<Arc<Shared>>, mut request: Request, next: Next) -> Response {
+async fn on_leader(
+    State(shared): State<Arc<Shared>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     if let Some(leader) = shared.other_leader() {
-        return elsewhere(&shared, leader, request).await;
+        return forward_to_leader(&shared, leader, request).await;
     }
-    let made = pd::led(&shared, |lead| {
-        request.extensions_mut().insert(lead);
+    let made = pd::on_leader(&shared, |leader_state| {
+        request.extensions_mut().insert(leader_state);
         next.run(request)
     });
     match made.await {
         Ok(response) => response,
-        Err(status) => Problem::from(Refusal::Status(status)).into_response(),
+        Err(status) => ApiError::from(Refusal::Status(status)).into_response(),
     }
 }
 
 /// The response of the member that leads.
-async fn elsewhere(shared: &Shared, leader: MemberInfo, request: Request) -> Response {
-    if request.headers().contains_key(PASSED_ON) {
+async fn forward_to_leader(shared: &Shared, leader: MemberInfo, request: Request) -> Response {
+    if request.headers().contains_key(FORWARDED_HEADER) {
         // The members do not agree yet on which of them leads.
-        return Problem::from(Refusal::Status(shared.not_leader())).into_response();
+        return ApiError::from(Refusal::Status(shared.not_leader())).into_response();
     }
     let (head, body) = request.into_parts();
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
-    let mut onward = Request::builder().method(head.method).uri(target).header(PASSED_ON, "1");
+    let mut forwarded =
+        Request::builder().method(head.method).uri(target).header(FORWARDED_HEADER, "1");
     if let Some(kind) = head.headers.get(CONTENT_TYPE) {
-        onward = onward.header(CONTENT_TYPE, kind);
+        forwarded = forwarded.header(CONTENT_TYPE, kind);
     }
-    let Ok(onward) = onward.body(body) else {
-        return Problem::invalid("the request cannot be passed on to the leader").into_response();
+    let Ok(forwarded) = forwarded.body(body) else {
+        return ApiError::invalid("the request cannot be passed on to the leader").into_response();
     };
     let dialer = &shared.config.dialer;
-    match forward_http(dialer, &leader.address, onward, PASSED_ON_WITHIN).await {
+    match forward_http(dialer, &leader.address, forwarded, FORWARD_TIMEOUT).await {
         // The other headers are about the connection between the members.
         Ok(response) => {
             let kind = response.headers().get(CONTENT_TYPE).cloned();
-            let mut answer = Response::new(Body::empty());
-            *answer.status_mut() = response.status();
-            answer.headers_mut().extend(kind.map(|kind| (CONTENT_TYPE, kind)));
-            *answer.body_mut() = response.into_body();
-            answer
+            let mut relayed = Response::new(Body::empty());
+            *relayed.status_mut() = response.status();
+            relayed.headers_mut().extend(kind.map(|kind| (CONTENT_TYPE, kind)));
+            *relayed.body_mut() = response.into_body();
+            relayed
         }
         Err(why) => {
-            Problem::no_leader(format!("the leader does not answer: {why}")).into_response()
+            ApiError::no_leader(format!("the leader does not answer: {why}")).into_response()
         }
     }
 }

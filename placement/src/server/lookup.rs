@@ -12,10 +12,10 @@ use esker_rpc::boundaries::{LookupHistory, OWN_CLIENT, rounded};
 use esker_rpc::server::lookup_history;
 use tonic::Request;
 
-use super::PASSED_ON;
+use super::FORWARDED_HEADER;
 use super::grpc::headers::RequestWithHeader;
 use crate::cluster::Cluster;
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::Gap;
 
 const JAVA_AGENT: &str = "grpc-java";
@@ -44,7 +44,7 @@ impl Client {
         let metadata = request.metadata();
         let agent = metadata.get("user-agent").and_then(|agent| agent.to_str().ok()).unwrap_or("");
         // Another member forwards the lookups of many clients on one connection.
-        let is_forwarded = metadata.contains_key(PASSED_ON);
+        let is_forwarded = metadata.contains_key(FORWARDED_HEADER);
         let history = lookup_history(request.extensions()).filter(|_| !is_forwarded);
         Client {
             is_own: false,
@@ -94,8 +94,8 @@ pub enum View {
 
 impl View {
     /// This view, if the cluster version allows it. A store that does not relay would skip keys in a raw scan.
-    pub fn or_stored(self, lead: &Lead) -> View {
-        if lead.features.allows(Feature::RoundedBoundaries) { self } else { View::Stored }
+    pub fn or_stored(self, leader_state: &LeaderState) -> View {
+        if leader_state.features.allows(Feature::RoundedBoundaries) { self } else { View::Stored }
     }
 
     /// A region in this view; `None` if the view leaves it out.
@@ -137,13 +137,13 @@ impl View {
         let mut found: Vec<Arc<RegionReport>> = Vec::new();
         for range in ranges {
             let from = |key: &[u8]| KeyRange::new(ceiling(key), range.end().cloned()).ok();
-            let mut rest = from(range.start());
-            while let Some(range) = rest.filter(|_| found.len() < limit) {
+            let mut remaining = from(range.start());
+            while let Some(range) = remaining.filter(|_| found.len() < limit) {
                 let Some(next) = cluster.regions_in(&[range], 1, need_all)?.pop() else { break };
                 if found.last().is_none_or(|last| last.region.id != next.region.id) {
                     found.extend(self.show(&next));
                 }
-                rest = next.region.range.end().and_then(|end| from(end));
+                remaining = next.region.range.end().and_then(|end| from(end));
             }
         }
         Ok(found)

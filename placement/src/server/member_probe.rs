@@ -8,7 +8,7 @@
 //! before it answers, a member asks all the others, at once.
 //!
 //! What it promises: the leader that it names has answered since the request came that it leads
-//! under a lease. When there is no such leader, it waits for one, up to [`ROLL_PATIENCE`], and then
+//! under a lease. When there is no such leader, it waits for one, up to [`PROBE_TIMEOUT`], and then
 //! names none. Members that were heard from come before those that were not.
 //!
 //! It costs nothing while no client asks. Requests that come in together share a round. A member
@@ -36,20 +36,20 @@ use crate::state::MemberInfo;
 
 /// How long a roll call waits for a member that leads: longer than an election takes, or two in a
 /// row.
-pub(super) const ROLL_PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the members are asked again while none of them leads.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the other members may take when the leader is known.
-const GRACE: Duration = Duration::from_millis(100);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long an answer may take. After that the connection counts as dead, and the next question
 /// opens another.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Answers that wait for a roll call to read them.
-const MAX_ANSWERS: usize = 64;
+const MAX_QUEUED_RESPONSES: usize = 64;
 
 /// The result of a roll call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Roll {
+pub(crate) struct ProbeResult {
     /// All members: the leader first, then those that answered, then the others. Among the others,
     /// those that were heard from last come first.
     pub members: Vec<MemberInfo>,
@@ -60,9 +60,9 @@ pub(crate) struct Roll {
 
 /// The roll calls of one member.
 #[derive(Default)]
-pub(crate) struct RollCall {
+pub(crate) struct MemberProbe {
     /// The result of the latest roll call and the time of its answers. Held by the task that asks.
-    latest: tokio::sync::Mutex<Option<(Instant, Arc<Roll>)>>,
+    latest: tokio::sync::Mutex<Option<(Instant, Arc<ProbeResult>)>>,
     others: Arc<Mutex<HashMap<MemberId, Other>>>,
 }
 
@@ -77,30 +77,30 @@ struct Other {
 }
 
 /// The outcome of one question.
-struct Answer {
+struct ProbeResponse {
     member: MemberId,
     asked: Instant,
     status: Option<MemberStatusResponse>,
 }
 
-impl RollCall {
+impl MemberProbe {
     /// Which members answer now.
-    pub async fn take(&self, shared: &Shared) -> Arc<Roll> {
+    pub async fn take(&self, shared: &Shared) -> Arc<ProbeResult> {
         let wanted = Instant::now();
         let mut latest = self.latest.lock().await;
-        if let Some((as_of, roll)) = &*latest
+        if let Some((as_of, probe)) = &*latest
             && *as_of >= wanted
         {
-            return Arc::clone(roll);
+            return Arc::clone(probe);
         }
-        let (as_of, roll) = self.call(shared, wanted).await;
-        let roll = Arc::new(roll);
-        *latest = Some((as_of, Arc::clone(&roll)));
-        roll
+        let (as_of, probe) = self.call(shared, wanted).await;
+        let probe = Arc::new(probe);
+        *latest = Some((as_of, Arc::clone(&probe)));
+        probe
     }
 
     /// `wanted` is when the request came, so that the wait for an earlier roll call counts.
-    async fn call(&self, shared: &Shared, wanted: Instant) -> (Instant, Roll) {
+    async fn call(&self, shared: &Shared, wanted: Instant) -> (Instant, ProbeResult) {
         let me = shared.state.me();
         let members = shared.state.members();
         let is_member = |id: MemberId| members.iter().any(|member| member.id == id);
@@ -109,21 +109,21 @@ impl RollCall {
         let expected = self.expected(&members, me);
 
         let mut leadership = shared.state.leadership();
-        let mut leads = shared.lead.subscribe();
-        let (tell, mut told) = mpsc::channel(MAX_ANSWERS);
-        let mut asking = tokio::time::interval(ASK_AGAIN);
+        let mut leads = shared.leader_state.subscribe();
+        let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_RESPONSES);
+        let mut asking = tokio::time::interval(RETRY_INTERVAL);
         asking.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut present = BTreeSet::from([me]);
         let mut accounted = BTreeSet::new();
         let mut leader: Option<(MemberId, Instant)> = None;
         let mut as_of = Instant::now();
         let mut asked_all = false;
-        let mut until = wanted + ROLL_PATIENCE;
+        let mut until = wanted + PROBE_TIMEOUT;
         loop {
             if leader.is_none() && shared.leads() {
                 let now = Instant::now();
                 leader = Some((me, now));
-                until = until.min(now + GRACE);
+                until = until.min(now + STRAGGLER_TIMEOUT);
             }
             // Every member is asked once, even if the leader is known.
             if leader.is_some() && asked_all && expected.is_subset(&accounted) {
@@ -134,15 +134,15 @@ impl RollCall {
                 _ = asking.tick(), if leader.is_none() || !asked_all => {
                     asked_all = true;
                     as_of = Instant::now();
-                    self.ask_all(shared, &members, &tell);
+                    self.ask_all(shared, &members, &sender);
                 }
-                Some(answer) = told.recv() => {
-                    accounted.insert(answer.member);
-                    let Some(status) = answer.status else { continue };
-                    present.insert(answer.member);
+                Some(response) = receiver.recv() => {
+                    accounted.insert(response.member);
+                    let Some(status) = response.status else { continue };
+                    present.insert(response.member);
                     if status.leads && leader.is_none() {
-                        leader = Some((answer.member, answer.asked));
-                        until = until.min(Instant::now() + GRACE);
+                        leader = Some((response.member, response.asked));
+                        until = until.min(Instant::now() + STRAGGLER_TIMEOUT);
                     }
                 }
                 // The next leader may be this member or another, so all are asked at once.
@@ -162,7 +162,7 @@ impl RollCall {
         if let Some((_, asked)) = leader {
             as_of = asked;
         }
-        self.note(&accounted, &present);
+        self.record_silent(&accounted, &present);
         let leader = leader.map(|(id, _)| id);
         (as_of, self.order(members, leader, present, me))
     }
@@ -175,17 +175,22 @@ impl RollCall {
         ids.filter(|id| *id != me && !is_silent(*id)).collect()
     }
 
-    fn ask_all(&self, shared: &Shared, members: &[MemberInfo], tell: &mpsc::Sender<Answer>) {
+    fn ask_all(
+        &self,
+        shared: &Shared,
+        members: &[MemberInfo],
+        sender: &mpsc::Sender<ProbeResponse>,
+    ) {
         let me = shared.state.me();
         let cluster = shared.cluster_id();
         for member in members.iter().filter(|member| member.id != me) {
             let Some(client) = self.client(&shared.config.dialer, member) else { continue };
-            let (member, others, tell) = (member.id, Arc::clone(&self.others), tell.clone());
+            let (member, others, sender) = (member.id, Arc::clone(&self.others), sender.clone());
             // An answer that comes after the end of the roll call is still of use to the next one,
             // so this is a task of its own.
             tokio::spawn(async move {
                 let asked = Instant::now();
-                let status = match client.status(ANSWER_TIMEOUT).await {
+                let status = match client.status(RESPONSE_TIMEOUT).await {
                     Ok(status) if is_from(&status, member, cluster) => Some(status),
                     Ok(status) => {
                         debug!(%member, ?status, "another one answers in a member's place");
@@ -197,7 +202,7 @@ impl RollCall {
                     }
                 };
                 settle(&others, member, &client, status.is_some());
-                let _ = tell.try_send(Answer { member, asked, status });
+                let _ = sender.try_send(ProbeResponse { member, asked, status });
             });
         }
     }
@@ -229,7 +234,7 @@ impl RollCall {
 
     /// Notes the members that did not answer in time, so that the next roll call does not wait for
     /// them.
-    fn note(&self, accounted: &BTreeSet<MemberId>, present: &BTreeSet<MemberId>) {
+    fn record_silent(&self, accounted: &BTreeSet<MemberId>, present: &BTreeSet<MemberId>) {
         for (id, other) in self.others.lock().iter_mut() {
             if !accounted.contains(id) && !present.contains(id) {
                 other.silent = true;
@@ -243,7 +248,7 @@ impl RollCall {
         leader: Option<MemberId>,
         present: BTreeSet<MemberId>,
         me: MemberId,
-    ) -> Roll {
+    ) -> ProbeResult {
         let others = self.others.lock();
         let heard = |id: MemberId| others.get(&id).and_then(|other| other.heard);
         members.sort_by_key(|member| {
@@ -253,7 +258,7 @@ impl RollCall {
             (leader != Some(id), is_silent, Reverse(heard))
         });
         let leader = members.iter().find(|member| leader == Some(member.id)).cloned();
-        Roll { members, leader, present }
+        ProbeResult { members, leader, present }
     }
 }
 
@@ -264,7 +269,7 @@ pub(super) async fn clocks(shared: &Shared) -> Vec<Option<u64>> {
     let others = shared.state.members().into_iter().filter(|member| member.id != me);
     let asked = others.map(|member| async move {
         let client = MemberClient::new(&shared.config.dialer, &member.address).ok()?;
-        let status = client.status(ANSWER_TIMEOUT).await.ok()?;
+        let status = client.status(RESPONSE_TIMEOUT).await.ok()?;
         is_from(&status, member.id, cluster).then_some(status.wall_ms)
     });
     join_all(asked).await.into_iter().flatten().collect()
@@ -283,7 +288,7 @@ fn settle(
     others: &Mutex<HashMap<MemberId, Other>>,
     member: MemberId,
     client: &MemberClient,
-    answered: bool,
+    responded: bool,
 ) {
     let mut others = others.lock();
     let Some(other) = others.get_mut(&member) else { return };
@@ -291,8 +296,8 @@ fn settle(
         return;
     }
     other.asked = other.asked.saturating_sub(1);
-    other.silent = !answered;
-    if answered {
+    other.silent = !responded;
+    if responded {
         other.heard = Some(Instant::now());
     } else {
         // Perhaps only the connection is dead.

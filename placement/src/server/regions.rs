@@ -14,36 +14,36 @@ use esker_rpc::proto::pdpb;
 use super::lookup::{Client, View};
 use super::{Refusal, convert, stores, validation};
 use crate::cluster::Cluster;
-use crate::leader::{Lead, PATIENCE};
+use crate::leader::{LeaderState, REQUEST_TIMEOUT};
 use crate::operator::{OperatorKind, Status};
 
 /// How long a lookup waits for an unknown region id. Unlike a key, the id may well not exist at
 /// all.
-const UNKNOWN_ID_PATIENCE: Duration = Duration::from_millis(300);
+const UNKNOWN_ID_TIMEOUT: Duration = Duration::from_millis(300);
 /// The most regions that one scan returns.
-const MAX_SCAN: usize = 16_384;
+const MAX_SCAN_REGIONS: usize = 16_384;
 /// Ranges that one batch scan may ask for.
 const MAX_RANGES: usize = 16_384;
 /// New regions that one request may ask ids for.
-const MAX_SPLIT: u32 = 1_024;
+const MAX_SPLIT_REGIONS: u32 = 1_024;
 /// Regions that one request may scatter, and those of which it is planned together where they go, while
 /// others wait for the map.
-pub(super) const MAX_SCATTER: usize = 16_384;
-const SCATTERED_TOGETHER: usize = 1_024;
+pub(super) const MAX_SCATTER_REGIONS: usize = 16_384;
+const SCATTER_BATCH_REGIONS: usize = 1_024;
 /// The name by which published clients know the operator that spreads a region for them.
 const SCATTER: &str = "scatter-region";
 
-/// Looks again and again until `look` finds something or `patience` ends.
-async fn look_until<T>(
-    lead: &Lead,
-    patience: Duration,
-    mut look: impl FnMut(&Cluster) -> Option<T>,
+/// Looks again and again until `poll` finds something or `max_wait` ends.
+async fn poll_until<T>(
+    leader_state: &LeaderState,
+    max_wait: Duration,
+    mut poll: impl FnMut(&Cluster) -> Option<T>,
 ) -> Option<T> {
-    let deadline = tokio::time::Instant::now() + patience;
-    let mut changes = lead.map_changes();
+    let deadline = tokio::time::Instant::now() + max_wait;
+    let mut changes = leader_state.map_changes();
     loop {
         changes.mark_unchanged();
-        if let Some(found) = look(&lead.cluster.read()) {
+        if let Some(found) = poll(&leader_state.cluster.read()) {
             return Some(found);
         }
         tokio::select! {
@@ -52,13 +52,13 @@ async fn look_until<T>(
                     return None;
                 }
             }
-            () = lead.ended() => return None,
+            () = leader_state.ended() => return None,
         }
     }
 }
 
-pub(super) fn bootstrapped(lead: &Lead) -> Result<(), Refusal> {
-    if lead.is_bootstrapped() { Ok(()) } else { Err(stores::not_bootstrapped()) }
+pub(super) fn bootstrapped(leader_state: &LeaderState) -> Result<(), Refusal> {
+    if leader_state.is_bootstrapped() { Ok(()) } else { Err(stores::not_bootstrapped()) }
 }
 
 fn not_found(what: &str) -> Refusal {
@@ -79,47 +79,49 @@ fn found(report: &RegionReport) -> pdpb::GetRegionResponse {
 }
 
 pub async fn get_region(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetRegionRequest,
     client: Client,
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     let key = request.region_key;
-    let view = client.view_of_key(&key).or_stored(&lead);
-    let report = look_until(&lead, PATIENCE, |cluster| view.show(cluster.region_of(&key)?))
-        .await
-        .ok_or_else(|| not_found(&format!("key {}", esker_rpc::display_key(&key))))?;
+    let view = client.view_of_key(&key).or_stored(&leader_state);
+    let report =
+        poll_until(&leader_state, REQUEST_TIMEOUT, |cluster| view.show(cluster.region_of(&key)?))
+            .await
+            .ok_or_else(|| not_found(&format!("key {}", esker_rpc::display_key(&key))))?;
     Ok(found(&report))
 }
 
 /// The region before the one that holds the key; `None` before the first.
 pub async fn get_prev_region(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetRegionRequest,
     client: Client,
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     let key = request.region_key;
-    let view = client.view_of_key(&key).or_stored(&lead);
-    let report =
-        look_until(&lead, PATIENCE, |cluster| view.previous(cluster, &key)).await.ok_or_else(
-            || not_found(&format!("the region before key {}", esker_rpc::display_key(&key))),
-        )?;
+    let view = client.view_of_key(&key).or_stored(&leader_state);
+    let report = poll_until(&leader_state, REQUEST_TIMEOUT, |cluster| view.previous(cluster, &key))
+        .await
+        .ok_or_else(|| {
+            not_found(&format!("the region before key {}", esker_rpc::display_key(&key)))
+        })?;
     Ok(report.as_deref().map(found).unwrap_or_default())
 }
 
 /// A response without a region says that there is none, as PD's does, and Go clients take that as final.
 /// While the map has a gap the region may be in it, so the response is an error that they retry.
 pub async fn get_region_by_id(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetRegionByIdRequest,
     client: Client,
 ) -> Result<pdpb::GetRegionResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     let id = RegionId(request.region_id);
-    look_until(&lead, UNKNOWN_ID_PATIENCE, |cluster| cluster.region(id).cloned()).await;
-    let view = client.view_without_key().or_stored(&lead);
-    let cluster = lead.cluster.read();
+    poll_until(&leader_state, UNKNOWN_ID_TIMEOUT, |cluster| cluster.region(id).cloned()).await;
+    let view = client.view_without_key().or_stored(&leader_state);
+    let cluster = leader_state.cluster.read();
     match cluster.region(id) {
         // A client that decodes boundaries never learns the id of a region that its view leaves out.
         Some(report) => Ok(found(view.show(report).as_ref().unwrap_or(report))),
@@ -132,28 +134,30 @@ pub async fn get_region_by_id(
 /// too many.
 fn limit_of(limit: i32) -> usize {
     match usize::try_from(limit) {
-        Ok(limit) if limit > 0 => limit.min(MAX_SCAN + 1),
-        _ => MAX_SCAN + 1,
+        Ok(limit) if limit > 0 => limit.min(MAX_SCAN_REGIONS + 1),
+        _ => MAX_SCAN_REGIONS + 1,
     }
 }
 
 /// Scans when no gap is left, or when the patience ends, whatever is known by then. Refuses if more is asked for
 /// than one answer holds: a caller takes fewer regions than it has asked for to be all.
 async fn scan(
-    lead: &Lead,
+    leader_state: &LeaderState,
     view: View,
     ranges: &[KeyRange],
     limit: usize,
 ) -> Result<Vec<Arc<RegionReport>>, Refusal> {
-    let whole =
-        look_until(lead, PATIENCE, |cluster| view.scan(cluster, ranges, limit, true).ok()).await;
+    let whole = poll_until(leader_state, REQUEST_TIMEOUT, |cluster| {
+        view.scan(cluster, ranges, limit, true).ok()
+    })
+    .await;
     let found = match whole {
         Some(whole) => whole,
-        None => view.scan(&lead.cluster.read(), ranges, limit, false).unwrap_or_default(),
+        None => view.scan(&leader_state.cluster.read(), ranges, limit, false).unwrap_or_default(),
     };
-    if found.len() > MAX_SCAN {
+    if found.len() > MAX_SCAN_REGIONS {
         let why = format!(
-            "there are more than {MAX_SCAN} regions for one answer: ask for at most so many at a time"
+            "there are more than {MAX_SCAN_REGIONS} regions for one answer: ask for at most so many at a time"
         );
         validation::decline(&why);
         return Err(Refusal::invalid(why));
@@ -162,17 +166,17 @@ async fn scan(
 }
 
 pub async fn scan_regions(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::ScanRegionsRequest,
     client: Client,
 ) -> Result<pdpb::ScanRegionsResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     let Ok(range) = KeyRange::new(request.start_key, bound(request.end_key)) else {
         // An empty range holds no region. Clients do ask for one.
         return Ok(pdpb::ScanRegionsResponse::default());
     };
-    let view = client.view_of_scan(range.start()).or_stored(&lead);
-    let reports = scan(&lead, view, &[range], limit_of(request.limit)).await?;
+    let view = client.view_of_scan(range.start()).or_stored(&leader_state);
+    let reports = scan(&leader_state, view, &[range], limit_of(request.limit)).await?;
     Ok(pdpb::ScanRegionsResponse {
         region_metas: reports.iter().map(|report| (&report.region).into()).collect(),
         leaders: reports.iter().map(|report| report.leader.into()).collect(),
@@ -182,11 +186,11 @@ pub async fn scan_regions(
 }
 
 pub async fn batch_scan_regions(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::BatchScanRegionsRequest,
     client: Client,
 ) -> Result<pdpb::BatchScanRegionsResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     if request.ranges.len() > MAX_RANGES {
         return Err(Refusal::invalid(format!(
             "{} ranges in one request: at most {MAX_RANGES} are answered",
@@ -204,11 +208,12 @@ pub async fn batch_scan_regions(
         return Err(Refusal::invalid("the ranges overlap or are not in key order"));
     }
     let limit = limit_of(request.limit);
-    let view =
-        client.view_of_scan(ranges.first().map_or(&[], |first| first.start())).or_stored(&lead);
-    let reports = scan(&lead, view, &ranges, limit).await?;
+    let view = client
+        .view_of_scan(ranges.first().map_or(&[], |first| first.start()))
+        .or_stored(&leader_state);
+    let reports = scan(&leader_state, view, &ranges, limit).await?;
     if request.contain_all_key_range {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         if let Err(gap) = view.scan(&cluster, &ranges, limit, true) {
             return Err(Refusal::header(
                 pdpb::ErrorType::RegionsNotContainAllKeyRange,
@@ -224,15 +229,15 @@ pub async fn batch_scan_regions(
 
 /// Checks that a leader that wants to split its region is up to date.
 fn may_split(
-    lead: &Lead,
+    leader_state: &LeaderState,
     region: Option<esker_rpc::proto::metapb::Region>,
 ) -> Result<Region, Refusal> {
-    bootstrapped(lead)?;
+    bootstrapped(leader_state)?;
     let region = convert::region(region).map_err(|error| Refusal::invalid(error.to_string()))?;
     // After a change of leader here, the region may not be known yet. It may split, because its
     // epoch guards it and ids cost nothing.
-    let cluster = lead.cluster.read();
-    validation::belongs(lead, &cluster, &region)?;
+    let cluster = leader_state.cluster.read();
+    validation::belongs(leader_state, &cluster, &region)?;
     if let Some(known) = cluster.regions.get(region.id) {
         let (known, asked) = (known.region.epoch, region.epoch);
         if asked.version < known.version || asked.conf_ver < known.conf_ver {
@@ -247,7 +252,7 @@ fn may_split(
 
 /// Ids for `count` new regions with as many replicas each as `region` has.
 async fn split_ids(
-    lead: &Lead,
+    leader_state: &LeaderState,
     region: &Region,
     count: u32,
 ) -> Result<Vec<pdpb::SplitId>, Refusal> {
@@ -256,7 +261,7 @@ async fn split_ids(
         .checked_add(1)
         .and_then(|each| each.checked_mul(count))
         .ok_or_else(|| Refusal::invalid("more ids than there are"))?;
-    let last = lead.ids(total).await?;
+    let last = leader_state.ids(total).await?;
     let mut next = last - u64::from(total) + 1..=last;
     Ok((0..count)
         .map(|_| pdpb::SplitId {
@@ -267,11 +272,11 @@ async fn split_ids(
 }
 
 pub async fn ask_split(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::AskSplitRequest,
 ) -> Result<pdpb::AskSplitResponse, Refusal> {
-    let region = may_split(&lead, request.region)?;
-    let ids = split_ids(&lead, &region, 1).await?.remove(0);
+    let region = may_split(&leader_state, request.region)?;
+    let ids = split_ids(&leader_state, &region, 1).await?.remove(0);
     Ok(pdpb::AskSplitResponse {
         new_region_id: ids.new_region_id,
         new_peer_ids: ids.new_peer_ids,
@@ -280,27 +285,27 @@ pub async fn ask_split(
 }
 
 pub async fn ask_batch_split(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::AskBatchSplitRequest,
 ) -> Result<pdpb::AskBatchSplitResponse, Refusal> {
-    if !(1..=MAX_SPLIT).contains(&request.split_count) {
+    if !(1..=MAX_SPLIT_REGIONS).contains(&request.split_count) {
         return Err(Refusal::invalid(format!(
-            "a split into {} new regions: ask for 1 to {MAX_SPLIT}",
+            "a split into {} new regions: ask for 1 to {MAX_SPLIT_REGIONS}",
             request.split_count
         )));
     }
-    let region = may_split(&lead, request.region)?;
+    let region = may_split(&leader_state, request.region)?;
     Ok(pdpb::AskBatchSplitResponse {
-        ids: split_ids(&lead, &region, request.split_count).await?,
+        ids: split_ids(&leader_state, &region, request.split_count).await?,
         ..Default::default()
     })
 }
 
 pub async fn report_batch_split(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::ReportBatchSplitRequest,
 ) -> Result<pdpb::ReportBatchSplitResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     let parts = request.regions.len();
     if parts > validation::MAX_PARTS {
         return Err(Refusal::invalid(format!(
@@ -311,11 +316,11 @@ pub async fn report_batch_split(
     let regions = request.regions.into_iter().map(|region| convert::region(Some(region)));
     let regions = regions.collect::<Result<Vec<_>, _>>()?;
     for region in &regions {
-        validation::belongs(&lead, &lead.cluster.read(), region)?;
+        validation::belongs(&leader_state, &leader_state.cluster.read(), region)?;
     }
-    let now = lead.clock.awake();
-    lead.cluster.write().split_happened(regions, now);
-    lead.map_changed();
+    let now = leader_state.clock.awake();
+    leader_state.cluster.write().split_happened(regions, now);
+    leader_state.map_changed();
     Ok(pdpb::ReportBatchSplitResponse::default())
 }
 
@@ -328,12 +333,13 @@ pub(super) struct Scattered {
 }
 
 /// Begins to spread regions over the stores.
-pub(super) fn scatter(lead: &Lead, regions: &[RegionId]) -> Scattered {
-    let now = lead.clock.awake();
+pub(super) fn scatter(leader_state: &LeaderState, regions: &[RegionId]) -> Scattered {
+    let now = leader_state.clock.awake();
     let mut failed = Vec::new();
-    for group in regions.chunks(SCATTERED_TOGETHER) {
-        let (orders, refused) = lead.cluster.write().scatter(group, now, &mut || lead.fresh_peer());
-        lead.tell(orders);
+    for group in regions.chunks(SCATTER_BATCH_REGIONS) {
+        let (orders, refused) =
+            leader_state.cluster.write().scatter(group, now, &mut || leader_state.fresh_peer());
+        leader_state.send_commands(orders);
         failed.extend(refused.into_iter().map(|why| (why.region(), why.to_string())));
     }
     let done = regions.len().saturating_sub(failed.len()) * 100;
@@ -343,10 +349,10 @@ pub(super) fn scatter(lead: &Lead, regions: &[RegionId]) -> Scattered {
 
 /// Checks how many regions are to be spread. Each is named once afterwards.
 pub(super) fn to_scatter(ids: Vec<u64>) -> Result<Vec<RegionId>, Refusal> {
-    if ids.is_empty() || ids.len() > MAX_SCATTER {
+    if ids.is_empty() || ids.len() > MAX_SCATTER_REGIONS {
         let count = ids.len();
         return Err(Refusal::invalid(format!(
-            "{count} regions in one request: 1 to {MAX_SCATTER} are scattered"
+            "{count} regions in one request: 1 to {MAX_SCATTER_REGIONS} are scattered"
         )));
     }
     let mut regions: Vec<_> = ids.into_iter().map(RegionId).collect();
@@ -358,16 +364,16 @@ pub(super) fn to_scatter(ids: Vec<u64>) -> Result<Vec<RegionId>, Refusal> {
 /// Begins to spread the regions that are asked for. The response names those with which nothing was
 /// begun.
 pub async fn scatter_region(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::ScatterRegionRequest,
 ) -> Result<pdpb::ScatterRegionResponse, Refusal> {
-    bootstrapped(&lead)?;
+    bootstrapped(&leader_state)?;
     let mut ids = request.regions_id;
     if ids.is_empty() {
         ids.push(request.region_id);
     }
     let regions = to_scatter(ids)?;
-    let Scattered { percentage, failed } = scatter(&lead, &regions);
+    let Scattered { percentage, failed } = scatter(&leader_state, &regions);
     if failed.len() == regions.len()
         && let Some((_, why)) = failed.first()
     {
@@ -385,11 +391,11 @@ pub async fn scatter_region(
 
 /// The running operator of a region, or otherwise the last one that ended.
 pub async fn get_operator(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetOperatorRequest,
 ) -> Result<pdpb::GetOperatorResponse, Refusal> {
     let id = RegionId(request.region_id);
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let (operator, status) = match cluster.operators.get(id) {
         Some(running) => (running, &Status::Running),
         None => {

@@ -17,20 +17,20 @@ use thiserror::Error;
 
 use super::{Refusal, convert, validation};
 use crate::cluster::Cluster;
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::{Site, SiteError};
 use crate::rules::layers::{Layer, LayerError, Layers};
 use crate::rules::{DEFAULT, Part, Rule, RuleError, Rules};
 use crate::schedule::View;
 use crate::schedule::fit::{self, Shortage};
-use crate::schedule::replicas::audit::Survey;
+use crate::schedule::replicas::audit::RuleAudit;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
 use crate::state::Fact;
 
 /// What all rules may take together, in bytes. So they fit in one value of placement's state.
 const MAX_BYTES: usize = 1 << 20;
 /// How long one answer may look at regions.
-const LOOKED_AT_WITHIN: Duration = Duration::from_secs(1);
+const AUDIT_TIME_LIMIT: Duration = Duration::from_secs(1);
 /// Voters that the default rule may want.
 const MAX_VOTERS: usize = 9;
 
@@ -85,47 +85,51 @@ fn default_rule(cluster: &Cluster) -> Rule {
 }
 
 /// Counts the regions that are not as they are to be. Also returns whether some were left out for lack of time.
-async fn survey(lead: &Lead) -> (Survey, bool) {
-    let (began, mut survey, mut from) = (Instant::now(), Survey::default(), Bytes::new());
+async fn audit(leader_state: &LeaderState) -> (RuleAudit, bool) {
+    let (began, mut audit, mut from) = (Instant::now(), RuleAudit::default(), Bytes::new());
     loop {
-        let next = survey.go_on(&lead.cluster.read().view(lead.clock.awake()), from);
+        let next =
+            audit.audit_batch(&leader_state.cluster.read().view(leader_state.clock.awake()), from);
         match next {
-            Some(next) if began.elapsed() < LOOKED_AT_WITHIN => from = next,
-            left => return (survey, left.is_some()),
+            Some(next) if began.elapsed() < AUDIT_TIME_LIMIT => from = next,
+            left => return (audit, left.is_some()),
         }
         tokio::task::yield_now().await;
     }
 }
 
 pub async fn rules(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::RulesRequest,
 ) -> Result<wire::RulesResponse, Refusal> {
-    let (survey, is_partial) = match request.with_regions {
-        true => survey(&lead).await,
+    let (audit, is_partial) = match request.with_regions {
+        true => audit(&leader_state).await,
         false => Default::default(),
     };
     let (rules, mut answer) = {
-        let cluster = lead.cluster.read();
-        let unchanged_ms = lead.clock.awake().millis_since(cluster.stores.changed());
+        let cluster = leader_state.cluster.read();
+        let unchanged_ms = leader_state.clock.awake().millis_since(cluster.stores.changed());
         let rules = cluster.config.rules.iter().cloned();
         let rules: Vec<Rule> = rules.chain([default_rule(&cluster)]).collect();
         let isolation = cluster.config.isolation.as_ref();
         let answer = wire::RulesResponse {
             site: Some(convert::rules::site_message(cluster.stores.site(), isolation)),
             chosen: convert::chosen_message(&cluster.config.chosen).ranges,
-            unsettled_regions: survey.changing,
-            stranded_regions: survey.stranded,
-            silent_regions: survey.silent,
+            unsettled_regions: audit.changing,
+            stranded_regions: audit.stranded,
+            silent_regions: audit.silent,
             is_partial,
-            moves_begin_in_ms: cluster.config.place_rest_ms.saturating_sub(unchanged_ms),
+            moves_begin_in_ms: cluster.config.place_cooldown_ms.saturating_sub(unchanged_ms),
             ..Default::default()
         };
         (rules, answer)
     };
     // Each of a thousand rules is compared with all stores, so heartbeats get the map in between.
     for rule in rules {
-        let missing = fit::shortages(&lead.cluster.read().view(lead.clock.awake()), &rule.parts);
+        let missing = fit::shortages(
+            &leader_state.cluster.read().view(leader_state.clock.awake()),
+            &rule.parts,
+        );
         answer.rules.push(wire::RuleState {
             rule: Some(convert::rules::rule_message(&rule)),
             missing: missing.iter().map(Shortage::to_string).collect(),
@@ -317,14 +321,14 @@ impl Wanted {
 /// Has a change take effect, as soon as it is durable. `plan` returns the keys for which it is forgotten what was
 /// chosen for single regions. Returns why nothing was changed, if that is so.
 async fn change(
-    lead: &Lead,
+    leader_state: &LeaderState,
     plan: impl FnOnce(&mut Wanted, &View<'_>) -> Result<Vec<KeyRange>, SettingError> + Send,
 ) -> Result<Option<String>, Refusal> {
-    let facts = lead.turn().await;
+    let facts = leader_state.lock_facts().await;
     let planned = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let mut wanted = Wanted::of(&cluster, &facts.layers);
-        let planned = plan(&mut wanted, &cluster.view(lead.clock.awake()));
+        let planned = plan(&mut wanted, &cluster.view(leader_state.clock.awake()));
         planned.and_then(|forgotten| Ok((wanted.message()?, forgotten, wanted)))
     };
     let (message, forgotten, wanted) = match planned {
@@ -332,13 +336,13 @@ async fn change(
         Err(refused) => return Ok(Some(refused.to_string())),
     };
     if wanted.has_absent_label()
-        && let Err(unavailable) = lead.features.require(Feature::AbsentLabelConstraints)
+        && let Err(unavailable) = leader_state.features.require(Feature::AbsentLabelConstraints)
     {
         return Ok(Some(unavailable.to_string()));
     }
     let mut writes = vec![Fact::Rules(message)];
     let mut chosen = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         if wanted.max_replicas != cluster.config.max_replicas {
             writes.push(Fact::MaxReplicas(wanted.max_replicas as u64));
         }
@@ -349,13 +353,13 @@ async fn change(
         writes.push(Fact::ChosenReplicas(convert::chosen_message(&chosen)));
     }
     facts
-        .commit(writes, move |lead, facts| {
+        .commit(writes, move |leader_state, facts| {
             facts.layers = wanted.of_tools();
             if !forgotten.is_empty() {
                 facts.chosen = chosen;
             }
-            let now = lead.clock.awake();
-            let mut cluster = lead.cluster.write();
+            let now = leader_state.clock.awake();
+            let mut cluster = leader_state.cluster.write();
             // Somebody may have chosen a number for another region meanwhile, which is written soon.
             forgotten.iter().for_each(|range| cluster.config.chosen.set(range, None));
             cluster.config.rules = wanted.rules;
@@ -371,14 +375,14 @@ async fn change(
 
 /// Adds a rule, or replaces the one of its name. What was chosen for single regions with its keys is forgotten.
 pub async fn set_rule(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::SetRuleRequest,
 ) -> Result<wire::SetRuleResponse, Refusal> {
     let log = |why: &dyn Display| validation::decline(&format_args!("a rule was not set: {why}"));
     let rule = convert::rules::rule(request.rule.unwrap_or_default());
     let rule = rule.map_err(convert::Malformed::from).inspect_err(|why| log(why))?;
     let labels = request.location_labels;
-    let refusal = change(&lead, |wanted, view| wanted.set(view, rule, labels)).await?;
+    let refusal = change(&leader_state, |wanted, view| wanted.set(view, rule, labels)).await?;
     if let Some(why) = &refusal {
         log(why);
     }
@@ -386,11 +390,12 @@ pub async fn set_rule(
 }
 
 pub async fn remove_rule(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::RemoveRuleRequest,
 ) -> Result<wire::RemoveRuleResponse, Refusal> {
     let name = request.name;
-    let refusal = change(&lead, |wanted, _| wanted.remove(&name).map(|()| Vec::new())).await?;
+    let refusal =
+        change(&leader_state, |wanted, _| wanted.remove(&name).map(|()| Vec::new())).await?;
     if let Some(why) = &refusal {
         validation::decline(&format_args!("a rule was not removed: {why}"));
     }
@@ -400,12 +405,12 @@ pub async fn remove_rule(
 /// Changes what the rule `default` says of places: the labels that say where stores are, and the one of which no
 /// two replicas are to have the same value, or none if it is empty. Returns why nothing was changed, if that is
 /// so.
-pub(super) async fn set_places(
-    lead: &Lead,
+pub(super) async fn set_location_labels(
+    leader_state: &LeaderState,
     labels: Option<Vec<String>>,
     isolation: Option<String>,
 ) -> Result<Option<String>, Refusal> {
-    let changed = change(lead, |wanted, _| {
+    let changed = change(leader_state, |wanted, _| {
         if let Some(labels) = labels {
             wanted.site = Site::new(labels)?;
         }
@@ -419,15 +424,18 @@ pub(super) async fn set_places(
 
 /// Sets how many voters a region has where there is no rule, as a person has typed it. Returns why nothing was
 /// changed, if that is so.
-pub(crate) async fn set_voters(lead: &Lead, typed: &str) -> Result<Option<String>, Refusal> {
+pub(crate) async fn set_voters(
+    leader_state: &LeaderState,
+    typed: &str,
+) -> Result<Option<String>, Refusal> {
     let parsed = Setting::named(MAX_REPLICAS)
         .and_then(|setting| setting.parse(typed).map(|value| (setting, value)));
     let (setting, value) = match parsed {
         Ok(parsed) => parsed,
         Err(refused) => return Ok(Some(refused.to_string())),
     };
-    let voters = value.unwrap_or_else(|| lead.cluster.read().default_of(setting));
-    let changed = change(lead, |wanted, _| {
+    let voters = value.unwrap_or_else(|| leader_state.cluster.read().default_of(setting));
+    let changed = change(leader_state, |wanted, _| {
         wanted.max_replicas = voters as usize;
         wanted.follow_default()
     });
@@ -435,18 +443,18 @@ pub(crate) async fn set_voters(lead: &Lead, typed: &str) -> Result<Option<String
 }
 
 /// The rules as tools see them.
-pub(super) async fn layers(lead: &Lead) -> Layers {
-    let facts = lead.facts.lock().await;
-    let cluster = lead.cluster.read();
+pub(super) async fn layers(leader_state: &LeaderState) -> Layers {
+    let facts = leader_state.facts.lock().await;
+    let cluster = leader_state.cluster.read();
     Wanted::of(&cluster, &facts.layers).layers
 }
 
 /// Changes the rules as tools see them. Either all of the change is made or nothing.
 pub(super) async fn change_layers(
-    lead: &Lead,
+    leader_state: &LeaderState,
     edit: impl FnOnce(&mut Layers) -> Result<(), LayerError> + Send,
 ) -> Result<(), Refusal> {
-    let changed = change(lead, |wanted, view| {
+    let changed = change(leader_state, |wanted, view| {
         let seen = wanted.layers.clone();
         edit(&mut wanted.layers)?;
         wanted.follow_layers(view, &seen)

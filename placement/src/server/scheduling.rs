@@ -8,21 +8,21 @@ use esker_rpc::proto::esker::scheduling_request::Change;
 
 use super::{Refusal, convert, rules};
 use crate::cluster::{Cluster, Decision, SettingState, StoreChange};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::MAX_REPLICAS;
 
 /// Carries out what the request changes, if it changes something, and returns how everything is then.
 pub async fn scheduling(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::SchedulingRequest,
 ) -> Result<wire::SchedulingResponse, Refusal> {
     let refusal = match request.change.map(decision) {
-        Some(decision) => decide(&lead, &decision).await?,
+        Some(decision) => decide(&leader_state, &decision).await?,
         None => None,
     };
-    let now = lead.clock.awake();
-    let cluster = lead.cluster.read();
+    let now = leader_state.clock.awake();
+    let cluster = leader_state.cluster.read();
     Ok(wire::SchedulingResponse {
         refusal: refusal.unwrap_or_default(),
         schedulers: Scheduler::ALL.iter().map(|known| scheduler(&cluster, *known, now)).collect(),
@@ -32,26 +32,29 @@ pub async fn scheduling(
 }
 
 /// Has a decision take effect, and makes it durable. Returns why it makes no sense, if it does not.
-pub(super) async fn decide(lead: &Lead, decision: &Decision) -> Result<Option<String>, Refusal> {
+pub(super) async fn decide(
+    leader_state: &LeaderState,
+    decision: &Decision,
+) -> Result<Option<String>, Refusal> {
     if let Decision::Set { name, value } = decision
         && name == MAX_REPLICAS
     {
         // Rules depend on it.
-        return rules::set_voters(lead, value).await;
+        return rules::set_voters(leader_state, value).await;
     }
     if let Decision::Store { change, .. } = decision
         && [change.leader_weight, change.data_weight].contains(&Some(0))
-        && let Err(unavailable) = lead.features.require(Feature::ZeroStoreWeights)
+        && let Err(unavailable) = leader_state.features.require(Feature::ZeroStoreWeights)
     {
         return Ok(Some(unavailable.to_string()));
     }
-    let now = lead.clock.awake();
-    let decided = lead.cluster.write().decide(decision, now);
+    let now = leader_state.clock.awake();
+    let decided = leader_state.cluster.write().decide(decision, now);
     if let Err(error) = decided {
         return Ok(Some(error.to_string()));
     }
     tracing::info!(?decision, "somebody has decided");
-    lead.save_tuning().await?;
+    leader_state.save_tuning().await?;
     Ok(None)
 }
 

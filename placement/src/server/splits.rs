@@ -17,31 +17,35 @@ use tokio::time::Instant;
 use super::Refusal;
 use super::regions::{self, bootstrapped};
 use crate::cluster::Cluster;
-use crate::leader::{Lead, LeadError};
+use crate::leader::{LeaderError, LeaderState};
 
 /// How long after an order to split the next order is given, if the regions are not cut yet.
-const ASK_AGAIN: Duration = Duration::from_millis(250);
+const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time between two looks at the map. Stores report many regions in a second.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const MAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a request waits for its regions to be cut: less than the three seconds after which published
 /// clients give up. They ask again for what is not done.
-const CUT_WITHIN: Duration = Duration::from_secs(2);
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The keys at which no region begins, each with the region that reaches over it if that is known.
-fn uncut(cluster: &Cluster, keys: &[Bytes]) -> Vec<(Bytes, Option<Arc<RegionReport>>)> {
+fn pending_splits(cluster: &Cluster, keys: &[Bytes]) -> Vec<(Bytes, Option<Arc<RegionReport>>)> {
     let holders = keys.iter().map(|key| (key, cluster.regions.by_key(key)));
-    let uncut = holders
+    let pending_splits = holders
         .filter(|(key, holder)| !holder.is_some_and(|holder| holder.region.range.start() == *key));
-    uncut.map(|(key, holder)| (key.clone(), holder.cloned())).collect()
+    pending_splits.map(|(key, holder)| (key.clone(), holder.cloned())).collect()
 }
 
 /// Has regions cut at `keys`, which are in ascending order, and waits until they are. Returns the keys at
 /// which no region begins when the time is over.
-pub async fn cut(lead: &Lead, keys: Vec<Bytes>, within: Duration) -> Result<Vec<Bytes>, LeadError> {
+pub async fn split_and_wait(
+    leader_state: &LeaderState,
+    keys: Vec<Bytes>,
+    within: Duration,
+) -> Result<Vec<Bytes>, LeaderError> {
     let deadline = Instant::now() + within;
-    let (mut changes, mut left) = (lead.map_changes(), keys);
+    let (mut changes, mut left) = (leader_state.map_changes(), keys);
     loop {
-        let missing = uncut(&lead.cluster.read(), &left);
+        let missing = pending_splits(&leader_state.cluster.read(), &left);
         left = missing.iter().map(|(key, _)| key.clone()).collect();
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
@@ -59,15 +63,15 @@ pub async fn cut(lead: &Lead, keys: Vec<Bytes>, within: Duration) -> Result<Vec<
         let mut asked = Vec::new();
         for (report, keys) in regions.into_values() {
             asked.extend(keys.iter().cloned());
-            lead.ask_split(&report, keys);
+            leader_state.ask_split(&report, keys);
         }
         asked.sort_unstable();
         // Waits until the map has the cuts, or until it is time to ask again. A report of some other
         // region is no reason to ask again.
-        let again = deadline.min(now + ASK_AGAIN);
+        let again = deadline.min(now + RESEND_INTERVAL);
         loop {
             changes.mark_unchanged();
-            let missing = uncut(&lead.cluster.read(), &left);
+            let missing = pending_splits(&leader_state.cluster.read(), &left);
             let is_next = |(key, holder): &(Bytes, Option<_>)| {
                 holder.is_some() && asked.binary_search(key).is_err()
             };
@@ -80,9 +84,9 @@ pub async fn cut(lead: &Lead, keys: Vec<Bytes>, within: Duration) -> Result<Vec<
                         break;
                     }
                 }
-                () = lead.ended() => return Err(lead.deposed()),
+                () = leader_state.ended() => return Err(leader_state.deposed()),
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(MAP_POLL_INTERVAL).await;
         }
     }
 }
@@ -107,7 +111,7 @@ pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
 }
 
 /// How a request to cut regions went.
-pub struct Cut {
+pub struct SplitOutcome {
     /// Of the keys, those at which a region begins now.
     pub percentage: u64,
     /// The regions that begin there.
@@ -115,41 +119,44 @@ pub struct Cut {
 }
 
 /// Has regions cut, as far as that is done in time.
-pub async fn cut_regions(lead: &Lead, keys: Vec<Bytes>) -> Result<Cut, Refusal> {
-    bootstrapped(lead)?;
+pub async fn split_at_keys(
+    leader_state: &LeaderState,
+    keys: Vec<Bytes>,
+) -> Result<SplitOutcome, Refusal> {
+    bootstrapped(leader_state)?;
     let keys = checked_keys(keys)?;
-    let left = cut(lead, keys.clone(), CUT_WITHIN).await?;
+    let left = split_and_wait(leader_state, keys.clone(), SPLIT_TIMEOUT).await?;
     let done = (keys.len() - left.len()) * 100 / keys.len();
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let regions = keys.iter().filter(|key| left.binary_search(key).is_err());
     let regions = regions.filter_map(|key| cluster.regions.by_key(key));
     let regions = regions.map(|report| report.region.id).collect();
-    Ok(Cut { percentage: done as u64, regions })
+    Ok(SplitOutcome { percentage: done as u64, regions })
 }
 
 pub async fn split_regions(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::SplitRegionsRequest,
 ) -> Result<pdpb::SplitRegionsResponse, Refusal> {
-    let cut = cut_regions(&lead, request.split_keys).await?;
+    let outcome = split_at_keys(&leader_state, request.split_keys).await?;
     Ok(pdpb::SplitRegionsResponse {
-        finished_percentage: cut.percentage,
-        regions_id: cut.regions.iter().map(|region| region.0).collect(),
+        finished_percentage: outcome.percentage,
+        regions_id: outcome.regions.iter().map(|region| region.0).collect(),
         ..Default::default()
     })
 }
 
 /// Cuts regions, and begins to spread those that begin at the keys over the stores.
 pub async fn split_and_scatter_regions(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::SplitAndScatterRegionsRequest,
 ) -> Result<pdpb::SplitAndScatterRegionsResponse, Refusal> {
-    let cut = cut_regions(&lead, request.split_keys).await?;
-    let scattered = regions::scatter(&lead, &cut.regions);
+    let outcome = split_at_keys(&leader_state, request.split_keys).await?;
+    let scattered = regions::scatter(&leader_state, &outcome.regions);
     Ok(pdpb::SplitAndScatterRegionsResponse {
-        split_finished_percentage: cut.percentage,
+        split_finished_percentage: outcome.percentage,
         scatter_finished_percentage: scattered.percentage,
-        regions_id: cut.regions.iter().map(|region| region.0).collect(),
+        regions_id: outcome.regions.iter().map(|region| region.0).collect(),
         ..Default::default()
     })
 }

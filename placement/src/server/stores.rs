@@ -7,7 +7,7 @@ use esker_rpc::proto::{esker as wire, pdpb};
 
 use super::{Refusal, Shared, convert, gc, scheduling, upgrade, validation};
 use crate::cluster::Decision;
-use crate::leader::{Facts, Lead};
+use crate::leader::{Facts, LeaderState};
 use crate::map::{PutStoreError, Store, StoreDescriptor, StoreState};
 use crate::schedule::settings::MAX_REPLICAS;
 use crate::state::{Fact, ServiceSafePoint};
@@ -17,7 +17,7 @@ pub(super) const MAX_GC_SERVICES: usize = 1_024;
 /// The longest name of such a service, in bytes.
 pub(super) const MAX_GC_SERVICE_ID: usize = 256;
 /// Stores whose memory is made durable in one write.
-const MAX_SAVED_TOGETHER: usize = 256;
+const MAX_STORES_PER_WRITE: usize = 256;
 
 pub fn not_bootstrapped() -> Refusal {
     Refusal::header(
@@ -29,23 +29,24 @@ pub fn not_bootstrapped() -> Refusal {
 /// Enters the first store and the first region of the cluster. Only the first call succeeds.
 pub(super) async fn bootstrap(
     shared: &Shared,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::BootstrapRequest,
 ) -> Result<pdpb::BootstrapResponse, Refusal> {
-    let are_members_new = !lead.is_bootstrapped() && upgrade::members_support_latest(shared).await;
-    let turn = lead.turn().await;
-    if lead.is_bootstrapped() {
+    let are_members_new =
+        !leader_state.is_bootstrapped() && upgrade::members_support_latest(shared).await;
+    let guard = leader_state.lock_facts().await;
+    if leader_state.is_bootstrapped() {
         return Err(Refusal::header(
             pdpb::ErrorType::AlreadyBootstrapped,
             "the cluster is bootstrapped already; join it with PutStore",
         ));
     }
-    let store = named_store(&lead, request.store)?;
-    let store = lead.cluster.read().stores.check_put(store)?;
+    let store = named_store(&leader_state, request.store)?;
+    let store = leader_state.cluster.read().stores.check_put(store)?;
     let region =
         convert::region(request.region).map_err(|error| Refusal::invalid(error.to_string()))?;
     let ids = region.peers.iter().map(|peer| peer.id.0).chain([region.id.0]);
-    if let Some(id) = ids.into_iter().find(|id| !lead.may_have_given(*id)) {
+    if let Some(id) = ids.into_iter().find(|id| !leader_state.may_have_allocated(*id)) {
         return Err(Refusal::invalid(format!(
             "id {id} was never handed out by this cluster: ask for one with AllocID"
         )));
@@ -65,50 +66,55 @@ pub(super) async fn bootstrap(
     }
     let mut facts =
         vec![Fact::Store(Box::new(convert::descriptor_message(&store))), Fact::Bootstrapped];
-    let versions = upgrade::initial_versions(&turn, &store).filter(|_| are_members_new);
+    let versions = upgrade::initial_versions(&guard, &store).filter(|_| are_members_new);
     facts.extend(versions.map(Fact::Versions));
-    turn.commit(facts, move |lead, _| {
-        if let Some(versions) = versions {
-            upgrade::show(lead, versions);
-        }
-        let now = lead.clock.awake();
-        lead.cluster.write().stores.put(store, now);
-        lead.set_bootstrapped();
-    })
-    .await?;
+    guard
+        .commit(facts, move |leader_state, _| {
+            if let Some(versions) = versions {
+                upgrade::show(leader_state, versions);
+            }
+            let now = leader_state.clock.awake();
+            leader_state.cluster.write().stores.put(store, now);
+            leader_state.set_bootstrapped();
+        })
+        .await?;
     Ok(pdpb::BootstrapResponse::default())
 }
 
 pub async fn is_bootstrapped(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: pdpb::IsBootstrappedRequest,
 ) -> Result<pdpb::IsBootstrappedResponse, Refusal> {
-    Ok(pdpb::IsBootstrappedResponse { bootstrapped: lead.is_bootstrapped(), ..Default::default() })
+    Ok(pdpb::IsBootstrappedResponse {
+        bootstrapped: leader_state.is_bootstrapped(),
+        ..Default::default()
+    })
 }
 
 /// Consecutive ids. The response has the last, as clients expect.
 pub async fn alloc_id(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::AllocIdRequest,
 ) -> Result<pdpb::AllocIdResponse, Refusal> {
     let count = request.count.max(1);
-    Ok(pdpb::AllocIdResponse { id: lead.ids(count).await?, count, ..Default::default() })
+    Ok(pdpb::AllocIdResponse { id: leader_state.ids(count).await?, count, ..Default::default() })
 }
 
 /// The descriptor of a store that introduces itself, if its id is one of this cluster's.
 fn named_store(
-    lead: &Lead,
+    leader_state: &LeaderState,
     store: Option<esker_rpc::proto::metapb::Store>,
 ) -> Result<StoreDescriptor, Refusal> {
     let store = store.ok_or_else(|| Refusal::invalid("the request has no store"))?;
-    let store = convert::store_descriptor(store).inspect_err(|why| validation::turn_away(why))?;
-    if !lead.may_have_given(store.id.0) {
+    let store =
+        convert::store_descriptor(store).inspect_err(|why| validation::log_foreign_caller(why))?;
+    if !leader_state.may_have_allocated(store.id.0) {
         return Err(Refusal::invalid(format!(
             "store id {} was never handed out by this cluster: ask for one with AllocID",
             store.id
         )));
     }
-    upgrade::check_release(lead, &store)?;
+    upgrade::check_release(leader_state, &store)?;
     Ok(store)
 }
 
@@ -125,24 +131,24 @@ impl From<PutStoreError> for Refusal {
         };
         // A store that was emptied hears in this way that it may stop.
         if kind != pdpb::ErrorType::StoreTombstone {
-            validation::turn_away(&error);
+            validation::log_foreign_caller(&error);
         }
         Refusal::header(kind, error.to_string())
     }
 }
 
 pub async fn put_store(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::PutStoreRequest,
 ) -> Result<pdpb::PutStoreResponse, Refusal> {
-    if !lead.is_bootstrapped() {
+    if !leader_state.is_bootstrapped() {
         return Err(not_bootstrapped());
     }
-    let turn = lead.turn().await;
-    let store = named_store(&lead, request.store)?;
-    let now = lead.clock.awake();
+    let guard = leader_state.lock_facts().await;
+    let store = named_store(&leader_state, request.store)?;
+    let now = leader_state.clock.awake();
     let replaced = match request.esker_replace {
-        true => lead.cluster.read().stores.check_replace(&store, now)?,
+        true => leader_state.cluster.read().stores.check_replace(&store, now)?,
         false => None,
     };
     let mut put = Vec::new();
@@ -151,39 +157,40 @@ pub async fn put_store(
         put.push(replaced);
         put.push(StoreDescriptor { state: StoreState::Up, ..store });
     } else {
-        put.push(lead.cluster.read().stores.check_put(store)?);
+        put.push(leader_state.cluster.read().stores.check_put(store)?);
     }
     // Both changes together, or none, so that the address always belongs to exactly one store.
     let facts = put.iter().map(|store| Fact::Store(Box::new(convert::descriptor_message(store))));
-    turn.commit(facts.collect(), move |lead, _| {
-        let mut cluster = lead.cluster.write();
-        for store in put {
-            cluster.put_store(store, now);
-        }
-    })
-    .await?;
+    guard
+        .commit(facts.collect(), move |leader_state, _| {
+            let mut cluster = leader_state.cluster.write();
+            for store in put {
+                cluster.put_store(store, now);
+            }
+        })
+        .await?;
     Ok(pdpb::PutStoreResponse::default())
 }
 
 /// Takes stores out of the cluster that are lost for good: all, or none. They cannot come back, and
 /// their replicas are replaced from now on.
 pub async fn remove_stores(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::RemoveStoresRequest,
 ) -> Result<wire::RemoveStoresResponse, Refusal> {
-    let turn = lead.turn().await;
-    let now = lead.clock.awake();
+    let guard = leader_state.lock_facts().await;
+    let now = leader_state.clock.awake();
     let mut ids = request.store_ids;
     ids.sort_unstable();
     ids.dedup();
     let removed = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let is_in_use = |store: &&Store| store.descriptor.state != StoreState::Tombstone;
         let mut removed = Vec::new();
         for id in ids.into_iter().map(StoreId) {
             let store = cluster.stores.get(id).ok_or_else(|| unknown_store(id))?;
             if is_in_use(&store) {
-                removed.push(store.given_up(now)?);
+                removed.push(store.to_tombstone(now)?);
             }
         }
         if removed.len() == cluster.stores.iter().filter(is_in_use).count() {
@@ -196,14 +203,15 @@ pub async fn remove_stores(
     }
     let facts =
         removed.iter().map(|store| Fact::Store(Box::new(convert::descriptor_message(store))));
-    turn.commit(facts.collect(), move |lead, _| {
-        let mut cluster = lead.cluster.write();
-        for store in removed {
-            tracing::warn!(store = %store.id, "a store is given up for good");
-            cluster.put_store(store, now);
-        }
-    })
-    .await?;
+    guard
+        .commit(facts.collect(), move |leader_state, _| {
+            let mut cluster = leader_state.cluster.write();
+            for store in removed {
+                tracing::warn!(store = %store.id, "a store is given up for good");
+                cluster.put_store(store, now);
+            }
+        })
+        .await?;
     Ok(wire::RemoveStoresResponse::default())
 }
 
@@ -215,11 +223,11 @@ pub(super) fn unknown_store(id: StoreId) -> Refusal {
 }
 
 pub async fn get_store(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetStoreRequest,
 ) -> Result<pdpb::GetStoreResponse, Refusal> {
     let id = StoreId(request.store_id);
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     // Go clients recognise this error by PD's wording, and retry every other.
     let store = cluster.stores.get(id).ok_or_else(|| {
         Refusal::header(pdpb::ErrorType::EntryNotFound, format!("invalid store ID {id}, not found"))
@@ -232,10 +240,10 @@ pub async fn get_store(
 }
 
 pub async fn get_all_stores(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::GetAllStoresRequest,
 ) -> Result<pdpb::GetAllStoresResponse, Refusal> {
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let stores = cluster
         .stores
         .listed()
@@ -249,19 +257,19 @@ pub async fn get_all_stores(
 }
 
 pub async fn store_heartbeat(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::StoreHeartbeatRequest,
 ) -> Result<pdpb::StoreHeartbeatResponse, Refusal> {
-    if !lead.is_bootstrapped() {
+    if !leader_state.is_bootstrapped() {
         return Err(not_bootstrapped());
     }
     let stats = request.stats.ok_or_else(|| Refusal::invalid("the heartbeat has no stats"))?;
     let id = StoreId(stats.store_id);
     let stats = convert::stats(&stats)?;
     // Not the clock's time: were it wrong here, the next leader would take the others for long silent.
-    let (now, time_ms) = (lead.clock.awake(), lead.time_ms());
+    let (now, time_ms) = (leader_state.clock.awake(), leader_state.time_ms());
     let (state, unsaved) = {
-        let mut cluster = lead.cluster.write();
+        let mut cluster = leader_state.cluster.write();
         cluster.stores.check_start(id, &stats)?;
         // Release 1db0ae6 names no start. It cannot exchange Raft messages with later releases, so it
         // must not count as up and be given replicas.
@@ -269,11 +277,11 @@ pub async fn store_heartbeat(
         if stats.start == 0 && cluster.stores.get(id).is_some_and(is_first_release) {
             let why =
                 format!("store {id} runs release 1db0ae6: stop it, and start it with this version");
-            validation::turn_away(&why);
+            validation::log_foreign_caller(&why);
             return Err(Refusal::header(pdpb::ErrorType::IncompatibleVersion, why));
         }
         let Some(store) = cluster.stores.heartbeat(id, stats, now, time_ms) else {
-            validation::turn_away(&format_args!(
+            validation::log_foreign_caller(&format_args!(
                 "a heartbeat came from store {id}, which is not known"
             ));
             return Err(unknown_store(id));
@@ -284,7 +292,7 @@ pub async fn store_heartbeat(
         (convert::store_message(store).node_state, cluster.stores.take_unsaved(id, now))
     };
     if unsaved {
-        save_memory(&lead, id).await?;
+        save_stamps(&leader_state, id).await?;
     }
     Ok(pdpb::StoreHeartbeatResponse { state, ..Default::default() })
 }
@@ -292,30 +300,30 @@ pub async fn store_heartbeat(
 /// Makes a store's memory durable, and the fact that it was heard of. So a later leader, too,
 /// recognises an older copy of its directory. Those of the stores that wait for the same are written together:
 /// when a leader begins, all of them do.
-async fn save_memory(lead: &Lead, id: StoreId) -> Result<(), Refusal> {
-    let turn = lead.turn().await;
+async fn save_stamps(leader_state: &LeaderState, id: StoreId) -> Result<(), Refusal> {
+    let guard = leader_state.lock_facts().await;
     let facts: Vec<Fact> = {
-        let mut cluster = lead.cluster.write();
-        let due = cluster.stores.take_due(id, MAX_SAVED_TOGETHER);
+        let mut cluster = leader_state.cluster.write();
+        let due = cluster.stores.take_due(id, MAX_STORES_PER_WRITE);
         // The stores as they are now, not as they were before the wait.
         let stores = due.into_iter().filter_map(|id| cluster.stores.get(id));
         stores.map(|store| Fact::Store(Box::new(convert::stored_store(store)))).collect()
     };
     if !facts.is_empty() {
         // The map has them already.
-        turn.commit(facts, |_, _| ()).await?;
+        guard.commit(facts, |_, _| ()).await?;
     }
     Ok(())
 }
 
 pub async fn get_cluster_config(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: pdpb::GetClusterConfigRequest,
 ) -> Result<pdpb::GetClusterConfigResponse, Refusal> {
-    let max_replicas = lead.cluster.read().config.max_replicas;
+    let max_replicas = leader_state.cluster.read().config.max_replicas;
     Ok(pdpb::GetClusterConfigResponse {
         cluster: Some(esker_rpc::proto::metapb::Cluster {
-            id: lead.cluster_id,
+            id: leader_state.cluster_id,
             max_peer_count: u32::try_from(max_replicas).unwrap_or(u32::MAX),
         }),
         ..Default::default()
@@ -323,7 +331,7 @@ pub async fn get_cluster_config(
 }
 
 pub async fn put_cluster_config(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::PutClusterConfigRequest,
 ) -> Result<pdpb::PutClusterConfigResponse, Refusal> {
     let count = request
@@ -331,18 +339,18 @@ pub async fn put_cluster_config(
         .ok_or_else(|| Refusal::invalid("the request has no cluster"))?
         .max_peer_count;
     let (name, value) = (MAX_REPLICAS.to_owned(), count.to_string());
-    match scheduling::decide(&lead, &Decision::Set { name, value }).await? {
+    match scheduling::decide(&leader_state, &Decision::Set { name, value }).await? {
         Some(refusal) => Err(Refusal::invalid(refusal)),
         None => Ok(pdpb::PutClusterConfigResponse::default()),
     }
 }
 
 pub async fn get_gc_safe_point(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: pdpb::GetGcSafePointRequest,
 ) -> Result<pdpb::GetGcSafePointResponse, Refusal> {
     Ok(pdpb::GetGcSafePointResponse {
-        safe_point: gc::published_safe_point(&lead).await,
+        safe_point: gc::published_safe_point(&leader_state).await,
         ..Default::default()
     })
 }
@@ -350,12 +358,17 @@ pub async fn get_gc_safe_point(
 /// Requests the safe point to move forward, as far as the safe points of services allow. An older one changes
 /// nothing. Returns the point that was accepted.
 pub async fn update_gc_safe_point(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::UpdateGcSafePointRequest,
 ) -> Result<pdpb::UpdateGcSafePointResponse, Refusal> {
-    gc::check_not_future(&lead, request.safe_point).await?;
+    gc::check_not_future(&leader_state, request.safe_point).await?;
     Ok(pdpb::UpdateGcSafePointResponse {
-        new_safe_point: gc::request(&lead, lead.turn().await, request.safe_point).await?,
+        new_safe_point: gc::request(
+            &leader_state,
+            leader_state.lock_facts().await,
+            request.safe_point,
+        )
+        .await?,
         ..Default::default()
     })
 }
@@ -366,7 +379,7 @@ pub async fn update_gc_safe_point(
 ///
 /// That of `gc_worker` is the transactions' safe point, which never goes back and passes no other one.
 pub async fn update_service_gc_safe_point(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::UpdateServiceGcSafePointRequest,
 ) -> Result<pdpb::UpdateServiceGcSafePointResponse, Refusal> {
     let id = request.service_id.to_vec();
@@ -378,10 +391,10 @@ pub async fn update_service_gc_safe_point(
     }
     // Tools give a service up with any point, the greatest one included.
     if request.ttl > 0 {
-        gc::check_not_future(&lead, request.safe_point).await?;
+        gc::check_not_future(&leader_state, request.safe_point).await?;
     }
-    let now_s = lead.time_s();
-    let mut facts = lead.turn().await;
+    let now_s = leader_state.time_s();
+    let mut facts = leader_state.lock_facts().await;
     if id == gc::GC_WORKER {
         if request.ttl != i64::MAX {
             return Err(Refusal::invalid(
@@ -389,7 +402,7 @@ pub async fn update_service_gc_safe_point(
                  moves forward",
             ));
         }
-        let (facts, _) = gc::advance(&lead, facts, request.safe_point).await?;
+        let (facts, _) = gc::advance(&leader_state, facts, request.safe_point).await?;
         return Ok(smallest(&facts, now_s));
     }
     let mut writes: Vec<_> = facts
@@ -446,11 +459,11 @@ fn smallest(facts: &Facts, now_s: i64) -> pdpb::UpdateServiceGcSafePointResponse
 }
 
 pub async fn get_min_ts(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: pdpb::GetMinTsRequest,
 ) -> Result<pdpb::GetMinTsResponse, Refusal> {
     Ok(pdpb::GetMinTsResponse {
-        timestamp: Some(lead.timestamps(1).await?.into()),
+        timestamp: Some(leader_state.timestamps(1).await?.into()),
         ..Default::default()
     })
 }

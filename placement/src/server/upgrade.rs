@@ -28,19 +28,19 @@ use tonic::{Request, Response, Status};
 
 use super::grpc::pd;
 use super::{Refusal, Shared, stores};
-use crate::leader::{Facts, Lead, LeadError, Turn};
+use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::map::{StoreDescriptor, StoreState};
 use crate::state::{Fact, MemberInfo, Versions};
 
 const LATEST: ClusterVersion = ClusterVersion::LATEST;
 /// How often the leader tries the next step.
-const INTERVAL: Duration = Duration::from_millis(250);
+const STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a store counts as running after its report. It reports several times in this period.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a leader knows of an upgrade, beside its gate.
 pub(crate) struct Progress {
-    /// As it is durable. Changed in a [`Turn`].
+    /// As it is durable. Changed in a [`WriteGuard`].
     floor: Mutex<ClusterVersion>,
     /// The last report of each store in this term.
     stores: Mutex<HashMap<StoreId, Report>>,
@@ -65,9 +65,9 @@ impl Progress {
 }
 
 /// Shows versions that have become durable.
-pub(super) fn show(lead: &Lead, versions: Versions) {
-    *lead.upgrade.floor.lock() = versions.floor;
-    lead.features.advance(versions.current);
+pub(super) fn show(leader_state: &LeaderState, versions: Versions) {
+    *leader_state.upgrade.floor.lock() = versions.floor;
+    leader_state.features.advance(versions.current);
 }
 
 fn is_older(store: &StoreDescriptor, version: ClusterVersion) -> bool {
@@ -75,8 +75,11 @@ fn is_older(store: &StoreDescriptor, version: ClusterVersion) -> bool {
 }
 
 /// Refuses a store whose release is below the floor. The caller has the turn.
-pub(super) fn check_release(lead: &Lead, store: &StoreDescriptor) -> Result<(), Refusal> {
-    let floor = lead.upgrade.floor();
+pub(super) fn check_release(
+    leader_state: &LeaderState,
+    store: &StoreDescriptor,
+) -> Result<(), Refusal> {
+    let floor = leader_state.upgrade.floor();
     if !is_older(store, floor) {
         return Ok(());
     }
@@ -85,7 +88,7 @@ pub(super) fn check_release(lead: &Lead, store: &StoreDescriptor) -> Result<(), 
          Esker {floor} or later",
         store.address, store.version
     );
-    super::validation::turn_away(&why);
+    super::validation::log_foreign_caller(&why);
     Err(Refusal::header(ErrorType::IncompatibleVersion, why))
 }
 
@@ -108,14 +111,14 @@ fn is_held(facts: &Facts) -> bool {
 }
 
 /// Advances the version whenever it can, and has members that come later seal their directories.
-pub(crate) async fn run(shared: &Shared, lead: &Lead) -> Infallible {
+pub(crate) async fn run(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut ready_since = None;
     loop {
-        sleep(INTERVAL).await;
+        sleep(STEP_INTERVAL).await;
         // A write fails only when the term ends, which drops this future.
-        if lead.is_bootstrapped() && lead.is_current() {
-            let _ = raise_floor(shared, lead, &mut ready_since).await;
-            let _ = follow_floor(shared, lead).await;
+        if leader_state.is_bootstrapped() && leader_state.is_current() {
+            let _ = raise_floor(shared, leader_state, &mut ready_since).await;
+            let _ = follow_floor(shared, leader_state).await;
         }
     }
 }
@@ -123,14 +126,14 @@ pub(crate) async fn run(shared: &Shared, lead: &Lead) -> Infallible {
 /// The first step. `ready_since` is since when nothing has blocked it.
 async fn raise_floor(
     shared: &Shared,
-    lead: &Lead,
+    leader_state: &LeaderState,
     ready_since: &mut Option<Instant>,
-) -> Result<(), LeadError> {
+) -> Result<(), LeaderError> {
     let members = shared.state.members();
-    if lead.upgrade.floor() >= LATEST
-        || is_held(&*lead.facts.lock().await)
-        || !unready_stores(lead, None).is_empty()
-        || !unready_members(shared, lead).await.is_empty()
+    if leader_state.upgrade.floor() >= LATEST
+        || is_held(&*leader_state.facts.lock().await)
+        || !unready_stores(leader_state, None).is_empty()
+        || !unready_members(shared, leader_state).await.is_empty()
     {
         *ready_since = None;
         return Ok(());
@@ -138,43 +141,48 @@ async fn raise_floor(
     // A store may have been stopped for a rollback just after its last report, so each reports once more.
     let since = *ready_since.get_or_insert_with(Instant::now);
     // Neither a hold nor a store's start can come between this check and the write.
-    let turn = lead.turn().await;
-    if is_held(&turn)
+    let guard = leader_state.lock_facts().await;
+    if is_held(&guard)
         || shared.state.members() != members
-        || !unready_stores(lead, Some(since)).is_empty()
+        || !unready_stores(leader_state, Some(since)).is_empty()
     {
         return Ok(());
     }
-    commit(turn, Versions { current: lead.features.version(), floor: LATEST }).await?;
+    commit(guard, Versions { current: leader_state.features.version(), floor: LATEST }).await?;
     tracing::info!("every node supports cluster version {LATEST}; older releases are refused");
     Ok(())
 }
 
 /// The second step.
-async fn follow_floor(shared: &Shared, lead: &Lead) -> Result<(), LeadError> {
-    let floor = lead.upgrade.floor();
-    if !unsealed_members(shared, lead).await.is_empty() || lead.features.version() >= floor {
+async fn follow_floor(shared: &Shared, leader_state: &LeaderState) -> Result<(), LeaderError> {
+    let floor = leader_state.upgrade.floor();
+    if !unsealed_members(shared, leader_state).await.is_empty()
+        || leader_state.features.version() >= floor
+    {
         return Ok(());
     }
-    let turn = lead.turn().await;
-    if unsealed_stores(lead).is_empty() {
-        commit(turn, Versions { current: floor, floor }).await?;
+    let guard = leader_state.lock_facts().await;
+    if unsealed_stores(leader_state).is_empty() {
+        commit(guard, Versions { current: floor, floor }).await?;
         tracing::info!("the cluster version is {floor}");
     }
     Ok(())
 }
 
-async fn commit(turn: Turn, versions: Versions) -> Result<(), LeadError> {
-    turn.commit(vec![Fact::Versions(versions)], move |lead, _| show(lead, versions)).await.map(drop)
+async fn commit(guard: WriteGuard, versions: Versions) -> Result<(), LeaderError> {
+    guard
+        .commit(vec![Fact::Versions(versions)], move |leader_state, _| show(leader_state, versions))
+        .await
+        .map(drop)
 }
 
 /// One line for each store that is not a tombstone and for which `obstacle` returns something.
 fn stores_with(
-    lead: &Lead,
+    leader_state: &LeaderState,
     obstacle: impl Fn(&StoreDescriptor, Option<&Report>) -> Option<String>,
 ) -> Vec<String> {
-    let cluster = lead.cluster.read();
-    let reports = lead.upgrade.stores.lock();
+    let cluster = leader_state.cluster.read();
+    let reports = leader_state.upgrade.stores.lock();
     let stores = cluster.stores.iter().map(|store| &store.descriptor);
     let line = |store: &StoreDescriptor| {
         let obstacle = obstacle(store, reports.get(&store.id))?;
@@ -184,10 +192,10 @@ fn stores_with(
 }
 
 /// The stores that are older, or have not reported lately and `after` a moment.
-fn unready_stores(lead: &Lead, after: Option<Instant>) -> Vec<String> {
+fn unready_stores(leader_state: &LeaderState, after: Option<Instant>) -> Vec<String> {
     let is_recent =
         |report: &Report| report.at.elapsed() < REPORT_TIMEOUT && Some(report.at) > after;
-    stores_with(lead, |store, report| {
+    stores_with(leader_state, |store, report| {
         if is_older(store, LATEST) {
             return Some(format!("runs {}: upgrade or remove it", store.version));
         }
@@ -195,9 +203,9 @@ fn unready_stores(lead: &Lead, after: Option<Instant>) -> Vec<String> {
     })
 }
 
-fn unsealed_stores(lead: &Lead) -> Vec<String> {
-    let floor = lead.upgrade.floor();
-    stores_with(lead, |_, report| {
+fn unsealed_stores(leader_state: &LeaderState) -> Vec<String> {
+    let floor = leader_state.upgrade.floor();
+    stores_with(leader_state, |_, report| {
         report.is_none_or(|report| report.sealed < floor).then(|| not_sealed(floor))
     })
 }
@@ -211,11 +219,11 @@ fn member_line(member: &MemberInfo, obstacle: &str) -> String {
 }
 
 /// The members that are older, or do not respond now.
-async fn unready_members(shared: &Shared, lead: &Lead) -> Vec<String> {
+async fn unready_members(shared: &Shared, leader_state: &LeaderState) -> Vec<String> {
     let check = |member: MemberInfo| async move {
         let obstacle = match ask(shared, &member).await {
             Ok(said) if said.latest < LATEST.to_bits() => "runs an older release: upgrade it",
-            Ok(said) if is_from(&said, &member, lead) => return None,
+            Ok(said) if is_from(&said, &member, leader_state) => return None,
             _ => "does not respond: start or remove it",
         };
         Some(member_line(&member, obstacle))
@@ -224,14 +232,14 @@ async fn unready_members(shared: &Shared, lead: &Lead) -> Vec<String> {
 }
 
 /// Has the members seal their directories, each once in a term. Returns those that have not.
-async fn unsealed_members(shared: &Shared, lead: &Lead) -> Vec<String> {
-    let (floor, sealed) = (lead.upgrade.floor(), &lead.upgrade.members);
+async fn unsealed_members(shared: &Shared, leader_state: &LeaderState) -> Vec<String> {
+    let (floor, sealed) = (leader_state.upgrade.floor(), &leader_state.upgrade.members);
     let mut members = shared.state.members();
     members
         .retain(|member| *sealed.lock().entry(member.id).or_insert(ClusterVersion::V0_1) < floor);
     let seal = |member: MemberInfo| async move {
         match ask(shared, &member).await {
-            Ok(said) if is_from(&said, &member, lead) && said.sealed >= floor.to_bits() => {
+            Ok(said) if is_from(&said, &member, leader_state) && said.sealed >= floor.to_bits() => {
                 sealed.lock().insert(member.id, floor);
                 None
             }
@@ -242,8 +250,12 @@ async fn unsealed_members(shared: &Shared, lead: &Lead) -> Vec<String> {
 }
 
 /// Another process may have a member's address by now.
-fn is_from(response: &wire::SyncMemberResponse, member: &MemberInfo, lead: &Lead) -> bool {
-    (response.cluster_id, response.member_id) == (lead.cluster_id, member.id.0)
+fn is_from(
+    response: &wire::SyncMemberResponse,
+    member: &MemberInfo,
+    leader_state: &LeaderState,
+) -> bool {
+    (response.cluster_id, response.member_id) == (leader_state.cluster_id, member.id.0)
 }
 
 async fn ask(shared: &Shared, member: &MemberInfo) -> Result<wire::SyncMemberResponse, String> {
@@ -266,26 +278,33 @@ async fn sync_self(shared: &Shared) -> wire::SyncMemberResponse {
 }
 
 async fn sync_store(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::SyncStoreRequest,
 ) -> Result<wire::SyncStoreResponse, Refusal> {
     let id = StoreId(request.store_id);
-    if lead.cluster.read().stores.get(id).is_none() {
+    if leader_state.cluster.read().stores.get(id).is_none() {
         return Err(stores::unknown_store(id));
     }
     let report = Report { at: Instant::now(), sealed: ClusterVersion::from_bits(request.sealed) };
-    lead.upgrade.stores.lock().insert(id, report);
+    leader_state.upgrade.stores.lock().insert(id, report);
     // In this order, so that the floor is never behind the version.
-    let version = lead.features.version().to_bits();
-    Ok(wire::SyncStoreResponse { header: None, version, floor: lead.upgrade.floor().to_bits() })
+    let version = leader_state.features.version().to_bits();
+    Ok(wire::SyncStoreResponse {
+        header: None,
+        version,
+        floor: leader_state.upgrade.floor().to_bits(),
+    })
 }
 
-async fn cluster_version(shared: &Shared, lead: &Lead) -> wire::GetClusterVersionResponse {
-    let (version, floor) = (lead.features.version(), lead.upgrade.floor());
+async fn cluster_version(
+    shared: &Shared,
+    leader_state: &LeaderState,
+) -> wire::GetClusterVersionResponse {
+    let (version, floor) = (leader_state.features.version(), leader_state.upgrade.floor());
     let waiting_for = if version < floor {
-        [unsealed_stores(lead), unsealed_members(shared, lead).await].concat()
+        [unsealed_stores(leader_state), unsealed_members(shared, leader_state).await].concat()
     } else if version < LATEST {
-        [unready_stores(lead, None), unready_members(shared, lead).await].concat()
+        [unready_stores(leader_state, None), unready_members(shared, leader_state).await].concat()
     } else {
         Vec::new()
     };
@@ -308,7 +327,9 @@ impl Upgrade for UpgradeService {
         request: Request<wire::GetClusterVersionRequest>,
     ) -> Result<Response<wire::GetClusterVersionResponse>, Status> {
         let shared = &*self.0;
-        let respond = |lead: Arc<Lead>, _| async move { Ok(cluster_version(shared, &lead).await) };
+        let respond = |leader_state: Arc<LeaderState>, _| async move {
+            Ok(cluster_version(shared, &leader_state).await)
+        };
         pd::unary(shared, request, respond).await
     }
 

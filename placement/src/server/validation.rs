@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 
 use super::convert::Malformed;
 use crate::cluster::Cluster;
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::{Label, StoreDescriptor, StoreState, StoreStats};
 
 /// The most bytes, keys or seconds in one report.
-pub const MAX_REPORTED: u64 = 1 << 50;
+pub const MAX_REPORTED_VALUE: u64 = 1 << 50;
 /// Bytes of a store's disk.
 pub const MAX_STORE_BYTES: u64 = 1 << 60;
 /// The highest sequence number of a store's log, because RocksDB's have 56 bits.
@@ -31,7 +31,7 @@ pub const MAX_TEXT_BYTES: usize = 1 << 10;
 /// How far ahead of this member's clock a time may be, in milliseconds: a day.
 pub const MAX_AHEAD_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Regions that one region takes over by merges, between two of its reports and for a while before.
-pub const MAX_ABSORBED: usize = 1_024;
+pub const MAX_MERGED_REGIONS: usize = 1_024;
 /// Regions that one split leaves.
 pub const MAX_PARTS: usize = 1_025;
 
@@ -59,17 +59,17 @@ pub fn report(report: &mut RegionReport) -> Result<(), Malformed> {
         report.approximate_size,
         report.approximate_keys,
     ];
-    if numbers.iter().any(|number| *number > MAX_REPORTED) {
+    if numbers.iter().any(|number| *number > MAX_REPORTED_VALUE) {
         return wrong("more bytes or keys than any store can hold");
     }
-    if report.absorbed.len() > MAX_ABSORBED {
+    if report.absorbed.len() > MAX_MERGED_REGIONS {
         return wrong("more regions merged into it than there can be");
     }
     let RegionReport { region, down, pending, .. } = report;
     only_members(region, down, |down| down.peer);
     only_members(region, pending, |peer| *peer);
     for DownPeer { seconds, .. } in down.iter_mut() {
-        *seconds = (*seconds).min(MAX_REPORTED);
+        *seconds = (*seconds).min(MAX_REPORTED_VALUE);
     }
     Ok(())
 }
@@ -88,10 +88,14 @@ fn only_members<T>(region: &Region, named: &mut Vec<T>, peer_of: impl Fn(&T) -> 
 }
 
 /// Checks that a region belongs to this cluster: its ids were given here, and its stores are known.
-pub fn belongs(lead: &Lead, cluster: &Cluster, region: &Region) -> Result<(), Malformed> {
+pub fn belongs(
+    leader_state: &LeaderState,
+    cluster: &Cluster,
+    region: &Region,
+) -> Result<(), Malformed> {
     let wrong = |what| Err(Malformed::Region { region: region.id.0, what });
     let ids = region.peers.iter().map(|peer| peer.id.0).chain([region.id.0]);
-    if ids.into_iter().any(|id| !lead.may_have_given(id)) {
+    if ids.into_iter().any(|id| !leader_state.may_have_allocated(id)) {
         return wrong("an id that this cluster never gave");
     }
     if region.peers.iter().any(|peer| cluster.stores.get(peer.store).is_none()) {
@@ -145,7 +149,7 @@ pub fn store(store: &StoreDescriptor) -> Result<(), Malformed> {
     if store.labels.iter().enumerate().any(is_twice) {
         return wrong("two values for one label");
     }
-    if store.memory.log_sequence > MAX_LOG_SEQUENCE {
+    if store.stamp.log_sequence > MAX_LOG_SEQUENCE {
         return wrong("a log longer than any");
     }
     Ok(())
@@ -176,7 +180,7 @@ pub fn complain(from: Option<StoreId>, why: &dyn std::fmt::Display) {
 
 /// The same for a caller that has no place in this cluster: a client of another one, or a store that is not let in.
 /// The caller gets the reason, too.
-pub fn turn_away(why: &dyn std::fmt::Display) {
+pub fn log_foreign_caller(why: &dyn std::fmt::Display) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     let times = REFUSALS.lock().failed(Instant::now());
     if let Some(times) = times {

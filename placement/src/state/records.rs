@@ -73,8 +73,8 @@ mod tests {
         let (page, id) = (70_000 >> PAGE_BITS, known.region.id.0);
         assert!((first_on(page)..first_on(page + 1)).contains(&id));
         assert!(key.starts_with(&prefix(page)) && !key.starts_with(&prefix(page + 1)));
-        let damaged = [vec![], vec![FORMAT], vec![FORMAT + 1], vec![FORMAT, 0xff, 0xff]];
-        let pairs = [value].into_iter().chain(damaged).map(|value| (key.clone(), value)).collect();
+        let corrupt = [vec![], vec![FORMAT], vec![FORMAT + 1], vec![FORMAT, 0xff, 0xff]];
+        let pairs = [value].into_iter().chain(corrupt).map(|value| (key.clone(), value)).collect();
         let read: Vec<_> = read(pairs).collect();
         assert_eq!(read, [bare(known.region.clone(), known.leader)]);
     }

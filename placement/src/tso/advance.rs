@@ -9,15 +9,15 @@ use esker_model::Timestamp;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::leader::{Lead, LeadError, PATIENCE};
+use crate::leader::{LeaderError, LeaderState, REQUEST_TIMEOUT};
 use crate::tso::clock_guard::Reading;
 
-impl Lead {
+impl LeaderState {
     /// Has all ids that are drawn from now on be higher than `last`.
-    pub async fn ids_behind(&self, last: u64) -> Result<(), LeadError> {
-        let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + PATIENCE);
+    pub async fn advance_ids_past(&self, last: u64) -> Result<(), LeaderError> {
+        let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + REQUEST_TIMEOUT);
         loop {
-            let is_done = self.counters.lock().ids.go_on_behind(last);
+            let is_done = self.counters.lock().ids.advance_past(last);
             if is_done {
                 return self.current().await;
             }
@@ -27,10 +27,10 @@ impl Lead {
 
     /// Has all timestamps that are drawn from now on be later than `last`. They may be ahead of the clock then,
     /// and go on at half the pace until it has caught up.
-    pub async fn timestamps_behind(&self, last: Timestamp) -> Result<(), LeadError> {
-        let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + PATIENCE);
+    pub async fn advance_timestamps_past(&self, last: Timestamp) -> Result<(), LeaderError> {
+        let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + REQUEST_TIMEOUT);
         let at = Reading::of(&*self.clock);
-        self.counters.lock().pace.reach(last.physical().saturating_add(1), at);
+        self.counters.lock().clock_guard.reach(last.physical().saturating_add(1), at);
         while self.timestamps(1).await? <= last {
             self.next_window(&mut windows, deadline).await?;
         }
@@ -42,12 +42,12 @@ impl Lead {
         &self,
         windows: &mut watch::Receiver<u64>,
         deadline: Instant,
-    ) -> Result<(), LeadError> {
+    ) -> Result<(), LeaderError> {
         self.window_wanted.notify_one();
         tokio::select! {
             changed = timeout_at(deadline, windows.changed()) => match changed {
                 Ok(_) => Ok(()),
-                Err(_) => Err(LeadError::Slow),
+                Err(_) => Err(LeaderError::Slow),
             },
             () = self.ended() => Err(self.deposed()),
         }

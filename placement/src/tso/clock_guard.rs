@@ -21,7 +21,7 @@ use esker_mutants::bug;
 
 /// How far the clock may be ahead of the timestamps and is followed at once, in milliseconds. Clocks that
 /// are kept right differ by far less, and a cluster may stand still for so long without any question.
-pub const MAX_LEAP_MS: u64 = 60_000;
+pub const MAX_CLOCK_JUMP_MS: u64 = 60_000;
 
 /// What both clocks of a member show at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Reading {
 
 /// How time goes on in the timestamps of one leader.
 #[derive(Debug)]
-pub struct Pace {
+pub struct ClockGuard {
     /// When the clock was right last, or the term of office began, and the time that it was then, in
     /// milliseconds. The monotonic clock says from this what the wall clock should show.
     right: (Time, u64),
@@ -46,7 +46,7 @@ pub struct Pace {
     latest: (Time, u64),
 }
 
-impl Pace {
+impl ClockGuard {
     /// Goes on at `ms`: the end of the last durable window or, in a new cluster, what [`usual`] says.
     pub fn resume(ms: u64, at: Reading) -> Self {
         Self { right: (at.now, ms), latest: (at.now, ms) }
@@ -54,19 +54,19 @@ impl Pace {
 
     /// The time for timestamps that are given now, in milliseconds.
     pub fn time(&mut self, at: Reading) -> u64 {
-        let has_leapt = self.leap(at).is_some();
+        let has_jumped = self.jump(at).is_some();
         let (since, ms) = self.latest;
         let passed = at.now.millis_since(since);
         // What is left of a step counts with the next one: this is called far more often than once in a
         // millisecond.
-        let (step, lasted) = match has_leapt {
+        let (step, lasted) = match has_jumped {
             true => (passed, passed),
             false => (passed / 2, passed / 2 * 2),
         };
         let least = ms.saturating_add(step);
         let is_behind = at.wall_ms < least;
         bug!(FollowClockBackwards, is_behind = false);
-        if has_leapt || is_behind {
+        if has_jumped || is_behind {
             self.latest = (since.plus_millis(lasted), least);
             return least;
         }
@@ -76,11 +76,11 @@ impl Pace {
 
     /// How far the clock is ahead of the timestamps, in milliseconds, if it has leapt and they do not
     /// follow it.
-    pub fn leap(&self, at: Reading) -> Option<u64> {
+    pub fn jump(&self, at: Reading) -> Option<u64> {
         let (since, ms) = self.right;
         let expected = ms.saturating_add(at.now.millis_since(since));
         let ahead = at.wall_ms.saturating_sub(expected);
-        (ahead > MAX_LEAP_MS).then_some(ahead)
+        (ahead > MAX_CLOCK_JUMP_MS).then_some(ahead)
     }
 
     /// Time is as late as `ms` from now on, or later, whatever the clock shows.
@@ -115,7 +115,7 @@ pub fn is_time_of_stores(wall_ms: u64, stores: &[u64]) -> bool {
 }
 
 fn is_as_late(other_ms: u64, wall_ms: u64) -> bool {
-    other_ms.saturating_add(MAX_LEAP_MS) >= wall_ms
+    other_ms.saturating_add(MAX_CLOCK_JUMP_MS) >= wall_ms
 }
 
 /// The time with which a new cluster begins: that of the clock in the middle. So a single wild one does not
@@ -142,76 +142,79 @@ mod tests {
 
     #[test]
     fn a_clock_that_leaps_ahead_is_not_followed_and_time_goes_on() {
-        let mut pace = Pace::resume(NOON, at(0, 0));
-        assert_eq!(pace.time(at(10, 0)), NOON + 10);
-        for leap in [HOUR, 30 * YEAR] {
-            let ahead = leap.cast_signed();
-            assert_eq!(pace.time(at(5_000, ahead)), NOON + 5_000);
-            assert_eq!(pace.leap(at(7_000, ahead)), Some(leap));
+        let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
+        assert_eq!(clock_guard.time(at(10, 0)), NOON + 10);
+        for jump in [HOUR, 30 * YEAR] {
+            let ahead = jump.cast_signed();
+            assert_eq!(clock_guard.time(at(5_000, ahead)), NOON + 5_000);
+            assert_eq!(clock_guard.jump(at(7_000, ahead)), Some(jump));
         }
         // The clock is set right.
-        assert_eq!(pace.time(at(9_000, 0)), NOON + 9_000);
+        assert_eq!(clock_guard.time(at(9_000, 0)), NOON + 9_000);
         // A small correction is followed.
-        assert_eq!(pace.time(at(10_000, 30_000)), NOON + 40_000);
+        assert_eq!(clock_guard.time(at(10_000, 30_000)), NOON + 40_000);
     }
 
     #[test]
     fn time_goes_on_when_a_clock_that_has_leapt_ahead_for_long_is_set_back_too_far() {
-        let mut pace = Pace::resume(NOON, at(0, 0));
+        let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
         for second in 1..=3_600 {
-            assert_eq!(pace.time(at(second * 1_000, YEAR.cast_signed())), NOON + second * 1_000);
+            assert_eq!(
+                clock_guard.time(at(second * 1_000, YEAR.cast_signed())),
+                NOON + second * 1_000
+            );
         }
         let back = -(2 * HOUR).cast_signed();
-        assert_eq!(pace.time(at(HOUR + 10_000, back)), NOON + HOUR + 5_000);
+        assert_eq!(clock_guard.time(at(HOUR + 10_000, back)), NOON + HOUR + 5_000);
     }
 
     #[test]
     fn a_new_leader_with_a_wild_clock_goes_on_where_the_one_before_was() {
         let bound = NOON + 3_000;
-        let mut pace = Pace::resume(bound, at(0, YEAR.cast_signed()));
-        assert_eq!(pace.time(at(500, YEAR.cast_signed())), bound + 500);
+        let mut clock_guard = ClockGuard::resume(bound, at(0, YEAR.cast_signed()));
+        assert_eq!(clock_guard.time(at(500, YEAR.cast_signed())), bound + 500);
         // The others have the same time: the cluster was switched off for a year.
-        pace.follow(at(600, YEAR.cast_signed()));
-        assert_eq!(pace.time(at(700, YEAR.cast_signed())), NOON + YEAR + 700);
+        clock_guard.follow(at(600, YEAR.cast_signed()));
+        assert_eq!(clock_guard.time(at(700, YEAR.cast_signed())), NOON + YEAR + 700);
     }
 
     #[test]
     fn time_that_is_ahead_of_the_clock_goes_on_at_half_the_pace_until_the_clock_has_caught_up() {
-        let mut pace = Pace::resume(NOON + HOUR, at(0, 0));
-        assert_eq!(pace.time(at(1_000, 0)), NOON + HOUR + 500);
-        assert_eq!(pace.time(at(HOUR, 0)), NOON + HOUR + HOUR / 2);
-        assert_eq!(pace.time(at(2 * HOUR, 0)), NOON + 2 * HOUR);
-        assert_eq!(pace.time(at(2 * HOUR + 40, 0)), NOON + 2 * HOUR + 40);
+        let mut clock_guard = ClockGuard::resume(NOON + HOUR, at(0, 0));
+        assert_eq!(clock_guard.time(at(1_000, 0)), NOON + HOUR + 500);
+        assert_eq!(clock_guard.time(at(HOUR, 0)), NOON + HOUR + HOUR / 2);
+        assert_eq!(clock_guard.time(at(2 * HOUR, 0)), NOON + 2 * HOUR);
+        assert_eq!(clock_guard.time(at(2 * HOUR + 40, 0)), NOON + 2 * HOUR + 40);
         // The clock is set back, and then right again.
         assert_eq!(
-            pace.time(at(3 * HOUR, -HOUR.cast_signed())),
+            clock_guard.time(at(3 * HOUR, -HOUR.cast_signed())),
             NOON + 2 * HOUR + 40 + (HOUR - 40) / 2
         );
-        assert_eq!(pace.time(at(3 * HOUR + 10, 0)), NOON + 3 * HOUR + 10);
+        assert_eq!(clock_guard.time(at(3 * HOUR + 10, 0)), NOON + 3 * HOUR + 10);
     }
 
     #[test]
     fn time_never_goes_back_whatever_the_clock_does_and_never_stands_still() {
         // The clock is an hour ahead for an hour, then an hour behind, then ahead again.
-        let mut pace = Pace::resume(NOON, at(0, 0));
-        assert_eq!(pace.time(at(HOUR, HOUR.cast_signed())), NOON + HOUR);
-        assert_eq!(pace.time(at(HOUR + 1_000, -HOUR.cast_signed())), NOON + HOUR + 500);
-        assert_eq!(pace.time(at(HOUR + 3_000, HOUR.cast_signed())), NOON + HOUR + 2_500);
+        let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
+        assert_eq!(clock_guard.time(at(HOUR, HOUR.cast_signed())), NOON + HOUR);
+        assert_eq!(clock_guard.time(at(HOUR + 1_000, -HOUR.cast_signed())), NOON + HOUR + 500);
+        assert_eq!(clock_guard.time(at(HOUR + 3_000, HOUR.cast_signed())), NOON + HOUR + 2_500);
         // Half a millisecond at a time.
         let from = at(HOUR + 3_000, -HOUR.cast_signed());
         for step in 1..=4_000 {
-            pace.time(Reading { now: Time(from.now.0 + step * 500_000), ..from });
+            clock_guard.time(Reading { now: Time(from.now.0 + step * 500_000), ..from });
         }
-        assert_eq!(pace.time(at(HOUR + 5_000, -HOUR.cast_signed())), NOON + HOUR + 3_500);
+        assert_eq!(clock_guard.time(at(HOUR + 5_000, -HOUR.cast_signed())), NOON + HOUR + 3_500);
     }
 
     #[test]
     fn time_that_is_to_be_later_goes_on_from_there() {
-        let mut pace = Pace::resume(NOON, at(0, 0));
-        pace.reach(NOON - 5, at(10, 0));
-        assert_eq!(pace.time(at(20, 0)), NOON + 20, "it never goes back");
-        pace.reach(NOON + HOUR, at(20, 0));
-        assert_eq!(pace.time(at(1_020, 0)), NOON + HOUR + 500);
+        let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
+        clock_guard.reach(NOON - 5, at(10, 0));
+        assert_eq!(clock_guard.time(at(20, 0)), NOON + 20, "it never goes back");
+        clock_guard.reach(NOON + HOUR, at(20, 0));
+        assert_eq!(clock_guard.time(at(1_020, 0)), NOON + HOUR + 500);
     }
 
     #[test]

@@ -175,10 +175,10 @@ mod tests {
     #[test]
     fn a_clock_that_leaps_ahead_waits_for_its_window_and_goes_on_meanwhile() {
         let mut oracle = started(NOON);
-        let leap = NOON + 86_400_000;
-        assert_eq!(oracle.allocate(1, leap), Ok(Timestamp::new(NOON + WINDOW_MS - 1, 0)));
-        oracle.bound_is_durable(oracle.wanted_bound(leap).unwrap());
-        assert_eq!(oracle.allocate(1, leap), Ok(Timestamp::new(leap, 0)));
+        let jump = NOON + 86_400_000;
+        assert_eq!(oracle.allocate(1, jump), Ok(Timestamp::new(NOON + WINDOW_MS - 1, 0)));
+        oracle.bound_is_durable(oracle.wanted_bound(jump).unwrap());
+        assert_eq!(oracle.allocate(1, jump), Ok(Timestamp::new(jump, 0)));
     }
 
     #[derive(Clone, Debug)]

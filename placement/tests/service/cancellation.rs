@@ -13,12 +13,12 @@ use crate::{alone, bootstrapped};
 /// without a connection, so that its handler is dropped in the same moment.
 async fn hang_up(group: &Group, prefix: &[u8], call: impl Future<Output: Debug>) {
     let before = group.count(prefix);
-    group.hold_answers(true);
+    group.hold_responses(true);
     tokio::select! {
         answer = call => panic!("answered before the write was: {answer:?}"),
         () = group.has_more(prefix, before) => {}
     }
-    group.hold_answers(false);
+    group.hold_responses(false);
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Code, Request};
 
 use crate::server::{error_of, region_message, store_message};
-use crate::{bootstrapped, cut, pair, report};
+use crate::{bootstrapped, pair, report, split_at_keys};
 
 #[tokio::test]
 async fn clients_are_told_the_protocol_level_of_a_store_and_operators_its_release() {
@@ -110,7 +110,7 @@ async fn a_forwarded_lookup_without_a_key_gets_boundaries_that_decode() {
     let (_, _, mut leader, mut follower) = pair().await;
     leader.alloc(100).await;
     assert_eq!(error_of(&leader.bootstrap(1, 2, 3).await.header), None);
-    let parts = cut(&region_message(2, &[(3, 1)], 1), &["eu/".into()], 10);
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &["eu/".into()], 10);
     let _streams = report(&mut leader, &parts[0]).await;
     assert_eq!(leader.region_of(b"a").await.region.unwrap().end_key, "eu/");
     let header = leader.header();

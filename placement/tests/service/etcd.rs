@@ -38,7 +38,7 @@ async fn a_pair_is_put_and_read_at_any_member_and_outlives_the_leader_with_its_r
     assert_eq!(safe_point(&mut second).await.unwrap(), (None, 1));
     assert_eq!(put(&mut second, SAFE_POINT, "10").await.unwrap(), 2);
     assert_eq!(put(&mut first, SAFE_POINT, "20").await.unwrap(), 3);
-    group.inject(&[Fault::LostAnswer]);
+    group.inject(&[Fault::LostResponse]);
     assert_eq!(put(&mut first, "/other", "").await.unwrap(), 4);
     let kept = KeyValue {
         key: SAFE_POINT.into(),

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The write is done, but there is no answer.
-    LostAnswer,
+    LostResponse,
     /// The write is not done, and there is no answer.
     LostRequest,
     /// There is no answer, and the write is done just before the next one.
@@ -114,7 +114,7 @@ impl Group {
     }
 
     /// Writes are done, and their answers are held back. Or these go out.
-    pub fn hold_answers(&self, is_holding: bool) {
+    pub fn hold_responses(&self, is_holding: bool) {
         self.is_holding.send_replace(is_holding);
     }
 
@@ -169,7 +169,7 @@ impl Member {
                 StateWrite::Delete { key } => inner.data.remove(&key),
             };
         }
-        if fault == Some(Fault::LostAnswer) {
+        if fault == Some(Fault::LostResponse) {
             return Err(StateError::Unknown);
         }
         Ok(())
@@ -225,7 +225,7 @@ impl ReplicatedState for Member {
         (inner.has_lease && inner.leader == Some(self.id)).then_some(inner.term)
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, ()> {
+    fn transfer_leadership(&self) -> BoxFuture<'static, ()> {
         let successor = self.group.inner.lock().successor;
         if let Some(successor) = successor {
             self.group.elect(successor);

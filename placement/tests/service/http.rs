@@ -6,7 +6,7 @@ use esker_rpc::proto::esker as wire;
 use serde_json::{Value, json};
 
 use crate::server::{Served, error_of, region_message, store_message};
-use crate::{bootstrapped, cut, heartbeat, next_order, pair, report};
+use crate::{bootstrapped, heartbeat, next_order, pair, report, split_at_keys};
 
 #[tokio::test]
 async fn any_member_can_be_asked_for_a_page_and_for_a_change() {
@@ -40,8 +40,8 @@ async fn no_page_goes_out_when_the_lease_is_gone_under_which_it_was_made() {
         next_order(&mut orders).await.expect("an order to cut");
         group.set_lease(false);
     };
-    let ((status, page), ()) = tokio::join!(asked, lost);
-    assert_eq!(status, 503, "{page}");
+    let ((status, body), ()) = tokio::join!(asked, lost);
+    assert_eq!(status, 503, "{body}");
     group.set_lease(true);
     assert_eq!(pd.json("/pd/api/v1/regions/count").await["count"], 1);
 }
@@ -54,15 +54,15 @@ async fn a_long_list_of_regions_comes_whole() {
         pd.alloc(500).await;
     }
     let keys: Vec<_> = (0..2_500).map(|key| Bytes::from(format!("{key:04}"))).collect();
-    let parts = cut(&region_message(2, &[(3, 1)], 1), &keys, 10);
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &keys, 10);
     let (reports, _orders) = report(&mut pd, &parts[0]).await;
     for part in &parts[1..] {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
     while pd.json("/pd/api/v1/regions/count").await["count"] != 2_501 {}
-    let page = pd.json("/pd/api/v1/regions").await;
-    assert_eq!(page["count"], 2_501);
-    let regions = page["regions"].as_array().expect("a list");
+    let body = pd.json("/pd/api/v1/regions").await;
+    assert_eq!(body["count"], 2_501);
+    let regions = body["regions"].as_array().expect("a list");
     let ids: Vec<_> = regions.iter().map(|region| region["id"].as_u64().unwrap()).collect();
     assert_eq!(ids, parts.iter().map(|part| part.id).collect::<Vec<_>>());
     let (status, refused) =
@@ -79,7 +79,7 @@ async fn tools_have_a_store_lead_nothing_while_they_restart_it() {
     assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
     let (schedulers, name) = ("/pd/api/v1/schedulers", "evict-leader-scheduler");
     let stores = format!("/pd/api/v1/scheduler-config/{name}/list");
-    let is_listed = |page: Value| page.as_array().expect("a list").contains(&json!(name));
+    let is_listed = |body: Value| body.as_array().expect("a list").contains(&json!(name));
     let add = json!({ "name": name, "store_id": 1 });
     for _ in 0..2 {
         assert!(!is_listed(first.json(schedulers).await));
@@ -118,8 +118,8 @@ async fn a_silent_store_is_found_by_its_name_and_among_those_that_are_to_stay() 
         ("?state=Up", 0),
         ("/check?state=disconnected", 1),
     ] {
-        let page = pd.json(&format!("/pd/api/v1/stores{query}")).await;
-        assert_eq!(page["count"], count, "{query}: {page}");
+        let body = pd.json(&format!("/pd/api/v1/stores{query}")).await;
+        assert_eq!(body["count"], count, "{query}: {body}");
     }
 }
 
@@ -129,9 +129,9 @@ async fn the_copies_to_a_store_and_those_from_it_are_limited_apart() {
     let second = pd.alloc(1).await;
     assert_eq!(pd.put_store(store_message(second)).await, None);
     let limits = async || {
-        let page = pd.json("/pd/api/v1/stores/limit").await;
+        let body = pd.json("/pd/api/v1/stores/limit").await;
         [1, second].map(|store| {
-            let limit = &page[store.to_string()];
+            let limit = &body[store.to_string()];
             (limit["add-peer"].as_f64().unwrap(), limit["remove-peer"].as_f64().unwrap())
         })
     };
@@ -182,11 +182,11 @@ async fn rules(pd: &mut Served) -> Vec<String> {
     let request = wire::RulesRequest { header: pd.header(), with_regions: false };
     let rules = pd.admin.rules(request).await.expect("an answer").into_inner().rules;
     let rules = rules.into_iter().filter_map(|state| state.rule);
-    let told = rules.map(|rule| {
+    let described = rules.map(|rule| {
         let counts: Vec<_> = rule.parts.iter().map(|part| part.count.to_string()).collect();
         format!("{}: {}", rule.name, counts.join(" and "))
     });
-    told.collect()
+    described.collect()
 }
 
 #[tokio::test]
@@ -322,9 +322,9 @@ async fn what_pd_ctl_and_tiup_set_reads_back_under_the_next_leader() {
         (&format!("{hot}/list"), "", of_hot),
         ("store/1", "/status", weights),
     ] {
-        let page = second.json(&format!("/pd/api/v1/{path}")).await;
+        let body = second.json(&format!("/pd/api/v1/{path}")).await;
         for (name, value) in expected.as_object().unwrap() {
-            assert_eq!(&page.pointer(part).unwrap()[name], value, "{name} in {page}");
+            assert_eq!(&body.pointer(part).unwrap()[name], value, "{name} in {body}");
         }
     }
 }

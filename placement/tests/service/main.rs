@@ -207,10 +207,10 @@ async fn a_request_for_another_cluster_is_an_error_on_a_connection_that_stays() 
         ..Default::default()
     });
     let stream = pd.client.tso(tokio_stream::iter(requests)).await.unwrap();
-    let mut answers = stream.into_inner();
-    let first = answers.message().await.unwrap().unwrap();
+    let mut responses = stream.into_inner();
+    let first = responses.message().await.unwrap().unwrap();
     assert!(error_of(&first.header).is_some() && first.timestamp.is_none());
-    let second = answers.message().await.unwrap().unwrap();
+    let second = responses.message().await.unwrap().unwrap();
     assert!(error_of(&second.header).is_none() && second.timestamp.is_some());
 }
 
@@ -252,8 +252,8 @@ async fn writes_without_a_known_outcome_neither_lose_nor_repeat_anything() {
     let (group, _, mut pd) = bootstrapped().await;
     let mut last = pd.alloc(1).await;
     for faults in [
-        vec![Fault::LostAnswer],
-        vec![Fault::LostRequest, Fault::LostAnswer],
+        vec![Fault::LostResponse],
+        vec![Fault::LostRequest, Fault::LostResponse],
         // More faults than there are attempts. The term of office ends and begins again.
         vec![Fault::LostRequest; 5],
     ] {
@@ -346,7 +346,7 @@ fn load_key_space(pd: &Served, name: &str) -> keyspacepb::LoadKeyspaceRequest {
 }
 
 /// The regions that a region becomes when it is cut at keys; the last one keeps its id.
-fn cut(whole: &metapb::Region, keys: &[Bytes], first_id: u64) -> Vec<metapb::Region> {
+fn split_at_keys(whole: &metapb::Region, keys: &[Bytes], first_id: u64) -> Vec<metapb::Region> {
     let starts = [std::slice::from_ref(&whole.start_key), keys].concat();
     let ends = [keys, std::slice::from_ref(&whole.end_key)].concat();
     let version = whole.region_epoch.unwrap().version + keys.len() as u64;
@@ -389,7 +389,7 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
     assert!(split.keys.is_sorted(), "{split:?}");
 
     // Two cuts come first, as if the leader had died halfway. The rest is asked for again.
-    let parts = cut(&whole, &split.keys[..2], 10);
+    let parts = split_at_keys(&whole, &split.keys[..2], 10);
     for part in &parts {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
@@ -401,7 +401,7 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
         }
     };
     assert_eq!(rest, split.keys[2..]);
-    for part in &cut(&parts[2], &rest, 20) {
+    for part in &split_at_keys(&parts[2], &rest, 20) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
     let found = loading.await.unwrap().expect("an answer").into_inner();
@@ -416,7 +416,7 @@ async fn the_default_key_space_exists_and_no_other() {
     pd.alloc(100).await;
     let bounds = [&b"r\0\0\0"[..], b"r\0\0\x01", b"x\0\0\0", b"x\0\0\x01"]
         .map(|bound| Bytes::from([bound, b"\0\0\0\0\xfb"].concat()));
-    let parts = cut(&region_message(2, &[(3, 1)], 1), &bounds, 10);
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &bounds, 10);
     let (reports, _orders) = report(&mut pd, &parts[0]).await;
     for part in &parts[1..] {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
@@ -455,9 +455,9 @@ async fn a_silent_store_is_disconnected_and_then_down_with_its_age_by_the_leader
         let known = pd.admin.store_states(request.clone()).await.unwrap().into_inner();
         let store = &known.stores[0];
         assert_eq!((store.liveness(), store.silent_ms, store.is_heard), (liveness, age, true));
-        let page = pd.json("/pd/api/v1/stores").await;
-        assert_eq!(page["stores"][0]["store"]["state_name"], name);
-        assert_eq!(page["stores"][0]["status"]["silent_ms"], age);
+        let body = pd.json("/pd/api/v1/stores").await;
+        assert_eq!(body["stores"][0]["store"]["state_name"], name);
+        assert_eq!(body["stores"][0]["status"]["silent_ms"], age);
     }
 
     let of_another = Some(pdpb::RequestHeader { cluster_id: 1, ..Default::default() });

@@ -7,7 +7,7 @@ use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use tonic::Code;
 
 use crate::server::{error_of, region_message, store_message};
-use crate::{bootstrapped, cut, heartbeat, next_order, pair, report};
+use crate::{bootstrapped, heartbeat, next_order, pair, report, split_at_keys};
 
 #[tokio::test]
 async fn a_lookup_in_a_gap_waits_for_the_heartbeat_and_without_one_is_a_retryable_error() {
@@ -170,7 +170,7 @@ async fn a_new_leader_tells_clients_what_the_last_one_knew_of_a_region_that_nobo
     // The parts below have ids that were given.
     first.alloc(100).await;
     assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
-    let parts = cut(&region_message(2, &[(3, 1)], 1), &["m".into()], 10);
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &["m".into()], 10);
     let (reports, _orders) = report(&mut first, &parts[0]).await;
     reports.send(heartbeat(&first, &parts[1], 0)).await.unwrap();
     while group.count(b"regions/") < parts.len() {
@@ -278,9 +278,9 @@ async fn a_leader_says_on_every_stream_that_it_leads_while_its_lease_holds() {
     let (group, _, mut pd) = bootstrapped().await;
     let (_reports, mut orders) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     for _ in 0..3 {
-        let beat = orders.message().await.unwrap().expect("a beat");
-        assert_eq!(error_of(&beat.header), None);
-        assert_eq!(beat.region_id, 0);
+        let keepalive = orders.message().await.unwrap().expect("a beat");
+        assert_eq!(error_of(&keepalive.header), None);
+        assert_eq!(keepalive.region_id, 0);
     }
     group.set_lease(false);
     // One beat may be under way.
@@ -309,11 +309,12 @@ async fn the_end_of_an_office_ends_its_streams() {
 
 #[tokio::test]
 async fn more_regions_than_one_answer_holds_are_refused_and_not_cut_short() {
-    const MOST: usize = 16_384;
+    const MAX_SCAN_REGIONS: usize = 16_384;
     let (_, _, mut pd) = bootstrapped().await;
     pd.alloc(20_000).await;
-    let keys: Vec<Bytes> = (0..MOST).map(|number| format!("{number:05}").into()).collect();
-    let parts = cut(&region_message(2, &[(3, 1)], 1), &keys, 10);
+    let keys: Vec<Bytes> =
+        (0..MAX_SCAN_REGIONS).map(|number| format!("{number:05}").into()).collect();
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &keys, 10);
     let (reports, _orders) = report(&mut pd, &parts[0]).await;
     for part in &parts[1..] {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
@@ -324,8 +325,8 @@ async fn more_regions_than_one_answer_holds_are_refused_and_not_cut_short() {
     for (start, limit, found) in [
         ("", 0, None),
         ("", 1_000_000_000, None),
-        ("", MOST as i32, Some(MOST)),
-        ("00000", 0, Some(MOST)),
+        ("", MAX_SCAN_REGIONS as i32, Some(MAX_SCAN_REGIONS)),
+        ("00000", 0, Some(MAX_SCAN_REGIONS)),
         ("16380", 1_000_000_000, Some(4)),
     ] {
         let (header, start_key) = (pd.header(), start.into());

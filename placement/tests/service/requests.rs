@@ -7,7 +7,7 @@ use serde_json::json;
 use tonic::{Code, Streaming};
 
 use crate::server::{Served, error_of, region_message};
-use crate::{NOON, alone, bootstrapped, cut, heartbeat, next_order, pair, report};
+use crate::{NOON, alone, bootstrapped, heartbeat, next_order, pair, report, split_at_keys};
 
 /// Where the settings of these tests are.
 const PATH: &str = "/shared";
@@ -63,8 +63,8 @@ async fn settings_outlive_the_leader_and_who_watches_them_hears_of_every_change(
     assert_eq!(changes.message().await.unwrap_err().code(), Code::Unavailable);
     // The next leader does not know what has changed since then, and says so.
     let mut changes = watch(&mut second, revision + 1).await;
-    let told = changes.message().await.unwrap().expect("an answer");
-    let (kind, why) = error_of(&told.header).expect("an error");
+    let received = changes.message().await.unwrap().expect("an answer");
+    let (kind, why) = error_of(&received.header).expect("an error");
     assert_eq!(kind, pdpb::ErrorType::DataCompacted, "{why}");
     let (known, revision) = load(&mut second).await;
     assert_eq!(known, ["/shared/a=3", "/shared/b=2"]);
@@ -140,7 +140,7 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
     let order = next_order(&mut orders).await.unwrap();
     let keys = order.split_region.expect("a split").keys;
     assert_eq!(keys, ["c", "m"]);
-    for part in &cut(&whole, &keys, 10) {
+    for part in &split_at_keys(&whole, &keys, 10) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
     let done = asked.await.unwrap().expect("an answer").into_inner();
@@ -153,8 +153,8 @@ async fn regions_are_cut_and_scattered_in_one_request() {
     // The parts below have ids that were given.
     pd.alloc(100).await;
     // A region that lacks a replica is not scattered.
-    let (status, page) = pd.send("POST", "/pd/api/v1/config", json!({ "max-replicas": 1 })).await;
-    assert_eq!(status, 200, "{page}");
+    let (status, body) = pd.send("POST", "/pd/api/v1/config", json!({ "max-replicas": 1 })).await;
+    assert_eq!(status, 200, "{body}");
     let whole = region_message(2, &[(3, 1)], 1);
     let (reports, mut orders) = report(&mut pd, &whole).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
@@ -167,7 +167,7 @@ async fn regions_are_cut_and_scattered_in_one_request() {
     let asked = tokio::spawn(async move { client.split_and_scatter_regions(request).await });
     let keys = next_order(&mut orders).await.unwrap().split_region.expect("a split").keys;
     assert_eq!(keys, ["m"]);
-    for part in &cut(&whole, &keys, 10) {
+    for part in &split_at_keys(&whole, &keys, 10) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
     let done = asked.await.unwrap().expect("an answer").into_inner();
@@ -225,9 +225,9 @@ async fn nothing_is_collected_that_a_barrier_keeps() {
     let state = second.client.get_gc_state(request).await.unwrap().into_inner().gc_state.unwrap();
     assert_eq!((state.txn_safe_point, state.gc_safe_point), (20, 20));
     assert_eq!((state.gc_barriers.len(), state.gc_barriers[0].barrier_ts), (1, 20));
-    let page = second.json("/pd/api/v1/gc/safepoint").await;
-    assert_eq!(page["service_gc_safe_points"][0]["service_id"], "backup");
-    assert_eq!(page["gc_safe_point"], 20);
+    let body = second.json("/pd/api/v1/gc/safepoint").await;
+    assert_eq!(body["service_gc_safe_points"][0]["service_id"], "backup");
+    assert_eq!(body["gc_safe_point"], 20);
     let request = pdpb::DeleteGcBarrierRequest {
         header,
         barrier_id: "backup".to_owned(),

@@ -60,7 +60,7 @@ pub struct Served {
     pub etcd: KvClient<Channel>,
     pub etcd_members: ClusterClient<Channel>,
     pub admin: PlacementAdminClient<Channel>,
-    pub task: JoinSet<Result<(), esker_placement::DamagedState>>,
+    pub task: JoinSet<Result<(), esker_placement::CorruptState>>,
     is_frozen: Arc<AtomicBool>,
     _serving: JoinSet<()>,
 }
@@ -136,8 +136,8 @@ impl Served {
     /// One timestamp, over a stream of its own, as one number.
     pub async fn timestamp(&mut self, count: u32) -> Result<u64, tonic::Status> {
         let request = pdpb::TsoRequest { header: self.header(), count, ..Default::default() };
-        let mut answers = self.client.tso(tokio_stream::once(request)).await?.into_inner();
-        let answer = answers
+        let mut responses = self.client.tso(tokio_stream::once(request)).await?.into_inner();
+        let answer = responses
             .message()
             .await?
             .ok_or_else(|| tonic::Status::unavailable("the stream ended"))?;
@@ -190,15 +190,15 @@ impl Served {
         let mut response = String::new();
         stream.read_to_string(&mut response).await.expect("read");
         let status = response[9..12].parse().expect("a status");
-        let (_, page) = response.split_once("\r\n\r\n").expect("a body");
-        (status, serde_json::from_str(page).expect(page))
+        let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+        (status, serde_json::from_str(body).expect(body))
     }
 
     /// The JSON of an HTTP page.
     pub async fn json(&self, path: &str) -> Value {
-        let (status, page) = self.send("GET", path, Value::Null).await;
-        assert_eq!(status, 200, "{page}");
-        page
+        let (status, body) = self.send("GET", path, Value::Null).await;
+        assert_eq!(status, 200, "{body}");
+        body
     }
 }
 

@@ -48,7 +48,7 @@ async fn a_store_that_was_emptied_is_told_to_go_and_its_address_is_free() {
     let (kind, _) = loop {
         clock.advance_moment(1);
         match heartbeat(&mut pd, second).await {
-            Some(told) => break told,
+            Some(received) => break received,
             None => tokio::time::sleep(Duration::from_millis(5)).await,
         }
     };

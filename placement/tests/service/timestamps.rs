@@ -50,10 +50,10 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
             pdpb::TsoRequest { header, count: *count, ..Default::default() }
         })
         .collect();
-    let mut answers = pd.client.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let mut responses = pd.client.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut last = 0;
     for count in counts {
-        let answer = answers.message().await.unwrap().expect("one answer for each");
+        let answer = responses.message().await.unwrap().expect("one answer for each");
         let refused = error_of(&answer.header).map(|(_, why)| why);
         let Some(given) = answer.timestamp else {
             let why = refused.expect("a reason");
@@ -70,7 +70,7 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
         assert!(given >= last + u64::from(count), "{given} after {last}, for {count}");
         last = given;
     }
-    assert_eq!(answers.message().await.unwrap(), None);
+    assert_eq!(responses.message().await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -172,8 +172,8 @@ async fn timestamps_and_ids_that_a_tool_moves_ahead_stay_there_under_the_next_le
         (ids, json!({ "id": "7" }), 200),
         (ids, json!({ "id": far.to_string() }), 403),
     ] {
-        let (status, page) = first.send("POST", path, sent.clone()).await;
-        assert_eq!(status, expected, "{sent}: {page}");
+        let (status, body) = first.send("POST", path, sent.clone()).await;
+        assert_eq!(status, expected, "{sent}: {body}");
     }
     let (timestamp, id) = (first.timestamp(1).await.unwrap(), first.alloc(1).await);
     assert!(timestamp > later && id > 5_000_000, "{timestamp}, {id}");

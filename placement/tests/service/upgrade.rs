@@ -12,7 +12,7 @@ use esker_rpc::version::{HOLD_NAME, HOLD_PATH};
 use tonic::transport::Channel;
 
 use crate::server::{Served, error_of, region_message, store_message};
-use crate::{alone, bootstrapped, cut, pair, report};
+use crate::{alone, bootstrapped, pair, report, split_at_keys};
 
 const OLD: u32 = ClusterVersion::V0_1.to_bits();
 const LATEST: u32 = ClusterVersion::LATEST.to_bits();
@@ -154,7 +154,7 @@ async fn boundaries_are_rounded_only_when_the_version_has_advanced() {
     let (_, _, mut pd) = alone().await;
     bootstrap_old(&mut pd).await;
     let first_id = pd.alloc(10).await - 5;
-    let parts = cut(&region_message(2, &[(3, 1)], 1), &["m".into()], first_id);
+    let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &["m".into()], first_id);
     let _streams = (report(&mut pd, &parts[0]).await, report(&mut pd, &parts[1]).await);
     while pd.region_of(ENCODED_A).await.region.unwrap().end_key.is_empty() {
         tokio::task::yield_now().await;

@@ -186,7 +186,7 @@ fn the_map_knows_since_when_a_region_has_its_range_and_when_it_was_used() {
         map.report(report).unwrap();
         let history = map.history(RegionId(1)).unwrap();
         assert_eq!(history.heard, now);
-        [history.shaped, history.used].map(|time| time.millis_since(Time(0)))
+        [history.range_changed_at, history.used].map(|time| time.millis_since(Time(0)))
     };
     assert_eq!(at(10, 1, 0), [10, 10], "as far as it knows");
     assert_eq!(at(20, 1, IN_USE_KEYS - 1), [10, 10]);

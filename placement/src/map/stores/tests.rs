@@ -33,19 +33,19 @@ fn a_restart_does_not_undo_that_a_store_is_being_emptied() {
 
 #[test]
 fn a_store_comes_back_with_all_that_it_remembered_or_not_at_all() {
-    let memory = |generation, start, log_sequence| StoreMemory {
+    let stamp = |generation, start, log_sequence| StoreStamp {
         lineage: 9,
         generation,
         start,
         log_sequence,
     };
-    let store = |memory| StoreDescriptor { memory, ..descriptor(1, "a:1") };
+    let store = |stamp| StoreDescriptor { stamp, ..descriptor(1, "a:1") };
     let mut stores = StoreMap::default();
-    stores.put(store(memory(4, 77, 100)), Time::from_millis(0));
+    stores.put(store(stamp(4, 77, 100)), Time::from_millis(0));
     let stats = StoreStats { log_sequence: 500, ..StoreStats::default() };
     stores.heartbeat(StoreId(1), stats, Time::from_millis(1), 1).unwrap();
-    assert!(stores.check_put(store(memory(5, 78, 500))).is_ok());
-    assert!(stores.check_put(store(memory(4, 77, 500))).is_ok(), "told twice");
+    assert!(stores.check_put(store(stamp(5, 78, 500))).is_ok());
+    assert!(stores.check_put(store(stamp(4, 77, 500))).is_ok(), "told twice");
     let heartbeat = |generation, start| {
         let stats = StoreStats { start, generation, ..StoreStats::default() };
         stores.check_start(StoreId(1), &stats)
@@ -56,11 +56,11 @@ fn a_store_comes_back_with_all_that_it_remembered_or_not_at_all() {
     assert_eq!(heartbeat(4, 76), other, "started twice from one copy");
     assert_eq!(heartbeat(5, 78), Ok(()), "what placement has forgotten");
     for (older, why) in [
-        (memory(3, 70, 500), "an earlier start"),
-        (memory(4, 79, 500), "the same start, counted on from a copy"),
-        (memory(5, 78, 499), "a copy made while the store ran"),
-        (StoreMemory { lineage: 8, ..memory(5, 78, 500) }, "another directory"),
-        (StoreMemory::default(), "a store that does not say"),
+        (stamp(3, 70, 500), "an earlier start"),
+        (stamp(4, 79, 500), "the same start, counted on from a copy"),
+        (stamp(5, 78, 499), "a copy made while the store ran"),
+        (StoreStamp { lineage: 8, ..stamp(5, 78, 500) }, "another directory"),
+        (StoreStamp::default(), "a store that does not say"),
     ] {
         let refused = stores.check_put(store(older));
         assert!(matches!(refused, Err(PutStoreError::OlderCopy { .. })), "{why}");
@@ -72,11 +72,11 @@ fn a_store_that_lost_its_memory_is_replaced_when_it_is_silent_and_by_a_newcomer_
     let mut stores = StoreMap::default();
     stores.put(descriptor(1, "a:1"), Time::from_millis(0));
     stores.put(descriptor(2, "b:1"), Time::from_millis(0));
-    let newcomer = descriptor(7, "a:1");
-    let early = stores.check_replace(&newcomer, Time::from_millis(REPLACED_AFTER_MS - 1));
+    let new_store = descriptor(7, "a:1");
+    let early = stores.check_replace(&new_store, Time::from_millis(REPLACED_AFTER_MS - 1));
     assert!(matches!(early, Err(PutStoreError::StillAlive { .. })));
     let replaced =
-        stores.check_replace(&newcomer, Time::from_millis(REPLACED_AFTER_MS)).unwrap().unwrap();
+        stores.check_replace(&new_store, Time::from_millis(REPLACED_AFTER_MS)).unwrap().unwrap();
     assert_eq!((replaced.id, replaced.state), (StoreId(1), StoreState::Tombstone));
     // A known store has a place of its own, and a free address is not taken from any store.
     let known = descriptor(2, "a:1");
@@ -142,12 +142,12 @@ fn a_store_that_lives_is_not_given_up() {
     let mut stores = StoreMap::default();
     stores.put(descriptor(1, "a:1"), Time::from_millis(0));
     stores.heartbeat(StoreId(1), StoreStats::default(), Time::from_millis(5_000), 1).unwrap();
-    let given_up = |now| stores.get(StoreId(1)).unwrap().given_up(Time::from_millis(now));
+    let to_tombstone = |now| stores.get(StoreId(1)).unwrap().to_tombstone(Time::from_millis(now));
     let silent_ms = 9_999;
     let (address, holder) = ("a:1".to_owned(), StoreId(1));
     let lives = PutStoreError::StillAlive { address, holder, silent_ms };
-    assert_eq!(given_up(14_999), Err(lives));
-    assert_eq!(given_up(15_000).unwrap().state, StoreState::Tombstone);
+    assert_eq!(to_tombstone(14_999), Err(lives));
+    assert_eq!(to_tombstone(15_000).unwrap().state, StoreState::Tombstone);
 }
 
 #[test]

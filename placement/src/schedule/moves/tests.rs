@@ -71,14 +71,14 @@ impl Scene {
         let mut region = (**self.regions.get(REGION).unwrap()).clone();
         let reason = "for the test".to_owned();
         let operator = Operator::plan(&region, OperatorKind::Admin, reason, steps, NOW);
-        let told = operator.to_string();
+        let described = operator.to_string();
         self.operators.admit(operator).unwrap();
         while let Some(order) = self.operators.on_report(&region, NOW) {
             obey(&mut region, &order.action);
-            watch(&region, &told);
+            watch(&region, &described);
         }
-        let ended = self.operators.last_finished(REGION).expect(&told);
-        assert_eq!(ended.status, Status::Success, "{told}");
+        let ended = self.operators.last_finished(REGION).expect(&described);
+        assert_eq!(ended.status, Status::Success, "{described}");
         self.config.choose(&region.region.range, wanted);
         self.regions = RegionMap::default();
         self.regions.report(region).unwrap();
@@ -206,9 +206,9 @@ fn what_makes_no_sense_is_refused_with_the_reason_and_what_to_do() {
 fn a_store_that_cannot_take_a_replica_is_named_with_what_is_wrong() {
     let add = changes(&[(4, Voter)], &[]);
     let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
-    let damaged = StoreStats { damage: "000012.sst".to_owned(), ..StoreStats::default() };
+    let corrupt = StoreStats { damage: "000012.sst".to_owned(), ..StoreStats::default() };
     let mut scene = Scene::new(three());
-    for (stats, why) in [(full, "has a full disk"), (damaged, "is down or damaged")] {
+    for (stats, why) in [(full, "has a full disk"), (corrupt, "is down or damaged")] {
         scene.stores.heartbeat(StoreId(4), stats, NOW, 0);
         assert_eq!(scene.refused(&add), format!("store 4 {why}: choose another one"));
     }
@@ -297,12 +297,12 @@ fn whichever_replicas_move_together_three_vote_at_every_moment_and_the_leader_is
         for leader in 1..=3 {
             let mut scene = Scene::new(three().leader(leader));
             let to = &[(4, Voter), (5, Voter), (6, Voter)][..from.len()];
-            scene.change(&changes(to, &from), |region, told| {
+            scene.change(&changes(to, &from), |region, described| {
                 let votes = |peer: &&Peer| matches!(peer.role, Role::Voter | Role::IncomingVoter);
                 let voters = region.region.peers.iter().filter(votes).count();
-                assert!(voters >= 3, "{voters} voters: {told}");
+                assert!(voters >= 3, "{voters} voters: {described}");
                 let leader = region.region.peer(region.leader.id).expect("it is a member");
-                assert_eq!(leader.role, Role::Voter, "{told}");
+                assert_eq!(leader.role, Role::Voter, "{described}");
             });
             let stay = [1, 2, 3].into_iter().filter(|store| !from.contains(store));
             let mut expected: Vec<_> = stay.map(|store| (store, Voter)).collect();
@@ -318,7 +318,7 @@ fn whichever_replicas_move_together_three_vote_at_every_moment_and_the_leader_is
 fn several_votes_change_hands_in_one_joint_change() {
     let scene = Scene::new(three());
     let plan = scene.plan(&changes(&[(4, Voter), (5, Voter)], &[1, 2]), None).unwrap();
-    let told: Vec<_> = plan.steps.iter().map(Step::to_string).collect();
+    let described: Vec<_> = plan.steps.iter().map(Step::to_string).collect();
     let expected = [
         "add learner 1001 on store 4",
         "add learner 1002 on store 5",
@@ -329,7 +329,7 @@ fn several_votes_change_hands_in_one_joint_change() {
         "remove 101 on store 1",
         "remove 102 on store 2",
     ];
-    assert_eq!(told, expected);
+    assert_eq!(described, expected);
 }
 
 #[test]
@@ -372,9 +372,9 @@ fn a_replica_that_moves_is_what_it_is_when_it_moves() {
 #[test]
 fn a_witness_leaves_a_store_that_does_not_answer() {
     let mut scene = Scene::new(report(1, "", "").voters(&[1, 2]).witness(3).down(3, 30));
-    scene.change(&changes(&[(4, Witness)], &[3]), |region, told| {
+    scene.change(&changes(&[(4, Witness)], &[3]), |region, described| {
         let votes = |peer: &&Peer| matches!(peer.role, Role::Voter | Role::IncomingVoter);
-        assert_eq!(region.region.peers.iter().filter(votes).count(), 3, "{told}");
+        assert_eq!(region.region.peers.iter().filter(votes).count(), 3, "{described}");
     });
     assert_eq!(scene.peers(), [(1, Voter), (2, Voter), (4, Witness)]);
 }

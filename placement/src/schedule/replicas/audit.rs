@@ -12,9 +12,9 @@ use crate::map::StoreHealth;
 use crate::schedule::View;
 
 /// Regions of one part, at most.
-const MAX_REGIONS: usize = 64;
+const MAX_BATCH_REGIONS: usize = 64;
 /// A part ends with the region for which so many stores have been compared.
-const MAX_COMPARED: usize = 2_048;
+const MAX_COMPARED_STORES: usize = 2_048;
 
 /// Whether a region has the replicas that it is to have, and what becomes of it otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,17 +31,17 @@ pub enum Verdict {
 
 /// How many of the regions that were looked at have each [`Verdict`] but the first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Survey {
+pub struct RuleAudit {
     pub changing: u64,
     pub stranded: u64,
     pub silent: u64,
 }
 
-impl Survey {
+impl RuleAudit {
     /// Looks at the next part of the regions, from a key on. Returns where the part after it begins, if there is one.
-    pub fn go_on(&mut self, view: &View<'_>, from: Bytes) -> Option<Bytes> {
+    pub fn audit_batch(&mut self, view: &View<'_>, from: Bytes) -> Option<Bytes> {
         let (stores, mut searches, mut next) = (view.stores.iter().count(), 0, None);
-        for report in view.regions.scan(&KeyRange::from(from), MAX_REGIONS) {
+        for report in view.regions.scan(&KeyRange::from(from), MAX_BATCH_REGIONS) {
             match verdict(view, &report, &mut searches) {
                 Verdict::AsWanted => {}
                 Verdict::Changing => self.changing += 1,
@@ -49,7 +49,7 @@ impl Survey {
                 Verdict::Silent => self.silent += 1,
             }
             next = report.region.range.end().cloned();
-            if searches * stores >= MAX_COMPARED {
+            if searches * stores >= MAX_COMPARED_STORES {
                 break;
             }
         }
@@ -60,7 +60,7 @@ impl Survey {
 /// Judges one region. Adds to `searches` how often it has compared all stores for that.
 pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> Verdict {
     let replicas = Replicas::of(view, report);
-    if report.region.in_joint() || replicas.is_to_be_cut() {
+    if report.region.in_joint() || replicas.needs_split() {
         return Verdict::Changing;
     }
     let all = || replicas.voters.iter().chain(&replicas.learners);
@@ -75,9 +75,9 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
             Verdict::Stranded
         };
     }
-    if let Some((kind, leaving)) = replicas.needed() {
+    if let Some((kind, replaced_replica)) = replicas.needed() {
         *searches += 1;
-        let gone: Vec<_> = leaving.map(|replica| replica.peer.id).into_iter().collect();
+        let gone: Vec<_> = replaced_replica.map(|replica| replica.peer.id).into_iter().collect();
         // A learner or a voter too many may take the place, and then no store is needed.
         let goes_on = !replicas.candidates(kind, &replicas.beside(&gone)).is_empty()
             || replicas.surplus().or_else(|| replicas.learner()).is_some();
@@ -95,7 +95,7 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
         *searches += 1;
         !replicas.better_stores(worse).is_empty()
     };
-    match has_too_many || replicas.lying_badly().into_iter().any(could_lie_better) {
+    match has_too_many || replicas.badly_placed().into_iter().any(could_lie_better) {
         true => Verdict::Changing,
         false if replicas.has_misfit() => Verdict::Stranded,
         false => Verdict::AsWanted,
@@ -180,7 +180,7 @@ mod tests {
         ] {
             let mut cluster = cluster(stores(count, NOW), [region]);
             if let Some(store) = removed {
-                cluster.stores.mark(StoreId(store), StoreState::Tombstone, NOW);
+                cluster.stores.set_state(StoreId(store), StoreState::Tombstone, NOW);
             }
             let region = cluster.regions.get(RegionId(1));
             assert_eq!(judged(&cluster, NOW), expected, "{count} stores, {removed:?}: {region:?}");
@@ -197,12 +197,12 @@ mod tests {
             let zones: Vec<_> = (0..count).map(|at| ["zone=a", "zone=b"][at % 2]).collect();
             let region = |id: u64| report(id + 1, &key(id), &key(id + 1)).voters(&[1, 3, 5]);
             let cluster = cluster(labelled(&zones, NOW), (0..REGIONS).map(region));
-            let (mut survey, mut from, mut parts) = (Survey::default(), Some(Bytes::new()), 0);
+            let (mut audit, mut from, mut parts) = (RuleAudit::default(), Some(Bytes::new()), 0);
             while let Some(key) = from {
-                from = survey.go_on(&cluster.view(NOW), key);
+                from = audit.audit_batch(&cluster.view(NOW), key);
                 parts += 1;
             }
-            assert_eq!(survey, Survey { changing: REGIONS, ..Survey::default() });
+            assert_eq!(audit, RuleAudit { changing: REGIONS, ..RuleAudit::default() });
             parts
         };
         assert_eq!((parts(6), parts(512)), (2, 32));

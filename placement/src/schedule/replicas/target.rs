@@ -62,8 +62,8 @@ fn after(mut placement: Placement, steps: &[Step]) -> Placement {
             Step::CatchUp(_)
             | Step::LeaveJoint
             | Step::TransferLeader { .. }
-            | Step::Lead(_)
-            | Step::Divide
+            | Step::MoveLeader(_)
+            | Step::SplitByLoad
             | Step::Merge { .. } => {}
         }
     }
@@ -142,7 +142,7 @@ impl<'a> Target<'a> {
                 replicas.fit.nearness(store, &others),
                 !successors.contains(&id),
                 view.has_no_data_weight(id),
-                !view.has_room(id, OperatorKind::Replica),
+                !view.has_capacity(id, OperatorKind::Replica),
                 view.is_slow(store),
                 view.regions.replica_count(id),
             )
@@ -207,11 +207,11 @@ impl<'a> Target<'a> {
         if !self.needs_rebuild() && remedy(&mut || Some(PeerId(0))).is_some_and(is_nearer) {
             return remedy(fresh_peer);
         }
-        let lacks_room = |step: &Step| match step {
-            Step::AddLearner(location) => !view.has_room(location.store, kind),
+        let lacks_capacity = |step: &Step| match step {
+            Step::AddLearner(location) => !view.has_capacity(location.store, kind),
             _ => false,
         };
-        if self.next_steps(&mut || Some(PeerId(0)))?.iter().any(lacks_room) {
+        if self.next_steps(&mut || Some(PeerId(0)))?.iter().any(lacks_capacity) {
             return None;
         }
         let rule = self.replicas.fit.rule_name();
@@ -228,10 +228,10 @@ impl<'a> Target<'a> {
     fn next_steps(&self, fresh_peer: FreshPeer<'_>) -> Option<Vec<Step>> {
         let learners = || self.replicas.learners.iter();
         let remove = |learner: &Replica| vec![Step::Remove(location(&learner.peer))];
-        let is_in_the_way = |learner: &&Replica| {
+        let is_obstacle = |learner: &&Replica| {
             learner.health.must_be_left() || self.goal(learner) == Some(Witness)
         };
-        (learners().find(is_in_the_way).map(remove))
+        (learners().find(is_obstacle).map(remove))
             .or_else(|| self.add_voter(fresh_peer))
             .or_else(|| self.add_witness(fresh_peer))
             .or_else(|| self.remove_vote())

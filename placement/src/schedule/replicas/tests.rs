@@ -276,12 +276,12 @@ fn a_new_replica_comes_as_far_from_the_others_as_it_can() {
         (&[1, 4], "add learner 7777 on store 3"),
         (&[4, 5], "add learner 7777 on store 1"),
     ] {
-        let told = checked(&stores, report(1, "", "").voters(voters));
-        assert!(told.contains(expected), "{voters:?}: {told}");
+        let described = checked(&stores, report(1, "", "").voters(voters));
+        assert!(described.contains(expected), "{voters:?}: {described}");
     }
     // Of four, the one that is nearest to another goes, though its store has no more than others.
-    let told = checked(&stores, report(1, "", "").voters(&[1, 2, 3, 4]));
-    assert!(told.ends_with("remove 102 on store 2"), "{told}");
+    let described = checked(&stores, report(1, "", "").voters(&[1, 2, 3, 4]));
+    assert!(described.ends_with("remove 102 on store 2"), "{described}");
 }
 
 #[test]
@@ -318,8 +318,8 @@ fn a_rule_says_where_which_replicas_are() {
         (&with_witness, region().voters(&[1, 2, 3]).witness(5), "remove 102 on store 2"),
     ];
     for (parts, region, expected) in cases {
-        let told = checked_by(&ruled(rule("here", "", "", parts)), &stores, region);
-        assert!(told.ends_with(expected), "{parts:?}: {told}");
+        let described = checked_by(&ruled(rule("here", "", "", parts)), &stores, region);
+        assert!(described.ends_with(expected), "{parts:?}: {described}");
     }
 }
 
@@ -345,7 +345,7 @@ fn a_region_loses_no_replica_to_a_rule_that_is_for_a_part_of_its_keys() {
 fn the_only_replica_of_a_region_leaves_its_store_when_the_new_one_leads() {
     let config = ScheduleConfig { max_replicas: 1, ..ScheduleConfig::default() };
     let stores = five_stores(&[(1, StoreState::Offline)]);
-    let region = at_rest(&config, &stores, report(1, "", "").build()).unwrap();
+    let region = converged(&config, &stores, report(1, "", "").build()).unwrap();
     assert_eq!(region.region.peers.len(), 1);
     assert_eq!(region.leader.store, StoreId(2));
 }
@@ -389,7 +389,7 @@ fn wanted(number: usize) -> ScheduleConfig {
 }
 
 /// What becomes of a region whose leader does all that is proposed. `Err` if that never ends, or does not go on.
-fn at_rest(
+fn converged(
     config: &ScheduleConfig,
     stores: &StoreMap,
     mut region: RegionReport,
@@ -397,7 +397,7 @@ fn at_rest(
     /// Far more than it takes.
     const MAX_OPERATORS: usize = 50;
     let mut next = 1_000;
-    let mut told = Vec::new();
+    let mut described = Vec::new();
     let is_live = |peer: &Peer| {
         let store = stores.get(peer.store);
         store.is_some_and(|store| store.descriptor.state != StoreState::Tombstone)
@@ -418,7 +418,7 @@ fn at_rest(
             first.or_else(|| misplaced(&view, &region, &mut fresh))
         };
         let Some(operator) = proposed else { return Ok(region) };
-        told.push(operator.to_string());
+        described.push(operator.to_string());
         let votes = |region: &RegionReport| {
             let peers = region.region.peers.iter().filter(|peer| is_live(peer));
             peers.filter(|peer| matches!(peer.role, Role::Voter | Role::IncomingVoter)).count()
@@ -428,14 +428,14 @@ fn at_rest(
         while let Some(order) = operators.on_report(&region, NOW) {
             obey(&mut region, &order.action);
             if votes(&region) < least {
-                return Err(format!("{} of {least} live voters: {told:#?}", votes(&region)));
+                return Err(format!("{} of {least} live voters: {described:#?}", votes(&region)));
             }
         }
         if operators.get(region.region.id).is_some() {
-            return Err(format!("the last one does not go on: {told:#?}"));
+            return Err(format!("the last one does not go on: {described:#?}"));
         }
     }
-    Err(format!("it never comes to rest: {told:#?}"))
+    Err(format!("it never comes to rest: {described:#?}"))
 }
 
 proptest! {
@@ -455,7 +455,7 @@ proptest! {
                 1 => StoreState::Offline,
                 _ => StoreState::Up,
             };
-            stores.mark(StoreId(id), state, NOW);
+            stores.set_state(StoreId(id), state, NOW);
             let peer = Peer::voter(PeerId(100 + id), StoreId(id));
             region.region.peers.extend(match role {
                 0..=2 => None,
@@ -473,8 +473,8 @@ proptest! {
         let leader = voters.filter(is_live).find(|peer| !peer.witness).copied();
         if let Some(leader) = leader.filter(|_| live * 2 > all && witnesses * 2 < all) {
             region.leader = leader;
-            let rested = at_rest(&wanted(number), &stores, region);
-            prop_assert!(rested.is_ok(), "{}", rested.unwrap_err());
+            let settled = converged(&wanted(number), &stores, region);
+            prop_assert!(settled.is_ok(), "{}", settled.unwrap_err());
         }
     }
 
@@ -487,14 +487,14 @@ proptest! {
         let places: Vec<&str> = at.iter().map(|zone| zones[*zone]).collect();
         let stores = labelled(&places, NOW);
         let region = report(1, "", "").voters(&[1, 2, 3]).build();
-        let rested = at_rest(&ScheduleConfig::default(), &stores, region).unwrap();
+        let settled = converged(&ScheduleConfig::default(), &stores, region).unwrap();
         let zones_of = |stores: &mut dyn Iterator<Item = u64>| {
             let mut zones: Vec<_> = stores.map(|store| at[store as usize - 1]).collect();
             zones.sort_unstable();
             zones.dedup();
             zones.len()
         };
-        let used = zones_of(&mut rested.region.peers.iter().map(|peer| peer.store.0));
+        let used = zones_of(&mut settled.region.peers.iter().map(|peer| peer.store.0));
         let all = zones_of(&mut (1..=at.len() as u64));
         prop_assert_eq!(used, all.min(3));
     }

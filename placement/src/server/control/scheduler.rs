@@ -6,7 +6,7 @@ use esker_rpc::proto::pdpb;
 use super::accepted;
 use super::store::change_store;
 use crate::cluster::{ALL_SCHEDULERS, Decision, StoreChange};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::schedule::registry::{SUFFIX, Scheduler};
 use crate::server::{Refusal, scheduling};
 
@@ -20,9 +20,9 @@ pub enum Activity {
     Removed,
 }
 
-pub(super) fn activity(lead: &Lead, scheduler: Scheduler) -> Activity {
-    let now = lead.clock.awake();
-    let cluster = lead.cluster.read();
+pub(super) fn activity(leader_state: &LeaderState, scheduler: Scheduler) -> Activity {
+    let now = leader_state.clock.awake();
+    let cluster = leader_state.cluster.read();
     let tuning = &cluster.config.tuning;
     match tuning.paused.get(&scheduler) {
         Some(None) => Activity::Removed,
@@ -32,40 +32,44 @@ pub(super) fn activity(lead: &Lead, scheduler: Scheduler) -> Activity {
 }
 
 /// All schedulers. That which evicts leaders is one only while it has a store to evict them from.
-pub fn schedulers(lead: &Lead) -> Vec<(Scheduler, Activity)> {
-    let is_evicting = !evicted(lead).is_empty();
+pub fn schedulers(leader_state: &LeaderState) -> Vec<(Scheduler, Activity)> {
+    let is_evicting = !evicted(leader_state).is_empty();
     let all = Scheduler::ALL.into_iter();
     let all = all.filter(|known| is_evicting || *known != Scheduler::EvictLeader);
-    all.map(|known| (known, activity(lead, known))).collect()
+    all.map(|known| (known, activity(leader_state, known))).collect()
 }
 
 /// The stores that are to lead nothing, because somebody wants that.
-pub fn evicted(lead: &Lead) -> Vec<StoreId> {
-    let cluster = lead.cluster.read();
+pub fn evicted(leader_state: &LeaderState) -> Vec<StoreId> {
+    let cluster = leader_state.cluster.read();
     let stores = cluster.config.tuning.stores();
     stores.filter(|(_, policy)| policy.leads_nothing).map(|(store, _)| store).collect()
 }
 
 /// Holds a scheduler back, or `all`, for so many seconds. Zero lets it go on.
-pub async fn pause_scheduler(lead: &Lead, name: &str, seconds: u64) -> Result<(), Refusal> {
+pub async fn pause_scheduler(
+    leader_state: &LeaderState,
+    name: &str,
+    seconds: u64,
+) -> Result<(), Refusal> {
     let Some(scheduler) = known_scheduler(name)? else {
-        return hold_back(lead, Scheduler::ALL, seconds).await;
+        return pause_schedulers(leader_state, Scheduler::ALL, seconds).await;
     };
-    if activity(lead, scheduler) == Activity::Removed {
+    if activity(leader_state, scheduler) == Activity::Removed {
         let why = format!("scheduler not found: {scheduler} was removed, so add it first");
         return Err(Refusal::header(pdpb::ErrorType::EntryNotFound, why));
     }
-    hold_back(lead, [scheduler], seconds).await
+    pause_schedulers(leader_state, [scheduler], seconds).await
 }
 
 /// The same for several. One that was removed does not come back by that.
-pub(super) async fn hold_back(
-    lead: &Lead,
+pub(super) async fn pause_schedulers(
+    leader_state: &LeaderState,
     schedulers: impl IntoIterator<Item = Scheduler>,
     seconds: u64,
 ) -> Result<(), Refusal> {
     for scheduler in schedulers {
-        if activity(lead, scheduler) == Activity::Removed {
+        if activity(leader_state, scheduler) == Activity::Removed {
             continue;
         }
         let (name, for_ms) = (scheduler.name().to_owned(), Some(seconds.saturating_mul(1_000)));
@@ -73,7 +77,7 @@ pub(super) async fn hold_back(
             0 => Decision::Resume { name },
             _ => Decision::Pause { name, for_ms },
         };
-        accepted(scheduling::decide(lead, &decision).await?)?;
+        accepted(scheduling::decide(leader_state, &decision).await?)?;
     }
     Ok(())
 }
@@ -96,28 +100,32 @@ fn decided_name(scheduler: Option<Scheduler>) -> String {
 
 /// Has a scheduler go on that was removed. That which evicts leaders is added for a store, which leads nothing
 /// from then on.
-pub async fn add_scheduler(lead: &Lead, name: &str, store: Option<StoreId>) -> Result<(), Refusal> {
+pub async fn add_scheduler(
+    leader_state: &LeaderState,
+    name: &str,
+    store: Option<StoreId>,
+) -> Result<(), Refusal> {
     let scheduler = known_scheduler(name)?;
     if let Some(store) = store.filter(|_| scheduler == Some(Scheduler::EvictLeader)) {
-        lead_nothing(lead, store).await?;
+        lead_nothing(leader_state, store).await?;
     }
     let decision = Decision::Resume { name: decided_name(scheduler) };
-    accepted(scheduling::decide(lead, &decision).await?)
+    accepted(scheduling::decide(leader_state, &decision).await?)
 }
 
 /// Has a scheduler do nothing until it is added again. Without that which evicts leaders, all stores may lead, or
 /// the one in its name: `evict-leader-scheduler-4`.
-pub async fn remove_scheduler(lead: &Lead, name: &str) -> Result<(), Refusal> {
+pub async fn remove_scheduler(leader_state: &LeaderState, name: &str) -> Result<(), Refusal> {
     if let Some(store) = store_in_name(name) {
-        return lead_again(lead, store).await;
+        return lead_again(leader_state, store).await;
     }
     let scheduler = known_scheduler(name)?;
     if scheduler != Some(Scheduler::EvictLeader) {
         let decision = Decision::Pause { name: decided_name(scheduler), for_ms: None };
-        return accepted(scheduling::decide(lead, &decision).await?);
+        return accepted(scheduling::decide(leader_state, &decision).await?);
     }
-    for store in evicted(lead) {
-        lead_again(lead, store).await?;
+    for store in evicted(leader_state) {
+        lead_again(leader_state, store).await?;
     }
     Ok(())
 }
@@ -129,19 +137,19 @@ fn store_in_name(name: &str) -> Option<StoreId> {
 }
 
 /// Has the leaders moved away from a store, which gets none until it may lead again.
-pub async fn lead_nothing(lead: &Lead, store: StoreId) -> Result<(), Refusal> {
+pub async fn lead_nothing(leader_state: &LeaderState, store: StoreId) -> Result<(), Refusal> {
     let change = StoreChange { leads_nothing: Some(true), ..StoreChange::default() };
-    change_store(lead, store, change).await
+    change_store(leader_state, store, change).await
 }
 
 /// Lets a store lead that was to lead nothing.
-pub async fn lead_again(lead: &Lead, store: StoreId) -> Result<(), Refusal> {
-    if !evicted(lead).contains(&store) {
+pub async fn lead_again(leader_state: &LeaderState, store: StoreId) -> Result<(), Refusal> {
+    if !evicted(leader_state).contains(&store) {
         let why = format!("scheduler not found: store {store} may lead");
         return Err(Refusal::header(pdpb::ErrorType::EntryNotFound, why));
     }
     let change = StoreChange { leads_nothing: Some(false), ..StoreChange::default() };
-    change_store(lead, store, change).await
+    change_store(leader_state, store, change).await
 }
 
 #[cfg(test)]

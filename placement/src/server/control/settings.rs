@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use super::scheduler::{Activity, activity, hold_back};
+use super::scheduler::{Activity, activity, pause_schedulers};
 use super::{accepted, unsupported};
 use crate::cluster::Decision;
 use crate::gc::life_time;
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::{MAX_REPLICAS, Setting};
 use crate::server::{Refusal, rules, scheduling};
@@ -129,7 +129,13 @@ struct Change {
 
 impl Change {
     /// Reads what a tool has sent as `name`, for the setting `own`.
-    fn read(lead: &Lead, name: &str, own: &str, form: Form, sent: &Value) -> Result<Self, Refusal> {
+    fn read(
+        leader_state: &LeaderState,
+        name: &str,
+        own: &str,
+        form: Form,
+        sent: &Value,
+    ) -> Result<Self, Refusal> {
         let setting = Setting::named(own).map_err(|why| Refusal::invalid(why.to_string()))?;
         let typed = text(sent);
         let typed = match form {
@@ -147,21 +153,21 @@ impl Change {
             }
         };
         let value = setting.parse(&typed).map_err(|why| Refusal::invalid(why.to_string()))?;
-        let is_as_shown = text(&form.show(value_of(lead, own))) == text(sent);
+        let is_as_shown = text(&form.show(value_of(leader_state, own))) == text(sent);
         Ok(Self { setting, typed, value, is_as_shown })
     }
 
     /// The same for a setting of the cluster, by either of its names.
-    fn named(lead: &Lead, name: &str, sent: &Value) -> Result<Self, Refusal> {
+    fn named(leader_state: &LeaderState, name: &str, sent: &Value) -> Result<Self, Refusal> {
         match OTHER_NAMES.iter().find(|(other, ..)| *other == name) {
-            Some((_, own, form)) => Self::read(lead, name, own, *form, sent),
-            None => Self::read(lead, name, name, Form::Number, sent),
+            Some((_, own, form)) => Self::read(leader_state, name, own, *form, sent),
+            None => Self::read(leader_state, name, name, Form::Number, sent),
         }
     }
 }
 
-fn value_of(lead: &Lead, name: &str) -> u64 {
-    let settings = lead.cluster.read().settings();
+fn value_of(leader_state: &LeaderState, name: &str) -> u64 {
+    let settings = leader_state.cluster.read().settings();
     settings.iter().find(|known| known.setting.name == name).map_or(0, |known| known.value)
 }
 
@@ -180,17 +186,17 @@ fn decisions(mut changes: Vec<Change>) -> Result<Vec<Decision>, Refusal> {
     Ok(values.map(|(name, (_, value))| Decision::Set { name: name.to_owned(), value }).collect())
 }
 
-async fn decide_all(lead: &Lead, decisions: Vec<Decision>) -> Result<(), Refusal> {
+async fn decide_all(leader_state: &LeaderState, decisions: Vec<Decision>) -> Result<(), Refusal> {
     for decision in decisions {
-        accepted(scheduling::decide(lead, &decision).await?)?;
+        accepted(scheduling::decide(leader_state, &decision).await?)?;
     }
     Ok(())
 }
 
 /// The settings of the schedulers.
-pub fn schedule_settings(lead: &Lead) -> Value {
+pub fn schedule_settings(leader_state: &LeaderState) -> Value {
     let mut all = Map::new();
-    for known in lead.cluster.read().settings() {
+    for known in leader_state.cluster.read().settings() {
         let (name, value) = (known.setting.name, known.value);
         if let Some((other, _, form)) = OTHER_NAMES.iter().find(|(_, own, _)| *own == name) {
             all.insert((*other).to_owned(), form.show(value));
@@ -201,21 +207,23 @@ pub fn schedule_settings(lead: &Lead) -> Value {
             all.insert(name.to_owned(), value.into());
         }
     }
-    let replaces = activity(lead, Scheduler::Place) != Activity::Removed;
+    let replaces = activity(leader_state, Scheduler::Place) != Activity::Removed;
     all.insert(LOCATION_REPLACEMENT.to_owned(), replaces.to_string().into());
     all.insert("leader-schedule-policy".to_owned(), "count".into());
     Value::Object(all)
 }
 
 /// The settings that tools know of one scheduler.
-pub fn scheduler_settings(lead: &Lead, scheduler: Scheduler) -> Map<String, Value> {
+pub fn scheduler_settings(leader_state: &LeaderState, scheduler: Scheduler) -> Map<String, Value> {
     let known = OF_SCHEDULERS.iter().filter(|(of, ..)| *of == scheduler);
-    known.map(|(_, name, own, form)| ((*name).to_owned(), form.show(value_of(lead, own)))).collect()
+    known
+        .map(|(_, name, own, form)| ((*name).to_owned(), form.show(value_of(leader_state, own))))
+        .collect()
 }
 
 /// Changes such settings: all that are named, or none.
 pub async fn change_scheduler_settings(
-    lead: &Lead,
+    leader_state: &LeaderState,
     scheduler: Scheduler,
     sent: &Map<String, Value>,
 ) -> Result<(), Refusal> {
@@ -228,14 +236,14 @@ pub async fn change_scheduler_settings(
             let why = format!("{scheduler} has no setting `{name}`; it has: {names}");
             return Err(Refusal::invalid(why));
         };
-        changes.push(Change::read(lead, name, own, *form, value)?);
+        changes.push(Change::read(leader_state, name, own, *form, value)?);
     }
-    decide_all(lead, decisions(changes)?).await
+    decide_all(leader_state, decisions(changes)?).await
 }
 
 /// How data is replicated.
-pub fn replication_settings(lead: &Lead) -> Value {
-    let cluster = lead.cluster.read();
+pub fn replication_settings(leader_state: &LeaderState) -> Value {
+    let cluster = leader_state.cluster.read();
     json!({
         "max-replicas": cluster.config.max_replicas,
         "location-labels": cluster.stores.site().labels().join(","),
@@ -272,7 +280,10 @@ fn flattened(sent: &Map<String, Value>) -> Vec<(&str, &Value)> {
 }
 
 /// Changes settings for good: all that are named, or none.
-pub async fn change_settings(lead: &Lead, sent: &Map<String, Value>) -> Result<(), Refusal> {
+pub async fn change_settings(
+    leader_state: &LeaderState,
+    sent: &Map<String, Value>,
+) -> Result<(), Refusal> {
     let sent = flattened(sent);
     if sent.is_empty() {
         return Err(Refusal::invalid("no setting is named"));
@@ -299,28 +310,28 @@ pub async fn change_settings(lead: &Lead, sent: &Map<String, Value>) -> Result<(
                 let why = |_| Refusal::invalid(format!("`{name}` is true or false"));
                 let is_wanted: bool = text(value).parse().map_err(why)?;
                 let name = Scheduler::Place.name().to_owned();
-                switch = match (is_wanted, activity(lead, Scheduler::Place)) {
+                switch = match (is_wanted, activity(leader_state, Scheduler::Place)) {
                     (true, Activity::Removed) => Some(Decision::Resume { name }),
                     (true, _) => None,
                     (false, _) => Some(Decision::Pause { name, for_ms: None }),
                 };
             }
-            _ => changes.push(Change::named(lead, name, value)?),
+            _ => changes.push(Change::named(leader_state, name, value)?),
         }
     }
     // Nothing is changed before all are known to make sense.
     let mut decisions = decisions(changes)?;
     decisions.extend(switch);
     if labels.is_some() || isolation.is_some() {
-        accepted(rules::set_places(lead, labels, isolation).await?)?;
+        accepted(rules::set_location_labels(leader_state, labels, isolation).await?)?;
     }
-    decide_all(lead, decisions).await
+    decide_all(leader_state, decisions).await
 }
 
 /// Changes settings for so many seconds, as backup tools do. The schedulers that they switch off are held back for
 /// so long, and other values override those that are set. With zero seconds, both end.
 pub async fn change_settings_for(
-    lead: &Lead,
+    leader_state: &LeaderState,
     sent: &Map<String, Value>,
     seconds: u64,
 ) -> Result<(), Refusal> {
@@ -339,13 +350,14 @@ pub async fn change_settings_for(
         }
         // A pause takes the place of an override, and leaves eviction running.
         let ends = seconds == 0 || is_off && scheduler.is_some();
-        let change = Change::named(lead, name, &if ends { 0.into() } else { value.clone() })?;
+        let change =
+            Change::named(leader_state, name, &if ends { 0.into() } else { value.clone() })?;
         let for_ms = if ends || change.value.is_none() { 0 } else { seconds * 1_000 };
         let (name, value) = (change.setting.name.to_owned(), change.value.unwrap_or(0));
         overrides.push(Decision::Override { name, value, for_ms });
     }
-    decide_all(lead, overrides).await?;
-    hold_back(lead, held_back, seconds).await
+    decide_all(leader_state, overrides).await?;
+    pause_schedulers(leader_state, held_back, seconds).await
 }
 
 #[cfg(test)]

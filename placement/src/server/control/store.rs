@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{accepted, unchanged};
 use crate::cluster::{Decision, StoreChange};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::Label;
 use crate::operator::StoreLimits;
 use crate::server::{Refusal, drain, scheduling, stores};
@@ -18,27 +18,31 @@ const HUNDREDTHS: f64 = 100.0;
 /// Seconds in a minute.
 const MINUTE_S: f64 = 60.0;
 
-fn is_known(lead: &Lead, id: StoreId) -> Result<(), Refusal> {
-    match lead.cluster.read().stores.get(id).filter(|store| !store.settings.is_pruned) {
+fn is_known(leader_state: &LeaderState, id: StoreId) -> Result<(), Refusal> {
+    match leader_state.cluster.read().stores.get(id).filter(|store| !store.settings.is_pruned) {
         Some(_) => Ok(()),
         None => Err(stores::unknown_store(id)),
     }
 }
 
 pub(super) async fn change_store(
-    lead: &Lead,
+    leader_state: &LeaderState,
     store: StoreId,
     change: StoreChange,
 ) -> Result<(), Refusal> {
-    is_known(lead, store)?;
-    accepted(scheduling::decide(lead, &Decision::Store { store, change }).await?)
+    is_known(leader_state, store)?;
+    accepted(scheduling::decide(leader_state, &Decision::Store { store, change }).await?)
 }
 
-async fn retire(lead: &Arc<Lead>, id: StoreId, how: wire::Retirement) -> Result<(), Refusal> {
-    is_known(lead, id)?;
+async fn decommission(
+    leader_state: &Arc<LeaderState>,
+    id: StoreId,
+    how: wire::Retirement,
+) -> Result<(), Refusal> {
+    is_known(leader_state, id)?;
     let (store_id, how) = (id.0, how.into());
     let request = wire::RetireStoreRequest { store_id, how, ..Default::default() };
-    let answer = drain::retire_store(Arc::clone(lead), request).await?;
+    let answer = drain::retire_store(Arc::clone(leader_state), request).await?;
     match answer.refusal.is_empty() {
         true => Ok(()),
         false => {
@@ -50,29 +54,32 @@ async fn retire(lead: &Arc<Lead>, id: StoreId, how: wire::Retirement) -> Result<
 
 /// Begins to move everything away from a store, or to make it anew from the other replicas if the store does not
 /// answer. It leaves the cluster when nothing is on it.
-pub async fn remove_store(lead: &Arc<Lead>, id: StoreId) -> Result<(), Refusal> {
-    retire(lead, id, wire::Retirement::Remove).await
+pub async fn remove_store(leader_state: &Arc<LeaderState>, id: StoreId) -> Result<(), Refusal> {
+    decommission(leader_state, id, wire::Retirement::Remove).await
 }
 
 /// Takes a store out of the cluster at once, because its disk is gone.
-pub async fn give_up_store(lead: &Arc<Lead>, id: StoreId) -> Result<(), Refusal> {
-    retire(lead, id, wire::Retirement::Force).await
+pub async fn force_remove_store(
+    leader_state: &Arc<LeaderState>,
+    id: StoreId,
+) -> Result<(), Refusal> {
+    decommission(leader_state, id, wire::Retirement::Force).await
 }
 
 /// Has a store stay that was to leave.
-pub async fn keep_store(lead: &Arc<Lead>, id: StoreId) -> Result<(), Refusal> {
-    retire(lead, id, wire::Retirement::Cancel).await
+pub async fn keep_store(leader_state: &Arc<LeaderState>, id: StoreId) -> Result<(), Refusal> {
+    decommission(leader_state, id, wire::Retirement::Cancel).await
 }
 
 /// Sets labels of a store. One with an empty value is taken away. The others that were set stay unless `all` are
 /// given.
 pub async fn label_store(
-    lead: &Arc<Lead>,
+    leader_state: &Arc<LeaderState>,
     id: StoreId,
     labels: Vec<Label>,
     all: bool,
 ) -> Result<(), Refusal> {
-    is_known(lead, id)?;
+    is_known(leader_state, id)?;
     let message = |label: Label| metapb::StoreLabel { key: label.key, value: label.value };
     let request = wire::SetStoreRequest {
         store_id: id.0,
@@ -80,17 +87,23 @@ pub async fn label_store(
         reset_labels: all,
         ..Default::default()
     };
-    accepted(Some(drain::set_store(Arc::clone(lead), request).await?.refusal))
+    accepted(Some(drain::set_store(Arc::clone(leader_state), request).await?.refusal))
 }
 
 /// Sets how much a store gets beside others: of the leaders, and of the data.
-pub async fn weigh_store(lead: &Lead, id: StoreId, leaders: f64, data: f64) -> Result<(), Refusal> {
+pub async fn weigh_store(
+    leader_state: &LeaderState,
+    id: StoreId,
+    leaders: f64,
+    data: f64,
+) -> Result<(), Refusal> {
     // What is out of range is refused with the range.
     let hundredths =
         |weight: f64| ((weight * HUNDREDTHS).round() as u32).max((weight > 0.0).into());
     let [leaders, data] = [leaders, data].map(hundredths);
     let (leader_weight, data_weight) = (Some(leaders), Some(data));
-    change_store(lead, id, StoreChange { leader_weight, data_weight, ..Default::default() }).await
+    change_store(leader_state, id, StoreChange { leader_weight, data_weight, ..Default::default() })
+        .await
 }
 
 /// The copies that a limit is for.
@@ -121,23 +134,28 @@ fn bytes_of(per_minute: f64, region_max: u64) -> u64 {
 
 /// Sets how many replicas a minute may be copied. Zero: as for all others.
 pub async fn limit_store(
-    lead: &Lead,
+    leader_state: &LeaderState,
     id: StoreId,
     copies: Copies,
     per_minute: f64,
 ) -> Result<(), Refusal> {
     let limits = {
-        let cluster = lead.cluster.read();
-        let known = cluster.config.tuning.store(id).limits.unwrap_or(StoreLimits::AS_USUAL);
+        let cluster = leader_state.cluster.read();
+        let known = cluster.config.tuning.store(id).limits.unwrap_or(StoreLimits::INHERITED);
         copies.limit(known, bytes_of(per_minute, cluster.config.region_max))
     };
-    change_store(lead, id, StoreChange { limits: Some(limits), ..StoreChange::default() }).await
+    change_store(leader_state, id, StoreChange { limits: Some(limits), ..StoreChange::default() })
+        .await
 }
 
 /// The same for every store, also for those that have a limit of their own. Zero takes it back to the default.
-pub async fn limit_stores(lead: &Lead, copies: Copies, per_minute: f64) -> Result<(), Refusal> {
+pub async fn limit_stores(
+    leader_state: &LeaderState,
+    copies: Copies,
+    per_minute: f64,
+) -> Result<(), Refusal> {
     let (bytes, own) = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let own = cluster.config.tuning.stores();
         let own = own.filter_map(|(store, policy)| Some((store, policy.limits?)));
         (bytes_of(per_minute, cluster.config.region_max), own.collect::<Vec<_>>())
@@ -150,18 +168,18 @@ pub async fn limit_stores(lead: &Lead, copies: Copies, per_minute: f64) -> Resul
     };
     for name in settings {
         let decision = Decision::Set { name: (*name).to_owned(), value: value.clone() };
-        accepted(scheduling::decide(lead, &decision).await?)?;
+        accepted(scheduling::decide(leader_state, &decision).await?)?;
     }
     for (store, known) in own {
         let limits = Some(copies.limit(known, 0));
-        change_store(lead, store, StoreChange { limits, ..StoreChange::default() }).await?;
+        change_store(leader_state, store, StoreChange { limits, ..StoreChange::default() }).await?;
     }
     Ok(())
 }
 
 /// How many replicas a minute may be copied to each store, and from it.
-pub fn store_limits(lead: &Lead) -> Value {
-    let cluster = lead.cluster.read();
+pub fn store_limits(leader_state: &LeaderState) -> Value {
+    let cluster = leader_state.cluster.read();
     let region = cluster.config.region_max as f64;
     let per_minute = |bytes: u64| (bytes as f64 * MINUTE_S / region).round();
     let stores = cluster.stores.listed().map(|store| store.descriptor.id);
@@ -180,7 +198,7 @@ mod tests {
     #[test]
     fn a_limit_for_one_direction_leaves_the_other_and_none_is_so_small_that_it_is_no_limit() {
         let region = 96 << 20;
-        let known = StoreLimits { incoming: 3, bytes_out: 7, ..StoreLimits::AS_USUAL };
+        let known = StoreLimits { incoming: 3, bytes_out: 7, ..StoreLimits::INHERITED };
         let bytes = bytes_of(15.0, region);
         assert_eq!(bytes, 24 << 20);
         let limited = Copies::Incoming.limit(known, bytes);

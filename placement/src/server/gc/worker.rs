@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::first_barrier;
 use crate::gc::{self, Automatic, MAX_LOCK_AGE_MS, TICK};
-use crate::leader::{Facts, Lead, LeadError, Turn};
+use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::server::Shared;
 use crate::state::Fact;
 
@@ -68,9 +68,13 @@ const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes a request for a safe point durable. Returns when the point is published, or after a moment: the
 /// worker goes on without the caller.
-pub(super) async fn submit(lead: &Lead, mut facts: Turn, requested: u64) -> Result<(), LeadError> {
+pub(super) async fn submit(
+    leader_state: &LeaderState,
+    mut facts: WriteGuard,
+    requested: u64,
+) -> Result<(), LeaderError> {
     // Without stores there are no locks.
-    if requested <= facts.gc_safe_point || !lead.is_bootstrapped() {
+    if requested <= facts.gc_safe_point || !leader_state.is_bootstrapped() {
         return publish(facts, requested).await;
     }
     if requested > facts.gc_requested {
@@ -78,33 +82,33 @@ pub(super) async fn submit(lead: &Lead, mut facts: Turn, requested: u64) -> Resu
         facts = facts.commit(writes, move |_, facts| facts.gc_requested = requested).await?;
     }
     drop(facts);
-    lead.gc.requested.notify_one();
-    let mut published = lead.gc.published.subscribe();
+    leader_state.gc.requested.notify_one();
+    let mut published = leader_state.gc.published.subscribe();
     let _ = timeout(PUBLICATION_TIMEOUT, published.wait_for(|point| *point >= requested)).await;
     Ok(())
 }
 
-async fn publish(facts: Turn, point: u64) -> Result<(), LeadError> {
+async fn publish(facts: WriteGuard, point: u64) -> Result<(), LeaderError> {
     if point > facts.gc_safe_point {
-        let show = move |lead: &Lead, facts: &mut Facts| {
+        let show = move |leader_state: &LeaderState, facts: &mut Facts| {
             facts.gc_safe_point = point;
-            lead.gc.published.send_replace(point);
+            leader_state.gc.published.send_replace(point);
         };
         facts.commit(vec![Fact::GcSafePoint(point)], show).await?;
     }
     Ok(())
 }
 
-pub(super) fn life_time_ms(lead: &Lead) -> u64 {
-    lead.cluster.read().config.gc_life_time_ms
+pub(super) fn life_time_ms(leader_state: &LeaderState) -> u64 {
+    leader_state.cluster.read().config.gc_life_time_ms
 }
 
 /// How far the safe point is to move now, and what keeps automatic collection from going further.
-pub(super) fn target(lead: &Lead, facts: &Facts) -> (u64, Option<String>) {
-    let (life_time_ms, now_s) = (life_time_ms(lead), lead.time_s());
-    let automatic = lead.gc.automatic.lock();
+pub(super) fn target(leader_state: &LeaderState, facts: &Facts) -> (u64, Option<String>) {
+    let (life_time_ms, now_s) = (life_time_ms(leader_state), leader_state.time_s());
+    let automatic = leader_state.gc.automatic.lock();
     let (mut point, mut held_by) = (automatic.goal(life_time_ms).unwrap_or_default().0, None);
-    if let Err(unavailable) = lead.features.require(Feature::AutomaticGc)
+    if let Err(unavailable) = leader_state.features.require(Feature::AutomaticGc)
         && point > 0
     {
         (point, held_by) = (0, Some(format!("the cluster version, {}", unavailable.version)));
@@ -122,14 +126,14 @@ pub(super) fn target(lead: &Lead, facts: &Facts) -> (u64, Option<String>) {
 
 /// Works whenever this member leads.
 pub(in crate::server) async fn run(shared: Arc<Shared>, resolver: impl LockResolver) {
-    let mut leads = shared.lead.subscribe();
+    let mut leads = shared.leader_state.subscribe();
     loop {
-        let lead = leads.borrow_and_update().clone();
+        let leader_state = leads.borrow_and_update().clone();
         let term = async {
-            let Some(lead) = lead else { return std::future::pending().await };
+            let Some(leader_state) = leader_state else { return std::future::pending().await };
             tokio::select! {
-                never = tick(&lead) => never,
-                never = work(&shared, &lead, &resolver) => never,
+                never = tick(&leader_state) => never,
+                never = work(&shared, &leader_state, &resolver) => never,
             }
         };
         tokio::select! {
@@ -141,34 +145,38 @@ pub(in crate::server) async fn run(shared: Arc<Shared>, resolver: impl LockResol
     }
 }
 
-async fn tick(lead: &Lead) -> Infallible {
+async fn tick(leader_state: &LeaderState) -> Infallible {
     loop {
         sleep(TICK).await;
-        if lead.is_current() {
-            let now_ms = lead.time_ms();
-            lead.gc.automatic.lock().tick(now_ms);
+        if leader_state.is_current() {
+            let now_ms = leader_state.time_ms();
+            leader_state.gc.automatic.lock().tick(now_ms);
         }
     }
 }
 
-async fn work(shared: &Shared, lead: &Lead, resolver: &impl LockResolver) -> Infallible {
+async fn work(
+    shared: &Shared,
+    leader_state: &LeaderState,
+    resolver: &impl LockResolver,
+) -> Infallible {
     let mut failures = Repeated::new();
     let mut failed_in_a_row = 0_u32;
     // Of the last round: when it ended, how long it took, and the request that it knew.
     let mut last: Option<(Instant, Duration, u64)> = None;
     loop {
-        let _ = timeout(TICK, lead.gc.requested.notified()).await;
+        let _ = timeout(TICK, leader_state.gc.requested.notified()).await;
         let (target, published, requested) = {
-            let facts = lead.facts.lock().await;
-            (target(lead, &facts).0, facts.gc_safe_point, facts.gc_requested)
+            let facts = leader_state.facts.lock().await;
+            (target(leader_state, &facts).0, facts.gc_safe_point, facts.gc_requested)
         };
         if target <= published {
-            *lead.gc.obstacle.lock() = None;
+            *leader_state.gc.obstacle.lock() = None;
             continue;
         }
         if let Some((ended, took, known)) = last {
             let pause = match failed_in_a_row {
-                0 => gc::pause(life_time_ms(lead), took, requested > published),
+                0 => gc::pause(life_time_ms(leader_state), took, requested > published),
                 failed => gc::retry_pause(failed),
             };
             if requested == known && ended.elapsed() < pause {
@@ -176,10 +184,10 @@ async fn work(shared: &Shared, lead: &Lead, resolver: &impl LockResolver) -> Inf
             }
         }
         let began = Instant::now();
-        let outcome = round(shared, lead, resolver, Timestamp(target)).await;
+        let outcome = round(shared, leader_state, resolver, Timestamp(target)).await;
         last = Some((Instant::now(), began.elapsed(), requested));
         failed_in_a_row = if outcome.is_ok() { 0 } else { failed_in_a_row.saturating_add(1) };
-        *lead.gc.obstacle.lock() = match outcome {
+        *leader_state.gc.obstacle.lock() = match outcome {
             Ok(live) => live.map(|start| format!("a lock of the live transaction {}", start.0)),
             Err(error) => {
                 if let Some(times) = failures.failed(std::time::Instant::now()) {
@@ -197,25 +205,25 @@ async fn work(shared: &Shared, lead: &Lead, resolver: &impl LockResolver) -> Inf
 /// Resolves locks and publishes. Returns the start of the live transaction at which it stopped.
 async fn round(
     shared: &Shared,
-    lead: &Lead,
+    leader_state: &LeaderState,
     resolver: &impl LockResolver,
     up_to: Timestamp,
 ) -> Result<Option<Timestamp>, String> {
-    let now = lead.timestamps(1).await.map_err(|error| error.to_string())?;
+    let now = leader_state.timestamps(1).await.map_err(|error| error.to_string())?;
     let up_to = up_to.min(now);
     let evict_before = Timestamp::new(now.physical().saturating_sub(MAX_LOCK_AGE_MS), 0);
     let me = shared.state.members().into_iter().find(|member| member.id == shared.state.me());
     let me = me.ok_or("this member has left placement")?;
     if bug!(CollectWithoutResolvingLocks) {
-        let facts = lead.turn().await;
-        let point = up_to.0.min(target(lead, &facts).0);
+        let facts = leader_state.lock_facts().await;
+        let point = up_to.0.min(target(leader_state, &facts).0);
         return publish(facts, point).await.map(|_| None).map_err(|error| error.to_string());
     }
     let live = resolver.resolve(me.address, up_to, evict_before).await?;
     let resolved = live.map_or(up_to, |start| start.previous().min(up_to));
-    let facts = lead.turn().await;
+    let facts = leader_state.lock_facts().await;
     // A barrier, a hold or a longer life time may have come during the scan.
-    let point = resolved.0.min(target(lead, &facts).0);
+    let point = resolved.0.min(target(leader_state, &facts).0);
     publish(facts, point).await.map_err(|error| error.to_string())?;
     Ok(live)
 }

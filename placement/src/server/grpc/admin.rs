@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::pd;
 use crate::cluster::{Leaderless, MapFaults, MoveRequest};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::{Liveness, Store, StoreMap};
 use crate::operator::{self, Operator, OperatorKind};
 use crate::schedule;
@@ -19,10 +19,10 @@ use crate::server::convert::Malformed;
 use crate::server::{Refusal, Shared, convert, drain, rules, scheduling, stores};
 
 /// The most regions that one request may spread.
-const MAX_SCATTER: usize = 1_024;
+const MAX_SCATTER_REGIONS: usize = 1_024;
 /// Regions of a store that is to leave that are asked whether they have another one to go to, whenever somebody
 /// looks.
-const ASKED: usize = 16;
+const MAX_CHECKED_REGIONS: usize = 16;
 
 /// `esker.PlacementAdmin` over one member of the placement driver.
 pub struct AdminService {
@@ -160,11 +160,11 @@ impl PlacementAdmin for AdminService {
 /// All ages are by this member's own clock, by which it also judges the stores. The caller's clock
 /// may differ.
 async fn store_states(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: wire::StoreStatesRequest,
 ) -> Result<wire::StoreStatesResponse, Refusal> {
-    let now = lead.clock.awake();
-    let cluster = lead.cluster.read();
+    let now = leader_state.clock.awake();
+    let cluster = leader_state.cluster.read();
     let policy = |store: &Store| {
         let id = store.descriptor.id;
         convert::policy_message(id, &cluster.config.tuning.store(id))
@@ -172,8 +172,10 @@ async fn store_states(
     let load = |store: &Store| cluster.regions.load(store.descriptor.id);
     let stranded = |store: &Store| {
         let view = cluster.view(now);
-        let is_leaving = schedule::drain::is_leaving(store);
-        is_leaving.then(|| schedule::drain::stranded(&view, store.descriptor.id, ASKED)).flatten()
+        let is_draining = schedule::drain::is_draining(store);
+        is_draining
+            .then(|| schedule::drain::stranded(&view, store.descriptor.id, MAX_CHECKED_REGIONS))
+            .flatten()
     };
     let stores = cluster.stores.listed().map(|store| wire::StoreState {
         store: Some(convert::store_message(store)),
@@ -198,15 +200,16 @@ async fn store_states(
 }
 
 async fn merge_region(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::MergeRegionRequest,
 ) -> Result<wire::MergeRegionResponse, Refusal> {
     let [region, into] = [request.region_id, request.into_region_id].map(RegionId);
-    let now = lead.clock.awake();
-    let begun = lead.cluster.write().merge(region, into, now, &mut || lead.fresh_peer());
+    let now = leader_state.clock.awake();
+    let begun =
+        leader_state.cluster.write().merge(region, into, now, &mut || leader_state.fresh_peer());
     Ok(match begun {
         Ok(order) => {
-            lead.tell(order);
+            leader_state.send_commands(order);
             wire::MergeRegionResponse::default()
         }
         Err(refused) => wire::MergeRegionResponse {
@@ -218,11 +221,11 @@ async fn merge_region(
 }
 
 async fn merge_progress(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::MergeProgressRequest,
 ) -> Result<wire::MergeProgressResponse, Refusal> {
     let region = RegionId(request.region_id);
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let is_merge =
         |operator: &Operator| operator.region == region && operator.kind == OperatorKind::Merge;
     let (state, reason) = if cluster.operators.get(region).is_some_and(is_merge) {
@@ -246,7 +249,7 @@ async fn merge_progress(
 }
 
 async fn change_replicas(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::ChangeReplicasRequest,
 ) -> Result<wire::ChangeReplicasResponse, Refusal> {
     if request.ticket == 0 {
@@ -260,8 +263,11 @@ async fn change_replicas(
         ticket: request.ticket,
         begun: begun.map_err(Malformed::from)?,
     };
-    let now = lead.clock.awake();
-    let outcome = lead.cluster.write().change_replicas(&request, now, &mut || lead.fresh_peer());
+    let now = leader_state.clock.awake();
+    let outcome = leader_state
+        .cluster
+        .write()
+        .change_replicas(&request, now, &mut || leader_state.fresh_peer());
     let begun = match outcome {
         Ok(begun) => begun,
         Err(refused) => {
@@ -273,9 +279,9 @@ async fn change_replicas(
             });
         }
     };
-    lead.tell(begun.order);
+    leader_state.send_commands(begun.order);
     if begun.is_done {
-        lead.save_chosen().await?;
+        leader_state.save_chosen().await?;
     }
     Ok(wire::ChangeReplicasResponse {
         is_done: begun.is_done,
@@ -285,29 +291,29 @@ async fn change_replicas(
 }
 
 async fn plan_scatter(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::PlanScatterRequest,
 ) -> Result<wire::PlanScatterResponse, Refusal> {
     let mut regions: Vec<_> = request.region_ids.into_iter().map(RegionId).collect();
     regions.sort_unstable();
     regions.dedup();
-    if regions.len() > MAX_SCATTER {
+    if regions.len() > MAX_SCATTER_REGIONS {
         return Err(Refusal::invalid(format!(
-            "{} regions in one request: at most {MAX_SCATTER} are spread",
+            "{} regions in one request: at most {MAX_SCATTER_REGIONS} are spread",
             regions.len()
         )));
     }
     if request.reset {
         {
-            let cluster = &mut *lead.cluster.write();
+            let cluster = &mut *leader_state.cluster.write();
             for report in regions.iter().filter_map(|region| cluster.regions.get(*region)) {
                 cluster.config.chosen.set(&report.region.range, None);
             }
         }
-        lead.save_chosen().await?;
+        leader_state.save_chosen().await?;
     }
-    let cluster = lead.cluster.read();
-    Ok(match scatter::plan(&cluster.view(lead.clock.awake()), &regions) {
+    let cluster = leader_state.cluster.read();
+    Ok(match scatter::plan(&cluster.view(leader_state.clock.awake()), &regions) {
         Ok(Scattering { changes, unsettled }) => wire::PlanScatterResponse {
             changes: changes
                 .iter()
@@ -329,13 +335,13 @@ async fn plan_scatter(
 }
 
 async fn operators(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::OperatorsRequest,
 ) -> Result<wire::OperatorsResponse, Refusal> {
     let region = RegionId(request.region_id);
-    let now = lead.clock.awake();
+    let now = leader_state.clock.awake();
     let response = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let set = &cluster.operators;
         let last = || set.last_finished(region).map(|last| (&last.operator, &last.status));
         let running = |operator| (operator, &operator::Status::Running);
@@ -356,16 +362,16 @@ async fn operators(
         }
     };
     // The caller may hear that a change is done, and no later leader may undo it.
-    lead.save_chosen().await?;
+    leader_state.save_chosen().await?;
     Ok(response)
 }
 
 async fn cancel_operator(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: wire::CancelOperatorRequest,
 ) -> Result<wire::CancelOperatorResponse, Refusal> {
-    let now = lead.clock.awake();
-    let mut cluster = lead.cluster.write();
+    let now = leader_state.clock.awake();
+    let mut cluster = leader_state.cluster.write();
     Ok(match cluster.cancel(RegionId(request.region_id), now) {
         Ok(ended) => wire::CancelOperatorResponse {
             operator: Some(operator_message(&ended.operator, &ended.status, now)),
@@ -378,11 +384,11 @@ async fn cancel_operator(
 }
 
 async fn map_faults(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     _: wire::MapFaultsRequest,
 ) -> Result<wire::MapFaultsResponse, Refusal> {
     let MapFaults { holes, leaderless, disputes } =
-        lead.cluster.read().map_faults(lead.clock.awake());
+        leader_state.cluster.read().map_faults(leader_state.clock.awake());
     let bounds = |range: &KeyRange| wire::KeyBounds {
         start_key: range.start().clone(),
         end_key: end_key(range),

@@ -19,11 +19,11 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::forwarding::unanswered;
+use super::forwarding::leader_unavailable;
 use super::pd;
 use crate::etcd::PutError;
-use crate::leader::Lead;
-use crate::server::{PASSED_ON, PASSED_ON_WITHIN, Refusal, Shared, gc};
+use crate::leader::LeaderState;
+use crate::server::{FORWARD_TIMEOUT, FORWARDED_HEADER, Refusal, Shared, gc};
 use crate::state::Fact;
 
 /// etcd's clients know these refusals by their texts.
@@ -42,10 +42,10 @@ impl EtcdService {
     }
 
     /// Answers a call with this member's lead by `here`, or has the member that leads answer it by `there`.
-    async fn led<Q, R, H, T>(
+    async fn on_leader<Q, R, H, T>(
         &self,
         request: Request<Q>,
-        here: impl FnOnce(Arc<Lead>, Q) -> H + Send,
+        here: impl FnOnce(Arc<LeaderState>, Q) -> H + Send,
         there: impl FnOnce(Channel, Request<Q>) -> T + Send,
     ) -> Result<Response<R>, Status>
     where
@@ -55,43 +55,45 @@ impl EtcdService {
         T: Future<Output = Result<Response<R>, Status>> + Send,
     {
         let shared = &*self.shared;
-        let was_passed_on = request.metadata().contains_key(PASSED_ON);
+        let was_passed_on = request.metadata().contains_key(FORWARDED_HEADER);
         let request = request.into_inner();
         let Some(leader) = shared.other_leader() else {
-            return pd::led(shared, |lead| here(lead, request)).await?.map(Response::new);
+            return pd::on_leader(shared, |leader_state| here(leader_state, request))
+                .await?
+                .map(Response::new);
         };
         if was_passed_on {
             // The members do not agree yet on which of them leads.
             return Err(shared.not_leader());
         }
-        let silent = |why: String| unanswered(&leader, why);
+        let silent = |why: String| leader_unavailable(&leader, why);
         let channel = shared.channel_to(&leader)?;
         let mut onward = Request::new(request);
-        onward.metadata_mut().insert(PASSED_ON, MetadataValue::from_static("1"));
+        onward.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         // The metadata of what comes back is about the connection between the members.
-        match tokio::time::timeout(PASSED_ON_WITHIN, there(channel, onward)).await {
+        match tokio::time::timeout(FORWARD_TIMEOUT, there(channel, onward)).await {
             Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
             // The connection has failed. Clients repeat a read only after `UNAVAILABLE`.
             Ok(Err(status)) if status.source().is_some() => Err(silent(describe(&status))),
             Ok(Err(status)) => Err(Status::new(status.code(), status.message())),
-            Err(_) => Err(silent(format!("nothing within {PASSED_ON_WITHIN:?}"))),
+            Err(_) => Err(silent(format!("nothing within {FORWARD_TIMEOUT:?}"))),
         }
     }
 
-    fn header(&self, lead: &Lead, revision: i64) -> Option<wire::ResponseHeader> {
-        let (cluster_id, member_id) = (lead.cluster_id, self.shared.state.me().0);
-        Some(wire::ResponseHeader { cluster_id, member_id, revision, raft_term: lead.term })
+    fn header(&self, leader_state: &LeaderState, revision: i64) -> Option<wire::ResponseHeader> {
+        let (cluster_id, member_id) = (leader_state.cluster_id, self.shared.state.me().0);
+        Some(wire::ResponseHeader { cluster_id, member_id, revision, raft_term: leader_state.term })
     }
 
     async fn read(
         &self,
-        lead: Arc<Lead>,
+        leader_state: Arc<LeaderState>,
         request: wire::RangeRequest,
     ) -> Result<wire::RangeResponse, Status> {
         if request.key.is_empty() {
             return Err(Status::invalid_argument(NO_KEY));
         }
-        let pairs = lead.etcd.lock().await;
+        let pairs = leader_state.etcd.lock().await;
         let revision = pairs.revision();
         // Zero and less mean the latest.
         if request.revision > 0 && request.revision != revision {
@@ -110,7 +112,7 @@ impl EtcdService {
         }
         let count = found().count();
         Ok(wire::RangeResponse {
-            header: self.header(&lead, revision),
+            header: self.header(&leader_state, revision),
             more: !request.count_only && kvs.len() < count,
             count: i64::try_from(count).unwrap_or(i64::MAX),
             kvs,
@@ -119,24 +121,24 @@ impl EtcdService {
 
     async fn write(
         &self,
-        lead: Arc<Lead>,
+        leader_state: Arc<LeaderState>,
         request: wire::PutRequest,
     ) -> Result<wire::PutResponse, Status> {
         if request.lease != 0 {
             return Err(Status::unimplemented("placement has no leases: put the key without one"));
         }
-        match gc::check_etcd_pair(&lead, &request.key, &request.value).await {
+        match gc::check_etcd_pair(&leader_state, &request.key, &request.value).await {
             Ok(()) => {}
             Err(Refusal::Header(error)) => return Err(Status::invalid_argument(error.message)),
             Err(Refusal::Status(status)) => return Err(status),
         }
-        let pairs = lead.etcd_turn().await;
+        let pairs = leader_state.lock_etcd().await;
         let pair = pairs.plan(&request.key, &request.value).map_err(|refused| match refused {
             PutError::Key { size: 0 } => Status::invalid_argument(NO_KEY),
             PutError::Full => Status::resource_exhausted(refused.to_string()),
             _ => Status::invalid_argument(refused.to_string()),
         })?;
-        let header = self.header(&lead, pair.mod_revision);
+        let header = self.header(&leader_state, pair.mod_revision);
         let writes = vec![Fact::EtcdPair(pair.clone())];
         let done = pairs.commit(writes, |_, pairs| pairs.apply(pair)).await;
         done.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -145,7 +147,10 @@ impl EtcdService {
 
     /// Clients take the URLs of all members that have names and are no learners for their endpoints. Every member
     /// answers, also one without a vote, so none is called a learner.
-    async fn members(&self, lead: Arc<Lead>) -> Result<wire::MemberListResponse, Status> {
+    async fn members(
+        &self,
+        leader_state: Arc<LeaderState>,
+    ) -> Result<wire::MemberListResponse, Status> {
         let members = self.shared.state.members();
         let members = members.iter().map(pd::member_message).map(|member| wire::Member {
             id: member.member_id,
@@ -154,8 +159,8 @@ impl EtcdService {
             client_ur_ls: member.client_urls,
             is_learner: false,
         });
-        let (members, revision) = (members.collect(), lead.etcd.lock().await.revision());
-        Ok(wire::MemberListResponse { header: self.header(&lead, revision), members })
+        let (members, revision) = (members.collect(), leader_state.etcd.lock().await.revision());
+        Ok(wire::MemberListResponse { header: self.header(&leader_state, revision), members })
     }
 }
 
@@ -168,7 +173,8 @@ impl Kv for EtcdService {
         let there = |leader: Channel, request: Request<wire::RangeRequest>| async move {
             KvClient::new(leader).range(request).await
         };
-        self.led(request, |lead, request| self.read(lead, request), there).await
+        self.on_leader(request, |leader_state, request| self.read(leader_state, request), there)
+            .await
     }
 
     async fn put(
@@ -178,7 +184,8 @@ impl Kv for EtcdService {
         let there = |leader: Channel, request: Request<wire::PutRequest>| async move {
             KvClient::new(leader).put(request).await
         };
-        self.led(request, |lead, request| self.write(lead, request), there).await
+        self.on_leader(request, |leader_state, request| self.write(leader_state, request), there)
+            .await
     }
 
     async fn txn(
@@ -198,6 +205,6 @@ impl Cluster for EtcdService {
         let there = |leader: Channel, request: Request<wire::MemberListRequest>| async move {
             ClusterClient::new(leader).member_list(request).await
         };
-        self.led(request, |lead, _| self.members(lead), there).await
+        self.on_leader(request, |leader_state, _| self.members(leader_state), there).await
     }
 }

@@ -22,7 +22,7 @@ use tonic::server::NamedService;
 use tonic::transport::Channel;
 
 use super::tikv_client;
-use crate::server::{PASSED_ON, PASSED_ON_WITHIN, Shared};
+use crate::server::{FORWARD_TIMEOUT, FORWARDED_HEADER, Shared};
 use crate::state::MemberInfo;
 
 const FORWARDED_HOST: &str = "pd-forwarded-host";
@@ -42,14 +42,17 @@ impl Shared {
             return Ok(channel.clone());
         }
         let channel = self.config.dialer.connect_lazy(&leader.address);
-        let channel = channel.map_err(|error| unanswered(leader, error))?;
+        let channel = channel.map_err(|error| leader_unavailable(leader, error))?;
         *cached = Some((leader.address.clone(), channel.clone()));
         Ok(channel)
     }
 }
 
 /// The status of a call that was forwarded in vain. Clients retry after it.
-pub(in crate::server) fn unanswered(leader: &MemberInfo, why: impl std::fmt::Display) -> Status {
+pub(in crate::server) fn leader_unavailable(
+    leader: &MemberInfo,
+    why: impl std::fmt::Display,
+) -> Status {
     Status::unavailable(format!("the leader does not answer: {}: {why}", leader.address))
 }
 
@@ -88,7 +91,7 @@ where
         let headers = request.headers();
         let is_requested = headers.get(FORWARDED_HOST).is_some_and(|host| !host.is_empty());
         let may_forward = (is_requested || tikv_client::is_sender(headers))
-            && !headers.contains_key(PASSED_ON)
+            && !headers.contains_key(FORWARDED_HEADER)
             && !LOCAL_PATHS.contains(&request.uri().path());
         let Some(leader) = may_forward.then(|| self.shared.other_leader()).flatten() else {
             return self.local.call(request);
@@ -112,12 +115,14 @@ async fn forward(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     request.extensions_mut().clear();
-    request.headers_mut().insert(PASSED_ON, HeaderValue::from_static("1"));
+    request.headers_mut().insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     let mut channel = shared.channel_to(leader)?;
     let response = async {
         poll_fn(|context| channel.poll_ready(context)).await?;
         channel.call(request).await
     };
-    let response = tokio::time::timeout(PASSED_ON_WITHIN, response).await;
-    response.map_err(|late| unanswered(leader, late))?.map_err(|error| unanswered(leader, error))
+    let response = tokio::time::timeout(FORWARD_TIMEOUT, response).await;
+    response
+        .map_err(|late| leader_unavailable(leader, late))?
+        .map_err(|error| leader_unavailable(leader, error))
 }

@@ -13,7 +13,7 @@ use tonic::codegen::BoxStream;
 
 use super::streams;
 use crate::global_config::{Change, join};
-use crate::leader::{Facts, Lead, LeadError};
+use crate::leader::{Facts, LeaderError, LeaderState};
 use crate::server::{Refusal, Shared};
 use crate::state::Fact;
 
@@ -31,7 +31,7 @@ fn refused(error: impl ToString) -> Status {
 }
 
 /// A status for who only looks at that.
-fn ended(error: LeadError) -> Status {
+fn ended(error: LeaderError) -> Status {
     match Refusal::from(error) {
         Refusal::Status(status) => status,
         Refusal::Header(error) => refused(error.message),
@@ -44,7 +44,7 @@ fn item(name: String, value: Bytes) -> pdpb::GlobalConfigItem {
 
 /// Changes settings: all that are named, or none.
 pub async fn store(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::StoreGlobalConfigRequest,
 ) -> Result<pdpb::StoreGlobalConfigResponse, Status> {
     let path = path(request.config_path);
@@ -62,7 +62,7 @@ pub async fn store(
     if changes.is_empty() {
         return Ok(pdpb::StoreGlobalConfigResponse::default());
     }
-    let facts = lead.turn().await;
+    let facts = leader_state.lock_facts().await;
     facts.global_config.check(&changes).map_err(refused)?;
     let items = changes.iter().map(|change| {
         let Change { name, value } = change.clone();
@@ -70,7 +70,7 @@ pub async fn store(
     });
     let revision = Fact::ConfigRevision(facts.global_config.revision() + 1);
     let writes = items.chain([revision]).collect();
-    let show = |_: &Lead, facts: &mut Facts| {
+    let show = |_: &LeaderState, facts: &mut Facts| {
         facts.global_config.apply(changes);
         facts.changes.send_modify(|count| *count += 1);
     };
@@ -80,7 +80,7 @@ pub async fn store(
 
 /// The settings that are named or, without names, all below the path.
 pub async fn load(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::LoadGlobalConfigRequest,
 ) -> Result<pdpb::LoadGlobalConfigResponse, Status> {
     if request.names.len() > MAX_NAMES {
@@ -88,7 +88,7 @@ pub async fn load(
         return Err(refused(format!("{count} names in one request: at most {MAX_NAMES}")));
     }
     let path = path(request.config_path);
-    let facts = lead.facts.lock().await;
+    let facts = leader_state.facts.lock().await;
     let config = &facts.global_config;
     let items = if request.names.is_empty() {
         config.below(&path).map(|(name, value)| item(name.clone(), value.clone())).collect()
@@ -113,17 +113,17 @@ pub async fn load(
 /// client has to read the settings again.
 pub async fn watch(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: pdpb::WatchGlobalConfigRequest,
 ) -> BoxStream<pdpb::WatchGlobalConfigResponse> {
     let path = path(request.config_path);
     let asked = u64::try_from(request.revision).unwrap_or_default();
     let (changes, now) = {
-        let facts = lead.facts.lock().await;
+        let facts = leader_state.facts.lock().await;
         (facts.changes.subscribe(), facts.global_config.revision())
     };
     let mut next = if asked == 0 { now + 1 } else { asked };
-    let look = move |facts: &Facts| {
+    let poll = move |facts: &Facts| {
         let config = &facts.global_config;
         let found = config.since(next, &path).map_err(|forgotten| {
             Refusal::header(pdpb::ErrorType::DataCompacted, forgotten.to_string())
@@ -138,7 +138,7 @@ pub async fn watch(
             ..Default::default()
         }))
     };
-    streams::watch(shared, lead, changes, look)
+    streams::watch(shared, leader_state, changes, poll)
 }
 
 fn event(change: Change) -> pdpb::GlobalConfigItem {

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::{pd, streams};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACES, Settings};
-use crate::leader::{Facts, Lead, LeadError, PATIENCE, Turn};
+use crate::leader::{Facts, LeaderError, LeaderState, REQUEST_TIMEOUT, WriteGuard};
 use crate::map::bounds;
 use crate::server::{Refusal, Shared, splits, stores};
 use crate::state::Fact;
@@ -52,16 +52,19 @@ impl From<KeyspaceError> for Refusal {
 }
 
 /// Has the regions cut at the bounds of a key space, and waits until they are.
-async fn cut(lead: &Lead, keyspace: &KeyspaceMeta) -> Result<(), Refusal> {
-    if !lead.is_bootstrapped() {
+async fn split_at_bounds(
+    leader_state: &LeaderState,
+    keyspace: &KeyspaceMeta,
+) -> Result<(), Refusal> {
+    if !leader_state.is_bootstrapped() {
         return Err(stores::not_bootstrapped());
     }
     let bounds = bounds::of_keyspace(keyspace.id.unwrap_or(DEFAULT_ID)).to_vec();
-    let cutting = async {
-        let _one_at_a_time = lead.cutting.lock().await;
-        splits::cut(lead, bounds, PATIENCE).await
+    let splitting = async {
+        let _one_at_a_time = leader_state.splitting.lock().await;
+        splits::split_and_wait(leader_state, bounds, REQUEST_TIMEOUT).await
     };
-    match tokio::time::timeout(PATIENCE, cutting).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, splitting).await {
         Ok(Ok(left)) if left.is_empty() => Ok(()),
         Ok(Err(deposed)) => Err(deposed.into()),
         Ok(Ok(_)) | Err(_) => Err(Refusal::Status(Status::unavailable(format!(
@@ -73,85 +76,90 @@ async fn cut(lead: &Lead, keyspace: &KeyspaceMeta) -> Result<(), Refusal> {
 
 /// A key space for a client that is to use it. One that is not enabled has no use for bounds.
 async fn loaded(
-    lead: &Lead,
+    leader_state: &LeaderState,
     keyspace: KeyspaceMeta,
 ) -> Result<keyspacepb::LoadKeyspaceResponse, Refusal> {
     if keyspace.state() == KeyspaceState::Enabled {
-        cut(lead, &keyspace).await?;
+        split_at_bounds(leader_state, &keyspace).await?;
     }
     Ok(keyspacepb::LoadKeyspaceResponse { keyspace: Some(keyspace), ..Default::default() })
 }
 
 async fn load(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: keyspacepb::LoadKeyspaceRequest,
 ) -> Result<keyspacepb::LoadKeyspaceResponse, Refusal> {
-    let keyspace = lead.facts.lock().await.keyspaces.find_named(&request.name)?.clone();
-    loaded(&lead, keyspace).await
+    let keyspace = leader_state.facts.lock().await.keyspaces.find_named(&request.name)?.clone();
+    loaded(&leader_state, keyspace).await
 }
 
 async fn load_by_id(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: keyspacepb::LoadKeyspaceByIdRequest,
 ) -> Result<keyspacepb::LoadKeyspaceResponse, Refusal> {
     let id = request.id.unwrap_or(DEFAULT_ID);
-    let keyspace = lead.facts.lock().await.keyspaces.find(id)?.clone();
-    loaded(&lead, keyspace).await
+    let keyspace = leader_state.facts.lock().await.keyspaces.find(id)?.clone();
+    loaded(&leader_state, keyspace).await
 }
 
-async fn look_up(
-    lead: Arc<Lead>,
+async fn lookup(
+    leader_state: Arc<LeaderState>,
     request: keyspacepb::LookupKeyspaceRequest,
 ) -> Result<keyspacepb::LookupKeyspaceResponse, Refusal> {
-    let keyspace = lead.facts.lock().await.keyspaces.find_named(&request.name)?.clone();
+    let keyspace = leader_state.facts.lock().await.keyspaces.find_named(&request.name)?.clone();
     Ok(keyspacepb::LookupKeyspaceResponse { keyspaces: vec![keyspace], ..Default::default() })
 }
 
 /// Up to `limit` key spaces from an id on. Zero means all.
-pub(in crate::server) async fn page(lead: &Lead, from: u32, limit: usize) -> Vec<KeyspaceMeta> {
+pub(in crate::server) async fn page(
+    leader_state: &LeaderState,
+    from: u32,
+    limit: usize,
+) -> Vec<KeyspaceMeta> {
     let limit = if limit == 0 { MAX_KEYSPACES } else { limit };
-    lead.facts.lock().await.keyspaces.from(from).take(limit).cloned().collect()
+    leader_state.facts.lock().await.keyspaces.from(from).take(limit).cloned().collect()
 }
 
 async fn all(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: keyspacepb::GetAllKeyspacesRequest,
 ) -> Result<keyspacepb::GetAllKeyspacesResponse, Refusal> {
     let from = request.start_id.unwrap_or(DEFAULT_ID);
-    let keyspaces = page(&lead, from, request.limit as usize).await;
+    let keyspaces = page(&leader_state, from, request.limit as usize).await;
     Ok(keyspacepb::GetAllKeyspacesResponse { keyspaces, ..Default::default() })
 }
 
 /// Makes a key space durable, and shows it.
-async fn put(turn: Turn, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, LeadError> {
+async fn put(guard: WriteGuard, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, LeaderError> {
     let shown = keyspace.clone();
-    turn.commit(vec![Fact::Keyspace(keyspace.clone())], |_, facts| {
-        facts.keyspaces.put(shown);
-        facts.changes.send_modify(|count| *count += 1);
-    })
-    .await?;
+    guard
+        .commit(vec![Fact::Keyspace(keyspace.clone())], |_, facts| {
+            facts.keyspaces.put(shown);
+            facts.changes.send_modify(|count| *count += 1);
+        })
+        .await?;
     Ok(keyspace)
 }
 
 /// Makes a key space. Its regions are cut when the first client loads it.
 pub(in crate::server) async fn create(
-    lead: &Lead,
+    leader_state: &LeaderState,
     name: &str,
     config: HashMap<String, String>,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let facts = lead.turn().await;
-    let keyspace = facts.keyspaces.check_create(name, config, lead.time_s())?;
+    let facts = leader_state.lock_facts().await;
+    let keyspace = facts.keyspaces.check_create(name, config, leader_state.time_s())?;
     Ok(put(facts, keyspace).await?)
 }
 
 /// Enables a key space, disables it, archives it, or makes it a tombstone. Its data stays.
 pub(in crate::server) async fn set_state(
-    lead: &Lead,
+    leader_state: &LeaderState,
     id: u32,
     state: KeyspaceState,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let facts = lead.turn().await;
-    if let Some(changed) = facts.keyspaces.check_state(id, state, lead.time_s())? {
+    let facts = leader_state.lock_facts().await;
+    if let Some(changed) = facts.keyspaces.check_state(id, state, leader_state.time_s())? {
         return Ok(put(facts, changed).await?);
     }
     Ok(facts.keyspaces.find(id)?.clone())
@@ -159,24 +167,24 @@ pub(in crate::server) async fn set_state(
 
 /// Changes the settings of a key space, if those that are expected are as the caller says.
 pub(in crate::server) async fn set_settings(
-    lead: &Lead,
+    leader_state: &LeaderState,
     name: &str,
     changes: Settings,
     expected: &Settings,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let facts = lead.turn().await;
+    let facts = leader_state.lock_facts().await;
     let changed = facts.keyspaces.check_settings(name, changes, expected)?;
     Ok(put(facts, changed).await?)
 }
 
 async fn update_state(
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     request: keyspacepb::UpdateKeyspaceStateRequest,
 ) -> Result<keyspacepb::UpdateKeyspaceStateResponse, Refusal> {
     let id = request.id.unwrap_or(DEFAULT_ID);
     let state = KeyspaceState::try_from(request.state)
         .map_err(|_| Refusal::invalid(format!("{} is no state of a key space", request.state)))?;
-    let keyspace = Some(set_state(&lead, id, state).await?);
+    let keyspace = Some(set_state(&leader_state, id, state).await?);
     Ok(keyspacepb::UpdateKeyspaceStateResponse { keyspace, ..Default::default() })
 }
 
@@ -193,7 +201,7 @@ impl Keyspace for KeyspaceService {
         &self,
         request: Request<keyspacepb::LookupKeyspaceRequest>,
     ) -> Result<Response<keyspacepb::LookupKeyspaceResponse>, Status> {
-        pd::unary(&self.shared, request, look_up).await
+        pd::unary(&self.shared, request, lookup).await
     }
 
     async fn load_keyspace_by_id(
@@ -222,12 +230,12 @@ impl Keyspace for KeyspaceService {
         &self,
         request: Request<keyspacepb::WatchKeyspacesRequest>,
     ) -> Result<Response<BoxStream<keyspacepb::WatchKeyspacesResponse>>, Status> {
-        let lead = self.shared.lead().await?;
+        let leader_state = self.shared.leader_state().await?;
         let header = request.into_inner().header;
-        let mut refused = self.shared.check_cluster(&lead, header.as_ref()).err();
-        let changes = lead.facts.lock().await.changes.subscribe();
+        let mut refused = self.shared.check_cluster(&leader_state, header.as_ref()).err();
+        let changes = leader_state.facts.lock().await.changes.subscribe();
         let mut seen = 0;
-        let look = move |facts: &Facts| {
+        let poll = move |facts: &Facts| {
             if let Some(refusal) = refused.take() {
                 return Some(Err(refusal));
             }
@@ -237,6 +245,6 @@ impl Keyspace for KeyspaceService {
             (!response.keyspaces.is_empty()).then_some(Ok(response))
         };
         let shared = Arc::clone(&self.shared);
-        Ok(Response::new(streams::watch(shared, lead, changes, look)))
+        Ok(Response::new(streams::watch(shared, leader_state, changes, poll)))
     }
 }

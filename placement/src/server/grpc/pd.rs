@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::headers::{RequestWithHeader, ResponseWithHeader};
 use super::{global_config, streams, tikv_client, timestamps};
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::server::lookup::Client;
 use crate::server::{MIN_STREAM_LIFE, Refusal, Shared, gc, regions, splits, stores};
 use crate::state::MemberInfo;
@@ -31,7 +31,7 @@ impl PdService {
     async fn unary<Q, R, F>(
         &self,
         request: Request<Q>,
-        handle: impl FnOnce(Arc<Lead>, Q) -> F + Send,
+        handle: impl FnOnce(Arc<LeaderState>, Q) -> F + Send,
     ) -> Result<Response<R>, Status>
     where
         Q: RequestWithHeader,
@@ -45,7 +45,7 @@ impl PdService {
     async fn lookup<Q, F>(
         &self,
         request: Request<Q>,
-        handle: impl Fn(Arc<Lead>, Q, Client) -> F + Send + Sync,
+        handle: impl Fn(Arc<LeaderState>, Q, Client) -> F + Send + Sync,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status>
     where
         Q: RequestWithHeader + Clone + Sync,
@@ -53,11 +53,13 @@ impl PdService {
     {
         let client = Client::of(&request);
         if !tikv_client::is_sender(request.metadata().as_ref()) {
-            return self.unary(request, |lead, request| handle(lead, request, client)).await;
+            return self
+                .unary(request, |leader_state, request| handle(leader_state, request, client))
+                .await;
         }
-        self.unary(request, |lead, request| async move {
-            let lookup = || handle(Arc::clone(&lead), request.clone(), client.clone());
-            tikv_client::with_live_leader(&lead, lookup).await
+        self.unary(request, |leader_state, request| async move {
+            let lookup = || handle(Arc::clone(&leader_state), request.clone(), client.clone());
+            tikv_client::with_live_leader(&leader_state, lookup).await
         })
         .await
     }
@@ -67,7 +69,7 @@ impl PdService {
 pub(in crate::server) async fn unary<Q, R, F>(
     shared: &Shared,
     request: Request<Q>,
-    handle: impl FnOnce(Arc<Lead>, Q) -> F + Send,
+    handle: impl FnOnce(Arc<LeaderState>, Q) -> F + Send,
 ) -> Result<Response<R>, Status>
 where
     Q: RequestWithHeader,
@@ -75,35 +77,35 @@ where
     F: Future<Output = Result<R, Refusal>> + Send,
 {
     let request = request.into_inner();
-    hear_of(shared, request.header());
-    let answer = led(shared, |lead| async move {
-        shared.check_cluster(&lead, request.header())?;
-        handle(lead, request).await
+    record_cluster_id(shared, request.header());
+    let result = on_leader(shared, |leader_state| async move {
+        shared.check_cluster(&leader_state, request.header())?;
+        handle(leader_state, request).await
     });
-    shared.answer(answer.await?)
+    shared.respond(result.await?)
 }
 
 /// An answer that only the leader gives. Fails if this member does not lead, or does no longer when the
 /// answer is there.
-pub(in crate::server) async fn led<R, F>(
+pub(in crate::server) async fn on_leader<R, F>(
     shared: &Shared,
-    answer: impl FnOnce(Arc<Lead>) -> F + Send,
+    handler: impl FnOnce(Arc<LeaderState>) -> F + Send,
 ) -> Result<R, Status>
 where
     R: Send,
     F: Future<Output = R> + Send,
 {
-    let lead = shared.lead().await?;
-    let answer = answer(Arc::clone(&lead)).await;
+    let leader_state = shared.leader_state().await?;
+    let result = handler(Arc::clone(&leader_state)).await;
     // A lease that is still held confirms what was read from memory.
-    if !lead.is_current() && lead.current().await.is_err() {
+    if !leader_state.is_current() && leader_state.current().await.is_err() {
         return Err(shared.not_leader());
     }
-    Ok(answer)
+    Ok(result)
 }
 
 /// Passes on the cluster that a request is for.
-fn hear_of(shared: &Shared, header: Option<&pdpb::RequestHeader>) {
+fn record_cluster_id(shared: &Shared, header: Option<&pdpb::RequestHeader>) {
     if let Some(header) = header
         && header.cluster_id != 0
     {
@@ -130,7 +132,7 @@ impl Pd for PdService {
         &self,
         _: Request<pdpb::GetClusterInfoRequest>,
     ) -> Result<Response<pdpb::GetClusterInfoResponse>, Status> {
-        self.shared.answer(Ok(pdpb::GetClusterInfoResponse {
+        self.shared.respond(Ok(pdpb::GetClusterInfoResponse {
             service_modes: vec![pdpb::ServiceMode::PdSvcMode.into()],
             tso_urls: Vec::new(),
             ..Default::default()
@@ -138,22 +140,22 @@ impl Pd for PdService {
     }
 
     /// Every member answers this, for any header, because clients learn from it which cluster this
-    /// is and which member leads. The order of the members matters: see `server/roll.rs`.
+    /// is and which member leads. The order of the members matters: see `server/probe.rs`.
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
     ) -> Result<Response<pdpb::GetMembersResponse>, Status> {
         let shared = &self.shared;
-        hear_of(shared, request.into_inner().header.as_ref());
+        record_cluster_id(shared, request.into_inner().header.as_ref());
         // Clients call this once when they connect, so it is worth waiting for a leader that is
         // just being elected.
-        let roll = shared.roll().await;
+        let probe = shared.probe_members().await;
         if shared.cluster_id().is_none() {
             return Err(Status::unavailable("the cluster's id is not known yet"));
         }
-        let leader = roll.leader.as_ref().map(member_message);
-        shared.answer(Ok(pdpb::GetMembersResponse {
-            members: roll.members.iter().map(member_message).collect(),
+        let leader = probe.leader.as_ref().map(member_message);
+        shared.respond(Ok(pdpb::GetMembersResponse {
+            members: probe.members.iter().map(member_message).collect(),
             etcd_leader: leader.clone(),
             leader,
             ..Default::default()
@@ -165,20 +167,20 @@ impl Pd for PdService {
         request: Request<Streaming<pdpb::TsoRequest>>,
     ) -> Result<Response<BoxStream<pdpb::TsoResponse>>, Status> {
         let opened = Instant::now();
-        let lead = self.shared.lead_within(MIN_STREAM_LIFE).await?;
+        let leader_state = self.shared.leader_state_within(MIN_STREAM_LIFE).await?;
         let outlives_term = tikv_client::is_sender(request.metadata().as_ref());
         let (shared, requests) = (Arc::clone(&self.shared), request.into_inner());
-        let answers = timestamps::answer(shared, lead, requests, opened, outlives_term);
-        Ok(Response::new(answers))
+        let responses = timestamps::respond(shared, leader_state, requests, opened, outlives_term);
+        Ok(Response::new(responses))
     }
 
     async fn region_heartbeat(
         &self,
         request: Request<Streaming<pdpb::RegionHeartbeatRequest>>,
     ) -> Result<Response<BoxStream<pdpb::RegionHeartbeatResponse>>, Status> {
-        let lead = self.shared.lead().await?;
+        let leader_state = self.shared.leader_state().await?;
         let reports = request.into_inner();
-        let orders = streams::region_heartbeats(Arc::clone(&self.shared), lead, reports);
+        let orders = streams::region_heartbeats(Arc::clone(&self.shared), leader_state, reports);
         Ok(Response::new(orders))
     }
 
@@ -186,18 +188,22 @@ impl Pd for PdService {
         &self,
         request: Request<Streaming<pdpb::QueryRegionRequest>>,
     ) -> Result<Response<BoxStream<pdpb::QueryRegionResponse>>, Status> {
-        let lead = self.shared.lead().await?;
+        let leader_state = self.shared.leader_state().await?;
         let client = Client::of_stream(&request);
         let requests = request.into_inner();
-        let answers = streams::region_queries(Arc::clone(&self.shared), lead, requests, client);
-        Ok(Response::new(answers))
+        let responses =
+            streams::region_queries(Arc::clone(&self.shared), leader_state, requests, client);
+        Ok(Response::new(responses))
     }
 
     async fn bootstrap(
         &self,
         request: Request<pdpb::BootstrapRequest>,
     ) -> Result<Response<pdpb::BootstrapResponse>, Status> {
-        self.unary(request, |lead, request| stores::bootstrap(&self.shared, lead, request)).await
+        self.unary(request, |leader_state, request| {
+            stores::bootstrap(&self.shared, leader_state, request)
+        })
+        .await
     }
 
     async fn is_bootstrapped(
@@ -298,7 +304,10 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
         let client = Client::of(&request);
-        self.unary(request, |lead, request| regions::get_prev_region(lead, request, client)).await
+        self.unary(request, |leader_state, request| {
+            regions::get_prev_region(leader_state, request, client)
+        })
+        .await
     }
 
     async fn get_region_by_id(
@@ -313,7 +322,10 @@ impl Pd for PdService {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> Result<Response<pdpb::ScanRegionsResponse>, Status> {
         let client = Client::of(&request);
-        self.unary(request, |lead, request| regions::scan_regions(lead, request, client)).await
+        self.unary(request, |leader_state, request| {
+            regions::scan_regions(leader_state, request, client)
+        })
+        .await
     }
 
     async fn batch_scan_regions(
@@ -321,8 +333,10 @@ impl Pd for PdService {
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> Result<Response<pdpb::BatchScanRegionsResponse>, Status> {
         let client = Client::of(&request);
-        self.unary(request, |lead, request| regions::batch_scan_regions(lead, request, client))
-            .await
+        self.unary(request, |leader_state, request| {
+            regions::batch_scan_regions(leader_state, request, client)
+        })
+        .await
     }
 
     async fn ask_split(
@@ -429,7 +443,9 @@ impl Pd for PdService {
         request: Request<pdpb::StoreGlobalConfigRequest>,
     ) -> Result<Response<pdpb::StoreGlobalConfigResponse>, Status> {
         let request = request.into_inner();
-        led(&self.shared, |lead| global_config::store(lead, request)).await?.map(Response::new)
+        on_leader(&self.shared, |leader_state| global_config::store(leader_state, request))
+            .await?
+            .map(Response::new)
     }
 
     async fn load_global_config(
@@ -437,15 +453,17 @@ impl Pd for PdService {
         request: Request<pdpb::LoadGlobalConfigRequest>,
     ) -> Result<Response<pdpb::LoadGlobalConfigResponse>, Status> {
         let request = request.into_inner();
-        led(&self.shared, |lead| global_config::load(lead, request)).await?.map(Response::new)
+        on_leader(&self.shared, |leader_state| global_config::load(leader_state, request))
+            .await?
+            .map(Response::new)
     }
 
     async fn watch_global_config(
         &self,
         request: Request<pdpb::WatchGlobalConfigRequest>,
     ) -> Result<Response<BoxStream<pdpb::WatchGlobalConfigResponse>>, Status> {
-        let lead = self.shared.lead().await?;
+        let leader_state = self.shared.leader_state().await?;
         let shared = Arc::clone(&self.shared);
-        Ok(Response::new(global_config::watch(shared, lead, request.into_inner()).await))
+        Ok(Response::new(global_config::watch(shared, leader_state, request.into_inner()).await))
     }
 }

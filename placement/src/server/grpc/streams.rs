@@ -20,7 +20,7 @@ use tonic::{Status, Streaming};
 use tracing::debug;
 
 use super::headers::ResponseWithHeader;
-use crate::leader::{Facts, Lead, OrderStream};
+use crate::leader::{CommandStream, Facts, LeaderState};
 use crate::map::RefusedReport;
 use crate::server::convert::Malformed;
 use crate::server::lookup::{Client, View};
@@ -28,7 +28,7 @@ use crate::server::{Refusal, Shared, convert, validation};
 
 /// Orders that wait for one store. More than one for each of its regions makes no sense. An order
 /// that does not fit comes again with the region's next report.
-const MAX_WAITING_ORDERS: usize = 1_024;
+const MAX_QUEUED_COMMANDS: usize = 1_024;
 /// Keys and ids that one message of a bulk lookup may name.
 const MAX_QUERIES: usize = 16_384;
 
@@ -36,7 +36,7 @@ const MAX_QUERIES: usize = 16_384;
 /// the term of office ended.
 pub(in crate::server) async fn next<T>(
     shared: &Shared,
-    lead: &Lead,
+    leader_state: &LeaderState,
     messages: &mut Streaming<T>,
 ) -> Result<Option<T>, Status> {
     tokio::select! {
@@ -47,7 +47,7 @@ pub(in crate::server) async fn next<T>(
                 Ok(None)
             }
         },
-        () = lead.ended() => Err(shared.not_leader()),
+        () = leader_state.ended() => Err(shared.not_leader()),
     }
 }
 
@@ -55,37 +55,38 @@ pub(in crate::server) async fn next<T>(
 /// on ends the stream.
 pub(in crate::server) fn reply<R: ResponseWithHeader>(
     shared: &Shared,
-    answer: Result<R, Refusal>,
+    result: Result<R, Refusal>,
 ) -> Result<R, Status> {
-    shared.answer(answer).map(tonic::Response::into_inner)
+    shared.respond(handler).map(tonic::Response::into_inner)
 }
 
 /// Answers messages one by one, in order, only as fast as the client reads. The stream ends with
 /// the term of office, but not before `least`.
-fn answer_each<Q, R, F>(
+fn respond_to_each<Q, R, F>(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     messages: Streaming<Q>,
     least: Instant,
-    answer: impl Fn(Arc<Shared>, Arc<Lead>, Q) -> F + Send + 'static,
+    handler: impl Fn(Arc<Shared>, Arc<LeaderState>, Q) -> F + Send + 'static,
 ) -> BoxStream<R>
 where
     Q: Send + 'static,
     R: ResponseWithHeader,
     F: Future<Output = Result<R, Refusal>> + Send + 'static,
 {
-    let state = Some((shared, lead, messages, answer));
+    let state = Some((shared, leader_state, messages, handler));
     Box::pin(stream::unfold(state, move |state| async move {
-        let (shared, lead, mut messages, answer) = state?;
-        let outcome = match next(&shared, &lead, &mut messages).await {
+        let (shared, leader_state, mut messages, handler) = state?;
+        let outcome = match next(&shared, &leader_state, &mut messages).await {
             Ok(message) => {
-                let answered = answer(Arc::clone(&shared), Arc::clone(&lead), message?).await;
-                reply(&shared, answered)
+                let responded =
+                    handler(Arc::clone(&shared), Arc::clone(&leader_state), message?).await;
+                reply(&shared, responded)
             }
             Err(status) => Err(status),
         };
         match outcome {
-            Ok(response) => Some((Ok(response), Some((shared, lead, messages, answer)))),
+            Ok(response) => Some((Ok(response), Some((shared, leader_state, messages, handler)))),
             Err(status) => {
                 tokio::time::sleep_until(least).await;
                 Some((Err(status), None))
@@ -94,28 +95,28 @@ where
     }))
 }
 
-/// What changes of the durable facts, for a client that watches. `look` returns what the client has not
+/// What changes of the durable facts, for a client that watches. `poll` returns what the client has not
 /// got yet, and is called at once and after every change. An error in the header is the last message.
 /// The stream ends with the term of office.
 pub fn watch<R: ResponseWithHeader>(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     changes: tokio::sync::watch::Receiver<u64>,
-    look: impl FnMut(&Facts) -> Option<Result<R, Refusal>> + Send + 'static,
+    poll: impl FnMut(&Facts) -> Option<Result<R, Refusal>> + Send + 'static,
 ) -> BoxStream<R> {
-    let state = Some((shared, lead, changes, look));
+    let state = Some((shared, leader_state, changes, poll));
     Box::pin(stream::unfold(state, |state| async move {
-        let (shared, lead, mut changes, mut look) = state?;
+        let (shared, leader_state, mut changes, mut poll) = state?;
         loop {
             changes.mark_unchanged();
-            let found = look(&*lead.facts.lock().await);
-            if found.is_some() && lead.current().await.is_err() {
+            let found = poll(&*leader_state.facts.lock().await);
+            if found.is_some() && leader_state.current().await.is_err() {
                 return Some((Err(shared.not_leader()), None));
             }
             match found {
                 Some(Ok(response)) => {
                     let next = reply(&shared, Ok(response));
-                    return Some((next, Some((shared, lead, changes, look))));
+                    return Some((next, Some((shared, leader_state, changes, poll))));
                 }
                 Some(Err(refusal)) => return Some((reply(&shared, Err(refusal)), None)),
                 None => {}
@@ -123,7 +124,7 @@ pub fn watch<R: ResponseWithHeader>(
             tokio::select! {
                 // The sender lives as long as the term of office.
                 _ = changes.changed() => {}
-                () = lead.ended() => return Some((Err(shared.not_leader()), None)),
+                () = leader_state.ended() => return Some((Err(shared.not_leader()), None)),
             }
         }
     }))
@@ -132,21 +133,21 @@ pub fn watch<R: ResponseWithHeader>(
 /// Lookups by key and by id, many in one message.
 pub fn region_queries(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     requests: Streaming<pdpb::QueryRegionRequest>,
     client: Client,
 ) -> BoxStream<pdpb::QueryRegionResponse> {
-    answer_each(
+    respond_to_each(
         shared,
-        lead,
+        leader_state,
         requests,
         Instant::now(),
-        move |shared, lead, request: pdpb::QueryRegionRequest| {
+        move |shared, leader_state, request: pdpb::QueryRegionRequest| {
             let client = client.clone();
             async move {
-                shared.check_cluster(&lead, request.header.as_ref())?;
-                lead.current().await?;
-                query_regions(&lead, &request, &client)
+                shared.check_cluster(&leader_state, request.header.as_ref())?;
+                leader_state.current().await?;
+                query_regions(&leader_state, &request, &client)
             }
         },
     )
@@ -154,7 +155,7 @@ pub fn region_queries(
 
 /// Zero stands for a region that is not known.
 fn query_regions(
-    lead: &Lead,
+    leader_state: &LeaderState,
     request: &pdpb::QueryRegionRequest,
     client: &Client,
 ) -> Result<pdpb::QueryRegionResponse, Refusal> {
@@ -164,9 +165,10 @@ fn query_regions(
             "{count} lookups in one message: at most {MAX_QUERIES} are answered"
         )));
     }
-    let may_round = View::Rounded { marks_leader_only: false }.or_stored(lead) != View::Stored;
+    let may_round =
+        View::Rounded { marks_leader_only: false }.or_stored(leader_state) != View::Stored;
     let usable = |view: View| if may_round { view } else { View::Stored };
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let mut regions_by_id = HashMap::new();
     let mut take = |report: Option<Arc<RegionReport>>| {
         let Some(report) = report else {
@@ -213,39 +215,41 @@ fn query_regions(
 /// leaves a leader that is silent.
 pub fn region_heartbeats(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     reports: Streaming<pdpb::RegionHeartbeatRequest>,
 ) -> BoxStream<pdpb::RegionHeartbeatResponse> {
-    let (orders, waiting) = mpsc::channel(MAX_WAITING_ORDERS);
-    tokio::spawn(take_reports(shared, lead, reports, orders));
+    let (orders, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
+    tokio::spawn(take_reports(shared, leader_state, reports, orders));
     Box::pin(ReceiverStream::new(waiting))
 }
 
 async fn take_reports(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     mut reports: Streaming<pdpb::RegionHeartbeatRequest>,
-    orders: OrderStream,
+    orders: CommandStream,
 ) {
     let mut connected: Option<StoreId> = None;
-    let mut beats = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut keepalives = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
+    keepalives.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let report = tokio::select! {
-            _ = beats.tick() => {
-                if lead.is_current() {
-                    let beat = reply(&shared, Ok(pdpb::RegionHeartbeatResponse::default()));
+            _ = keepalives.tick() => {
+                if leader_state.is_current() {
+                    let keepalive = reply(&shared, Ok(pdpb::RegionHeartbeatResponse::default()));
                     // If the queue is full, its orders are sign of life enough.
-                    let _ = orders.try_send(beat);
+                    let _ = orders.try_send(keepalive);
                 }
                 continue;
             }
-            report = next(&shared, &lead, &mut reports) => report,
+            report = next(&shared, &leader_state, &mut reports) => report,
             () = orders.closed() => break,
         };
         match report {
             Ok(Some(report)) => {
-                if let Err(refusal) = take_report(&shared, &lead, report, &orders, &mut connected) {
+                if let Err(refusal) =
+                    take_report(&shared, &leader_state, report, &orders, &mut connected)
+                {
                     let refused = reply::<pdpb::RegionHeartbeatResponse>(&shared, Err(refusal));
                     let is_over = refused.is_err();
                     if orders.send(refused).await.is_err() || is_over {
@@ -262,39 +266,40 @@ async fn take_reports(
         }
     }
     if let Some(store) = connected {
-        lead.disconnect(store, &orders);
+        leader_state.disconnect(store, &orders);
     }
 }
 
 fn take_report(
     shared: &Shared,
-    lead: &Lead,
+    leader_state: &LeaderState,
     message: pdpb::RegionHeartbeatRequest,
-    orders: &OrderStream,
+    orders: &CommandStream,
     connected: &mut Option<StoreId>,
 ) -> Result<(), Refusal> {
-    shared.check_cluster(lead, message.header.as_ref())?;
-    if !lead.is_bootstrapped() {
+    shared.check_cluster(leader_state, message.header.as_ref())?;
+    if !leader_state.is_bootstrapped() {
         return Err(crate::server::stores::not_bootstrapped());
     }
     // A stream belongs to the store that sends the first report on it.
-    let report = checked_report(lead, message, *connected)
+    let report = checked_report(leader_state, message, *connected)
         .inspect_err(|malformed| validation::complain(*connected, malformed))?;
     let store = report.leader.store;
     if connected.is_none() {
         *connected = Some(store);
-        lead.connect(store, orders.clone());
+        leader_state.connect(store, orders.clone());
     } else {
-        lead.stay_connected(store, orders);
+        leader_state.stay_connected(store, orders);
     }
-    let now = lead.clock.awake();
-    let heard = lead.cluster.write().heartbeat(report, now, &mut || lead.fresh_peer());
+    let now = leader_state.clock.awake();
+    let heard =
+        leader_state.cluster.write().heartbeat(report, now, &mut || leader_state.fresh_peer());
     match heard {
         Ok(order) => {
-            lead.map_changed();
+            leader_state.map_changed();
             // Without a lease the map may learn, but no order is sent.
-            if lead.is_current() {
-                lead.tell(order);
+            if leader_state.is_current() {
+                leader_state.send_commands(order);
             }
         }
         // Late reports are common, and the sender finds out by itself.
@@ -305,14 +310,14 @@ fn take_report(
 }
 
 fn checked_report(
-    lead: &Lead,
+    leader_state: &LeaderState,
     message: pdpb::RegionHeartbeatRequest,
     connected: Option<StoreId>,
 ) -> Result<RegionReport, Malformed> {
     let report = convert::report(message)?;
     let sender = connected.unwrap_or(report.leader.store);
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     validation::is_senders(&cluster, &report, sender)?;
-    validation::belongs(lead, &cluster, &report.region)?;
+    validation::belongs(leader_state, &cluster, &report.region)?;
     Ok(report)
 }

@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
-use super::forwarding::unanswered;
-use crate::leader::{Lead, PATIENCE};
-use crate::server::{PASSED_ON, Refusal, Shared};
+use super::forwarding::leader_unavailable;
+use crate::leader::{LeaderState, REQUEST_TIMEOUT};
+use crate::server::{FORWARDED_HEADER, Refusal, Shared};
 use crate::state::MemberInfo;
 
 /// How long after it disconnected a store is not named as a leader. Elections take less, and the client
@@ -39,22 +39,23 @@ pub(in crate::server) fn is_sender(headers: &HeaderMap) -> bool {
     headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).is_some_and(is_tikv_client)
 }
 
-/// Repeats a lookup until its leader is not on a store that has just disconnected. After [`PATIENCE`] it
+/// Repeats a lookup until its leader is not on a store that has just disconnected. After [`REQUEST_TIMEOUT`] it
 /// returns an error that the client retries.
 pub(in crate::server) async fn with_live_leader<F>(
-    lead: &Lead,
+    leader_state: &LeaderState,
     lookup: impl Fn() -> F,
 ) -> Result<GetRegionResponse, Refusal>
 where
     F: Future<Output = Result<GetRegionResponse, Refusal>>,
 {
-    let deadline = Instant::now() + PATIENCE;
-    let mut changes = lead.map_changes();
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
+    let mut changes = leader_state.map_changes();
     loop {
         changes.mark_unchanged();
         let found = lookup().await?;
         let store = found.leader.map(|leader| StoreId(leader.store_id));
-        let Some(store) = store.filter(|store| lead.disconnected_within(*store, DISCONNECT_GRACE))
+        let Some(store) =
+            store.filter(|store| leader_state.disconnected_within(*store, DISCONNECT_GRACE))
         else {
             return Ok(found);
         };
@@ -69,8 +70,8 @@ where
 /// The leader to relay a call to. `None` if the client can safely be refused, because all members
 /// respond, or if no member leads.
 pub(in crate::server) async fn relay_target(shared: &Shared) -> Option<MemberInfo> {
-    let roll = shared.roll().await;
-    roll.leader.clone().filter(|_| roll.present.len() < roll.members.len())
+    let probe = shared.probe_members().await;
+    probe.leader.clone().filter(|_| probe.present.len() < probe.members.len())
 }
 
 /// Completes when there is no [`relay_target`]. A timestamp stream must end then: the client would wait on
@@ -89,8 +90,10 @@ pub(in crate::server) async fn relay_timestamps(
     let leader = relay_target(shared).await.ok_or_else(|| shared.not_leader())?;
     let mut client = PdClient::new(shared.channel_to(&leader)?);
     let mut request = Request::new(stream::iter([request]));
-    request.metadata_mut().insert(PASSED_ON, MetadataValue::from_static("1"));
+    request.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
     let response = async { client.tso(request).await?.into_inner().message().await };
-    let response = timeout(PATIENCE, response).await.map_err(|late| unanswered(&leader, late))?;
-    response?.ok_or_else(|| unanswered(&leader, "the stream ended"))
+    let response = timeout(REQUEST_TIMEOUT, response)
+        .await
+        .map_err(|late| leader_unavailable(&leader, late))?;
+    response?.ok_or_else(|| leader_unavailable(&leader, "the stream ended"))
 }

@@ -21,12 +21,12 @@ use tonic::{Status, Streaming};
 
 use super::streams::{next, reply};
 use super::tikv_client::{relay_ends, relay_timestamps};
-use crate::leader::{Lead, LeadError};
+use crate::leader::{LeaderError, LeaderState};
 use crate::server::{MIN_STREAM_LIFE, Refusal, Shared};
 use crate::tso::oracle::TimestampError;
 
 /// Requests of one stream that are answered together. The next follow when these answers have left.
-const MAX_TOGETHER: usize = 256;
+const MAX_BATCH_REQUESTS: usize = 256;
 
 /// A member's timestamps for callers in its process. It does not keep the member alive.
 #[derive(Clone)]
@@ -36,21 +36,21 @@ impl LocalTimestamps {
     /// Draws `count` timestamps and returns the last. Returns nothing where a request on a stream would wait
     /// or be refused.
     pub fn draw(&self, cluster: u64, count: u32) -> Option<Timestamp> {
-        let lead = self.0.upgrade()?.lead.borrow().clone()?;
-        if lead.cluster_id != cluster || count == 0 {
+        let leader_state = self.0.upgrade()?.leader_state.borrow().clone()?;
+        if leader_state.cluster_id != cluster || count == 0 {
             return None;
         }
-        lead.timestamps(count).now_or_never()?.ok()
+        leader_state.timestamps(count).now_or_never()?.ok()
     }
 }
 
 /// One open stream.
 struct Open {
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     requests: Streaming<TsoRequest>,
     /// Answers that the client has not taken yet.
-    answers: VecDeque<TsoResponse>,
+    responses: VecDeque<TsoResponse>,
 }
 
 /// What a stream does next.
@@ -63,24 +63,24 @@ enum Phase {
 
 /// Answers requests only as fast as the client reads. The stream ends with the term of office. With
 /// `outlives_term`, an idle one stays open for as long as its requests are to be relayed.
-pub fn answer(
+pub fn respond(
     shared: Arc<Shared>,
-    lead: Arc<Lead>,
+    leader_state: Arc<LeaderState>,
     requests: Streaming<TsoRequest>,
     opened: Instant,
     outlives_term: bool,
 ) -> BoxStream<TsoResponse> {
     // An error does not end the stream before this.
     let least = opened + MIN_STREAM_LIFE;
-    let open = Box::new(Open { shared, lead, requests, answers: VecDeque::new() });
+    let open = Box::new(Open { shared, leader_state, requests, responses: VecDeque::new() });
     Box::pin(stream::unfold(Phase::Leading(open), move |mut phase| async move {
         let status = loop {
             phase = match phase {
                 Phase::Leading(mut open) => {
-                    if let Some(answer) = open.answers.pop_front() {
-                        return Some((Ok(answer), Phase::Leading(open)));
+                    if let Some(result) = open.responses.pop_front() {
+                        return Some((Ok(result), Phase::Leading(open)));
                     }
-                    match next(&open.shared, &open.lead, &mut open.requests).await {
+                    match next(&open.shared, &open.leader_state, &mut open.requests).await {
                         // Without a request the client has closed the stream.
                         Ok(first) => match open.take(first?).await {
                             Ok(()) => Phase::Leading(open),
@@ -99,7 +99,7 @@ pub fn answer(
                         () = relay_ends(shared) => break shared.not_leader(),
                     };
                     match relay_timestamps(shared, request).await {
-                        Ok(answer) => return Some((Ok(answer), Phase::Relaying(relay))),
+                        Ok(result) => return Some((Ok(result), Phase::Relaying(relay))),
                         Err(status) => break status,
                     }
                 }
@@ -115,7 +115,7 @@ impl Open {
     /// Answers a request, and all that have come after it.
     async fn take(&mut self, first: TsoRequest) -> Result<(), Status> {
         let mut requests = vec![first];
-        while requests.len() < MAX_TOGETHER
+        while requests.len() < MAX_BATCH_REQUESTS
             && let Some(Ok(Some(request))) = self.requests.message().now_or_never()
         {
             requests.push(request);
@@ -123,32 +123,33 @@ impl Open {
         let checked: Vec<_> = requests.iter().map(|request| self.check(request)).collect();
         let counts: Vec<u32> =
             checked.iter().filter_map(|count| count.as_ref().ok()).copied().collect();
-        let given = self.lead.timestamps_for(&counts).await.map_err(Refusal::from);
+        let given = self.leader_state.timestamps_for(&counts).await.map_err(Refusal::from);
         let mut given = match given {
             Ok(given) => given.into_iter(),
             // This member cannot go on.
             Err(refusal) => {
-                return reply(&self.shared, Err(refusal)).map(|last| self.answers.push_back(last));
+                return reply(&self.shared, Err(refusal))
+                    .map(|last| self.responses.push_back(last));
             }
         };
         for count in checked {
-            let answer = count.map(|count| TsoResponse {
+            let result = count.map(|count| TsoResponse {
                 count,
                 timestamp: given.next().map(Into::into),
                 ..Default::default()
             });
-            self.answers.push_back(reply(&self.shared, answer)?);
+            self.responses.push_back(reply(&self.shared, result)?);
         }
         Ok(())
     }
 
     /// How many timestamps a request is for, if they can be given.
     fn check(&self, request: &TsoRequest) -> Result<u32, Refusal> {
-        self.shared.check_cluster(&self.lead, request.header.as_ref())?;
+        self.shared.check_cluster(&self.leader_state, request.header.as_ref())?;
         match request.count {
             0 => Err(Refusal::invalid("a request for no timestamps")),
             count if u64::from(count) > LOGICAL_LIMIT => {
-                Err(LeadError::Timestamps(TimestampError::TooMany { count }).into())
+                Err(LeaderError::Timestamps(TimestampError::TooMany { count }).into())
             }
             count => Ok(count),
         }

@@ -7,7 +7,7 @@ use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
 use super::input::{Query, Sent};
-use super::{DONE, Led, Page};
+use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control};
 
 /// The longest time for which settings are changed, in seconds: a day.
@@ -26,44 +26,49 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/config/region-label/rules", get(region_labels))
 }
 
-async fn cluster(Extension(lead): Led) -> Json<Value> {
-    let max_replicas = lead.cluster.read().config.max_replicas;
-    Json(json!({ "id": lead.cluster_id, "max_peer_count": max_replicas }))
+async fn cluster(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    let max_replicas = leader_state.cluster.read().config.max_replicas;
+    Json(json!({ "id": leader_state.cluster_id, "max_peer_count": max_replicas }))
 }
 
-async fn status(Extension(lead): Led) -> Json<Value> {
-    let is_initialized = lead.is_bootstrapped() && lead.cluster.read().regions.covers_all_keys();
+async fn status(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    let is_initialized =
+        leader_state.is_bootstrapped() && leader_state.cluster.read().regions.covers_all_keys();
     Json(json!({ "is_initialized": is_initialized, "replication_status": "" }))
 }
 
-async fn all(Extension(lead): Led) -> Json<Value> {
+async fn all(Extension(leader_state): LeaderExtension) -> Json<Value> {
     Json(json!({
-        "schedule": control::schedule_settings(&lead),
-        "replication": control::replication_settings(&lead),
+        "schedule": control::schedule_settings(&leader_state),
+        "replication": control::replication_settings(&leader_state),
         "pd-server": server().await.0,
         "replication-mode": mode().await.0,
-        "cluster-version": lead.features.version().to_string(),
+        "cluster-version": leader_state.features.version().to_string(),
     }))
 }
 
 /// Changes the settings that the body names: for good, or for as long as the request says.
-async fn change(Extension(lead): Led, query: Query, mut sent: Sent) -> Page {
+async fn change(
+    Extension(leader_state): LeaderExtension,
+    query: Query,
+    mut sent: Sent,
+) -> JsonResult {
     // It comes back with a configuration that was fetched and edited.
-    let version = lead.features.version().to_string();
+    let version = leader_state.features.version().to_string();
     sent.0.retain(|name, value| name != "cluster-version" || *value != version);
     match query.number("ttlSecond", 0..=MAX_CHANGED_S)? {
-        Some(seconds) => control::change_settings_for(&lead, &sent.0, seconds).await?,
-        None => control::change_settings(&lead, &sent.0).await?,
+        Some(seconds) => control::change_settings_for(&leader_state, &sent.0, seconds).await?,
+        None => control::change_settings(&leader_state, &sent.0).await?,
     }
     Ok(DONE)
 }
 
-async fn schedule(Extension(lead): Led) -> Json<Value> {
-    Json(control::schedule_settings(&lead))
+async fn schedule(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    Json(control::schedule_settings(&leader_state))
 }
 
-async fn replicate(Extension(lead): Led) -> Json<Value> {
-    Json(control::replication_settings(&lead))
+async fn replicate(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    Json(control::replication_settings(&leader_state))
 }
 
 /// There is no dashboard, which `tiup` asks for.
@@ -76,14 +81,14 @@ async fn mode() -> Json<Value> {
 }
 
 /// During a rolling update, `tiup` sends schedule limits here, as `{"set": {NAME: VALUE}}`.
-async fn change_mode(Extension(lead): Led, sent: Sent) -> Page {
+async fn change_mode(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
     let changes = sent.0.get("set").and_then(Value::as_object).unwrap_or(&sent.0);
-    control::change_settings(&lead, changes).await?;
+    control::change_settings(&leader_state, changes).await?;
     Ok(DONE)
 }
 
-async fn version(Extension(lead): Led) -> Json<Value> {
-    Json(lead.features.version().to_string().into())
+async fn version(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    Json(leader_state.features.version().to_string().into())
 }
 
 /// Regions have no labels.

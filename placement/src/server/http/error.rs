@@ -15,14 +15,14 @@ use crate::server::Refusal;
 
 /// Why there is no page, or no change. Tools print it as it is.
 #[derive(Debug)]
-pub struct Problem {
+pub struct ApiError {
     status: StatusCode,
     /// The name of a `pdpb.ErrorType`, or one of those below.
     kind: &'static str,
     message: String,
 }
 
-impl Problem {
+impl ApiError {
     /// A request with an impossible content.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self {
@@ -64,7 +64,7 @@ impl Problem {
     }
 }
 
-impl From<Refusal> for Problem {
+impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Header(error) => {
@@ -89,21 +89,21 @@ impl From<Refusal> for Problem {
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        note(&self);
+        record(&self);
         let body = json!({ "error": self.message, "type": self.kind });
         (self.status, Json(body)).into_response()
     }
 }
 
 /// Counts what was refused, and logs it: once, then at most once in a while, however much comes.
-fn note(problem: &Problem) {
+fn record(error: &ApiError) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_placement_pages_refused_total").increment(1);
     let times = REFUSALS.lock().failed(Instant::now());
     if let Some(times) = times {
-        let Problem { status, message, .. } = problem;
+        let ApiError { status, message, .. } = error;
         tracing::info!(%status, times, "refused a request for a page: {message}");
     }
 }

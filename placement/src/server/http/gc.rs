@@ -7,15 +7,15 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::pdpb;
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{InPath, Sent};
-use super::{DONE, Led, Page};
+use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control, stores};
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/pd/api/v1/gc/safepoint", get(safe_points))
-        .route("/pd/api/v1/gc/safepoint/{service}", delete(give_up))
+        .route("/pd/api/v1/gc/safepoint/{service}", delete(remove_safe_point))
         .route("/pd/api/v1/min-resolved-ts", get(resolved))
         .route("/pd/api/v1/admin/reset-ts", post(raise_timestamps))
         .route("/pd/api/v1/admin/base-alloc-id", post(raise_ids))
@@ -26,9 +26,9 @@ pub fn routes() -> Router<Arc<Shared>> {
 }
 
 /// The safe points of all services, and the one up to which versions may be removed.
-async fn safe_points(Extension(lead): Led) -> Json<Value> {
-    let now_s = lead.time_s();
-    let facts = lead.facts.lock().await;
+async fn safe_points(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    let now_s = leader_state.time_s();
+    let facts = leader_state.facts.lock().await;
     let mut points: Vec<_> =
         facts.services.iter().filter(|(_, point)| point.expires_at_s > now_s).collect();
     points.sort_unstable_by_key(|(service, _)| *service);
@@ -48,10 +48,13 @@ async fn safe_points(Extension(lead): Led) -> Json<Value> {
 }
 
 /// Gives up the safe point of a service.
-async fn give_up(Extension(lead): Led, InPath(service): InPath) -> Page {
+async fn remove_safe_point(
+    Extension(leader_state): LeaderExtension,
+    InPath(service): InPath,
+) -> JsonResult {
     let service_id = service.into_bytes().into();
     let request = pdpb::UpdateServiceGcSafePointRequest { service_id, ..Default::default() };
-    stores::update_service_gc_safe_point(lead, request).await?;
+    stores::update_service_gc_safe_point(leader_state, request).await?;
     Ok(DONE)
 }
 
@@ -61,20 +64,20 @@ async fn resolved() -> Json<Value> {
 }
 
 /// Tools know the status of a refusal here as 403.
-async fn raise_timestamps(Extension(lead): Led, sent: Sent) -> Page {
+async fn raise_timestamps(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
     let is_forced = match sent.0.get("force-use-larger") {
         None => false,
         Some(Value::Bool(is_forced)) => *is_forced,
-        Some(_) => return Err(Problem::invalid("`force-use-larger` is neither true nor false")),
+        Some(_) => return Err(ApiError::invalid("`force-use-larger` is neither true nor false")),
     };
-    let raised = control::raise_timestamps(&lead, sent.digits("tso")?, is_forced).await;
-    raised.map_err(|refused| Problem::from(refused).forbidden())?;
+    let raised = control::raise_timestamps(&leader_state, sent.digits("tso")?, is_forced).await;
+    raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)
 }
 
-async fn raise_ids(Extension(lead): Led, sent: Sent) -> Page {
-    let raised = control::raise_ids(&lead, sent.digits("id")?).await;
-    raised.map_err(|refused| Problem::from(refused).forbidden())?;
+async fn raise_ids(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+    let raised = control::raise_ids(&leader_state, sent.digits("id")?).await;
+    raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)
 }
 
@@ -82,7 +85,7 @@ async fn recovering() -> Json<Value> {
     Json(json!({ "marked": false }))
 }
 
-async fn recover() -> Page {
+async fn recover() -> JsonResult {
     control::recover_from_snapshots()?;
     Ok(DONE)
 }

@@ -9,13 +9,13 @@ use axum::{Extension, Json, Router};
 use esker_model::{RegionId, StoreId};
 use serde_json::{Value, json};
 
-use super::Led;
+use super::LeaderExtension;
 use crate::cluster::Cluster;
 use crate::map::{Flow, Store};
 use crate::server::Shared;
 
 /// A region with fewer requests a second than so many is none of these.
-const HOT: u64 = 1_000;
+const MIN_HOT_REQUESTS_PER_S: u64 = 1_000;
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -55,7 +55,7 @@ fn hot_regions(
         let Some(report) = cluster.regions.get(region) else { continue };
         let rates = rates(cluster.flows.of(region), are_writes);
         let [bytes, keys, requests] = rates;
-        if requests < HOT {
+        if requests < MIN_HOT_REQUESTS_PER_S {
             continue;
         }
         total = std::array::from_fn(|at| rates[at].saturating_add(total[at]));
@@ -83,8 +83,8 @@ fn hot_regions(
 }
 
 /// The stores that do the work: all of a region's write, and its leader reads.
-fn hot(Extension(lead): Led, are_writes: bool) -> Json<Value> {
-    let cluster = lead.cluster.read();
+fn hot(Extension(leader_state): LeaderExtension, are_writes: bool) -> Json<Value> {
+    let cluster = leader_state.cluster.read();
     let [mut peers, mut leaders]: [BTreeMap<u64, Value>; 2] = Default::default();
     for store in cluster.stores.iter().map(|store| store.descriptor.id) {
         let busiest = match are_writes {
@@ -94,24 +94,25 @@ fn hot(Extension(lead): Led, are_writes: bool) -> Json<Value> {
         let leads = |region: &RegionId| {
             cluster.regions.get(*region).is_some_and(|report| report.leader.store == store)
         };
-        let led = busiest.iter().copied().filter(leads).collect();
-        leaders.extend(hot_regions(&cluster, store, led, are_writes).map(|hot| (store.0, hot)));
+        let on_leader = busiest.iter().copied().filter(leads).collect();
+        leaders
+            .extend(hot_regions(&cluster, store, on_leader, are_writes).map(|hot| (store.0, hot)));
         peers.extend(hot_regions(&cluster, store, busiest, are_writes).map(|hot| (store.0, hot)));
     }
     Json(json!({ "as_peer": peers, "as_leader": leaders }))
 }
 
-async fn written(lead: Led) -> Json<Value> {
-    hot(lead, true)
+async fn written(leader_state: LeaderExtension) -> Json<Value> {
+    hot(leader_state, true)
 }
 
-async fn read(lead: Led) -> Json<Value> {
-    hot(lead, false)
+async fn read(leader_state: LeaderExtension) -> Json<Value> {
+    hot(leader_state, false)
 }
 
 /// What the regions of each store cost it, hot or not.
-async fn stores(Extension(lead): Led) -> Json<Value> {
-    let cluster = lead.cluster.read();
+async fn stores(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    let cluster = leader_state.cluster.read();
     let all = |are_writes: bool, at: usize| -> BTreeMap<u64, u64> {
         let rate = |store: &Store| {
             let id = store.descriptor.id;

@@ -17,7 +17,7 @@ use percent_encoding::percent_decode;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::error::Problem;
+use super::error::ApiError;
 use crate::keyspaces::MAX_KEYSPACE_ID;
 
 /// The most things that a page lists if the request says how many.
@@ -42,10 +42,10 @@ fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     text.chunks(2).map(byte).collect()
 }
 
-fn checked_key(key: Vec<u8>) -> Result<Bytes, Problem> {
+fn checked_key(key: Vec<u8>) -> Result<Bytes, ApiError> {
     if key.len() > MAX_BOUND_BYTES {
         let size = key.len();
-        return Err(Problem::invalid(format!(
+        return Err(ApiError::invalid(format!(
             "a key of {size} bytes: none is longer than {MAX_BOUND_BYTES}"
         )));
     }
@@ -53,58 +53,58 @@ fn checked_key(key: Vec<u8>) -> Result<Bytes, Problem> {
 }
 
 /// A key in hexadecimal.
-pub fn hex_key(text: &[u8]) -> Result<Bytes, Problem> {
+pub fn hex_key(text: &[u8]) -> Result<Bytes, ApiError> {
     let key = from_hex(text).ok_or_else(|| {
         let text = esker_rpc::display_key(text);
-        Problem::invalid(format!("{text} is no key in hexadecimal"))
+        ApiError::invalid(format!("{text} is no key in hexadecimal"))
     })?;
     checked_key(key)
 }
 
 /// The keys from one to another, where an empty end means no end.
-pub fn range(start: Bytes, end: Bytes) -> Result<KeyRange, Problem> {
-    convert::key_range(start, end).map_err(|error| Problem::invalid(error.to_string()))
+pub fn range(start: Bytes, end: Bytes) -> Result<KeyRange, ApiError> {
+    convert::key_range(start, end).map_err(|error| ApiError::invalid(error.to_string()))
 }
 
 /// The part of a path that says what the page is about, or several.
 pub struct InPath<T = String>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for InPath<T> {
-    type Rejection = Problem;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         match Path::<T>::from_request_parts(parts, state).await {
             Ok(Path(part)) => Ok(Self(part)),
-            Err(error) => Err(Problem::invalid(error.body_text())),
+            Err(error) => Err(ApiError::invalid(error.body_text())),
         }
     }
 }
 
 impl InPath {
-    fn id(&self, what: &str) -> Result<u64, Problem> {
+    fn id(&self, what: &str) -> Result<u64, ApiError> {
         match self.0.parse() {
             Ok(id @ 1..=MAX_ID) => Ok(id),
-            _ => Err(Problem::invalid(format!("`{}` is no id of a {what}", self.0))),
+            _ => Err(ApiError::invalid(format!("`{}` is no id of a {what}", self.0))),
         }
     }
 
-    pub fn region(&self) -> Result<RegionId, Problem> {
+    pub fn region(&self) -> Result<RegionId, ApiError> {
         self.id("region").map(RegionId)
     }
 
-    pub fn store(&self) -> Result<StoreId, Problem> {
+    pub fn store(&self) -> Result<StoreId, ApiError> {
         self.id("store").map(StoreId)
     }
 
-    pub fn member(&self) -> Result<MemberId, Problem> {
+    pub fn member(&self) -> Result<MemberId, ApiError> {
         self.id("member").map(MemberId)
     }
 
     /// The id of a key space, which may be zero.
-    pub fn keyspace(&self) -> Result<u32, Problem> {
+    pub fn keyspace(&self) -> Result<u32, ApiError> {
         match self.0.parse() {
             Ok(id @ 0..=MAX_KEYSPACE_ID) => Ok(id),
-            _ => Err(Problem::invalid(format!("`{}` is no id of a key space", self.0))),
+            _ => Err(ApiError::invalid(format!("`{}` is no id of a key space", self.0))),
         }
     }
 }
@@ -140,11 +140,11 @@ impl Query {
     }
 
     /// Yes or no. No where the name is missing.
-    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub fn flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.text(name).as_str() {
             "" | "false" => Ok(false),
             "true" => Ok(true),
-            other => Err(Problem::invalid(format!("{name} = {other} is neither true nor false"))),
+            other => Err(ApiError::invalid(format!("{name} = {other} is neither true nor false"))),
         }
     }
 
@@ -160,12 +160,12 @@ impl Query {
     }
 
     /// A number, if the name is there.
-    pub fn number(&self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Problem> {
+    pub fn number(&self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, ApiError> {
         let text = self.text(name);
         match text.parse::<u64>() {
             _ if text.is_empty() => Ok(None),
             Ok(number) if range.contains(&number) => Ok(Some(number)),
-            _ => Err(Problem::invalid(format!(
+            _ => Err(ApiError::invalid(format!(
                 "{name} = {text} is out of range: it is a whole number from {} to {}",
                 range.start(),
                 range.end()
@@ -174,34 +174,34 @@ impl Query {
     }
 
     /// How many things the page is to list.
-    pub fn limit(&self) -> Result<usize, Problem> {
+    pub fn limit(&self) -> Result<usize, ApiError> {
         let limit = self.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT);
         Ok(usize::try_from(limit).unwrap_or(usize::MAX))
     }
 
     /// A key. Empty where the name is missing.
-    pub fn key(&self, name: &str) -> Result<Bytes, Problem> {
+    pub fn key(&self, name: &str) -> Result<Bytes, ApiError> {
         self.as_key(self.get(name).unwrap_or_default())
     }
 
     /// A key in hexadecimal, whatever the format.
-    pub fn hex_key(&self, name: &str) -> Result<Bytes, Problem> {
+    pub fn hex_key(&self, name: &str) -> Result<Bytes, ApiError> {
         hex_key(self.get(name).unwrap_or_default())
     }
 
     /// The key in the last part of a path, which is encoded like a value.
-    pub fn key_in_path(&self, path: &str) -> Result<Bytes, Problem> {
+    pub fn key_in_path(&self, path: &str) -> Result<Bytes, ApiError> {
         let last = path.rsplit('/').next().unwrap_or_default();
         self.as_key(&decoded(last))
     }
 
-    fn as_key(&self, value: &[u8]) -> Result<Bytes, Problem> {
+    fn as_key(&self, value: &[u8]) -> Result<Bytes, ApiError> {
         match self.get("format") {
             Some(b"hex") => hex_key(value),
             None | Some(b"" | b"raw") => checked_key(value.to_vec()),
             Some(other) => {
                 let other = String::from_utf8_lossy(other);
-                Err(Problem::invalid(format!("`{other}` is no format of a key: it is raw or hex")))
+                Err(ApiError::invalid(format!("`{other}` is no format of a key: it is raw or hex")))
             }
         }
     }
@@ -212,14 +212,14 @@ impl Query {
 pub struct SentJson<T = Value>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for SentJson<T> {
-    type Rejection = Problem;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let body = Bytes::from_request(request, state).await;
-        let body = body.map_err(|error| Problem::unread(error.status(), error.body_text()))?;
+        let body = body.map_err(|error| ApiError::unread(error.status(), error.body_text()))?;
         let json = serde_json::from_slice(&body);
         json.map(Self)
-            .map_err(|error| Problem::invalid(format!("the body cannot be read: {error}")))
+            .map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))
     }
 }
 
@@ -228,18 +228,18 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for SentJson<T> {
 pub struct Sent(pub Map<String, Value>);
 
 impl<S: Send + Sync> FromRequest<S> for Sent {
-    type Rejection = Problem;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         match SentJson::<Value>::from_request(request, state).await?.0 {
             Value::Object(object) => Ok(Self(object)),
-            _ => Err(Problem::invalid("the body is JSON, and no object")),
+            _ => Err(ApiError::invalid("the body is JSON, and no object")),
         }
     }
 }
 
-fn wrong(name: &str, what: &str) -> Problem {
-    Problem::invalid(format!("`{name}` is missing in the body, or is no {what}"))
+fn wrong(name: &str, what: &str) -> ApiError {
+    ApiError::invalid(format!("`{name}` is missing in the body, or is no {what}"))
 }
 
 fn id(value: &Value) -> Option<u64> {
@@ -247,39 +247,39 @@ fn id(value: &Value) -> Option<u64> {
 }
 
 impl Sent {
-    pub fn text(&self, name: &str) -> Result<&str, Problem> {
+    pub fn text(&self, name: &str) -> Result<&str, ApiError> {
         self.0.get(name).and_then(Value::as_str).ok_or_else(|| wrong(name, "text"))
     }
 
-    pub fn number(&self, name: &str) -> Result<u64, Problem> {
+    pub fn number(&self, name: &str) -> Result<u64, ApiError> {
         self.0.get(name).and_then(Value::as_u64).ok_or_else(|| wrong(name, "whole number"))
     }
 
     /// A number that may have more digits than tools trust a number in JSON with. So it is a text.
-    pub fn digits(&self, name: &str) -> Result<u64, Problem> {
+    pub fn digits(&self, name: &str) -> Result<u64, ApiError> {
         let known = self.0.get(name);
         let number = known.and_then(|known| known.as_str()?.parse().ok());
         number.or_else(|| known?.as_u64()).ok_or_else(|| wrong(name, "whole number in quotes"))
     }
 
     /// A number that is not negative, and not infinite.
-    pub fn real(&self, name: &str) -> Result<f64, Problem> {
+    pub fn real(&self, name: &str) -> Result<f64, ApiError> {
         let number = self.0.get(name).and_then(Value::as_f64);
         number.filter(|number| (0.0..=1e9).contains(number)).ok_or_else(|| wrong(name, "number"))
     }
 
-    pub fn region(&self, name: &str) -> Result<RegionId, Problem> {
+    pub fn region(&self, name: &str) -> Result<RegionId, ApiError> {
         self.0.get(name).and_then(id).map(RegionId).ok_or_else(|| wrong(name, "id of a region"))
     }
 
-    pub fn store(&self, name: &str) -> Result<StoreId, Problem> {
+    pub fn store(&self, name: &str) -> Result<StoreId, ApiError> {
         self.0.get(name).and_then(id).map(StoreId).ok_or_else(|| wrong(name, "id of a store"))
     }
 
-    fn list(&self, name: &str) -> Result<&[Value], Problem> {
+    fn list(&self, name: &str) -> Result<&[Value], ApiError> {
         match self.0.get(name) {
             Some(Value::Array(list)) if list.len() <= MAX_LIST => Ok(list),
-            Some(Value::Array(list)) => Err(Problem::invalid(format!(
+            Some(Value::Array(list)) => Err(ApiError::invalid(format!(
                 "`{name}` has {} parts: at most {MAX_LIST} are taken",
                 list.len()
             ))),
@@ -287,12 +287,12 @@ impl Sent {
         }
     }
 
-    pub fn ids(&self, name: &str) -> Result<Vec<u64>, Problem> {
+    pub fn ids(&self, name: &str) -> Result<Vec<u64>, ApiError> {
         let ids = self.list(name)?.iter().map(id);
         ids.collect::<Option<_>>().ok_or_else(|| wrong(name, "list of ids"))
     }
 
-    pub fn keys(&self, name: &str) -> Result<Vec<Bytes>, Problem> {
+    pub fn keys(&self, name: &str) -> Result<Vec<Bytes>, ApiError> {
         let keys = self.list(name)?.iter().map(|key| match key.as_str() {
             Some(key) => hex_key(key.as_bytes()),
             None => Err(wrong(name, "list of keys")),
@@ -301,7 +301,7 @@ impl Sent {
     }
 
     /// The keys between `start_key` and `end_key`, if the body has them.
-    pub fn range(&self) -> Result<Option<KeyRange>, Problem> {
+    pub fn range(&self) -> Result<Option<KeyRange>, ApiError> {
         let key = |name: &str| Some(hex_key(self.0.get(name)?.as_str()?.as_bytes()));
         match (key("start_key"), key("end_key")) {
             (Some(start), Some(end)) => range(start?, end?).map(Some),

@@ -12,7 +12,7 @@ use prost_types::Timestamp;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::leader::Lead;
+use crate::leader::LeaderState;
 use crate::map::{Liveness, Store, StoreMap, StoreState};
 use crate::state::MemberInfo;
 
@@ -101,8 +101,12 @@ fn gib(bytes: u64) -> String {
 }
 
 /// The state of a store, and its name for people.
-pub fn store_state(lead: &Lead, cluster: &Cluster, store: &Store) -> (StoreState, &'static str) {
-    let liveness = StoreMap::liveness(store, &cluster.config.stores, lead.clock.awake());
+pub fn store_state(
+    leader_state: &LeaderState,
+    cluster: &Cluster,
+    store: &Store,
+) -> (StoreState, &'static str) {
+    let liveness = StoreMap::liveness(store, &cluster.config.stores, leader_state.clock.awake());
     let state = store.descriptor.state;
     let name = match (state, liveness) {
         (StoreState::Up, Liveness::Alive) => "Up",
@@ -115,9 +119,9 @@ pub fn store_state(lead: &Lead, cluster: &Cluster, store: &Store) -> (StoreState
 }
 
 /// A store.
-pub fn store_json(lead: &Lead, cluster: &Cluster, store: &Store) -> Value {
+pub fn store_json(leader_state: &LeaderState, cluster: &Cluster, store: &Store) -> Value {
     let descriptor = &store.descriptor;
-    let (state, name) = store_state(lead, cluster, store);
+    let (state, name) = store_state(leader_state, cluster, store);
     let (state, node_state) = match state {
         StoreState::Up => (metapb::StoreState::Up, metapb::NodeState::Serving),
         StoreState::Offline => (metapb::StoreState::Offline, metapb::NodeState::Removing),
@@ -173,7 +177,7 @@ pub fn store_json(lead: &Lead, cluster: &Cluster, store: &Store) -> Value {
             "last_heartbeat_ts": time(store.last_heartbeat_ms),
             "uptime": format!("{uptime_s}s"),
             // Not a field of `pd-ctl`: how long the store has been silent, by this member's clock.
-            "silent_ms": store.silent_ms(lead.clock.awake()),
+            "silent_ms": store.silent_ms(leader_state.clock.awake()),
         },
     })
 }

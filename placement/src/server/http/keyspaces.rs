@@ -8,10 +8,10 @@ use axum::{Extension, Json, Router};
 use esker_rpc::proto::keyspacepb::KeyspaceState;
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{InPath, MAX_LIMIT, Query, Sent};
 use super::json::keyspace_json;
-use super::{Led, Page};
+use super::{JsonResult, LeaderExtension};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
 use crate::server::grpc::keyspace;
 use crate::server::{Refusal, Shared};
@@ -29,8 +29,8 @@ pub fn routes() -> Router<Arc<Shared>> {
 }
 
 /// An object of the body with texts, or `null` where a setting is not to be there. Empty if it is missing.
-fn settings(sent: &Sent, name: &str) -> Result<Settings, Problem> {
-    let wrong = || Problem::invalid(format!("`{name}` is no object with texts"));
+fn settings(sent: &Sent, name: &str) -> Result<Settings, ApiError> {
+    let wrong = || ApiError::invalid(format!("`{name}` is no object with texts"));
     let settings = match sent.0.get(name) {
         None | Some(Value::Null) => return Ok(Settings::new()),
         Some(Value::Object(settings)) => settings,
@@ -44,54 +44,62 @@ fn settings(sent: &Sent, name: &str) -> Result<Settings, Problem> {
     settings.collect()
 }
 
-async fn create(Extension(lead): Led, sent: Sent) -> Page {
+async fn create(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
     let config = settings(&sent, "config")?.into_iter();
     let config: HashMap<_, _> = config.filter_map(|(name, value)| Some((name, value?))).collect();
-    let keyspace = keyspace::create(&lead, sent.text("name")?, config).await?;
+    let keyspace = keyspace::create(&leader_state, sent.text("name")?, config).await?;
     Ok(Json(keyspace_json(&keyspace)))
 }
 
 /// A part of the key spaces. The token for the next part is the id of the first one in it.
-async fn list(Extension(lead): Led, query: Query) -> Page {
+async fn list(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let from = query.number("page_token", 0..=u64::from(MAX_KEYSPACE_ID))?.unwrap_or_default();
     let limit = query.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT) as usize;
     let from = u32::try_from(from).unwrap_or(MAX_KEYSPACE_ID);
-    let mut keyspaces = keyspace::page(&lead, from, limit + 1).await;
+    let mut keyspaces = keyspace::page(&leader_state, from, limit + 1).await;
     let next = keyspaces.get(limit).map(|next| next.id.unwrap_or(DEFAULT_ID).to_string());
     keyspaces.truncate(limit);
     let keyspaces: Vec<_> = keyspaces.iter().map(keyspace_json).collect();
     Ok(Json(json!({ "keyspaces": keyspaces, "next_page_token": next.unwrap_or_default() })))
 }
 
-async fn by_name(Extension(lead): Led, InPath(name): InPath) -> Page {
-    Ok(Json(keyspace_json(lead.facts.lock().await.keyspaces.find_named(&name)?)))
+async fn by_name(Extension(leader_state): LeaderExtension, InPath(name): InPath) -> JsonResult {
+    Ok(Json(keyspace_json(leader_state.facts.lock().await.keyspaces.find_named(&name)?)))
 }
 
-async fn by_id(Extension(lead): Led, id: InPath) -> Page {
+async fn by_id(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     let id = id.keyspace()?;
-    Ok(Json(keyspace_json(lead.facts.lock().await.keyspaces.find(id)?)))
+    Ok(Json(keyspace_json(leader_state.facts.lock().await.keyspaces.find(id)?)))
 }
 
 /// Changes the settings in `config`, if those in `preconditions` are as they say.
-async fn configure(Extension(lead): Led, InPath(name): InPath, sent: Sent) -> Page {
+async fn configure(
+    Extension(leader_state): LeaderExtension,
+    InPath(name): InPath,
+    sent: Sent,
+) -> JsonResult {
     let (changes, expected) = (settings(&sent, "config")?, settings(&sent, "preconditions")?);
     if changes.is_empty() {
-        return Err(Problem::invalid("`config` names no setting"));
+        return Err(ApiError::invalid("`config` names no setting"));
     }
-    let keyspace = keyspace::set_settings(&lead, &name, changes, &expected).await?;
+    let keyspace = keyspace::set_settings(&leader_state, &name, changes, &expected).await?;
     Ok(Json(keyspace_json(&keyspace)))
 }
 
-async fn set_state(Extension(lead): Led, InPath(name): InPath, sent: Sent) -> Page {
+async fn set_state(
+    Extension(leader_state): LeaderExtension,
+    InPath(name): InPath,
+    sent: Sent,
+) -> JsonResult {
     let text = sent.text("state")?;
     let state = KeyspaceState::from_str_name(&text.to_ascii_uppercase())
-        .ok_or_else(|| Problem::invalid(format!("`{text}` is no state of a key space")))?;
-    let id = lead.facts.lock().await.keyspaces.find_named(&name)?.id;
-    let keyspace = keyspace::set_state(&lead, id.unwrap_or(DEFAULT_ID), state).await?;
+        .ok_or_else(|| ApiError::invalid(format!("`{text}` is no state of a key space")))?;
+    let id = leader_state.facts.lock().await.keyspaces.find_named(&name)?.id;
+    let keyspace = keyspace::set_state(&leader_state, id.unwrap_or(DEFAULT_ID), state).await?;
     Ok(Json(keyspace_json(&keyspace)))
 }
 
-impl From<KeyspaceError> for Problem {
+impl From<KeyspaceError> for ApiError {
     fn from(error: KeyspaceError) -> Self {
         Refusal::from(error).into()
     }

@@ -13,19 +13,19 @@ use esker_model::limits::MAX_ID;
 use esker_model::{KeyRange, RegionReport, ReplicaCounts, Role, StoreId};
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::hotspots::requests_for;
 use super::input::{InPath, Query, range};
 use super::json::{MIB, hex, regions_json};
-use super::region_scan::{Filter, Walk, listed};
-use super::{Led, Page};
-use crate::leader::Lead;
+use super::region_scan::{Filter, RegionScan, listed};
+use super::{JsonResult, LeaderExtension};
+use crate::leader::LeaderState;
 use crate::map::{Store, StoreState, bounds};
 use crate::schedule::View;
 use crate::server::Shared;
 
 /// The width of the steps in which regions are counted by their keys, unless the request says another.
-const KEYS_TOGETHER: u64 = 1_000;
+const DEFAULT_HISTOGRAM_STEP_KEYS: u64 = 1_000;
 
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
@@ -42,15 +42,19 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/stats/region", get(stats))
 }
 
-async fn all(Extension(lead): Led) -> Response {
-    listed(&lead, KeyRange::all(), Box::new(|_| true)).await
+async fn all(Extension(leader_state): LeaderExtension) -> Response {
+    listed(&leader_state, KeyRange::all(), Box::new(|_| true)).await
 }
 
-async fn count(Extension(lead): Led) -> Json<Value> {
-    Json(json!({ "count": lead.cluster.read().regions.len() }))
+async fn count(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    Json(json!({ "count": leader_state.cluster.read().regions.len() }))
 }
 
-async fn of_store(Extension(lead): Led, id: InPath, query: Query) -> Result<Response, Problem> {
+async fn of_store(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+    query: Query,
+) -> Result<Response, ApiError> {
     let store = id.store()?;
     let is_listed: Filter = match query.text("type").as_str() {
         "" | "all" => Box::new(move |report| report.region.peer_on(store).is_some()),
@@ -62,22 +66,25 @@ async fn of_store(Extension(lead): Led, id: InPath, query: Query) -> Result<Resp
             report.region.peer_on(store).is_some_and(|peer| report.pending.contains(&peer.id))
         }),
         other => {
-            return Err(Problem::invalid(format!(
+            return Err(ApiError::invalid(format!(
                 "`{other}` is no kind of replicas: it is all, leader, learner or pending"
             )));
         }
     };
-    Ok(listed(&lead, KeyRange::all(), is_listed).await)
+    Ok(listed(&leader_state, KeyRange::all(), is_listed).await)
 }
 
-async fn of_keyspace(Extension(lead): Led, id: InPath) -> Result<Response, Problem> {
+async fn of_keyspace(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+) -> Result<Response, ApiError> {
     let id = id.keyspace()?;
     let [raw, raw_end, transactional, transactional_end] = bounds::of_keyspace(id);
     let ranges = [range(raw, raw_end)?, range(transactional, transactional_end)?];
     let is_listed = move |report: &RegionReport| {
         ranges.iter().any(|range| range.overlaps(&report.region.range))
     };
-    Ok(listed(&lead, KeyRange::all(), Box::new(is_listed)).await)
+    Ok(listed(&leader_state, KeyRange::all(), Box::new(is_listed)).await)
 }
 
 /// How many replicas a region has, and how many it is to have.
@@ -86,9 +93,12 @@ fn replicas(wanted: ReplicaCounts, report: &RegionReport) -> [usize; 2] {
     [report.region.peers.len(), voters + learners + witnesses]
 }
 
-async fn check(Extension(lead): Led, InPath(what): InPath) -> Result<Response, Problem> {
+async fn check(
+    Extension(leader_state): LeaderExtension,
+    InPath(what): InPath,
+) -> Result<Response, ApiError> {
     let (config, offline) = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let offline = |store: &&Store| store.descriptor.state == StoreState::Offline;
         let offline = cluster.stores.iter().filter(offline).map(|store| store.descriptor.id);
         (cluster.config.clone(), offline.collect::<Vec<StoreId>>())
@@ -113,15 +123,19 @@ async fn check(Extension(lead): Led, InPath(what): InPath) -> Result<Response, P
         "empty-region" => Box::new(|report| report.approximate_size <= MIB),
         "oversized-region" => Box::new(move |report| report.approximate_size >= config.region_max),
         "undersized-region" => Box::new(move |report| report.approximate_size < config.merge_below),
-        _ => return Err(Problem::unknown(format!("there is no check `{what}`"))),
+        _ => return Err(ApiError::unknown(format!("there is no check `{what}`"))),
     };
-    Ok(listed(&lead, KeyRange::all(), is_listed).await)
+    Ok(listed(&leader_state, KeyRange::all(), is_listed).await)
 }
 
 /// How many regions there are of each measure, in steps of `step`.
-async fn histogram(lead: &Arc<Lead>, step: u64, measure: fn(&RegionReport) -> u64) -> Value {
+async fn histogram(
+    leader_state: &Arc<LeaderState>,
+    step: u64,
+    measure: fn(&RegionReport) -> u64,
+) -> Value {
     let mut steps: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut walk = Walk::new(lead, KeyRange::all());
+    let mut walk = RegionScan::new(leader_state, KeyRange::all());
     while let Some(part) = walk.next().await {
         for report in part {
             *steps.entry(measure(&report) / step * step).or_default() += 1;
@@ -133,22 +147,22 @@ async fn histogram(lead: &Arc<Lead>, step: u64, measure: fn(&RegionReport) -> u6
         .collect()
 }
 
-async fn sizes(Extension(lead): Led, query: Query) -> Page {
+async fn sizes(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let step = query.number("bound", 1..=MAX_ID)?.unwrap_or(1);
-    Ok(Json(histogram(&lead, step, |report| report.approximate_size.div_ceil(MIB)).await))
+    Ok(Json(histogram(&leader_state, step, |report| report.approximate_size.div_ceil(MIB)).await))
 }
 
-async fn key_counts(Extension(lead): Led, query: Query) -> Page {
-    let step = query.number("bound", 1..=MAX_ID)?.unwrap_or(KEYS_TOGETHER);
-    Ok(Json(histogram(&lead, step, |report| report.approximate_keys).await))
+async fn key_counts(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
+    let step = query.number("bound", 1..=MAX_ID)?.unwrap_or(DEFAULT_HISTOGRAM_STEP_KEYS);
+    Ok(Json(histogram(&leader_state, step, |report| report.approximate_keys).await))
 }
 
 /// The ranges of which no region is known.
-async fn holes(Extension(lead): Led) -> Json<Value> {
+async fn holes(Extension(leader_state): LeaderExtension) -> Json<Value> {
     let mut holes = Vec::new();
     // Up to where all is known. `None` at the end.
     let mut known = Some(Bytes::new());
-    let mut walk = Walk::new(&lead, KeyRange::all());
+    let mut walk = RegionScan::new(&leader_state, KeyRange::all());
     while let Some(part) = walk.next().await {
         for report in part {
             let (start, end) = (report.region.range.start(), report.region.range.end());
@@ -174,13 +188,13 @@ fn is_replicated(view: &View<'_>, report: &RegionReport) -> bool {
 }
 
 /// Whether all regions of a range are replicated as they are to be. Its keys are in hexadecimal.
-async fn replicated(Extension(lead): Led, query: Query) -> Page {
+async fn replicated(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let range = range(query.hex_key("startKey")?, query.hex_key("endKey")?)?;
     let (mut is_known, mut is_done) = (false, true);
-    let mut walk = Walk::new(&lead, range);
+    let mut walk = RegionScan::new(&leader_state, range);
     while let Some(part) = walk.next().await {
-        let cluster = lead.cluster.read();
-        let view = cluster.view(lead.clock.awake());
+        let cluster = leader_state.cluster.read();
+        let view = cluster.view(leader_state.clock.awake());
         is_known = true;
         is_done &= part.iter().all(|report| is_replicated(&view, report));
     }
@@ -203,12 +217,12 @@ fn queries(report: &RegionReport, are_writes: bool) -> u64 {
 
 /// The regions with the most of a measure, the first one first.
 async fn greatest(
-    lead: &Arc<Lead>,
+    leader_state: &Arc<LeaderState>,
     limit: usize,
     measure: impl Fn(&RegionReport) -> u64,
 ) -> Vec<Arc<RegionReport>> {
     let mut greatest: Vec<Arc<RegionReport>> = Vec::new();
-    let mut walk = Walk::new(lead, KeyRange::all());
+    let mut walk = RegionScan::new(leader_state, KeyRange::all());
     while let Some(part) = walk.next().await {
         greatest.extend(part);
         greatest.sort_by_key(|report| Reverse(measure(report)));
@@ -217,7 +231,11 @@ async fn greatest(
     greatest
 }
 
-async fn top(Extension(lead): Led, InPath(order): InPath, query: Query) -> Page {
+async fn top(
+    Extension(leader_state): LeaderExtension,
+    InPath(order): InPath,
+    query: Query,
+) -> JsonResult {
     let measure: fn(&RegionReport) -> u64 = match order.as_str() {
         "writeflow" => |report| report.traffic.bytes_written,
         "readflow" => |report| report.traffic.bytes_read,
@@ -227,10 +245,12 @@ async fn top(Extension(lead): Led, InPath(order): InPath, query: Query) -> Page 
         "keys" => |report| report.approximate_keys,
         "confver" => |report| report.region.epoch.conf_ver,
         "version" => |report| report.region.epoch.version,
-        "cpu" => return Err(Problem::unsupported("stores do not report what a region costs them")),
-        _ => return Err(Problem::unknown(format!("there is no list of regions by `{order}`"))),
+        "cpu" => {
+            return Err(ApiError::unsupported("stores do not report what a region costs them"));
+        }
+        _ => return Err(ApiError::unknown(format!("there is no list of regions by `{order}`"))),
     };
-    let reports = greatest(&lead, query.limit()?, measure).await;
+    let reports = greatest(&leader_state, query.limit()?, measure).await;
     Ok(Json(regions_json(&reports)))
 }
 
@@ -247,11 +267,11 @@ struct Share {
 }
 
 /// How many regions a range has, how large they are, and which stores have them.
-async fn stats(Extension(lead): Led, query: Query) -> Page {
+async fn stats(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let range = range(query.key("start_key")?, query.key("end_key")?)?;
     let (mut count, mut empty, mut size, mut keys) = (0u64, 0u64, 0u64, 0u64);
     let mut shares: BTreeMap<u64, Share> = BTreeMap::new();
-    let mut walk = Walk::new(&lead, range);
+    let mut walk = RegionScan::new(&leader_state, range);
     while let Some(part) = walk.next().await {
         for report in part {
             let region_size = report.approximate_size.div_ceil(MIB);

@@ -7,10 +7,10 @@ use axum::routing::{delete, get, post};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::InPath;
 use super::json::member_json;
-use super::{DONE, Page};
+use super::{DONE, JsonResult};
 use crate::server::{Shared, control};
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -36,34 +36,34 @@ pub fn changes() -> Router<Arc<Shared>> {
 }
 
 async fn members(State(shared): State<Arc<Shared>>) -> Json<Value> {
-    let roll = shared.roll().await;
-    let members: Vec<_> = roll.members.iter().map(member_json).collect();
+    let probe = shared.probe_members().await;
+    let members: Vec<_> = probe.members.iter().map(member_json).collect();
     let mut json = json!({
         "header": { "cluster_id": shared.cluster_id().unwrap_or(0) },
         "members": members,
     });
-    if let Some(leader) = roll.leader.as_ref().map(member_json) {
+    if let Some(leader) = probe.leader.as_ref().map(member_json) {
         json["leader"] = leader.clone();
         json["etcd_leader"] = leader;
     }
     Json(json)
 }
 
-async fn leader(State(shared): State<Arc<Shared>>) -> Page {
-    match &shared.roll().await.leader {
+async fn leader(State(shared): State<Arc<Shared>>) -> JsonResult {
+    match &shared.probe_members().await.leader {
         Some(leader) => Ok(Json(member_json(leader))),
-        None => Err(Problem::no_leader("no member leads")),
+        None => Err(ApiError::no_leader("no member leads")),
     }
 }
 
 /// Of itself a member knows whether there is a leader. Of the others it knows whether they answer.
 async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
-    let roll = shared.roll().await;
+    let probe = shared.probe_members().await;
     let me = shared.state.me();
-    let healths = roll.members.iter().map(|member| {
+    let healths = probe.members.iter().map(|member| {
         let is_healthy = match member.id == me {
-            true => roll.leader.is_some(),
-            false => roll.present.contains(&member.id),
+            true => probe.leader.is_some(),
+            false => probe.present.contains(&member.id),
         };
         json!({
             "name": member.name,
@@ -76,7 +76,7 @@ async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
 }
 
 /// A rolling update goes on to the next member when this one knows a leader.
-async fn ready(state: State<Arc<Shared>>) -> Page {
+async fn ready(state: State<Arc<Shared>>) -> JsonResult {
     leader(state).await.map(|_| DONE)
 }
 
@@ -84,22 +84,22 @@ async fn version() -> Json<Value> {
     Json(json!({ "version": env!("CARGO_PKG_VERSION") }))
 }
 
-async fn resign(State(shared): State<Arc<Shared>>) -> Page {
+async fn resign(State(shared): State<Arc<Shared>>) -> JsonResult {
     control::transfer_leadership(&shared, None).await?;
     Ok(DONE)
 }
 
-async fn transfer(State(shared): State<Arc<Shared>>, InPath(name): InPath) -> Page {
+async fn transfer(State(shared): State<Arc<Shared>>, InPath(name): InPath) -> JsonResult {
     control::transfer_leadership(&shared, Some(&name)).await?;
     Ok(DONE)
 }
 
-async fn remove(State(shared): State<Arc<Shared>>, InPath(name): InPath) -> Page {
+async fn remove(State(shared): State<Arc<Shared>>, InPath(name): InPath) -> JsonResult {
     control::remove_member(&shared, &name).await?;
     Ok(DONE)
 }
 
-async fn remove_by_id(State(shared): State<Arc<Shared>>, id: InPath) -> Page {
+async fn remove_by_id(State(shared): State<Arc<Shared>>, id: InPath) -> JsonResult {
     let name = control::member_name(&shared, id.member()?)?;
     control::remove_member(&shared, &name).await?;
     Ok(DONE)

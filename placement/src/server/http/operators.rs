@@ -8,12 +8,12 @@ use esker_model::{NewReplica, Region, ReplicaChanges, ReplicaKind, StoreId};
 use esker_rpc::proto::pdpb;
 use serde_json::Value;
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{InPath, Query, Sent};
 use super::json::time;
 use super::regions::spread;
-use super::{DONE, Led, Page};
-use crate::leader::Lead;
+use super::{DONE, JsonResult, LeaderExtension};
+use crate::leader::LeaderState;
 use crate::operator::{Finished, Operator, OperatorKind, Status};
 use crate::server::{Refusal, Shared, control, regions};
 
@@ -42,38 +42,38 @@ fn kind(operator: &Operator) -> &'static str {
     }
 }
 
-async fn running(Extension(lead): Led, query: Query) -> Page {
+async fn running(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let kinds = query.texts("kind");
     if let Some(other) = kinds.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
         let known = KINDS.join(", ");
-        return Err(Problem::invalid(format!("`{other}` is no kind of operators, but {known}")));
+        return Err(ApiError::invalid(format!("`{other}` is no kind of operators, but {known}")));
     }
     let is_listed = |operator: &&Operator| {
         kinds.is_empty() || kinds.iter().any(|wanted| wanted == kind(operator))
     };
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let operators = cluster.operators.iter().filter(is_listed);
     Ok(Json(operators.map(Operator::to_string).collect()))
 }
 
 /// Makes durable what operators have changed for good. Who hears that one succeeded may rely on it.
-async fn rely(lead: &Lead) -> Result<(), Problem> {
-    Ok(lead.save_chosen().await.map_err(Refusal::from)?)
+async fn persist_outcomes(leader_state: &LeaderState) -> Result<(), ApiError> {
+    Ok(leader_state.save_chosen().await.map_err(Refusal::from)?)
 }
 
-async fn of_region(Extension(lead): Led, id: InPath) -> Page {
+async fn of_region(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     let region_id = id.region()?.0;
     let request = pdpb::GetOperatorRequest { region_id, ..Default::default() };
-    let found = regions::get_operator(Arc::clone(&lead), request).await?;
-    rely(&lead).await?;
+    let found = regions::get_operator(Arc::clone(&leader_state), request).await?;
+    persist_outcomes(&leader_state).await?;
     let (status, text) = (found.status().as_str_name(), String::from_utf8_lossy(&found.desc));
     Ok(Json(Value::from(format!("status: {status}, operator: {text}"))))
 }
 
 /// The last operators that ended, or those that ended after a time in seconds.
-async fn records(Extension(lead): Led, query: Query) -> Page {
+async fn records(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let from_ms = query.number("from", 0..=1 << 40)?.unwrap_or(0) * 1_000;
-    let (now, wall_ms) = (lead.clock.awake(), lead.clock.wall_ms());
+    let (now, wall_ms) = (leader_state.clock.awake(), leader_state.clock.wall_ms());
     let record = |ended: &Finished| {
         let at = wall_ms.saturating_sub(now.millis_since(ended.at));
         let how = match &ended.status {
@@ -85,21 +85,21 @@ async fn records(Extension(lead): Led, query: Query) -> Page {
         (at >= from_ms).then(|| format!("{} (ended at {}: {how})", ended.operator, time(at)))
     };
     let records: Value = {
-        let cluster = lead.cluster.read();
+        let cluster = leader_state.cluster.read();
         let older = cluster.operators.finished().count().saturating_sub(MAX_RECORDS);
         cluster.operators.finished().skip(older).filter_map(record).collect()
     };
-    rely(&lead).await?;
+    persist_outcomes(&leader_state).await?;
     Ok(Json(records))
 }
 
-async fn cancel(Extension(lead): Led, id: InPath) -> Page {
-    control::cancel(&lead, id.region()?)?;
+async fn cancel(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
+    control::cancel(&leader_state, id.region()?)?;
     Ok(DONE)
 }
 
-async fn cancel_all(Extension(lead): Led) -> Page {
-    control::cancel_all(&lead);
+async fn cancel_all(Extension(leader_state): LeaderExtension) -> JsonResult {
+    control::cancel_all(&leader_state);
     Ok(DONE)
 }
 
@@ -119,9 +119,9 @@ fn onto(region: &Region, stores: &[StoreId]) -> ReplicaChanges {
 }
 
 /// What a body asks to change of a region's replicas. `None` for an operator of another name.
-fn changes(lead: &Lead, sent: &Sent) -> Result<Option<ReplicaChanges>, Problem> {
+fn changes(leader_state: &LeaderState, sent: &Sent) -> Result<Option<ReplicaChanges>, ApiError> {
     let mut changes = ReplicaChanges::default();
-    let new = |kind| Ok::<_, Problem>(vec![NewReplica { store: sent.store("store_id")?, kind }]);
+    let new = |kind| Ok::<_, ApiError>(vec![NewReplica { store: sent.store("store_id")?, kind }]);
     match sent.text("name")? {
         "transfer-leader" => changes.leader = Some(sent.store("to_store_id")?),
         "transfer-peer" => {
@@ -132,12 +132,12 @@ fn changes(lead: &Lead, sent: &Sent) -> Result<Option<ReplicaChanges>, Problem> 
             let stores: Vec<_> = sent.ids("to_store_ids")?.into_iter().map(StoreId).collect();
             if stores.is_empty() || sent.0.contains_key("peer_roles") {
                 let why = "`to_store_ids` names where the replicas go, and no roles are taken";
-                return Err(Problem::invalid(why));
+                return Err(ApiError::invalid(why));
             }
-            let cluster = lead.cluster.read();
+            let cluster = leader_state.cluster.read();
             let known = cluster.regions.get(id);
             let known =
-                known.ok_or_else(|| Problem::unknown(format!("region {id} is not known")))?;
+                known.ok_or_else(|| ApiError::unknown(format!("region {id} is not known")))?;
             changes = onto(&known.region, &stores);
         }
         "add-peer" => changes.added = new(ReplicaKind::Voter)?,
@@ -149,15 +149,15 @@ fn changes(lead: &Lead, sent: &Sent) -> Result<Option<ReplicaChanges>, Problem> 
 }
 
 /// Begins the operator that the body names.
-async fn begin(Extension(lead): Led, sent: Sent) -> Page {
-    if let Some(changes) = changes(&lead, &sent)? {
-        control::change_replicas(&lead, sent.region("region_id")?, changes).await?;
+async fn begin(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+    if let Some(changes) = changes(&leader_state, &sent)? {
+        control::change_replicas(&leader_state, sent.region("region_id")?, changes).await?;
         return Ok(DONE);
     }
     match sent.text("name")? {
         "merge-region" => {
             let (from, into) = ("source_region_id", "target_region_id");
-            control::merge(&lead, sent.region(from)?, sent.region(into)?)?;
+            control::merge(&leader_state, sent.region(from)?, sent.region(into)?)?;
         }
         "split-region" => {
             let keys = match sent.text("policy")? {
@@ -165,20 +165,20 @@ async fn begin(Extension(lead): Led, sent: Sent) -> Page {
                 "usekey" => sent.keys("keys")?,
                 other => {
                     let known = "it is scan, approximate or usekey";
-                    return Err(Problem::invalid(format!("`{other}` is no policy: {known}")));
+                    return Err(ApiError::invalid(format!("`{other}` is no policy: {known}")));
                 }
             };
-            control::split(&lead, sent.region("region_id")?, keys)?;
+            control::split(&leader_state, sent.region("region_id")?, keys)?;
         }
         "scatter-region" => {
-            regions::bootstrapped(&lead)?;
+            regions::bootstrapped(&leader_state)?;
             let region = sent.region("region_id")?;
-            if let Some((_, why)) = regions::scatter(&lead, &[region]).failed.first() {
-                return Err(Problem::invalid(why.as_str()));
+            if let Some((_, why)) = regions::scatter(&leader_state, &[region]).failed.first() {
+                return Err(ApiError::invalid(why.as_str()));
             }
         }
-        "scatter-regions" => return spread(&lead, &sent, "region_ids").await,
-        other => return Err(Problem::invalid(format!("there is no operator `{other}`"))),
+        "scatter-regions" => return spread(&leader_state, &sent, "region_ids").await,
+        other => return Err(ApiError::invalid(format!("there is no operator `{other}`"))),
     }
     Ok(DONE)
 }

@@ -12,34 +12,34 @@ use esker_model::{KeyRange, RegionReport};
 use futures_util::stream;
 
 use super::json::{region_json, regions_json};
-use crate::leader::{Lead, LeadError};
+use crate::leader::{LeaderError, LeaderState};
 
 /// Regions that are looked at together, while others wait for the map.
-const TOGETHER: usize = 1_024;
+const BATCH_REGIONS: usize = 1_024;
 
 /// Which regions a page lists.
 pub type Filter = Box<dyn Fn(&RegionReport) -> bool + Send + Sync>;
 
 /// A walk over the regions of a range, in the order of their keys.
-pub struct Walk {
-    lead: Arc<Lead>,
-    rest: Option<KeyRange>,
+pub struct RegionScan {
+    leader_state: Arc<LeaderState>,
+    remaining: Option<KeyRange>,
 }
 
-impl Walk {
-    pub fn new(lead: &Arc<Lead>, range: KeyRange) -> Self {
-        Self { lead: Arc::clone(lead), rest: Some(range) }
+impl RegionScan {
+    pub fn new(leader_state: &Arc<LeaderState>, range: KeyRange) -> Self {
+        Self { leader_state: Arc::clone(leader_state), remaining: Some(range) }
     }
 
     /// The next regions. `None` after the last.
     pub async fn next(&mut self) -> Option<Vec<Arc<RegionReport>>> {
-        let range = self.rest.take()?;
+        let range = self.remaining.take()?;
         tokio::task::yield_now().await;
-        let part = self.lead.cluster.read().regions.scan(&range, TOGETHER);
+        let part = self.leader_state.cluster.read().regions.scan(&range, BATCH_REGIONS);
         let last = part.last()?;
-        if part.len() == TOGETHER {
+        if part.len() == BATCH_REGIONS {
             let from = last.region.range.end().cloned();
-            self.rest = from.and_then(|from| KeyRange::new(from, range.end().cloned()).ok());
+            self.remaining = from.and_then(|from| KeyRange::new(from, range.end().cloned()).ok());
         }
         Some(part)
     }
@@ -47,10 +47,14 @@ impl Walk {
 
 /// The regions of a range that a filter lets through, as `{"count": …, "regions": […]}`. A long list goes
 /// out while it is made.
-pub async fn listed(lead: &Arc<Lead>, range: KeyRange, is_listed: Filter) -> Response {
-    let mut walk = Walk::new(lead, range);
+pub async fn listed(
+    leader_state: &Arc<LeaderState>,
+    range: KeyRange,
+    is_listed: Filter,
+) -> Response {
+    let mut walk = RegionScan::new(leader_state, range);
     let mut part = Vec::new();
-    while part.len() <= TOGETHER {
+    while part.len() <= BATCH_REGIONS {
         let Some(next) = walk.next().await else {
             return Json(regions_json(&part)).into_response();
         };
@@ -58,15 +62,15 @@ pub async fn listed(lead: &Arc<Lead>, range: KeyRange, is_listed: Filter) -> Res
     }
     let listing = Listing { walk, is_listed, part, count: 0, is_over: false };
     let pieces = stream::unfold(listing, |mut listing| async move {
-        let piece = listing.piece().await?;
-        Some((piece, listing))
+        let next_chunk = listing.next_chunk().await?;
+        Some((next_chunk, listing))
     });
     ([(CONTENT_TYPE, "application/json")], Body::from_stream(pieces)).into_response()
 }
 
 /// A list that is too long for one piece.
 struct Listing {
-    walk: Walk,
+    walk: RegionScan,
     is_listed: Filter,
     /// What the next piece contains.
     part: Vec<Arc<RegionReport>>,
@@ -75,12 +79,12 @@ struct Listing {
 }
 
 impl Listing {
-    async fn piece(&mut self) -> Option<Result<String, LeadError>> {
+    async fn next_chunk(&mut self) -> Option<Result<String, LeaderError>> {
         if self.is_over {
             return None;
         }
         // The connection breaks then, so nobody takes the part for the whole.
-        if let Err(deposed) = self.walk.lead.current().await {
+        if let Err(deposed) = self.walk.leader_state.current().await {
             self.is_over = true;
             return Some(Err(deposed));
         }

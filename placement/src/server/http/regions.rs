@@ -9,12 +9,12 @@ use axum::{Extension, Json, Router};
 use esker_model::RegionReport;
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{InPath, Query, Sent, range};
 use super::json::{region_json, regions_json};
-use super::region_scan::{Walk, listed};
-use super::{Led, Page};
-use crate::leader::Lead;
+use super::region_scan::{RegionScan, listed};
+use super::{JsonResult, LeaderExtension};
+use crate::leader::LeaderState;
 use crate::server::{Shared, regions, splits};
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -32,35 +32,38 @@ fn one(report: Option<&Arc<RegionReport>>) -> Json<Value> {
     Json(report.map_or(Value::Null, |report| region_json(report)))
 }
 
-async fn by_id(Extension(lead): Led, id: InPath) -> Page {
+async fn by_id(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     let id = id.region()?;
-    Ok(one(lead.cluster.read().regions.get(id)))
+    Ok(one(leader_state.cluster.read().regions.get(id)))
 }
 
-async fn by_key(Extension(lead): Led, uri: Uri, query: Query) -> Page {
+async fn by_key(Extension(leader_state): LeaderExtension, uri: Uri, query: Query) -> JsonResult {
     let key = query.key_in_path(uri.path())?;
-    Ok(one(lead.cluster.read().regions.by_key(&key)))
+    Ok(one(leader_state.cluster.read().regions.by_key(&key)))
 }
 
 /// A limit of -1 stands for all of them.
-async fn of_range(Extension(lead): Led, query: Query) -> Result<Response, Problem> {
+async fn of_range(
+    Extension(leader_state): LeaderExtension,
+    query: Query,
+) -> Result<Response, ApiError> {
     let range = range(query.key("key")?, query.key("end_key")?)?;
     if query.text("limit") == "-1" {
-        return Ok(listed(&lead, range, Box::new(|_| true)).await);
+        return Ok(listed(&leader_state, range, Box::new(|_| true)).await);
     }
     let limit = query.limit()?;
-    let reports = lead.cluster.read().regions.scan(&range, limit);
+    let reports = leader_state.cluster.read().regions.scan(&range, limit);
     Ok(Json(regions_json(&reports)).into_response())
 }
 
 /// The regions before and after one.
-async fn siblings(Extension(lead): Led, id: InPath) -> Page {
+async fn siblings(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     let id = id.region()?;
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let report = cluster.regions.get(id);
     let range = match report {
         Some(report) => &report.region.range,
-        None => return Err(Problem::unknown(format!("region {id} is not known"))),
+        None => return Err(ApiError::unknown(format!("region {id} is not known"))),
     };
     let before = cluster.regions.previous(range.start());
     let after = range.end().and_then(|end| cluster.regions.by_key(end));
@@ -68,19 +71,23 @@ async fn siblings(Extension(lead): Led, id: InPath) -> Page {
     Ok(Json(regions_json(&siblings)))
 }
 
-async fn split(Extension(lead): Led, sent: Sent) -> Page {
-    let cut = splits::cut_regions(&lead, sent.keys("split_keys")?).await?;
-    let regions: Vec<_> = cut.regions.iter().map(|region| region.0).collect();
-    Ok(Json(json!({ "processed-percentage": cut.percentage, "regions-id": regions })))
+async fn split(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+    let outcome = splits::split_at_keys(&leader_state, sent.keys("split_keys")?).await?;
+    let regions: Vec<_> = outcome.regions.iter().map(|region| region.0).collect();
+    Ok(Json(json!({ "processed-percentage": outcome.percentage, "regions-id": regions })))
 }
 
 /// The ids of the regions that a body is about: those that it names, or those of a range.
-async fn named(lead: &Arc<Lead>, sent: &Sent, list: &str) -> Result<Vec<u64>, Problem> {
+async fn named(
+    leader_state: &Arc<LeaderState>,
+    sent: &Sent,
+    list: &str,
+) -> Result<Vec<u64>, ApiError> {
     let Some(range) = sent.range()? else { return sent.ids(list) };
     let mut ids = Vec::new();
-    let mut walk = Walk::new(lead, range);
+    let mut walk = RegionScan::new(leader_state, range);
     // More are refused by the caller.
-    while ids.len() <= regions::MAX_SCATTER
+    while ids.len() <= regions::MAX_SCATTER_REGIONS
         && let Some(part) = walk.next().await
     {
         ids.extend(part.iter().map(|report| report.region.id.0));
@@ -89,13 +96,13 @@ async fn named(lead: &Arc<Lead>, sent: &Sent, list: &str) -> Result<Vec<u64>, Pr
 }
 
 /// Begins to spread the regions that a body names, or those of its range.
-pub async fn spread(lead: &Arc<Lead>, sent: &Sent, list: &str) -> Page {
-    regions::bootstrapped(lead)?;
-    let regions = regions::to_scatter(named(lead, sent, list).await?)?;
-    let percentage = regions::scatter(lead, &regions).percentage;
+pub async fn spread(leader_state: &Arc<LeaderState>, sent: &Sent, list: &str) -> JsonResult {
+    regions::bootstrapped(leader_state)?;
+    let regions = regions::to_scatter(named(leader_state, sent, list).await?)?;
+    let percentage = regions::scatter(leader_state, &regions).percentage;
     Ok(Json(json!({ "processed-percentage": percentage })))
 }
 
-async fn scatter(Extension(lead): Led, sent: Sent) -> Page {
-    spread(&lead, &sent, "regions_id").await
+async fn scatter(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+    spread(&leader_state, &sent, "regions_id").await
 }

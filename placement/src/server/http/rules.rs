@@ -10,10 +10,10 @@ use esker_rpc::convert::end_key;
 use esker_rpc::proto::esker as wire;
 use serde::{Deserialize, Serialize};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{self, InPath, Query, SentJson};
 use super::json::hex;
-use super::{DONE, Led, Page};
+use super::{DONE, JsonResult, LeaderExtension};
 use crate::rules::layers::{Duty, Layer, LayerError, Layers, Rank};
 use crate::server::{Shared, rules};
 
@@ -148,9 +148,9 @@ impl From<&Layer> for RuleJson {
 }
 
 impl TryFrom<ConstraintJson> for Constraint {
-    type Error = Problem;
+    type Error = ApiError;
 
-    fn try_from(json: ConstraintJson) -> Result<Constraint, Problem> {
+    fn try_from(json: ConstraintJson) -> Result<Constraint, ApiError> {
         let ConstraintJson { key, op, values } = json;
         let mut values = values.unwrap_or_default();
         let test = match op.as_str() {
@@ -163,24 +163,24 @@ impl TryFrom<ConstraintJson> for Constraint {
             "exists" => wire::LabelTest::Exists,
             other => {
                 let why = format!("the label `{key}` cannot be tested by `{other}`");
-                return Err(Problem::invalid(format!(
+                return Err(ApiError::invalid(format!(
                     "{why}, but by in, notIn, exists and notExists"
                 )));
             }
         };
         let message = wire::LabelConstraint { key, test: test.into(), values };
-        Constraint::try_from(message).map_err(|wrong| Problem::invalid(wrong.to_string()))
+        Constraint::try_from(message).map_err(|wrong| ApiError::invalid(wrong.to_string()))
     }
 }
 
-fn constraints(json: Option<Vec<ConstraintJson>>) -> Result<Vec<Constraint>, Problem> {
+fn constraints(json: Option<Vec<ConstraintJson>>) -> Result<Vec<Constraint>, ApiError> {
     json.into_iter().flatten().map(Constraint::try_from).collect()
 }
 
 impl TryFrom<RuleJson> for Layer {
-    type Error = Problem;
+    type Error = ApiError;
 
-    fn try_from(json: RuleJson) -> Result<Layer, Problem> {
+    fn try_from(json: RuleJson) -> Result<Layer, ApiError> {
         let RuleJson { group_id: group, id, .. } = json;
         let duty = match (json.role.as_str(), json.is_witness) {
             ("voter", false) => Duty::Voter,
@@ -190,13 +190,13 @@ impl TryFrom<RuleJson> for Layer {
             ("voter" | "follower", true) => Duty::Witness,
             (role, _) => {
                 let why = "it is leader, voter, follower or learner, and of a witness voter";
-                return Err(Problem::invalid(format!(
+                return Err(ApiError::invalid(format!(
                     "`{role}` is no role of {group}/{id}: {why}"
                 )));
             }
         };
         if json.count == 0 {
-            return Err(Problem::invalid(format!("{group}/{id} asks for no replica")));
+            return Err(ApiError::invalid(format!("{group}/{id} asks for no replica")));
         }
         let key = |hex: &String| input::hex_key(hex.as_bytes());
         Ok(Layer {
@@ -219,50 +219,69 @@ fn shown<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Json<Vec<RuleJson>>
     Json(layers.into_iter().map(RuleJson::from).collect())
 }
 
-async fn all(Extension(lead): Led) -> Json<Vec<RuleJson>> {
-    shown(rules::layers(&lead).await.sorted())
+async fn all(Extension(leader_state): LeaderExtension) -> Json<Vec<RuleJson>> {
+    shown(rules::layers(&leader_state).await.sorted())
 }
 
-async fn of_group(Extension(lead): Led, InPath(group): InPath) -> Json<Vec<RuleJson>> {
-    shown(rules::layers(&lead).await.of_group(&group))
+async fn of_group(
+    Extension(leader_state): LeaderExtension,
+    InPath(group): InPath,
+) -> Json<Vec<RuleJson>> {
+    shown(rules::layers(&leader_state).await.of_group(&group))
 }
 
-async fn of_region(Extension(lead): Led, id: InPath) -> Result<Json<Vec<RuleJson>>, Problem> {
+async fn of_region(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+) -> Result<Json<Vec<RuleJson>>, ApiError> {
     let id = id.region()?;
-    let known = lead.cluster.read().regions.get(id).map(|report| report.region.range.clone());
-    let range = known.ok_or_else(|| Problem::unknown(format!("region {id} is not known")))?;
-    Ok(shown(rules::layers(&lead).await.over(&range)))
+    let known =
+        leader_state.cluster.read().regions.get(id).map(|report| report.region.range.clone());
+    let range = known.ok_or_else(|| ApiError::unknown(format!("region {id} is not known")))?;
+    Ok(shown(rules::layers(&leader_state).await.over(&range)))
 }
 
-async fn of_key(Extension(lead): Led, InPath(key): InPath) -> Result<Json<Vec<RuleJson>>, Problem> {
+async fn of_key(
+    Extension(leader_state): LeaderExtension,
+    InPath(key): InPath,
+) -> Result<Json<Vec<RuleJson>>, ApiError> {
     let from = KeyRange::from(input::hex_key(key.as_bytes())?);
-    Ok(shown(rules::layers(&lead).await.over(&from)))
+    Ok(shown(rules::layers(&leader_state).await.over(&from)))
 }
 
 async fn one(
-    Extension(lead): Led,
+    Extension(leader_state): LeaderExtension,
     InPath((group, id)): InPath<(String, String)>,
-) -> Result<Json<RuleJson>, Problem> {
-    let layers = rules::layers(&lead).await;
+) -> Result<Json<RuleJson>, ApiError> {
+    let layers = rules::layers(&leader_state).await;
     let known = layers.get(&group, &id).map(|layer| Json(RuleJson::from(layer)));
-    known.ok_or_else(|| Problem::unknown(format!("there is no rule {group}/{id}")))
+    known.ok_or_else(|| ApiError::unknown(format!("there is no rule {group}/{id}")))
 }
 
-async fn set(Extension(lead): Led, SentJson(rule): SentJson<RuleJson>) -> Page {
+async fn set(
+    Extension(leader_state): LeaderExtension,
+    SentJson(rule): SentJson<RuleJson>,
+) -> JsonResult {
     let layer = Layer::try_from(rule)?;
-    rules::change_layers(&lead, |layers| layers.set(layer)).await?;
+    rules::change_layers(&leader_state, |layers| layers.set(layer)).await?;
     Ok(DONE)
 }
 
-async fn set_several(Extension(lead): Led, SentJson(sent): SentJson<Vec<RuleJson>>) -> Page {
+async fn set_several(
+    Extension(leader_state): LeaderExtension,
+    SentJson(sent): SentJson<Vec<RuleJson>>,
+) -> JsonResult {
     let new = sent.into_iter().map(Layer::try_from).collect::<Result<Vec<_>, _>>()?;
     let set = |layers: &mut Layers| new.into_iter().try_for_each(|layer| layers.set(layer));
-    rules::change_layers(&lead, set).await?;
+    rules::change_layers(&leader_state, set).await?;
     Ok(DONE)
 }
 
-async fn remove(Extension(lead): Led, InPath((group, id)): InPath<(String, String)>) -> Page {
-    rules::change_layers(&lead, |layers| {
+async fn remove(
+    Extension(leader_state): LeaderExtension,
+    InPath((group, id)): InPath<(String, String)>,
+) -> JsonResult {
+    rules::change_layers(&leader_state, |layers| {
         layers.remove(&group, |known| known == id);
         Ok(())
     })
@@ -282,14 +301,14 @@ enum Change {
 }
 
 impl TryFrom<ChangeJson> for Change {
-    type Error = Problem;
+    type Error = ApiError;
 
-    fn try_from(json: ChangeJson) -> Result<Change, Problem> {
+    fn try_from(json: ChangeJson) -> Result<Change, ApiError> {
         let ChangeJson { action, delete_by_id_prefix: by_prefix, rule } = json;
         match action.as_str() {
             "add" => Ok(Change::Set(rule.try_into()?)),
             "del" => Ok(Change::Remove { group: rule.group_id, id: rule.id, by_prefix }),
-            other => Err(Problem::invalid(format!("`{other}` is no action: it is add or del"))),
+            other => Err(ApiError::invalid(format!("`{other}` is no action: it is add or del"))),
         }
     }
 }
@@ -306,10 +325,13 @@ impl Change {
     }
 }
 
-async fn change_several(Extension(lead): Led, SentJson(sent): SentJson<Vec<ChangeJson>>) -> Page {
+async fn change_several(
+    Extension(leader_state): LeaderExtension,
+    SentJson(sent): SentJson<Vec<ChangeJson>>,
+) -> JsonResult {
     let changes = sent.into_iter().map(Change::try_from).collect::<Result<Vec<_>, _>>()?;
     let make = |layers: &mut Layers| changes.into_iter().try_for_each(|change| change.make(layers));
-    rules::change_layers(&lead, make).await?;
+    rules::change_layers(&leader_state, make).await?;
     Ok(DONE)
 }
 
@@ -317,26 +339,35 @@ fn group_json(group: &str, rank: Rank) -> GroupJson {
     GroupJson { id: group.to_owned(), index: rank.index, overrides: rank.overrides }
 }
 
-async fn groups(Extension(lead): Led) -> Json<Vec<GroupJson>> {
-    let layers = rules::layers(&lead).await;
+async fn groups(Extension(leader_state): LeaderExtension) -> Json<Vec<GroupJson>> {
+    let layers = rules::layers(&leader_state).await;
     Json(layers.groups().into_iter().map(|(group, rank)| group_json(group, rank)).collect())
 }
 
-async fn group(Extension(lead): Led, InPath(group): InPath) -> Result<Json<GroupJson>, Problem> {
-    let layers = rules::layers(&lead).await;
+async fn group(
+    Extension(leader_state): LeaderExtension,
+    InPath(group): InPath,
+) -> Result<Json<GroupJson>, ApiError> {
+    let layers = rules::layers(&leader_state).await;
     let known = layers.groups().get(group.as_str()).map(|rank| Json(group_json(&group, *rank)));
-    known.ok_or_else(|| Problem::unknown(format!("there is no group {group} of rules")))
+    known.ok_or_else(|| ApiError::unknown(format!("there is no group {group} of rules")))
 }
 
-async fn set_group(Extension(lead): Led, SentJson(sent): SentJson<GroupJson>) -> Page {
+async fn set_group(
+    Extension(leader_state): LeaderExtension,
+    SentJson(sent): SentJson<GroupJson>,
+) -> JsonResult {
     let rank = Rank { index: sent.index, overrides: sent.overrides };
-    rules::change_layers(&lead, |layers| layers.set_rank(&sent.id, rank)).await?;
+    rules::change_layers(&leader_state, |layers| layers.set_rank(&sent.id, rank)).await?;
     Ok(DONE)
 }
 
 /// Has a group stand where one stands of which nothing was set. Its rules stay.
-async fn reset_group(Extension(lead): Led, InPath(group): InPath) -> Page {
-    rules::change_layers(&lead, |layers| layers.set_rank(&group, Rank::default())).await?;
+async fn reset_group(
+    Extension(leader_state): LeaderExtension,
+    InPath(group): InPath,
+) -> JsonResult {
+    rules::change_layers(&leader_state, |layers| layers.set_rank(&group, Rank::default())).await?;
     Ok(DONE)
 }
 
@@ -358,9 +389,9 @@ struct Bundle {
 }
 
 impl TryFrom<BundleJson> for Bundle {
-    type Error = Problem;
+    type Error = ApiError;
 
-    fn try_from(json: BundleJson) -> Result<Bundle, Problem> {
+    fn try_from(json: BundleJson) -> Result<Bundle, ApiError> {
         let group = json.group_id;
         let layers = json.rules.into_iter().flatten().map(|mut rule| {
             if rule.group_id.is_empty() {
@@ -370,7 +401,7 @@ impl TryFrom<BundleJson> for Bundle {
                 true => Layer::try_from(rule),
                 false => {
                     let RuleJson { group_id, id, .. } = rule;
-                    Err(Problem::invalid(format!("{group_id}/{id} is no rule of group {group}")))
+                    Err(ApiError::invalid(format!("{group_id}/{id} is no rule of group {group}")))
                 }
             }
         });
@@ -394,24 +425,27 @@ impl Bundle {
     }
 }
 
-async fn bundles(Extension(lead): Led) -> Json<Vec<BundleJson>> {
-    let layers = rules::layers(&lead).await;
+async fn bundles(Extension(leader_state): LeaderExtension) -> Json<Vec<BundleJson>> {
+    let layers = rules::layers(&leader_state).await;
     Json(layers.groups().into_keys().map(|group| bundle_json(&layers, group)).collect())
 }
 
-async fn bundle(Extension(lead): Led, InPath(group): InPath) -> Json<BundleJson> {
-    Json(bundle_json(&rules::layers(&lead).await, &group))
+async fn bundle(
+    Extension(leader_state): LeaderExtension,
+    InPath(group): InPath,
+) -> Json<BundleJson> {
+    Json(bundle_json(&rules::layers(&leader_state).await, &group))
 }
 
 /// Has groups be as the body says. The others stay only with `partial`, whatever its value: tools rely on that.
 async fn set_bundles(
-    Extension(lead): Led,
+    Extension(leader_state): LeaderExtension,
     query: Query,
     SentJson(sent): SentJson<Vec<BundleJson>>,
-) -> Page {
+) -> JsonResult {
     let bundles = sent.into_iter().map(Bundle::try_from).collect::<Result<Vec<_>, _>>()?;
     let others_stay = query.has("partial");
-    rules::change_layers(&lead, |layers| {
+    rules::change_layers(&leader_state, |layers| {
         if !others_stay {
             *layers = Layers::default();
         }
@@ -422,27 +456,33 @@ async fn set_bundles(
 }
 
 async fn set_bundle(
-    Extension(lead): Led,
+    Extension(leader_state): LeaderExtension,
     InPath(group): InPath,
     SentJson(mut sent): SentJson<BundleJson>,
-) -> Page {
+) -> JsonResult {
     if sent.group_id.is_empty() {
         sent.group_id.clone_from(&group);
     }
     if sent.group_id != group {
         let other = sent.group_id;
-        return Err(Problem::invalid(format!("the body has group {other}, and not {group}")));
+        return Err(ApiError::invalid(format!("the body has group {other}, and not {group}")));
     }
     let bundle = Bundle::try_from(sent)?;
-    rules::change_layers(&lead, |layers| bundle.put(layers)).await?;
+    rules::change_layers(&leader_state, |layers| bundle.put(layers)).await?;
     Ok(DONE)
 }
 
-async fn remove_bundle(Extension(lead): Led, InPath(group): InPath, query: Query) -> Page {
+async fn remove_bundle(
+    Extension(leader_state): LeaderExtension,
+    InPath(group): InPath,
+    query: Query,
+) -> JsonResult {
     if query.has("regexp") {
-        return Err(Problem::unsupported("groups of rules are removed one by one, by their names"));
+        return Err(ApiError::unsupported(
+            "groups of rules are removed one by one, by their names",
+        ));
     }
-    rules::change_layers(&lead, |layers| clear(layers, &group)).await?;
+    rules::change_layers(&leader_state, |layers| clear(layers, &group)).await?;
     Ok(DONE)
 }
 

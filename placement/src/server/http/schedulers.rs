@@ -10,10 +10,10 @@ use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{InPath, Query, Sent};
-use super::{DONE, Led, Page};
-use crate::leader::Lead;
+use super::{DONE, JsonResult, LeaderExtension};
+use crate::leader::LeaderState;
 use crate::schedule::registry::{SUFFIX, Scheduler};
 use crate::server::Shared;
 use crate::server::control::{self, Activity};
@@ -31,56 +31,60 @@ pub fn routes() -> Router<Arc<Shared>> {
         .route("/pd/api/v1/scheduler-config/{name}/delete/{id}", delete(allow))
 }
 
-async fn schedulers(Extension(lead): Led, query: Query) -> Page {
+async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let is_meant: fn(Activity) -> bool = match query.text("status").as_str() {
         "" => |activity| activity != Activity::Removed,
         "paused" => |activity| activity == Activity::Paused,
         "disabled" => |activity| activity == Activity::Removed,
         other => {
             let why = "it is paused or disabled";
-            return Err(Problem::invalid(format!("`{other}` is no status of schedulers: {why}")));
+            return Err(ApiError::invalid(format!("`{other}` is no status of schedulers: {why}")));
         }
     };
-    let schedulers = control::schedulers(&lead).into_iter();
+    let schedulers = control::schedulers(&leader_state).into_iter();
     let schedulers = schedulers.filter(|(_, activity)| is_meant(*activity));
     Ok(Json(schedulers.map(|(known, _)| format!("{known}{SUFFIX}")).collect()))
 }
 
-async fn add(Extension(lead): Led, sent: Sent) -> Page {
+async fn add(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
     let store = match sent.0.contains_key("store_id") {
         true => Some(sent.store("store_id")?),
         false => None,
     };
-    control::add_scheduler(&lead, sent.text("name")?, store).await?;
+    control::add_scheduler(&leader_state, sent.text("name")?, store).await?;
     Ok(DONE)
 }
 
-async fn remove(Extension(lead): Led, InPath(name): InPath) -> Page {
-    control::remove_scheduler(&lead, &name).await?;
+async fn remove(Extension(leader_state): LeaderExtension, InPath(name): InPath) -> JsonResult {
+    control::remove_scheduler(&leader_state, &name).await?;
     Ok(DONE)
 }
 
 /// Holds a scheduler back, or all, for as many seconds as the body says.
-async fn pause(Extension(lead): Led, InPath(name): InPath, sent: Sent) -> Page {
+async fn pause(
+    Extension(leader_state): LeaderExtension,
+    InPath(name): InPath,
+    sent: Sent,
+) -> JsonResult {
     let seconds = sent.number("delay")?;
     if seconds > MAX_PAUSE_S {
-        return Err(Problem::invalid(format!(
+        return Err(ApiError::invalid(format!(
             "schedulers are held back for at most {MAX_PAUSE_S} seconds, and not for {seconds}"
         )));
     }
-    control::pause_scheduler(&lead, &name, seconds).await?;
+    control::pause_scheduler(&leader_state, &name, seconds).await?;
     Ok(DONE)
 }
 
 /// The settings of one scheduler. Every scheduler works on all keys.
-fn shown(lead: &Lead, scheduler: Scheduler) -> Value {
-    let mut shown = Value::Object(control::scheduler_settings(lead, scheduler));
+fn shown(leader_state: &LeaderState, scheduler: Scheduler) -> Value {
+    let mut shown = Value::Object(control::scheduler_settings(leader_state, scheduler));
     let all_keys = json!([{ "start-key": "", "end-key": "" }]);
     shown["name"] = format!("{scheduler}{SUFFIX}").into();
     match scheduler {
         Scheduler::BalanceLeader | Scheduler::BalanceRegion => shown["ranges"] = all_keys,
         Scheduler::EvictLeader => {
-            let stores = control::evicted(lead).into_iter();
+            let stores = control::evicted(leader_state).into_iter();
             let stores: BTreeMap<_, _> = stores.map(|store| (store.0, &all_keys)).collect();
             shown["store-id-ranges"] = json!(stores);
         }
@@ -90,48 +94,56 @@ fn shown(lead: &Lead, scheduler: Scheduler) -> Value {
 }
 
 /// The schedulers that tools see.
-fn present(lead: &Lead) -> impl Iterator<Item = Scheduler> + use<> {
-    let all = control::schedulers(lead).into_iter();
+fn present(leader_state: &LeaderState) -> impl Iterator<Item = Scheduler> + use<> {
+    let all = control::schedulers(leader_state).into_iter();
     // The stores that are to lead nothing are listed even while nothing moves their leaders.
-    let evicts = !control::evicted(lead).is_empty();
+    let evicts = !control::evicted(leader_state).is_empty();
     all.filter(move |(scheduler, activity)| {
         *activity != Activity::Removed || evicts && *scheduler == Scheduler::EvictLeader
     })
     .map(|(scheduler, _)| scheduler)
 }
 
-fn named(lead: &Lead, name: &str) -> Result<Scheduler, Problem> {
-    let found = present(lead).find(|known| Some(*known) == Scheduler::named(name));
-    found.ok_or_else(|| Problem::unknown(format!("scheduler not found: `{name}` does not run")))
+fn named(leader_state: &LeaderState, name: &str) -> Result<Scheduler, ApiError> {
+    let found = present(leader_state).find(|known| Some(*known) == Scheduler::named(name));
+    found.ok_or_else(|| ApiError::unknown(format!("scheduler not found: `{name}` does not run")))
 }
 
-async fn settings(Extension(lead): Led) -> Json<Value> {
-    let all = present(&lead).map(|known| (format!("{known}{SUFFIX}"), shown(&lead, known)));
+async fn settings(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    let all = present(&leader_state)
+        .map(|known| (format!("{known}{SUFFIX}"), shown(&leader_state, known)));
     Json(Value::Object(all.collect()))
 }
 
-async fn settings_of(Extension(lead): Led, InPath(name): InPath) -> Page {
-    Ok(Json(shown(&lead, named(&lead, &name)?)))
+async fn settings_of(Extension(leader_state): LeaderExtension, InPath(name): InPath) -> JsonResult {
+    Ok(Json(shown(&leader_state, named(&leader_state, &name)?)))
 }
 
 /// Changes settings of a scheduler, or adds a store to those whose leaders are evicted.
-async fn configure(Extension(lead): Led, InPath(name): InPath, mut sent: Sent) -> Page {
+async fn configure(
+    Extension(leader_state): LeaderExtension,
+    InPath(name): InPath,
+    mut sent: Sent,
+) -> JsonResult {
     if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && sent.0.contains_key("store_id") {
-        control::lead_nothing(&lead, sent.store("store_id")?).await?;
+        control::lead_nothing(&leader_state, sent.store("store_id")?).await?;
         return Ok(DONE);
     }
-    let scheduler = named(&lead, &name)?;
+    let scheduler = named(&leader_state, &name)?;
     // What was listed may come back with the change.
-    let listed = shown(&lead, scheduler);
+    let listed = shown(&leader_state, scheduler);
     sent.0.retain(|name, value| listed.get(name) != Some(&*value));
-    control::change_scheduler_settings(&lead, scheduler, &sent.0).await?;
+    control::change_scheduler_settings(&leader_state, scheduler, &sent.0).await?;
     Ok(DONE)
 }
 
-async fn allow(Extension(lead): Led, InPath((name, id)): InPath<(String, String)>) -> Page {
+async fn allow(
+    Extension(leader_state): LeaderExtension,
+    InPath((name, id)): InPath<(String, String)>,
+) -> JsonResult {
     if Scheduler::named(&name) != Some(Scheduler::EvictLeader) {
-        return Err(Problem::unknown(format!("scheduler not found: `{name}` has no stores")));
+        return Err(ApiError::unknown(format!("scheduler not found: `{name}` has no stores")));
     }
-    control::lead_again(&lead, InPath(id).store()?).await?;
+    control::lead_again(&leader_state, InPath(id).store()?).await?;
     Ok(DONE)
 }

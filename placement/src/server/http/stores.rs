@@ -7,11 +7,11 @@ use axum::routing::{delete, get, post};
 use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
-use super::error::Problem;
+use super::error::ApiError;
 use super::input::{InPath, Query, Sent, SentJson};
 use super::json::{store_json, store_state};
-use super::{DONE, Led, Page};
-use crate::leader::Lead;
+use super::{DONE, JsonResult, LeaderExtension};
+use crate::leader::LeaderState;
 use crate::map::{Label, Store, StoreState};
 use crate::server::control::{self, Copies};
 use crate::server::{Shared, drain, stores};
@@ -36,23 +36,25 @@ pub fn routes() -> Router<Arc<Shared>> {
 }
 
 /// The stores that a filter lets through. It gets the name of each store's state, too.
-fn listed(lead: &Lead, is_listed: impl Fn(&Store, &str) -> bool) -> Json<Value> {
-    let cluster = lead.cluster.read();
+fn listed(leader_state: &LeaderState, is_listed: impl Fn(&Store, &str) -> bool) -> Json<Value> {
+    let cluster = leader_state.cluster.read();
     let stores = cluster.stores.listed();
     let stores: Vec<_> = stores
-        .filter(|store| is_listed(store, store_state(lead, &cluster, store).1))
-        .map(|store| store_json(lead, &cluster, store))
+        .filter(|store| is_listed(store, store_state(leader_state, &cluster, store).1))
+        .map(|store| store_json(leader_state, &cluster, store))
         .collect();
     Json(json!({ "count": stores.len(), "stores": stores }))
 }
 
 /// The stores in the states that the request names. If it names none, all that have not left for good.
-async fn all(Extension(lead): Led, query: Query) -> Page {
+async fn all(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let wanted = query.texts("state");
     let is_state = |text: &&String| STATES.iter().any(|state| state.eq_ignore_ascii_case(text));
     if let Some(odd) = wanted.iter().find(|text| !is_state(text)) {
         let known = STATES.join(", ");
-        return Err(Problem::invalid(format!("`{odd}` is no state of a store: choose of {known}")));
+        return Err(ApiError::invalid(format!(
+            "`{odd}` is no state of a store: choose of {known}"
+        )));
     }
     let is_listed = |store: &Store, name: &str| {
         let number = match store.descriptor.state {
@@ -66,96 +68,110 @@ async fn all(Extension(lead): Led, query: Query) -> Page {
             false => wanted.iter().any(is_wanted),
         }
     };
-    Ok(listed(&lead, is_listed))
+    Ok(listed(&leader_state, is_listed))
 }
 
-async fn one(Extension(lead): Led, id: InPath) -> Page {
+async fn one(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResult {
     let id = id.store()?;
-    let cluster = lead.cluster.read();
+    let cluster = leader_state.cluster.read();
     let store = cluster.stores.get(id).filter(|store| !store.settings.is_pruned);
     let store = store.ok_or_else(|| stores::unknown_store(id))?;
-    Ok(Json(store_json(&lead, &cluster, store)))
+    Ok(Json(store_json(&leader_state, &cluster, store)))
 }
 
 /// Begins to take a store out. With `force`, its disk is gone, and it leaves at once.
-async fn remove(Extension(lead): Led, id: InPath, query: Query) -> Page {
+async fn remove(Extension(leader_state): LeaderExtension, id: InPath, query: Query) -> JsonResult {
     let id = id.store()?;
     if query.flag("force")? {
-        control::give_up_store(&lead, id).await?;
+        control::force_remove_store(&leader_state, id).await?;
     } else {
-        control::remove_store(&lead, id).await?;
+        control::remove_store(&leader_state, id).await?;
     }
     Ok(DONE)
 }
 
-async fn set_state(Extension(lead): Led, id: InPath, query: Query) -> Page {
+async fn set_state(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+    query: Query,
+) -> JsonResult {
     let (id, state) = (id.store()?, query.text("state"));
     match state.to_ascii_lowercase().as_str() {
-        "up" => control::keep_store(&lead, id).await?,
-        "offline" => control::remove_store(&lead, id).await?,
+        "up" => control::keep_store(&leader_state, id).await?,
+        "offline" => control::remove_store(&leader_state, id).await?,
         _ => {
             let why = "it is set to Up or Offline";
-            return Err(Problem::invalid(format!("`{state}` is no state for a store: {why}")));
+            return Err(ApiError::invalid(format!("`{state}` is no state for a store: {why}")));
         }
     }
     Ok(DONE)
 }
 
 /// The body has the labels, by name. They are added, or with `force` they replace all others.
-async fn label(Extension(lead): Led, id: InPath, query: Query, sent: Sent) -> Page {
+async fn label(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+    query: Query,
+    sent: Sent,
+) -> JsonResult {
     let id = id.store()?;
     let names = sent.0.keys();
     let labels = names.map(|name| {
         let value = sent.text(name)?;
         Ok(Label { key: name.clone(), value: value.to_owned() })
     });
-    let labels = labels.collect::<Result<Vec<_>, Problem>>()?;
-    control::label_store(&lead, id, labels, query.flag("force")?).await?;
+    let labels = labels.collect::<Result<Vec<_>, ApiError>>()?;
+    control::label_store(&leader_state, id, labels, query.flag("force")?).await?;
     Ok(DONE)
 }
 
 /// Takes away the label that the body names.
-async fn unlabel(Extension(lead): Led, id: InPath, sent: SentJson) -> Page {
+async fn unlabel(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+    sent: SentJson,
+) -> JsonResult {
     let id = id.store()?;
-    let name = sent.0.as_str().ok_or_else(|| Problem::invalid("the body is no name of a label"))?;
+    let name =
+        sent.0.as_str().ok_or_else(|| ApiError::invalid("the body is no name of a label"))?;
     let label = Label { key: name.to_owned(), value: String::new() };
-    control::label_store(&lead, id, vec![label], false).await?;
+    control::label_store(&leader_state, id, vec![label], false).await?;
     Ok(DONE)
 }
 
-async fn weigh(Extension(lead): Led, id: InPath, sent: Sent) -> Page {
+async fn weigh(Extension(leader_state): LeaderExtension, id: InPath, sent: Sent) -> JsonResult {
     let id = id.store()?;
-    control::weigh_store(&lead, id, sent.real("leader")?, sent.real("region")?).await?;
+    control::weigh_store(&leader_state, id, sent.real("leader")?, sent.real("region")?).await?;
     Ok(DONE)
 }
 
 /// The copies that a limit is for, in the words of tools. All, if the body does not say.
-fn copies(sent: &Sent) -> Result<Copies, Problem> {
+fn copies(sent: &Sent) -> Result<Copies, ApiError> {
     match sent.0.get("type").map(|_| sent.text("type")).transpose()? {
         None => Ok(Copies::All),
         Some("add-peer") => Ok(Copies::Incoming),
         Some("remove-peer") => Ok(Copies::Outgoing),
         Some(other) => {
             let why = "it is add-peer or remove-peer";
-            Err(Problem::invalid(format!("`{other}` is no type of a limit: {why}")))
+            Err(ApiError::invalid(format!("`{other}` is no type of a limit: {why}")))
         }
     }
 }
 
-async fn limit(Extension(lead): Led, id: InPath, sent: Sent) -> Page {
+async fn limit(Extension(leader_state): LeaderExtension, id: InPath, sent: Sent) -> JsonResult {
     let id = id.store()?;
-    control::limit_store(&lead, id, copies(&sent)?, sent.real("rate")?).await?;
+    control::limit_store(&leader_state, id, copies(&sent)?, sent.real("rate")?).await?;
     Ok(DONE)
 }
 
-async fn limit_all(Extension(lead): Led, sent: Sent) -> Page {
+async fn limit_all(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
     let (copies, rate) = (copies(&sent)?, sent.real("rate")?);
     let Some(labels) = sent.0.get("labels") else {
-        control::limit_stores(&lead, copies, rate).await?;
+        control::limit_stores(&leader_state, copies, rate).await?;
         return Ok(DONE);
     };
     let labels = labels.as_object().filter(|labels| labels.values().all(Value::is_string));
-    let labels = labels.ok_or_else(|| Problem::invalid("`labels` has a text for each name"))?;
+    let labels = labels.ok_or_else(|| ApiError::invalid("`labels` has a text for each name"))?;
     let is_meant = |store: &&Store| {
         let has = |key: &String, value: &Value| {
             store.labels.iter().any(|label| label.key == *key && *value == label.value)
@@ -163,7 +179,7 @@ async fn limit_all(Extension(lead): Led, sent: Sent) -> Page {
         store.descriptor.state != StoreState::Tombstone
             && labels.iter().all(|(key, value)| has(key, value))
     };
-    let meant: Vec<_> = lead
+    let meant: Vec<_> = leader_state
         .cluster
         .read()
         .stores
@@ -172,26 +188,26 @@ async fn limit_all(Extension(lead): Led, sent: Sent) -> Page {
         .map(|store| store.descriptor.id)
         .collect();
     if meant.is_empty() {
-        return Err(Problem::unknown("no store has these labels"));
+        return Err(ApiError::unknown("no store has these labels"));
     }
     for store in meant {
-        control::limit_store(&lead, store, copies, rate).await?;
+        control::limit_store(&leader_state, store, copies, rate).await?;
     }
     Ok(DONE)
 }
 
-async fn limits(Extension(lead): Led) -> Json<Value> {
-    Json(control::store_limits(&lead))
+async fn limits(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    Json(control::store_limits(&leader_state))
 }
 
-async fn prune(Extension(lead): Led) -> Page {
-    drain::prune_tombstones(&lead).await?;
+async fn prune(Extension(leader_state): LeaderExtension) -> JsonResult {
+    drain::prune_tombstones(&leader_state).await?;
     Ok(DONE)
 }
 
 /// All labels that stores have.
-async fn labels(Extension(lead): Led) -> Json<Value> {
-    let cluster = lead.cluster.read();
+async fn labels(Extension(leader_state): LeaderExtension) -> Json<Value> {
+    let cluster = leader_state.cluster.read();
     let labels = cluster.stores.listed().flat_map(|store| &store.labels);
     let labels: BTreeSet<_> = labels.map(|label| (&label.key, &label.value)).collect();
     let labels = labels.into_iter();
@@ -199,11 +215,11 @@ async fn labels(Extension(lead): Led) -> Json<Value> {
 }
 
 /// The stores with a label, of which parts of the name and the value may be given.
-async fn labelled(Extension(lead): Led, query: Query) -> Json<Value> {
+async fn labelled(Extension(leader_state): LeaderExtension, query: Query) -> Json<Value> {
     let [name, value] = ["name", "value"].map(|part| query.text(part).to_lowercase());
     let is_meant = |label: &Label| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
     let is_listed = |store: &Store, _: &str| store.labels.iter().any(is_meant);
-    listed(&lead, is_listed)
+    listed(&leader_state, is_listed)
 }

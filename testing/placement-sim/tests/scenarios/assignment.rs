@@ -7,7 +7,7 @@ use esker_placement::map::StoreState;
 use esker_placement::operator::OperatorKind;
 use esker_placement::rules::{Part, labels::are_met};
 use esker_placement::schedule::fit::shortages;
-use esker_placement::schedule::replicas::audit::Survey;
+use esker_placement::schedule::replicas::audit::RuleAudit;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
@@ -41,12 +41,12 @@ fn is_met(parts: &[Part], stores: &[&str], report: &RegionReport) -> bool {
     held.len() == replicas.len() && can_assign(&replicas, &held)
 }
 
-fn survey(world: &Obedient) -> Survey {
-    let (mut survey, mut from) = (Survey::default(), Some(Bytes::new()));
+fn audit(world: &Obedient) -> RuleAudit {
+    let (mut audit, mut from) = (RuleAudit::default(), Some(Bytes::new()));
     while let Some(key) = from {
-        from = survey.go_on(&world.cluster.view(world.now), key);
+        from = audit.audit_batch(&world.cluster.view(world.now), key);
     }
-    survey
+    audit
 }
 
 /// Sets a rule for all keys, and returns its parts.
@@ -63,11 +63,11 @@ fn a_voter_makes_way_for_the_learner_that_only_its_store_can_hold() {
     let mut world = Obedient::new(&ZONES, [one_of(1, 1).voters(&[5, 1, 3]).build()]);
     let parts = set_rule(&mut world, &[(Voter, 3, "disk!=ssd"), (Learner, 1, "zone=c")]);
     world.plan();
-    assert_eq!(survey(&world), Survey { changing: 1, ..Survey::default() });
+    assert_eq!(audit(&world), RuleAudit { changing: 1, ..RuleAudit::default() });
     world.settle();
     let region = &world.regions[&RegionId(1)];
     assert!(is_met(&parts, &ZONES, region), "{}", world.history());
-    assert_eq!(survey(&world), Survey::default());
+    assert_eq!(audit(&world), RuleAudit::default());
     let learner = region.region.peer_on(StoreId(5)).unwrap();
     assert_eq!(learner.id, peer_id(1, 5), "the voter was demoted, and not copied again");
 }
@@ -84,7 +84,7 @@ fn a_witness_and_a_voter_change_places_only_if_a_spare_store_can_vote_meanwhile(
         world.settle();
         assert_eq!(is_met(&parts, stores, &world.regions[&RegionId(1)]), is_possible);
         let stranded = u64::from(!is_possible);
-        assert_eq!(survey(&world), Survey { stranded, ..Survey::default() });
+        assert_eq!(audit(&world), RuleAudit { stranded, ..RuleAudit::default() });
     }
 }
 
@@ -92,11 +92,11 @@ fn a_witness_and_a_voter_change_places_only_if_a_spare_store_can_vote_meanwhile(
 fn a_witness_takes_the_place_of_a_lost_voter_if_the_rule_wants_one() {
     let stores = [""; 4];
     let mut world = Obedient::new(&stores, [one_of(1, 1).voters(&[1, 2, 3]).build()]);
-    world.cluster.stores.mark(StoreId(3), StoreState::Tombstone, Time(0));
+    world.cluster.stores.set_state(StoreId(3), StoreState::Tombstone, Time(0));
     let parts = set_rule(&mut world, &[(Voter, 2, ""), (Witness, 1, "")]);
     world.settle();
     assert!(is_met(&parts, &stores, &world.regions[&RegionId(1)]), "{}", world.history());
-    assert_eq!(survey(&world), Survey::default());
+    assert_eq!(audit(&world), RuleAudit::default());
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn run(seed: u64) -> Option<bool> {
     let mut world = Obedient::new(&stores, [report.clone()]);
     let parts = set_rule(&mut world, &parts);
     for (store, state) in (1..).map(StoreId).zip(&states) {
-        world.cluster.stores.mark(store, *state, Time(0));
+        world.cluster.stores.set_state(store, *state, Time(0));
     }
     let _shown = OnFailure(format!(
         "seed {seed}: {stores:?} {states:?} {parts:?} {:?}",
@@ -201,7 +201,7 @@ fn run(seed: u64) -> Option<bool> {
     let end = &world.regions[&RegionId(1)];
     let met = is_met(&parts, &stores, end) && end.region.peers.iter().all(|one| state(one) == Up);
     let history = world.history();
-    assert_eq!(survey(&world) == Survey::default(), met, "the check is wrong:{history}");
+    assert_eq!(audit(&world) == RuleAudit::default(), met, "the check is wrong:{history}");
     if can_be_met && !met {
         // The only excuse: a witness has to make way or to come in, and no store could vote meanwhile.
         let has_spare = |report: &RegionReport, may_be: fn(&Part) -> bool| {
@@ -218,7 +218,7 @@ fn run(seed: u64) -> Option<bool> {
             !has_spare(&report, |_| true)
         };
         assert!(is_stuck, "a spare store was there:{history}");
-        assert_eq!(survey(&world), Survey { stranded: 1, ..Survey::default() }, "{history}");
+        assert_eq!(audit(&world), RuleAudit { stranded: 1, ..RuleAudit::default() }, "{history}");
     }
     Some(can_be_met)
 }

@@ -39,7 +39,7 @@ impl Obedient {
     pub fn new(labels: &[&str], regions: impl IntoIterator<Item = RegionReport>) -> Self {
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         Self {
-            now: Time::from_millis(config.place_rest_ms),
+            now: Time::from_millis(config.place_cooldown_ms),
             cluster: Cluster::new(labelled(labels, Time(0)), config, limits),
             regions: regions.into_iter().map(|report| (report.region.id, report)).collect(),
             stats: BTreeMap::new(),
