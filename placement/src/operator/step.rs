@@ -35,7 +35,7 @@ pub enum Step {
     MoveLeader(PeerLocation),
     /// Has the store that leads the region cut it where its requests divide. It takes the store some seconds to
     /// see that, and where they do not divide, it does nothing. This is an operator's only step.
-    Divide,
+    SplitByLoad,
     /// Merges the region into a neighbour, which has its replicas and its leader on the same stores.
     /// This is an operator's last step. It has succeeded when the neighbour has the region's range.
     Merge { into: RegionId },

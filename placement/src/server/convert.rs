@@ -11,7 +11,7 @@ use esker_rpc::{convert, version};
 use thiserror::Error;
 
 use super::validation;
-use crate::map::{Label, Store, StoreDescriptor, StoreMemory, StoreState, StoreStats};
+use crate::map::{Label, Store, StoreDescriptor, StoreStamp, StoreState, StoreStats};
 use crate::operator::StoreLimits;
 use crate::rules::ChosenReplicas;
 use crate::schedule::registry::Scheduler;
@@ -66,7 +66,7 @@ pub fn store_descriptor(message: metapb::Store) -> Result<StoreDescriptor, Malfo
         git_hash: message.git_hash,
         deploy_path: message.deploy_path,
         start_timestamp: message.start_timestamp,
-        stamp: message.esker_memory.map_or_else(StoreMemory::default, |stamp| StoreMemory {
+        stamp: message.esker_memory.map_or_else(StoreStamp::default, |stamp| StoreStamp {
             lineage: stamp.lineage,
             generation: stamp.generation,
             log_sequence: stamp.log_sequence,
@@ -103,7 +103,7 @@ pub fn descriptor_message(store: &StoreDescriptor) -> metapb::Store {
         start_timestamp: store.start_timestamp,
         deploy_path: store.deploy_path.clone(),
         node_state: node_state.into(),
-        esker_memory: (store.stamp != StoreMemory::default()).then_some(metapb::StoreMemory {
+        esker_memory: (store.stamp != StoreStamp::default()).then_some(metapb::StoreMemory {
             lineage: store.stamp.lineage,
             generation: store.stamp.generation,
             log_sequence: store.stamp.log_sequence,

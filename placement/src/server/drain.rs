@@ -14,7 +14,7 @@ use super::validation::{self, MAX_LABELS};
 use super::{Refusal, convert};
 use crate::leader::LeaderState;
 use crate::map::{Label, StoreSettings, StoreState};
-use crate::schedule::drain::{self, DrainPlan, Retirement};
+use crate::schedule::drain::{self, DrainPlan, RemovalMode};
 use crate::state::Fact;
 
 /// Why something is not set of a store. Each message goes on from "store A was not changed".
@@ -40,11 +40,11 @@ pub async fn retire_store(
     let id = StoreId(request.store_id);
     let named = Some(StoreId(request.successor_store_id)).filter(|store| *store != StoreId(0));
     let how = match request.how() {
-        wire::Retirement::Drain => Retirement::Drain,
-        wire::Retirement::Remove => Retirement::Remove,
-        wire::Retirement::Replace => Retirement::Replace(named),
-        wire::Retirement::Force => Retirement::Force,
-        wire::Retirement::Cancel => Retirement::Cancel,
+        wire::Retirement::Drain => RemovalMode::Drain,
+        wire::Retirement::Remove => RemovalMode::Remove,
+        wire::Retirement::Replace => RemovalMode::Replace(named),
+        wire::Retirement::Force => RemovalMode::Force,
+        wire::Retirement::Cancel => RemovalMode::Cancel,
         wire::Retirement::Unknown => {
             return Err(Refusal::invalid("the request does not say how the store is to leave"));
         }
