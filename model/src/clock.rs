@@ -17,12 +17,12 @@ pub trait Clock: Send + Sync + 'static {
     fn now(&self) -> Time;
 
     /// The time of silences: for how long others have not been heard. It never goes back, and it
-    /// stands still while the machine sleeps, because a sleeping machine cannot hear anything.
+    /// stops while the machine sleeps, because a sleeping machine cannot hear anything.
     fn awake(&self) -> Time {
         self.now()
     }
 
-    /// Milliseconds since the Unix epoch. This time may step either way. People read it, timestamps
+    /// Milliseconds since the Unix epoch. This time may step either way. Users read it, timestamps
     /// are made of it, and values with a time to live expire by it.
     fn wall_ms(&self) -> u64;
 
@@ -35,7 +35,7 @@ pub trait Clock: Send + Sync + 'static {
 /// The clocks of the operating system.
 ///
 /// On Linux and Android [`Clock::now`] is `CLOCK_BOOTTIME`. Elsewhere it is `CLOCK_MONOTONIC`,
-/// which goes on during sleep on macOS and stands still on some BSDs. On such a BSD, a machine that
+/// which goes on during sleep on macOS and stops on some BSDs. On such a BSD, a machine that
 /// sleeps must not run a store.
 #[derive(Debug)]
 pub struct SystemClock {
@@ -50,7 +50,7 @@ impl SystemClock {
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     const ID: ClockId = ClockId::Monotonic;
 
-    /// A clock whose moments count from now.
+    /// A clock that counts from now.
     pub fn new() -> SystemClock {
         SystemClock { start: Self::nanos(), awake: Instant::now() }
     }
@@ -71,7 +71,7 @@ impl Default for SystemClock {
 impl Clock for SystemClock {
     fn now(&self) -> Time {
         // A year of nanoseconds is 2^55, so this does not overflow in the life of a process. One is
-        // added so that zero, "no lease", is before every moment.
+        // added so that zero, "no lease", is before every time.
         Time(Self::nanos() - self.start + 1)
     }
 
@@ -118,7 +118,7 @@ mod tests {
             .env(INSIDE, "1")
             .output()
             .expect("`unshare` is installed");
-        let said = String::from_utf8_lossy(&inside.stdout);
-        assert!(inside.status.success() && said.contains("it counts"), "{inside:?}");
+        let output = String::from_utf8_lossy(&inside.stdout);
+        assert!(inside.status.success() && output.contains("it counts"), "{inside:?}");
     }
 }

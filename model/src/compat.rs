@@ -1,4 +1,4 @@
-//! Fields that regions and peers had when clients got them as protocol messages.
+//! Deprecated fields that regions and peers had when clients got them as protocol messages.
 //!
 //! [`Region`] and [`Peer`] are exhaustive and cannot get these fields back. They dereference to
 //! them instead, so `region.start_key` and `peer.store_id` can still be read.

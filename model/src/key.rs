@@ -1,4 +1,4 @@
-//! Ranges of keys.
+//! Key ranges: half-open, never empty, and possibly unbounded above.
 
 use std::fmt;
 
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_cut_at_keys_inside_of_it_only() {
+    fn a_range_is_split_only_at_keys_inside_it() {
         let keys = |keys: &[&'static str]| -> Vec<Bytes> {
             keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect()
         };
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_ranges_share_and_span() {
+    fn two_ranges_have_an_intersection_and_a_span() {
         let (a, b) = (range("b", "m"), range("g", ""));
         assert_eq!(a.intersection(&b), Some(range("g", "m")));
         assert_eq!(a.spanning(&b), range("b", ""));

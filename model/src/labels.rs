@@ -1,10 +1,11 @@
-//! What a rule for replicas asks of the labels of a store.
+//! Label constraints: the conditions that a placement rule puts on a store's labels, and their text
+//! form, which reads back as it is printed.
 
 use std::fmt;
 
 /// What one label of a store must be like.
 ///
-/// A person writes several of them with commas between them. Values of the same label belong together:
+/// An operator writes several of them with commas between them. Values of the same label belong together:
 ///
 /// ```
 /// use esker_model::labels::Constraint;
@@ -61,7 +62,7 @@ impl Constraint {
         }
     }
 
-    /// Reads several, as a person writes them.
+    /// Reads several, as an operator writes them.
     ///
     /// # Errors
     /// For a part without a name or a value.
@@ -103,7 +104,7 @@ impl Constraint {
         Ok(all)
     }
 
-    /// Several as a person writes them.
+    /// Several as an operator writes them.
     pub fn list(constraints: &[Constraint]) -> String {
         let all: Vec<_> = constraints.iter().map(Constraint::to_string).collect();
         all.join(",")
@@ -142,15 +143,15 @@ mod tests {
             let read = Constraint::parse_all(text).unwrap();
             assert_eq!(Constraint::list(&read), text);
         }
-        let apart = Constraint::parse_all("zone=a,disk,zone=b").unwrap();
-        assert_eq!(Constraint::list(&apart), "zone=a,zone=b,disk");
+        let interleaved = Constraint::parse_all("zone=a,disk,zone=b").unwrap();
+        assert_eq!(Constraint::list(&interleaved), "zone=a,zone=b,disk");
         for wrong in ["", "=a", "zone=", "zone!=", "zone=a,", "zone=a=b", "!=a", "!", "!a=b"] {
             assert!(Constraint::parse_all(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn a_store_will_do_if_its_label_is_as_it_is_to_be() {
+    fn a_store_matches_only_if_its_label_meets_the_constraint() {
         for (wanted, expected) in [
             ("zone=a,zone=c", [true, false, false]),
             ("zone!=a,zone!=c", [false, true, true]),

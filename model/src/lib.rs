@@ -6,10 +6,10 @@
 //! | [`key`] | [`KeyRange`], whose end may be open |
 //! | [`memcomparable`] | the form in which keys of transactions and of key spaces are stored |
 //! | [`region`] | [`Region`], its [`Epoch`] and its [`Peer`]s with their roles |
-//! | [`report`] | what a region's leader reports to placement |
-//! | [`scheduling`] | what placement orders a region's leader to do |
-//! | [`labels`] | what the labels of a store must be like for a replica |
-//! | [`replicas`] | how many replicas a region is to have, and what operators change of them |
+//! | [`report`] | the region heartbeat, [`RegionReport`] |
+//! | [`scheduling`] | placement's commands to a region's leader |
+//! | [`labels`] | constraints on the labels of stores |
+//! | [`replicas`] | replica kinds, counts and manual changes |
 //! | [`timestamp`] | a point in the cluster's order of transactions |
 //! | [`version`] | the [`ClusterVersion`], and the [`FeatureGate`] for what older nodes would misread |
 //! | [`clock`] | the one clock: monotonic time and wall time |
@@ -31,7 +31,8 @@ pub mod key;
 pub mod labels;
 pub mod limits;
 pub mod memcomparable;
-
+#[deprecated(since = "0.2.0", note = "use `scheduling`")]
+pub mod order;
 pub mod region;
 pub mod replicas;
 pub mod report;
@@ -49,7 +50,8 @@ pub use key::{EmptyRange, KeyRange};
 pub use region::{Epoch, NewRegion, Peer, Region, Role, may_follow};
 pub use replicas::{NewReplica, ReplicaChanges, ReplicaCounts, ReplicaKind};
 pub use report::{DownPeer, QUIESCENT_REPORT_TTL_MS, RegionReport, Traffic};
-pub use scheduling as order;
 pub use scheduling::{Action, PeerChange, PeerLocation, SchedulingCommand};
 pub use timestamp::Timestamp;
 pub use version::{ClusterVersion, Feature, FeatureGate};
+#[allow(deprecated)]
+pub use {order::Order, order::Seat, report::RESTING_CLAIM_MS};

@@ -1,4 +1,4 @@
-//! The form of keys that sorts as the keys do, also when something follows it.
+//! The memcomparable encoding: a form of keys that sorts as the keys do, also when a suffix follows it.
 //!
 //! Keys of transactions, and all keys in a key space, are stored in this form. Their clients see the bounds
 //! of regions in it too. The form has groups of eight bytes, each followed by a marker: 255
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_memcomparable_form_is_no_key() {
+    fn a_malformed_encoding_does_not_decode() {
         for stored in [
             &b""[..],
             b"abc",
@@ -141,7 +141,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_is_stored_makes_no_panic(stored: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(stored: Vec<u8>) {
             if let Some(key) = decode(&stored) {
                 prop_assert_eq!(&encode(&key)[..], &stored[..]);
             }

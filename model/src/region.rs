@@ -108,7 +108,7 @@ impl fmt::Display for Peer {
 /// A region's descriptor: what the region is at one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Region {
-    /// Stays with the region for good. After a split the right-most part keeps it.
+    /// Never changes. After a split the right-most part keeps it.
     pub id: RegionId,
     /// The keys that the region holds.
     pub range: KeyRange,
@@ -179,14 +179,14 @@ pub struct NewRegion {
 /// So much is possible, and more must be known where a false description could do harm. Placement
 /// wants to hear which regions were merged into one that has grown.
 pub fn may_follow(known: &Region, newer: &Region) -> bool {
-    let leap = |old: u64, new: u64| old <= new && new - old <= MAX_EPOCH_JUMP;
+    let advances = |old: u64, new: u64| old <= new && new - old <= MAX_EPOCH_JUMP;
     let (old, new) = (known.epoch, newer.epoch);
-    if !leap(old.version, new.version) {
+    if !advances(old.version, new.version) {
         return false;
     }
     let is_later = new.version > old.version;
     if newer.id == known.id {
-        return leap(old.conf_ver, new.conf_ver) && (is_later || known.range == newer.range);
+        return advances(old.conf_ver, new.conf_ver) && (is_later || known.range == newer.range);
     }
     let (before, after) = (&known.range, &newer.range);
     is_later && (before.contains_range(after) || after.contains_range(before))

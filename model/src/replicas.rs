@@ -1,4 +1,4 @@
-//! How many replicas a region is to have, and what an operator asks placement to change of them.
+//! Replica kinds and counts, and the changes to a region's replicas that an operator asks of placement.
 
 use std::fmt;
 
@@ -44,7 +44,7 @@ impl fmt::Display for ReplicaKind {
 }
 
 impl From<&Peer> for ReplicaKind {
-    /// What the peer is when the change of members that is under way has ended.
+    /// What the peer is when the change of members in progress has ended.
     fn from(peer: &Peer) -> ReplicaKind {
         match peer.role {
             Role::Learner | Role::DemotingVoter => ReplicaKind::Learner,

@@ -1,13 +1,18 @@
-//! What the leader of a region reports to placement: the region's heartbeat.
+//! The region heartbeat: a leader's report of its region's descriptor, replicas, size and traffic to
+//! placement.
 
 use esker_raft::{PeerId, Term};
 
 use crate::id::RegionId;
 use crate::region::{Peer, Region};
 
-/// For how many milliseconds placement holds what it was told of a region that rests against other reports
-/// of the same keys, if nobody repeats it. Leaders repeat it every five minutes.
+/// For how many milliseconds placement prefers the heartbeat of a quiescent region to other reports of
+/// the same keys, if nobody repeats it. Leaders repeat it every five minutes.
 pub const QUIESCENT_REPORT_TTL_MS: u64 = 900_000;
+
+/// The former name of [`QUIESCENT_REPORT_TTL_MS`].
+#[deprecated(since = "0.2.0", note = "use `QUIESCENT_REPORT_TTL_MS`")]
+pub const RESTING_CLAIM_MS: u64 = QUIESCENT_REPORT_TTL_MS;
 
 /// The reads and writes of a region since its last report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,7 +70,7 @@ pub struct RegionReport {
     pub approximate_keys: u64,
     /// Regions whose ranges this one took over, by merges that its leader has applied lately.
     pub absorbed: Vec<RegionId>,
-    /// Whether nobody uses the region, so that its leader says nothing more of it for minutes unless
+    /// Whether the region is quiescent, so that its leader sends no heartbeat for minutes unless
     /// something changes.
     pub rests: bool,
 }

@@ -1,4 +1,5 @@
-//! What placement orders the leader of a region to do.
+//! Scheduling commands, which placement sends to a region's leader in response to its heartbeats.
+//! A command names the epoch that it was made for, so a stale one changes nothing.
 
 use std::fmt;
 
@@ -18,7 +19,7 @@ pub struct PeerLocation {
 }
 
 impl PeerLocation {
-    /// The peer in this seat, with a role.
+    /// The peer at this location, with a role.
     pub fn with(self, role: Role) -> Peer {
         Peer { id: self.peer, store: self.store, role, witness: false }
     }
@@ -69,6 +70,12 @@ impl PeerChange {
             | PeerChange::Remove(location) => location,
         }
     }
+
+    /// The former name of [`PeerChange::location`].
+    #[deprecated(since = "0.2.0", note = "use `location`")]
+    pub fn seat(self) -> PeerLocation {
+        self.location()
+    }
 }
 
 /// What is to be done to a region.
@@ -79,26 +86,26 @@ pub enum Action {
     ChangePeers(Vec<PeerChange>),
     /// Makes another voter the leader.
     TransferLeader(PeerLocation),
-    /// Cuts the region at keys inside of it.
+    /// Splits the region at keys inside of it.
     Split(Vec<Bytes>),
-    /// Cuts the region into two parts of about equal size.
+    /// Splits the region by size, into two parts that are about equal.
     Halve,
-    /// Cuts the region where its requests divide, if they do.
+    /// Splits the region by load, if a key separates its requests into two fair parts.
     Divide,
     /// Merges the region into this neighbour.
     Merge(RegionId),
 }
 
-/// An action for the leader of a region, made for the epoch that the leader reported last. An order
-/// is advice. An order that no longer fits the region is dropped, and placement sees the region's
+/// An action for the leader of a region, made for the epoch that the leader reported last. A command
+/// is advice. A command that no longer fits the region is dropped, and placement sees the region's
 /// state in the next report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SchedulingCommand {
     /// The region to change.
     pub region: RegionId,
-    /// The epoch that the order is for. A region with another epoch drops the order.
+    /// The epoch that the command is for. A region with another epoch drops the command.
     pub epoch: Epoch,
-    /// The peer that led the region in the last report, to which the order goes.
+    /// The peer that led the region in the last report, to which the command goes.
     pub leader: Peer,
     /// What the leader is to do.
     pub action: Action,

@@ -1,4 +1,4 @@
-//! A point in the cluster's order of events, handed out by placement.
+//! Timestamps: points in the cluster's order of events, issued by placement.
 
 use std::fmt;
 

@@ -40,5 +40,12 @@ pub mod transport;
 pub mod version;
 
 pub use admission::quota;
-pub use admission::responses as room;
+
 pub use text::display_key;
+
+/// The former path of a type that callers of a [`service::StoreService`] could reach.
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "use `admission::responses`")]
+pub mod room {
+    pub type ConnectionRoom = crate::admission::responses::ConnectionQuota;
+}
