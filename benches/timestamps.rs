@@ -19,10 +19,10 @@ use tokio_stream::wrappers::ReceiverStream;
 
 const CLIENTS: usize = 16;
 /// Requests of one client that wait for their answers.
-const WAITING: usize = 256;
+const IN_FLIGHT_PER_CLIENT: usize = 256;
 /// Timestamps in one request.
 const COUNTS: [u32; 3] = [1, 16, 256];
-const LASTS: Duration = Duration::from_secs(5);
+const DURATION: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() {
@@ -30,39 +30,42 @@ async fn main() {
     let cluster = Cluster::start(options).await.expect("a cluster on this machine");
     let (address, cluster_id) =
         (cluster.placement().leader_address(), cluster.placement().cluster_id());
-    println!("{CLIENTS} clients, each with {WAITING} requests under way, for {LASTS:?}\n");
+    println!(
+        "{CLIENTS} clients, each with {IN_FLIGHT_PER_CLIENT} requests under way, for {DURATION:?}\n"
+    );
     println!("{:>22} {:>12} {:>14}", "timestamps a request", "requests/s", "timestamps/s");
     for count in COUNTS {
         let began = Instant::now();
-        let clients = (0..CLIENTS)
-            .map(|_| tokio::spawn(ask(address.clone(), cluster_id, count, began + LASTS)));
-        let answered = join_all(clients).await.into_iter();
-        let answered: u64 = answered.map(|client| client.expect("every client is served")).sum();
-        let requests = answered as f64 / began.elapsed().as_secs_f64();
+        let clients = (0..CLIENTS).map(|_| {
+            tokio::spawn(run_client(address.clone(), cluster_id, count, began + DURATION))
+        });
+        let completed = join_all(clients).await.into_iter();
+        let completed: u64 = completed.map(|client| client.expect("every client is served")).sum();
+        let requests = completed as f64 / began.elapsed().as_secs_f64();
         println!("{count:>22} {requests:>12.0} {:>14.0}", requests * f64::from(count));
     }
     cluster.stop().await;
 }
 
 /// Keeps a stream full until then, and returns how many requests were answered.
-async fn ask(address: String, cluster_id: u64, count: u32, until: Instant) -> u64 {
+async fn run_client(address: String, cluster_id: u64, count: u32, until: Instant) -> u64 {
     let header = RequestHeader { cluster_id, ..RequestHeader::default() };
     let request = TsoRequest { header: Some(header), count, ..TsoRequest::default() };
-    let (requests, outgoing) = mpsc::channel(WAITING);
-    for _ in 0..WAITING {
+    let (requests, outgoing) = mpsc::channel(IN_FLIGHT_PER_CLIENT);
+    for _ in 0..IN_FLIGHT_PER_CLIENT {
         requests.send(request.clone()).await.expect("there is room");
     }
     let channel = channel::connect(&address).await.expect("the leader answers");
-    let answers = PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await;
-    let mut answers = answers.expect("a stream").into_inner();
-    let (mut answered, mut last) = (0, (0, 0));
+    let responses = PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await;
+    let mut responses = responses.expect("a stream").into_inner();
+    let (mut completed, mut last) = (0, (0, 0));
     while Instant::now() < until {
-        let answer = answers.next().await.expect("the stream goes on").expect("timestamps");
-        assert_eq!(answer.count, count, "{answer:?}");
-        let given = answer.timestamp.map(|given| (given.physical, given.logical));
+        let response = responses.next().await.expect("the stream goes on").expect("timestamps");
+        assert_eq!(response.count, count, "{response:?}");
+        let given = response.timestamp.map(|given| (given.physical, given.logical));
         last = given.filter(|given| *given > last).expect("timestamps grow");
-        answered += 1;
+        completed += 1;
         requests.send(request.clone()).await.expect("the stream goes on");
     }
-    answered
+    completed
 }

@@ -23,7 +23,7 @@ static CLIENTS: LazyLock<usize> = LazyLock::new(|| {
     count.map_or(64, |count| count.parse().expect("a number"))
 });
 const ROUNDS: usize = 9;
-const LASTS: Duration = Duration::from_millis(500);
+const DURATION: Duration = Duration::from_millis(500);
 /// Keys of one client, in each of the ranges that are written.
 const KEYS: usize = 100;
 /// Rows of the ranges that are read, and of one scan.
@@ -72,7 +72,11 @@ async fn main() {
     let embedded = cluster.local_txn_client().await.expect("a client");
     load(&embedded).await.expect("the rows are written");
     cluster.ready().await.expect("the regions have their replicas");
-    println!("{} clients, {ROUNDS} rounds of {LASTS:?}, values of {} bytes", *CLIENTS, VALUE.len());
+    println!(
+        "{} clients, {ROUNDS} rounds of {DURATION:?}, values of {} bytes",
+        *CLIENTS,
+        VALUE.len()
+    );
     measure("embedded", &embedded).await;
     measure("over gRPC", &cluster.txn_client().await.expect("a client")).await;
     cluster.stop().await;
@@ -122,7 +126,7 @@ fn sorted(mut rounds: [f64; ROUNDS]) -> [f64; ROUNDS] {
 async fn rate(client: &TxnClient, kind: Kind) -> f64 {
     let began = Instant::now();
     let clients =
-        (0..*CLIENTS).map(|own| tokio::spawn(work(client.clone(), kind, own, began + LASTS)));
+        (0..*CLIENTS).map(|own| tokio::spawn(work(client.clone(), kind, own, began + DURATION)));
     let done = join_all(clients).await.into_iter();
     let done: usize = done.map(|done| done.expect("no panic").expect("no request fails")).sum();
     client.flush().await;

@@ -43,12 +43,12 @@ use std::process::ExitCode;
 
 use clap::error::ContextKind;
 use clap::{CommandFactory, Parser, Subcommand};
-use cluster::VARIABLE;
+use cluster::PLACEMENT_VARIABLE;
 use error::CliError;
 use output::one_line;
 
 /// The exit status of a command that makes no sense.
-const WRONG_USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 /// The release and its commit.
 const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("ESKER_BUILD_COMMIT"), ")");
@@ -120,9 +120,10 @@ fn usage(error: &clap::Error) -> ExitCode {
     // Not every argument is text.
     let is_typed = |argument: OsString| argument.as_encoded_bytes().starts_with(b"--placement");
     if named.starts_with("--placement") && !std::env::args_os().any(is_typed) {
-        let _ = writeln!(std::io::stderr(), "The value is that of the variable {VARIABLE}.");
+        let _ =
+            writeln!(std::io::stderr(), "The value is that of the variable {PLACEMENT_VARIABLE}.");
     }
-    ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(WRONG_USAGE))
+    ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
 }
 
 fn execute(arguments: Arguments) -> Result<(), CliError> {

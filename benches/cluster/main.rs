@@ -92,9 +92,9 @@ async fn measure_round(
         let running = system.start().await?;
         for load in system.loads(options) {
             progress(&format!("round {number} of {}: {system}, {load}", options.rounds));
-            processor::rest(running.processes()).await;
+            processor::wait_until_idle(running.processes()).await;
             let sample = run(&running, load, options).await?;
-            round.samples.insert((system.place(), system.regions(), load), sample);
+            round.samples.insert((system.deployment(), system.regions(), load), sample);
         }
         running.stop().await;
     }

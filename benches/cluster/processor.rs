@@ -26,14 +26,14 @@ impl Meter {
 
 /// Waits until the processes have hardly anything to do: what one load leaves to be flushed and compacted is
 /// not the next one's. Ends after some time in any case.
-pub async fn rest(processes: Vec<u32>) {
-    const LOOK: Duration = Duration::from_millis(250);
-    const PATIENCE: Duration = Duration::from_secs(30);
+pub async fn wait_until_idle(processes: Vec<u32>) {
+    const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+    const TIMEOUT: Duration = Duration::from_secs(30);
     let began = Instant::now();
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < TIMEOUT {
         let meter = Meter::start(processes.clone());
-        tokio::time::sleep(LOOK).await;
-        if meter.read() < LOOK / 10 {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if meter.read() < SAMPLE_INTERVAL / 10 {
             return;
         }
     }

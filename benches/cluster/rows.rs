@@ -7,7 +7,7 @@ use std::time::Duration;
 use esker::ycsb::{Kind, PhaseReport, Workload};
 
 use crate::limit::Limits;
-use crate::systems::Place;
+use crate::systems::Deployment;
 
 /// Bytes of a record, unless the load says otherwise.
 pub const VALUE_BYTES: usize = 1_000;
@@ -120,5 +120,5 @@ impl Sample {
 #[derive(Debug, Default)]
 pub struct Round {
     pub limits: Limits,
-    pub samples: BTreeMap<(Place, u32, Load), Sample>,
+    pub samples: BTreeMap<(Deployment, u32, Load), Sample>,
 }

@@ -23,23 +23,23 @@ use crate::options::Options;
 use crate::rows::{LARGE_BATCHES, Load, RECORDS, SMALL_CACHE_MIB, VALUE_BYTES};
 
 /// How long a system may take to start, and a leader to move.
-const PATIENCE: Duration = Duration::from_secs(120);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODES: usize = 3;
 /// The most keys at which a region is split by one request.
 const SPLIT_KEYS: usize = 256;
 /// Regions are as many as is said, however much is written to them, and however many requests they
 /// have.
-const NEVER_CUT_MIB: u64 = 1 << 20;
+const NEVER_SPLIT_MIB: u64 = 1 << 20;
 const NEVER_HOT: u64 = 1_000_000_000;
 /// As many outstanding as one likes, of small values.
-const MANY: usize = 4_096;
+const MANY_CLIENTS: usize = 4_096;
 /// Bytes of a small value.
-pub const SMALL: usize = 16;
+pub const SMALL_VALUE_BYTES: usize = 16;
 
 /// Where the engine runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Deployment {
     /// Three nodes and the clients in one process.
     Embedded,
     /// The same with a cache for a tenth of the data.
@@ -54,21 +54,21 @@ pub enum Place {
     Etcd,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Deployment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Place::Embedded => "embedded",
-            Place::SmallCache => "embedded, small cache",
-            Place::Bare => "rocksdb",
-            Place::BareSmallCache => "rocksdb, small cache",
-            Place::Processes => "grpc",
-            Place::Etcd => "etcd",
+            Deployment::Embedded => "embedded",
+            Deployment::SmallCache => "embedded, small cache",
+            Deployment::Bare => "rocksdb",
+            Deployment::BareSmallCache => "rocksdb, small cache",
+            Deployment::Processes => "grpc",
+            Deployment::Etcd => "etcd",
         })
     }
 }
 
 pub struct System {
-    place: Place,
+    deployment: Deployment,
     regions: u32,
     folder: PathBuf,
     addresses: Vec<String>,
@@ -89,10 +89,12 @@ pub enum Running {
 
 impl fmt::Display for System {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.place, self.regions) {
-            (Place::Etcd | Place::Bare | Place::BareSmallCache, _) => write!(f, "{}", self.place),
-            (place, 1) => write!(f, "{place}, 1 region"),
-            (place, regions) => write!(f, "{place}, {regions} regions"),
+        match (self.deployment, self.regions) {
+            (Deployment::Etcd | Deployment::Bare | Deployment::BareSmallCache, _) => {
+                write!(f, "{}", self.deployment)
+            }
+            (deployment, 1) => write!(f, "{deployment}, 1 region"),
+            (deployment, regions) => write!(f, "{deployment}, {regions} regions"),
         }
     }
 }
@@ -106,28 +108,31 @@ impl System {
     /// All systems that the options ask for.
     pub fn all(options: &Options, folder: &Path, threads: &Handle) -> Vec<System> {
         let regions = || std::iter::once(1).chain(options.regions.iter().copied());
-        let places = [Place::Embedded, Place::Processes];
-        let mut all: Vec<_> = places
+        let deployments = [Deployment::Embedded, Deployment::Processes];
+        let mut all: Vec<_> = deployments
             .into_iter()
-            .flat_map(|place| regions().map(move |count| (place, count)))
+            .flat_map(|deployment| regions().map(move |count| (deployment, count)))
             .collect();
-        all.extend([Place::SmallCache, Place::Bare, Place::BareSmallCache].map(|place| (place, 1)));
+        all.extend(
+            [Deployment::SmallCache, Deployment::Bare, Deployment::BareSmallCache]
+                .map(|deployment| (deployment, 1)),
+        );
         let works = std::process::Command::new(&options.etcd)
             .arg("--version")
             .stdout(Stdio::null())
             .status();
         match works {
-            Ok(status) if status.success() => all.push((Place::Etcd, 1)),
+            Ok(status) if status.success() => all.push((Deployment::Etcd, 1)),
             _ => eprintln!(
                 "etcd is left out: `{}` is no program here; Debian's package is etcd-server",
                 options.etcd.display()
             ),
         }
         all.into_iter()
-            .map(|(place, regions)| System {
-                place,
+            .map(|(deployment, regions)| System {
+                deployment,
                 regions,
-                folder: folder.join(format!("{place}-{regions}")),
+                folder: folder.join(format!("{deployment}-{regions}")),
                 addresses: (0..2 * NODES).map(|_| free_address()).collect(),
                 etcd: options.etcd.clone(),
                 threads: threads.clone(),
@@ -136,8 +141,8 @@ impl System {
             .collect()
     }
 
-    pub fn place(&self) -> Place {
-        self.place
+    pub fn deployment(&self) -> Deployment {
+        self.deployment
     }
 
     pub fn regions(&self) -> u32 {
@@ -151,18 +156,20 @@ impl System {
             loads.push(Load::new(Workload::C, 64, VALUE_BYTES));
             loads.push(Load::new(Workload::A, 64, VALUE_BYTES));
         }
-        let compares_caches =
-            matches!(self.place, Place::SmallCache | Place::Bare | Place::BareSmallCache);
+        let compares_caches = matches!(
+            self.deployment,
+            Deployment::SmallCache | Deployment::Bare | Deployment::BareSmallCache
+        );
         if !compares_caches {
             loads.extend([Load::updates(64), Load::updates(256)]);
         }
         if self.regions == 1 && !compares_caches {
             loads.push(Load::updates(1));
-            if self.place != Place::Embedded {
+            if self.deployment != Deployment::Embedded {
                 loads.push(Load::new(Workload::F, 64, VALUE_BYTES));
             }
-            if self.place != Place::Etcd {
-                loads.push(Load::new(Workload::U, MANY, SMALL));
+            if self.deployment != Deployment::Etcd {
+                loads.push(Load::new(Workload::U, MANY_CLIENTS, SMALL_VALUE_BYTES));
                 loads.extend(LARGE_BATCHES.map(|(bytes, _)| Load::new(Workload::U, 64, bytes)));
             }
         }
@@ -194,13 +201,13 @@ impl System {
     }
 
     pub async fn start(&mut self) -> Outcome<Running> {
-        match self.place {
-            Place::Embedded | Place::SmallCache => {
-                let small = (self.place == Place::SmallCache).then_some(SMALL_CACHE_MIB);
+        match self.deployment {
+            Deployment::Embedded | Deployment::SmallCache => {
+                let small = (self.deployment == Deployment::SmallCache).then_some(SMALL_CACHE_MIB);
                 let config = NodeConfig {
                     block_cache_mib: small,
                     write_buffer_mib: small,
-                    region_max_mib: Some(NEVER_CUT_MIB),
+                    region_max_mib: Some(NEVER_SPLIT_MIB),
                     hot_region_requests: Some(NEVER_HOT),
                     ..NodeConfig::default()
                 };
@@ -213,20 +220,20 @@ impl System {
                 let client = Arc::new(cluster.local_client().await?);
                 Ok(Running::Embedded { cluster, client })
             }
-            Place::Bare | Place::BareSmallCache => {
+            Deployment::Bare | Deployment::BareSmallCache => {
                 let bytes = (SMALL_CACHE_MIB as usize) << 20;
-                let memory = match self.place {
-                    Place::Bare => BareMemory::default(),
+                let memory = match self.deployment {
+                    Deployment::Bare => BareMemory::default(),
                     _ => BareMemory { cache_bytes: bytes, write_buffer_bytes: bytes },
                 };
                 let database = Arc::new(BareRocksDb::open(&self.folder, memory)?);
                 Ok(Running::Bare { database, threads: self.threads.clone() })
             }
-            Place::Processes => {
+            Deployment::Processes => {
                 let join = self.addresses[..NODES].join(",");
                 let config = self.folder.join("esker.toml");
                 let settings = format!(
-                    "region-max-mib = {NEVER_CUT_MIB}\nhot-region-requests = {NEVER_HOT}\n"
+                    "region-max-mib = {NEVER_SPLIT_MIB}\nhot-region-requests = {NEVER_HOT}\n"
                 );
                 std::fs::write(&config, settings)?;
                 let mut children = Vec::new();
@@ -245,7 +252,7 @@ impl System {
                     children.push(child);
                 }
                 let members = self.addresses[..NODES].to_vec();
-                let placement = PlacementClient::connect_within(members, PATIENCE).await?;
+                let placement = PlacementClient::connect_within(members, TIMEOUT).await?;
                 self.ready(&placement).await?;
                 if self.is_split {
                     self.spread(&placement).await?;
@@ -253,7 +260,7 @@ impl System {
                 let client = Arc::new(KvClient::new(placement, []));
                 Ok(Running::Processes { children, client })
             }
-            Place::Etcd => {
+            Deployment::Etcd => {
                 let (clients, peers) = self.addresses.split_at(NODES);
                 let cluster: Vec<_> = peers
                     .iter()
@@ -290,8 +297,8 @@ impl System {
                         {
                             break client;
                         }
-                        _ if began.elapsed() > PATIENCE => return Err("etcd does not start".into()),
-                        _ => tokio::time::sleep(LOOK_AGAIN).await,
+                        _ if began.elapsed() > TIMEOUT => return Err("etcd does not start".into()),
+                        _ => tokio::time::sleep(POLL_INTERVAL).await,
                     }
                 };
                 Ok(Running::Etcd { children, client: Arc::new(client) })
@@ -310,10 +317,10 @@ impl System {
             if regions.is_ok_and(|found| found.len() >= 2 && found.iter().all(complete)) {
                 return Ok(());
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 return Err(format!("{self} does not get ready").into());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -322,10 +329,10 @@ impl System {
         let mut keys: Vec<_> = (0..RECORDS).map(ycsb::record_key).collect();
         keys.sort();
         let each = keys.len() / self.regions as usize;
-        let cuts: Vec<_> = keys.iter().skip(each).step_by(each).cloned().collect();
-        let cuts = &cuts[..(self.regions as usize - 1).min(cuts.len())];
+        let split_keys: Vec<_> = keys.iter().skip(each).step_by(each).cloned().collect();
+        let split_keys = &split_keys[..(self.regions as usize - 1).min(split_keys.len())];
         let admin = AdminClient::new(placement.clone());
-        for part in cuts.chunks(SPLIT_KEYS) {
+        for part in split_keys.chunks(SPLIT_KEYS) {
             let region =
                 placement.region_by_key(part[0].clone()).await?.ok_or("no region has the key")?;
             admin.split_region(region.region.id, &SplitAt::Keys(part.to_vec())).await?;
@@ -348,10 +355,10 @@ impl System {
             if led.len() == NODES && led.values().all(|led| led * 10 >= fair * 8) {
                 return Ok(());
             }
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 return Err(format!("the leaders of {self} are not spread: {led:?}").into());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -399,7 +406,7 @@ impl Running {
                 }
                 for mut child in children {
                     // One that does not end in time is killed when it is dropped.
-                    let _ = tokio::time::timeout(PATIENCE, child.wait()).await;
+                    let _ = tokio::time::timeout(TIMEOUT, child.wait()).await;
                 }
             }
         }

@@ -11,7 +11,7 @@ use crate::Outcome;
 use crate::limit::BATCHES;
 use crate::options::Options;
 use crate::rows::{Load, Round, Sample, VALUE_BYTES};
-use crate::systems::Place;
+use crate::systems::Deployment;
 
 /// One measured load of one system: medians of all rounds.
 #[derive(Debug, Serialize)]
@@ -99,14 +99,14 @@ impl Table {
     }
 }
 
-fn row(rounds: &[Round], key: (Place, u32, Load)) -> Row {
-    let (place, regions, load) = key;
+fn row(rounds: &[Round], key: (Deployment, u32, Load)) -> Row {
+    let (deployment, regions, load) = key;
     let of = |get: &dyn Fn(&Sample) -> f64| {
         median(rounds.iter().filter_map(|round| Some(get(round.samples.get(&key)?)))).unwrap_or(0.0)
     };
     let reads = rounds.iter().filter_map(|round| round.samples.get(&key)?.reads_p99_us);
     Row {
-        system: place.to_string(),
+        system: deployment.to_string(),
         regions,
         load: load.to_string(),
         per_second: of(&|sample| sample.rate),
@@ -119,18 +119,18 @@ fn row(rounds: &[Round], key: (Place, u32, Load)) -> Row {
 }
 
 /// The ratios that a load is judged by.
-fn ratios(rounds: &[Round], key: (Place, u32, Load)) -> Vec<Ratio> {
-    let (place, regions, load) = key;
+fn ratios(rounds: &[Round], key: (Deployment, u32, Load)) -> Vec<Ratio> {
+    let (deployment, regions, load) = key;
     let mut ratios = Vec::new();
     let mut add = |of: &str, value: &dyn Fn(&Round, &Sample) -> Option<f64>, least, most| {
         let values = rounds.iter().filter_map(|round| value(round, round.samples.get(&key)?));
         if let Some(value) = median(values) {
             let (at_least, at_most) =
-                if place == Place::Etcd { (None, None) } else { (least, most) };
+                if deployment == Deployment::Etcd { (None, None) } else { (least, most) };
             ratios.push(Ratio { of: of.into(), value, at_least, at_most });
         }
     };
-    let embedded = place == Place::Embedded;
+    let embedded = deployment == Deployment::Embedded;
     let pick = |here: f64, there: f64| Some(if embedded { here } else { there });
     if load.is_update() && load.clients == 1 {
         add(
@@ -170,24 +170,26 @@ fn ratios(rounds: &[Round], key: (Place, u32, Load)) -> Vec<Ratio> {
             _ => 0.65,
         };
         let one = |round: &Round, sample: &Sample| {
-            Some(sample.rate / round.samples.get(&(place, 1, load))?.rate)
+            Some(sample.rate / round.samples.get(&(deployment, 1, load))?.rate)
         };
         add("one region", &one, Some(least), None);
     }
-    if place == Place::SmallCache {
-        let rate = |round: &Round, place| Some(round.samples.get(&(place, 1, load))?.rate);
+    if deployment == Deployment::SmallCache {
+        let rate =
+            |round: &Round, deployment| Some(round.samples.get(&(deployment, 1, load))?.rate);
         // How much of its speed it keeps with a small cache, beside how much RocksDB alone does.
         let kept = |round: &Round, sample: &Sample| {
-            let bare = rate(round, Place::BareSmallCache)? / rate(round, Place::Bare)?;
-            Some(sample.rate / rate(round, Place::Embedded)? / bare)
+            let bare = rate(round, Deployment::BareSmallCache)? / rate(round, Deployment::Bare)?;
+            Some(sample.rate / rate(round, Deployment::Embedded)? / bare)
         };
         add("what rocksdb keeps of its speed", &kept, Some(0.7), None);
         let bare = |round: &Round, sample: &Sample| {
-            Some(sample.rate / rate(round, Place::BareSmallCache)?)
+            Some(sample.rate / rate(round, Deployment::BareSmallCache)?)
         };
         add("rocksdb with the same cache", &bare, None, None);
     }
-    if matches!(place, Place::SmallCache | Place::Bare | Place::BareSmallCache) {
+    if matches!(deployment, Deployment::SmallCache | Deployment::Bare | Deployment::BareSmallCache)
+    {
         return ratios;
     }
     if load.is_read() {
@@ -215,7 +217,7 @@ fn ratios(rounds: &[Round], key: (Place, u32, Load)) -> Vec<Ratio> {
             None,
         );
     }
-    if place == Place::Processes && regions == 1 {
+    if deployment == Deployment::Processes && regions == 1 {
         let least = match () {
             () if load.is_read() => Some(6.0),
             () if load.is_update() && load.clients > 1 => Some(3.5),
@@ -223,11 +225,11 @@ fn ratios(rounds: &[Round], key: (Place, u32, Load)) -> Vec<Ratio> {
             () => None,
         };
         let etcd = |round: &Round, sample: &Sample| {
-            Some(sample.rate / round.samples.get(&(Place::Etcd, 1, load))?.rate)
+            Some(sample.rate / round.samples.get(&(Deployment::Etcd, 1, load))?.rate)
         };
         add("etcd", &etcd, least, None);
     }
-    if place != Place::Embedded && !load.is_update() && !load.is_read() {
+    if deployment != Deployment::Embedded && !load.is_update() && !load.is_read() {
         add("reads' p99 in ms", &|_, sample| Some(sample.reads_p99_us? / 1_000.0), None, Some(2.0));
     }
     ratios

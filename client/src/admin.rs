@@ -43,7 +43,7 @@ pub use unsafe_recovery::{LostMajority, Recovered, UnsafeRecoveryPlan};
 pub type Losses = UnsafeRecoveryPlan;
 
 /// Regions asked for in one request.
-const REGION_PAGE: u32 = 1_024;
+const MAX_REGIONS_PER_PAGE: u32 = 1_024;
 
 /// A client of one cluster for its operators: it lists regions and members, splits and merges
 /// regions, moves their replicas and leaders, and adds, removes and replaces members. Cheap to clone: clones
@@ -105,7 +105,7 @@ impl AdminClient {
                 },
             };
             let range = KeyRange::from(start.clone());
-            let page = self.placement.scan_regions(&range, REGION_PAGE).await?;
+            let page = self.placement.scan_regions(&range, MAX_REGIONS_PER_PAGE).await?;
             let before = regions.len();
             // A region that does not begin where the last page ended or behind it was already
             // returned.
@@ -148,17 +148,17 @@ impl AdminClient {
     /// [`ClientError::NoStore`] if placement knows no store with this id, [`ClientError::NoAnswer`]
     /// if no connection is made within 3 s.
     pub async fn store(&self, store: StoreId) -> Result<StoreAdmin, ClientError> {
-        self.store_within(store, store::ANSWER_TIMEOUT).await
+        self.store_with_timeout(store, store::RESPONSE_TIMEOUT).await
     }
 
     /// The same, for a request that may take another time.
-    async fn store_within(
+    async fn store_with_timeout(
         &self,
         store: StoreId,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<StoreAdmin, ClientError> {
         let address = self.address(store).await?;
-        StoreAdmin::connect(self.placement.dialer(), store, address, patience).await
+        StoreAdmin::connect(self.placement.dialer(), store, address, max_wait).await
     }
 
     /// What the replica of `region` on `store` reports of itself and, if it leads, of the others.
@@ -174,9 +174,9 @@ impl AdminClient {
         with_checksum: bool,
     ) -> Result<wire::RegionDetailResponse, ClientError> {
         let request = wire::RegionDetailRequest { region_id: region.0, with_checksum };
-        let answer = self.store(store).await?.region_detail(request).await?;
-        match answer.region_error {
-            None => Ok(answer),
+        let response = self.store(store).await?.region_detail(request).await?;
+        match response.region_error {
+            None => Ok(response),
             Some(error) => Err(ClientError::RegionRefused { region, reason: error.message }),
         }
     }

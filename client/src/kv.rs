@@ -42,8 +42,8 @@ use crate::placement::PlacementClient;
 
 pub(crate) use attempt::At;
 pub(crate) use cache::Route;
-pub(crate) use dedup::{Fence, unknown};
-pub(crate) use fan_out::Spread;
+pub(crate) use dedup::{WriteState, unknown};
+pub(crate) use fan_out::FanOut;
 pub(crate) use ops::after;
 pub(crate) use request::RegionRequest;
 
@@ -59,16 +59,16 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
 /// How long one attempt may take before the client looks for the leader again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-const FIRST_RETRY: Duration = Duration::from_millis(5);
-const LONGEST_RETRY: Duration = Duration::from_millis(500);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest wait while a region's peers are asked in turn who leads it, in the time that an
 /// election may take: the operation ends soon after the election does.
-const LONGEST_SEARCH: Duration = Duration::from_millis(50);
-const ELECTED_WITHIN: Duration = Duration::from_secs(3);
+const MAX_LEADER_SEARCH_DELAY: Duration = Duration::from_millis(50);
+const MAX_ELECTION_TIME: Duration = Duration::from_secs(3);
 
 /// Attempts that are repeated at once, because a store named another store. Further ones wait, so
 /// that two stores that name each other are not asked in a fast loop.
-const PROMPT_RETRIES: u32 = 2;
+const MAX_IMMEDIATE_RETRIES: u32 = 2;
 
 /// Regions that one operation asks at the same time.
 const MAX_CONCURRENT_REGIONS: usize = 16;
@@ -146,10 +146,10 @@ pub struct KvClient {
 struct Shared {
     placement: PlacementClient,
     cache: cache::RegionCache,
-    tags: dedup::Tags,
+    tags: dedup::TagSource,
     /// Stores in this process, by id.
     local: HashMap<StoreId, Arc<dyn StoreService>>,
-    remote: Arc<connections::Stores>,
+    remote: Arc<connections::ConnectionPool>,
 }
 
 impl KvClient {
@@ -160,13 +160,13 @@ impl KvClient {
         local: impl IntoIterator<Item = Arc<dyn StoreService>>,
     ) -> Self {
         let local = local.into_iter().map(|store| (store.store_id(), store)).collect();
-        let remote = Arc::new(connections::Stores::new(placement.clone()));
+        let remote = Arc::new(connections::ConnectionPool::new(placement.clone()));
         let cache = cache::RegionCache::default();
         KvClient {
             shared: Arc::new(Shared {
                 placement,
                 cache,
-                tags: dedup::Tags::default(),
+                tags: dedup::TagSource::default(),
                 local,
                 remote,
             }),
@@ -204,9 +204,9 @@ struct Attempts {
     deadline: Duration,
     backoff: Backoff,
     search: Backoff,
-    prompt: u32,
+    immediate_retries: u32,
     /// Why the last attempt failed that had a useful reason.
-    said: Option<String>,
+    last_reason: Option<String>,
 }
 
 impl Attempts {
@@ -216,10 +216,10 @@ impl Attempts {
             key,
             started: Instant::now(),
             deadline,
-            backoff: Backoff::new(FIRST_RETRY, LONGEST_RETRY),
-            search: Backoff::new(FIRST_RETRY, LONGEST_SEARCH),
-            prompt: 0,
-            said: None,
+            backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
+            search: Backoff::new(MIN_RETRY_DELAY, MAX_LEADER_SEARCH_DELAY),
+            immediate_retries: 0,
+            last_reason: None,
         }
     }
 
@@ -230,7 +230,7 @@ impl Attempts {
 
     /// Waits for the lookup of a region until the operation's deadline. The failure of a lookup that
     /// the deadline cuts short ends the operation in [`next`](Self::next).
-    async fn look_up<T>(
+    async fn with_lookup_deadline<T>(
         &self,
         lookup: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
@@ -244,21 +244,21 @@ impl Attempts {
     /// Waits before the next attempt, or returns why there will be none.
     async fn next(&mut self, retry: Retry) -> Result<(), ClientError> {
         let wait = match retry.wait {
-            Wait::None if self.prompt < PROMPT_RETRIES => {
-                self.prompt += 1;
+            Wait::None if self.immediate_retries < MAX_IMMEDIATE_RETRIES => {
+                self.immediate_retries += 1;
                 Duration::ZERO
             }
-            Wait::None | Wait::Search if self.started.elapsed() < ELECTED_WITHIN => {
+            Wait::None | Wait::Search if self.started.elapsed() < MAX_ELECTION_TIME => {
                 self.search.step()
             }
             Wait::None | Wait::Search | Wait::Backoff => self.backoff.step(),
-            Wait::AtLeast(asked) => self.backoff.step().max(asked.min(LONGEST_RETRY)),
+            Wait::AtLeast(asked) => self.backoff.step().max(asked.min(MAX_RETRY_DELAY)),
         };
         // The failure of an attempt that the deadline cut short is no useful reason, nor is it that a
         // store named another one.
-        let is_useless =
+        let is_uninformative =
             self.started.elapsed() >= self.deadline || matches!(retry.wait, Wait::None);
-        let reason = self.said.take().filter(|_| is_useless).unwrap_or(retry.reason);
+        let reason = self.last_reason.take().filter(|_| is_uninformative).unwrap_or(retry.reason);
         if self.started.elapsed() + wait >= self.deadline {
             return Err(ClientError::Deadline {
                 call: self.call,
@@ -268,7 +268,7 @@ impl Attempts {
             });
         }
         tracing::debug!(call = self.call, reason, ?wait, "trying again");
-        self.said = Some(reason);
+        self.last_reason = Some(reason);
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
@@ -317,7 +317,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_attempt_that_the_deadline_cut_off_does_not_hide_why_the_one_before_it_failed() {
+    async fn a_timed_out_attempt_keeps_the_previous_failure_reason() {
         let deadline = Duration::from_millis(60);
         let mut attempts = Attempts::new("get", Bytes::from("k"), deadline);
         let retry = |reason: &str| Retry { wait: Wait::None, reason: reason.to_owned() };

@@ -38,13 +38,13 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The least time that an attempt gets. An attempt that the deadline cuts shorter would fail with
 /// nothing but that as its reason, and hide what the attempts before it found.
-const LEAST_ATTEMPT: Duration = Duration::from_millis(500);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long `connect` looks for a leader.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 
-const FIRST_RETRY: Duration = Duration::from_millis(20);
-const LONGEST_RETRY: Duration = Duration::from_millis(500);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How a member that does not lead refuses a call: the message of the header's error, or of a gRPC
 /// status, begins with this.
@@ -125,7 +125,7 @@ impl PlacementClient {
             leader: Arc::new(leader),
             timestamps: timestamps::Oracle::new(shared.clone()),
         });
-        tokio::spawn(leader::Leader::keep_up(Arc::downgrade(&shared.leader)));
+        tokio::spawn(leader::Leader::refresh_members_loop(Arc::downgrade(&shared.leader)));
         Ok(PlacementClient { shared, local: Arc::default() })
     }
 
@@ -156,12 +156,12 @@ impl PlacementClient {
 }
 
 /// A response with the header that every response has.
-trait Answered {
+trait HasHeader {
     fn header(&self) -> Option<&pdpb::ResponseHeader>;
 }
 
 /// What a failed attempt means for the next one.
-enum Attempt {
+enum AttemptError {
     /// Look for the leader and try again.
     Again(String),
     /// A repeated attempt would fail again.
@@ -178,30 +178,30 @@ impl Shared {
     /// passed.
     async fn call<T, F, Fut>(&self, call: &'static str, make: F) -> Result<T, ClientError>
     where
-        T: Answered,
+        T: HasHeader,
         F: Fn(Channel, pdpb::RequestHeader) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let started = Instant::now();
-        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         loop {
             let current = self.leader.current();
             let attempt = async {
                 match make(current.channel.clone(), self.header()).await {
                     Ok(response) => {
                         let response = response.into_inner();
-                        self.judge(call, response.header()).map(|()| response)
+                        self.check_header(call, response.header()).map(|()| response)
                     }
-                    Err(status) => Err(judge_status(call, &status)),
+                    Err(status) => Err(classify_status(call, &status)),
                 }
             };
             let reason = match self.attempt(&current, started, attempt).await {
                 Ok(response) => return Ok(response),
-                Err(Attempt::Final(error)) => return Err(error),
-                Err(Attempt::Again(reason)) => reason,
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Again(reason)) => reason,
             };
             tracing::debug!(call, leader = %current.address, reason, "a placement call failed");
-            self.before_next(call, started, &mut backoff, &current, reason).await?;
+            self.prepare_retry(call, started, &mut backoff, &current, reason).await?;
         }
     }
 
@@ -211,31 +211,31 @@ impl Shared {
         &self,
         current: &Current,
         started: Instant,
-        attempt: impl Future<Output = Result<T, Attempt>>,
-    ) -> Result<T, Attempt> {
+        attempt: impl Future<Output = Result<T, AttemptError>>,
+    ) -> Result<T, AttemptError> {
         let within = ATTEMPT_TIMEOUT.min(CALL_DEADLINE.saturating_sub(started.elapsed()));
-        let unanswered = self.leader.asked(current);
+        let pending_call = self.leader.begin_call(current);
         let ended = tokio::select! {
             biased;
             answered = tokio::time::timeout(within, attempt) => match answered {
-                Ok(answer) => {
-                    self.leader.answered();
-                    answer
+                Ok(response) => {
+                    self.leader.record_response();
+                    response
                 }
                 Err(_) => {
-                    Err(Attempt::Again(format!("{}: no answer within {within:?}", current.address)))
+                    Err(AttemptError::Again(format!("{}: no answer within {within:?}", current.address)))
                 }
             },
-            () = self.leader.left(current) => {
-                Err(Attempt::Again(format!("{} does not lead any more", current.address)))
+            () = self.leader.probe_until_changed(current) => {
+                Err(AttemptError::Again(format!("{} does not lead any more", current.address)))
             }
         };
-        unanswered.ended();
+        pending_call.ended();
         ended
     }
 
     /// Waits a moment and looks for the leader, or returns why there will be no further attempt.
-    async fn before_next(
+    async fn prepare_retry(
         &self,
         call: &'static str,
         started: Instant,
@@ -244,7 +244,7 @@ impl Shared {
         reason: String,
     ) -> Result<(), ClientError> {
         let wait = backoff.step();
-        let left = CALL_DEADLINE.saturating_sub(started.elapsed() + LEAST_ATTEMPT);
+        let left = CALL_DEADLINE.saturating_sub(started.elapsed() + MIN_ATTEMPT_TIMEOUT);
         let searched = async {
             tokio::time::sleep(wait).await;
             self.leader.refresh(failed.generation).await;
@@ -260,22 +260,22 @@ impl Shared {
     }
 
     /// Whether a response's header means success.
-    fn judge(
+    fn check_header(
         &self,
         call: &'static str,
         header: Option<&pdpb::ResponseHeader>,
-    ) -> Result<(), Attempt> {
+    ) -> Result<(), AttemptError> {
         let problem = "no header: it is not a placement driver";
-        let header = header.ok_or(Attempt::Final(ClientError::PlacementAnswer {
+        let header = header.ok_or(AttemptError::Final(ClientError::PlacementAnswer {
             call,
             problem: problem.into(),
         }))?;
         match &header.error {
             None => Ok(()),
             Some(error) if error.message.starts_with(NOT_LEADER) => {
-                Err(Attempt::Again(error.message.clone()))
+                Err(AttemptError::Again(error.message.clone()))
             }
-            Some(error) => Err(Attempt::Final(ClientError::PlacementRefused {
+            Some(error) => Err(AttemptError::Final(ClientError::PlacementRefused {
                 call,
                 kind: error.r#type(),
                 message: error.message.clone(),
@@ -284,15 +284,15 @@ impl Shared {
     }
 }
 
-fn judge_status(call: &'static str, status: &Status) -> Attempt {
+fn classify_status(call: &'static str, status: &Status) -> AttemptError {
     match status.code() {
         Code::Unimplemented | Code::InvalidArgument | Code::PermissionDenied => {
-            Attempt::Final(ClientError::PlacementRefused {
+            AttemptError::Final(ClientError::PlacementRefused {
                 call,
                 kind: ErrorType::Unknown,
                 message: channel::describe(status),
             })
         }
-        _ => Attempt::Again(channel::describe(status)),
+        _ => AttemptError::Again(channel::describe(status)),
     }
 }

@@ -6,7 +6,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `transaction` | what a transaction has read, written and locked |
-//! | `snapshot`, `walk` | reads at a timestamp, and the way of a scan through the regions |
+//! | `snapshot`, `scan` | reads at a timestamp, and the way of a scan through the regions |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
 //! | `commit` | the three kinds of commit, and what is known when one fails |
 //! | `resolve` | what to do about the locks of others |
@@ -144,7 +144,7 @@ impl TxnClient {
 
     /// Has placement get past a timestamp that is to be read at. That of a commit may be the one which placement
     /// hands out next, and another transaction could still commit at it.
-    async fn pass(&self, at: Timestamp) -> Result<(), ClientError> {
+    async fn sync_with_oracle(&self, at: Timestamp) -> Result<(), ClientError> {
         // The snapshot may have been made outside of a runtime.
         self.holds.ensure_reported(self.kv.placement());
         if at.0 > self.latest.load(Relaxed) && at != Timestamp::MAX {
@@ -180,21 +180,21 @@ impl TxnClient {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Timestamp, ClientError> {
-        let mut txn = self.begin_at_once().await?;
+        let mut txn = self.begin_autocommit().await?;
         txn.put(key, value).await?;
         txn.commit().await
     }
 
     /// Removes one key in a transaction of its own, as [`put`](Self::put) writes one.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Timestamp, ClientError> {
-        let mut txn = self.begin_at_once().await?;
+        let mut txn = self.begin_autocommit().await?;
         txn.delete(key).await?;
         txn.commit().await
     }
 
     /// A transaction that begins and commits within one call. Its start is the fresh timestamp that
     /// a commit needs.
-    async fn begin_at_once(&self) -> Result<Transaction, ClientError> {
+    async fn begin_autocommit(&self) -> Result<Transaction, ClientError> {
         self.begin(TxnOptions { causal: true, ..TxnOptions::default() }).await
     }
 
@@ -211,24 +211,26 @@ impl TxnClient {
         keys: Vec<Bytes>,
         make: impl Fn(Vec<Bytes>) -> R,
     ) -> Result<Vec<(Vec<Bytes>, R::Response)>, ClientError> {
-        let spread = self.kv.spread(keys, |key| key, key_size, make).await;
-        match spread.error {
+        let fan_out = self.kv.fan_out(keys, |key| key, key_size, make).await;
+        match fan_out.error {
             Some(error) => Err(error),
-            None => {
-                Ok(spread.answered.into_iter().map(|(part, said)| (part.items, said)).collect())
-            }
+            None => Ok(fan_out
+                .completed
+                .into_iter()
+                .map(|(part, response)| (part.items, response))
+                .collect()),
         }
     }
 
     /// The same for a request whose answer is an error or nothing.
-    async fn tell<R: RegionRequest>(
+    async fn send_for_keys<R: RegionRequest>(
         &self,
         keys: Vec<Bytes>,
         make: impl Fn(Vec<Bytes>) -> R,
         error: fn(R::Response) -> Option<KeyError>,
     ) -> Result<(), ClientError> {
-        for (keys, answer) in self.for_keys(keys, make).await? {
-            if let Some(error) = error(answer) {
+        for (keys, response) in self.for_keys(keys, make).await? {
+            if let Some(error) = error(response) {
                 return Err(failure(R::CALL, &keys[0], error));
             }
         }
@@ -265,7 +267,7 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
         KeyError { txn_lock_not_found: Some(lost), .. } => rolled_back(&lost.key, EXPIRED),
         KeyError { retryable, .. } if !retryable.is_empty() => rolled_back(key, &retryable),
         // The protocol has only a text for these two.
-        KeyError { abort, .. } if LOCK_IS_GONE.iter().any(|name| abort.contains(name)) => {
+        KeyError { abort, .. } if LOCK_LOST_MESSAGES.iter().any(|name| abort.contains(name)) => {
             rolled_back(key, EXPIRED)
         }
         error => {
@@ -276,7 +278,7 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
 }
 
 /// How a store says that a pessimistic transaction has lost a lock, or was rolled back.
-const LOCK_IS_GONE: [&str; 2] = ["PessimisticLockNotFound", "is rolled back"];
+const LOCK_LOST_MESSAGES: [&str; 2] = ["PessimisticLockNotFound", "is rolled back"];
 
 /// A time in whole milliseconds, as the protocol counts it.
 fn millis(time: Duration) -> u64 {

@@ -13,7 +13,7 @@ use crate::node::Address;
 const CLUSTER_HEADING: &str = "Cluster";
 
 /// Where the placement driver is, for commands without `--placement`.
-pub const VARIABLE: &str = "ESKER_PLACEMENT";
+pub const PLACEMENT_VARIABLE: &str = "ESKER_PLACEMENT";
 
 /// Which cluster a command is for, and how to print its answers.
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ pub struct ClusterArguments {
         global = true,
         value_name = "HOST:PORT,...",
         value_delimiter = ',',
-        env = VARIABLE,
+        env = PLACEMENT_VARIABLE,
         hide_env_values = true,
         default_value = "127.0.0.1:2379",
         help_heading = CLUSTER_HEADING
@@ -52,7 +52,7 @@ impl ClusterArguments {
         let connected = PlacementClient::connect_within(endpoints, deadline).await;
         connected.map_err(|error| match (error, self.placement.len()) {
             (error @ ClientError::PlacementUnreachable { .. }, members @ 2..) => {
-                CliError::ConnectToMost { error, members }
+                CliError::ConnectToMembers { error, members }
             }
             (error, _) => CliError::Connect(error),
         })

@@ -99,14 +99,14 @@ impl ConfigArguments {
         };
         let admin = self.cluster.admin().await?;
         let is_set = change.is_some();
-        let answer = admin.placement().configure_scheduling(change).await?;
-        if !answer.refusal.is_empty() {
-            return Err(CliError::Server(answer.refusal.into()));
+        let response = admin.placement().configure_scheduling(change).await?;
+        if !response.refusal.is_empty() {
+            return Err(CliError::Server(response.refusal.into()));
         }
         if is_set && name.as_deref() == Some(MAX_REPLICAS) {
             note_missing_stores(&admin).await;
         }
-        let mut settings: Vec<_> = answer.settings.into_iter().map(SettingView::from).collect();
+        let mut settings: Vec<_> = response.settings.into_iter().map(SettingView::from).collect();
         if let Some(name) = name {
             settings.retain(|setting| setting.name == name);
             if settings.is_empty() {

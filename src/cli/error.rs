@@ -38,7 +38,7 @@ pub enum CliError {
          the {members} named, start those that do not, or, if most are lost for good, see `esker \
          placement recover --help`"
     )]
-    ConnectToMost { error: ClientError, members: usize },
+    ConnectToMembers { error: ClientError, members: usize },
     /// An error of a client, which names the request and the key.
     #[error("{error}{advice}", error = .0, advice = advice(.0))]
     Client(ClientError),
@@ -47,12 +47,12 @@ pub enum CliError {
     #[error("there is no store {0}: `esker store list` shows those that exist")]
     NoSuchStore(StoreId),
     #[error("store {0} stays in the cluster: somebody has called its removal off with --cancel")]
-    StoreStays(StoreId),
+    DrainCancelled(StoreId),
     #[error(
         "store {store} is not empty, and its replica of region {region} can go nowhere: start another \
          store, or see `esker rule check`, or have it stay with `esker store drain {store} --cancel`"
     )]
-    StoreHindered { store: StoreId, region: RegionId },
+    DrainBlocked { store: StoreId, region: RegionId },
     #[error(
         "rules that cannot be met: {0}; start the stores that are missing, or change the rules"
     )]
@@ -82,7 +82,7 @@ pub enum CliError {
         "the data of region {region} is damaged on {stores}: the replica there serves nobody any \
          more, and placement replaces it; look at the disk and the memory of that machine"
     )]
-    DamagedReplicas { region: RegionId, stores: String },
+    CorruptReplicas { region: RegionId, stores: String },
     #[error(
         "the replicas of region {region} on {stores} differ, and no majority says which is right: \
          look at the disks and the memory of these machines, and replace the store at fault"
@@ -92,7 +92,7 @@ pub enum CliError {
         "{stores} did not say in time what region {region} holds there: look at \
          `esker store list`, and check again"
     )]
-    SilentReplicas { region: RegionId, stores: String },
+    UnresponsiveReplicas { region: RegionId, stores: String },
     #[error("no key lies from `{from}` up to `{to}`: a range begins with its smaller key")]
     EmptyRange { from: Text, to: Text },
     #[error(
@@ -110,9 +110,9 @@ pub enum CliError {
     #[error("--target rocksdb needs a directory for its data: name one with --dir")]
     NoDirectory,
     #[error("--mode txn measures Esker by its own client: leave --target out")]
-    StrayMode,
+    ModeWithoutEsker,
     #[error("--dir is the directory of RocksDB alone: add --target rocksdb, or leave it out")]
-    StrayDirectory,
+    DirectoryWithoutRocksDb,
     #[error("cannot open RocksDB in {path}: {reason}", path = .path.display())]
     RocksDb { path: PathBuf, reason: String },
     #[cfg(not(feature = "tikv-target"))]
@@ -130,7 +130,7 @@ pub enum CliError {
         "{error}; every store that is left must answer: start it, or, if it is lost for good, name \
          it with --lost-stores"
     )]
-    NotAsked { error: ClientError },
+    StoreUnreachable { error: ClientError },
     #[error(
         "regions that still have no majority: {regions}{}; run the command again", last(.reason)
     )]
@@ -144,13 +144,13 @@ pub enum CliError {
 }
 
 /// The exit status if what was looked for is not there.
-const NOT_THERE: u8 = 3;
+const EXIT_NOT_FOUND: u8 = 3;
 
 impl CliError {
     /// What the process ends with.
     pub fn exit_code(&self) -> ExitCode {
         match self {
-            CliError::NoSuchKey(_) => ExitCode::from(NOT_THERE),
+            CliError::NoSuchKey(_) => ExitCode::from(EXIT_NOT_FOUND),
             _ => ExitCode::FAILURE,
         }
     }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_exist_is_named() {
+    fn errors_name_a_missing_region_store_or_replica() {
         let text = shown(ClientError::NoSuchRegion { region: RegionId(9) });
         assert!(text.starts_with("there is no region 9: "), "{text}");
         let text = shown(ClientError::NoStore { store: StoreId(9) });

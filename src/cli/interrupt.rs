@@ -21,7 +21,7 @@ impl Interrupt {
     }
 
     /// Completes when one of the two signals has come.
-    pub async fn comes(&mut self) {
+    pub async fn recv(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bound_is_told_from_a_key_that_looks_like_it() {
+    fn keys_that_look_like_open_bounds_are_escaped() {
         assert_eq!(Text::default().bound(), "\"\"");
         let quotes = Text(Bytes::from("\"\""));
         assert_eq!(quotes.bound(), "\\x22\\x22");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_of_transactions_is_told_from_a_raw_key_that_looks_like_it() {
+    fn a_raw_key_that_looks_like_a_txn_bound_is_escaped() {
         assert_eq!(Text(memcomparable::encode(b"a\n")).region_bound(), "a\\x0A (txn)");
         assert_eq!(Text(Bytes::copy_from_slice(&KEYS_TOP[..])).region_bound(), "(top)");
         let raw = Text(Bytes::from("a\n (txn)"));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_stand_for_bytes_and_the_rest_for_itself() {
+    fn escapes_parse_as_bytes_and_other_text_as_itself() {
         let parsed = |text: &str| text.parse::<Text>().map(|text| text.0.to_vec());
         assert_eq!(parsed(""), Ok(vec![]));
         assert_eq!(parsed("r\\x00\\xfF a"), Ok(b"r\x00\xFF a".to_vec()));

@@ -105,10 +105,10 @@ impl OperatorArguments {
             }
             OperatorCommand::Show { region } => last_of(&admin, region).await?,
             OperatorCommand::Cancel { region } => {
-                let answer = admin.placement().cancel_operator(region).await?;
-                match answer.operator {
+                let response = admin.placement().cancel_operator(region).await?;
+                match response.operator {
                     Some(operator) => operator.into(),
-                    None => return Err(CliError::Server(answer.refusal.into())),
+                    None => return Err(CliError::Server(response.refusal.into())),
                 }
             }
         };

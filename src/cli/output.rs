@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::error::CliError;
 
 /// How often somebody who waits is told how far a change is.
-const REDRAW: Duration = Duration::from_millis(500);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How the cells of a column are aligned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,10 +65,10 @@ pub fn progress() -> ProgressBar {
     bar
 }
 
-/// Waits for a change. A person at a terminal sees meanwhile what `look` returns. `None`: that cannot be learnt now.
+/// Waits for a change. A person at a terminal sees meanwhile what `status` returns. `None`: that cannot be learnt now.
 pub async fn watch<T>(
     change: impl Future<Output = T>,
-    look: impl AsyncFn() -> Option<String>,
+    status: impl AsyncFn() -> Option<String>,
 ) -> T {
     if !std::io::stderr().is_terminal() {
         return change.await;
@@ -76,18 +76,18 @@ pub async fn watch<T>(
     let bar = progress();
     let changed = tokio::select! {
         changed = change => changed,
-        never = draw(&bar, look) => match never {},
+        never = draw(&bar, status) => match never {},
     };
     bar.finish_and_clear();
     changed
 }
 
-async fn draw(bar: &ProgressBar, look: impl AsyncFn() -> Option<String>) -> Infallible {
+async fn draw(bar: &ProgressBar, status: impl AsyncFn() -> Option<String>) -> Infallible {
     loop {
-        if let Some(message) = look().await {
+        if let Some(message) = status().await {
             bar.set_message(message);
         }
-        sleep(REDRAW).await;
+        sleep(REDRAW_INTERVAL).await;
     }
 }
 

@@ -34,19 +34,19 @@ pub fn run(options: PlaygroundOptions) -> Result<(), Error> {
         };
         let cluster = tokio::select! {
             cluster = Cluster::start(cluster_options) => cluster?,
-            () = stop.comes() => return Ok(()),
+            () = stop.recv() => return Ok(()),
         };
         // A program may wait for this line on a pipe, or may have stopped reading.
         let mut out = std::io::stdout().lock();
-        let _ = out.write_all(greeting(&cluster, &options).as_bytes()).and_then(|()| out.flush());
+        let _ = out.write_all(banner(&cluster, &options).as_bytes()).and_then(|()| out.flush());
         drop(out);
-        stop.comes().await;
+        stop.recv().await;
         cluster.stop().await;
         Ok(())
     })
 }
 
-fn greeting(cluster: &Cluster, options: &PlaygroundOptions) -> String {
+fn banner(cluster: &Cluster, options: &PlaygroundOptions) -> String {
     let placement = cluster.placement_address();
     let mut text = format!("ready: placement at {placement}\n\n");
     for node in cluster.nodes() {

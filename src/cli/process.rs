@@ -51,7 +51,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
         loop {
             let node = tokio::select! {
                 node = start(&options, &settings) => node?,
-                () = stop.comes() => return Ok(()),
+                () = stop.recv() => return Ok(()),
             };
             let store = node.store_id().map_or_else(String::new, |id| format!(" store {id}"));
             if let Some(error) = node.store_failure() {
@@ -59,9 +59,9 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
             }
             // The program that started the node may have stopped reading.
             let _ = writeln!(std::io::stdout(), "ready: node at {}{store}", node.address());
-            let lacks_room = node.store_failure().is_some_and(Error::is_no_space);
+            let is_disk_full = node.store_failure().is_some_and(Error::is_no_space);
             tokio::select! {
-                () = stop.comes() => {
+                () = stop.recv() => {
                     node.stop().await;
                     return Ok(());
                 }
@@ -70,7 +70,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
                     node.stop().await;
                     return Ok(());
                 }
-                () = room_to_start(&options.data_dir), if lacks_room => {
+                () = wait_for_free_space(&options.data_dir), if is_disk_full => {
                     tracing::warn!("the disk has room again: starting once more, with the store");
                     node.stop().await;
                 }
@@ -80,18 +80,18 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
 }
 
 /// Waits until a store can start in the directory.
-async fn room_to_start(directory: &Path) {
-    const NEEDED: u64 = 256 << 20;
-    const LOOK_AGAIN: Duration = Duration::from_secs(5);
-    while http::disk_space(directory).available < NEEDED {
-        tokio::time::sleep(LOOK_AGAIN).await;
+async fn wait_for_free_space(directory: &Path) {
+    const MIN_FREE_BYTES: u64 = 256 << 20;
+    const POLL_INTERVAL: Duration = Duration::from_secs(5);
+    while http::disk_space(directory).available < MIN_FREE_BYTES {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Starts the node. If its disk has no room for that, waits until it has: whatever starts a node again
 /// when it ends would do so for nothing.
 async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, Error> {
-    const LOOK_AGAIN: Duration = Duration::from_secs(5);
+    const POLL_INTERVAL: Duration = Duration::from_secs(5);
     let mut waiting = Repeated::new();
     loop {
         let mut builder = Node::builder()
@@ -115,14 +115,14 @@ async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, E
             }
             outcome => return outcome,
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs `body` on a runtime of its own, with metrics collected.
 pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     /// How often the exporter combines what was measured since the last time.
-    const UPKEEP: Duration = Duration::from_secs(5);
+    const METRICS_TICK_INTERVAL: Duration = Duration::from_secs(5);
     /// How long the remaining background tasks may take at the end. None of them matters by then.
     /// The look-up of a name may take minutes.
     const BACKGROUND_GRACE: Duration = Duration::from_secs(1);
@@ -131,9 +131,9 @@ pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Er
     let outcome = runtime.block_on(async {
         if let Some(metrics) = http::collect_metrics() {
             tokio::spawn(async move {
-                let mut upkeep = tokio::time::interval(UPKEEP);
+                let mut ticks = tokio::time::interval(METRICS_TICK_INTERVAL);
                 loop {
-                    upkeep.tick().await;
+                    ticks.tick().await;
                     metrics.run_upkeep();
                 }
             });

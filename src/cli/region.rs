@@ -34,8 +34,8 @@ const TRANSFER_DEADLINE: Duration = Duration::from_secs(10);
 const MERGE_DEADLINE: Duration = Duration::from_secs(11 * 60);
 
 /// How long a split waits until the new regions have leaders, and how often it looks.
-const LEADER_WITHIN: Duration = Duration::from_secs(3);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const SPLIT_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Shows and changes regions, the ranges of keys that are replicated together
 #[derive(Debug, Args)]
@@ -163,7 +163,7 @@ impl RegionArguments {
             RegionCommand::List => {
                 let regions = admin.regions().await?;
                 print_regions(&admin, regions, json).await?;
-                map_check::note_faults(&admin).await;
+                map_check::warn_of_map_problems(&admin).await;
                 Ok(())
             }
             RegionCommand::Key { key, txn } => {
@@ -250,11 +250,11 @@ async fn with_leader(admin: &AdminClient, part: Region) -> RegionView {
                 Ok(found) if found.leader.is_some() => {
                     return RegionView { pending: Vec::new(), ..RegionView::from(found) };
                 }
-                _ => sleep(LOOK_AGAIN).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     };
-    let found = timeout(LEADER_WITHIN, found).await;
+    let found = timeout(SPLIT_LEADER_TIMEOUT, found).await;
     found.unwrap_or_else(|_| RegionView::new(part, None))
 }
 

@@ -82,11 +82,11 @@ impl SchedulerArguments {
             }
             SchedulerCommand::Resume { name } => Some(Change::Resume(name)),
         };
-        let answer = self.cluster.admin().await?.placement().configure_scheduling(change).await?;
-        if !answer.refusal.is_empty() {
-            return Err(CliError::Server(answer.refusal.into()));
+        let response = self.cluster.admin().await?.placement().configure_scheduling(change).await?;
+        if !response.refusal.is_empty() {
+            return Err(CliError::Server(response.refusal.into()));
         }
-        let schedulers: Vec<_> = answer.schedulers.into_iter().map(SchedulerView::from).collect();
+        let schedulers: Vec<_> = response.schedulers.into_iter().map(SchedulerView::from).collect();
         match self.cluster.json {
             true => print_json(&schedulers),
             false => print(&scheduler_table(&schedulers)),

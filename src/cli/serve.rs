@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_must_be_told_whom_to_join() {
+    fn join_is_required() {
         assert!(options(&[]).is_err());
         assert!(options(&["--join", ""]).is_err());
         assert!(options(&["--join", "a:1,nowhere"]).is_err());

@@ -19,14 +19,14 @@ use super::error::CliError;
 use super::number::whole;
 use super::output::{print, print_json};
 use super::region::store;
-use super::view::{RegionView, StoreView, USUAL_WEIGHT, labels_text, store_table};
+use super::view::{DEFAULT_WEIGHT, RegionView, StoreView, labels_text, store_table};
 
 /// The weights that a store can have, in hundredths.
-const LEAST_WEIGHT: u32 = 0;
-const MOST_WEIGHT: u32 = 10_000;
+const MIN_WEIGHT: u32 = 0;
+const MAX_WEIGHT: u32 = 10_000;
 /// The most replicas that may be copied to a store or from it at the same time, and the most MiB in a second.
-const MAX_COPIES: u32 = 1_024;
-const MAX_MIB: u32 = 1 << 20;
+const MAX_CONCURRENT_COPIES: u32 = 1_024;
+const MAX_COPY_MIB_PER_SECOND: u32 = 1 << 20;
 
 /// Shows and changes stores, the processes that hold the replicas of regions
 #[derive(Debug, Args)]
@@ -138,16 +138,16 @@ enum StoreCommand {
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
         /// Replicas that may be copied to the store at the same time
-        #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, MAX_COPIES))]
+        #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, MAX_CONCURRENT_COPIES))]
         incoming: Option<u32>,
         /// Replicas that may be copied from the store at the same time
-        #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, MAX_COPIES))]
+        #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, MAX_CONCURRENT_COPIES))]
         outgoing: Option<u32>,
         /// MiB a second that are copied to the store, on average
-        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_MIB))]
+        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_COPY_MIB_PER_SECOND))]
         incoming_mib: Option<u32>,
         /// MiB a second that are copied from the store, on average
-        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_MIB))]
+        #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_COPY_MIB_PER_SECOND))]
         outgoing_mib: Option<u32>,
         /// As for all other stores
         #[arg(long, conflicts_with_all = ["incoming", "outgoing", "incoming_mib", "outgoing_mib"])]
@@ -166,11 +166,11 @@ enum StoreCommand {
         id: StoreId,
         /// How many regions it leads beside a usual store, in hundredths
         #[arg(long, value_name = "PERCENT", allow_negative_numbers = true,
-              value_parser = whole(LEAST_WEIGHT, MOST_WEIGHT))]
+              value_parser = whole(MIN_WEIGHT, MAX_WEIGHT))]
         leaders: Option<u32>,
         /// How much data it has beside a usual store with a disk of the same size, in hundredths
         #[arg(long, value_name = "PERCENT", allow_negative_numbers = true,
-              value_parser = whole(LEAST_WEIGHT, MOST_WEIGHT))]
+              value_parser = whole(MIN_WEIGHT, MAX_WEIGHT))]
         data: Option<u32>,
     },
     /// Moves all leaders away from a store, and gives it none until it is allowed to lead again
@@ -260,21 +260,25 @@ impl StoreArguments {
                     bytes_in: bytes(incoming_mib),
                     bytes_out: bytes(outgoing_mib),
                 };
-                treat(&admin, id, ChangeStore { limits: Some(limits), ..Default::default() })
-                    .await?
+                change_policy(
+                    &admin,
+                    id,
+                    ChangeStore { limits: Some(limits), ..Default::default() },
+                )
+                .await?
             }
             StoreCommand::Weigh { id, leaders, data } => {
                 let (leader_weight, data_weight) = (leaders, data);
                 let change = ChangeStore { leader_weight, data_weight, ..Default::default() };
-                treat(&admin, id, change).await?
+                change_policy(&admin, id, change).await?
             }
             StoreCommand::EvictLeaders { id } => {
                 let change = ChangeStore { leads_nothing: Some(true), ..Default::default() };
-                treat(&admin, id, change).await?
+                change_policy(&admin, id, change).await?
             }
             StoreCommand::AllowLeaders { id } => {
                 let change = ChangeStore { leads_nothing: Some(false), ..Default::default() };
-                treat(&admin, id, change).await?
+                change_policy(&admin, id, change).await?
             }
         };
         let store = StoreView::new(admin.store_state(id).await?, &[]);
@@ -283,12 +287,16 @@ impl StoreArguments {
 }
 
 /// Has placement treat a store in another way than before.
-async fn treat(admin: &AdminClient, id: StoreId, change: ChangeStore) -> Result<StoreId, CliError> {
+async fn change_policy(
+    admin: &AdminClient,
+    id: StoreId,
+    change: ChangeStore,
+) -> Result<StoreId, CliError> {
     let change = Change::Store(ChangeStore { store_id: id.0, ..change });
-    let answer = admin.placement().configure_scheduling(Some(change)).await?;
-    match answer.refusal.is_empty() {
+    let response = admin.placement().configure_scheduling(Some(change)).await?;
+    match response.refusal.is_empty() {
         true => Ok(id),
-        false => Err(CliError::Server(answer.refusal.into())),
+        false => Err(CliError::Server(response.refusal.into())),
     }
 }
 
@@ -301,7 +309,7 @@ async fn list(admin: &AdminClient, all: bool, json: bool) -> Result<(), CliError
     };
     let regions: Vec<_> = regions.into_iter().map(RegionView::from).collect();
     let stores = states.into_iter().map(|state| StoreView::new(state, &regions));
-    let stores: Vec<_> = stores.filter(|store| all || !store.is_gone()).collect();
+    let stores: Vec<_> = stores.filter(|store| all || !store.is_tombstone()).collect();
     if json { print_json(&stores) } else { print(&store_table(&stores)) }
 }
 
@@ -324,7 +332,7 @@ fn text(store: &StoreView) -> String {
         lines.push(format!("set:       {}", labels_text(&store.set_labels)));
     }
     let (leaders, data) = (store.leader_weight, store.data_weight);
-    if (leaders, data) != (USUAL_WEIGHT, USUAL_WEIGHT) {
+    if (leaders, data) != (DEFAULT_WEIGHT, DEFAULT_WEIGHT) {
         lines.push(format!("weights:   {leaders} % of the leaders, {data} % of the data"));
     }
     if let Some(limits) = &store.limits {
@@ -375,7 +383,7 @@ mod tests {
             limits: Some(limits),
             ..Default::default()
         });
-        let told = text(&StoreView::new(state, &[]));
+        let output = text(&StoreView::new(state, &[]));
         for line in [
             "replicas:  3, of which 1 lead",
             "set:       zone=a,rack=",
@@ -383,7 +391,7 @@ mod tests {
             "limits:    2 incoming replicas, 20 MiB/s outgoing",
             "successor: store 5",
         ] {
-            assert!(told.lines().any(|known| known == line), "{line}: {told}");
+            assert!(output.lines().any(|known| known == line), "{line}: {output}");
         }
     }
 }

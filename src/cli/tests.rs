@@ -164,7 +164,7 @@ fn the_placement_driver_is_a_list_of_addresses() {
 }
 
 #[test]
-fn wrong_usage_is_told_from_failure() {
+fn usage_errors_exit_with_status_2() {
     for line in [
         "esker",
         "esker region",

@@ -88,11 +88,11 @@ impl RegionView {
         let begins = |range: &wire::ChosenRange| {
             range.keys.as_ref().is_none_or(|keys| keys.start_key <= *start)
         };
-        let goes_on = |range: &&wire::ChosenRange| {
+        let covers = |range: &&wire::ChosenRange| {
             let end = range.keys.as_ref().map(|keys| &keys.end_key);
             end.is_none_or(|end| end.is_empty() || start < end)
         };
-        let last = chosen[..chosen.partition_point(begins)].last().filter(goes_on);
+        let last = chosen[..chosen.partition_point(begins)].last().filter(covers);
         let counts = last.and_then(|range| ReplicaCounts::try_from(range.counts?).ok());
         self.chosen_replicas = counts.map(ChosenView::from);
     }
@@ -230,7 +230,7 @@ pub struct LabelView {
 const TOMBSTONE: &str = "tombstone";
 
 /// The weight of a store for which nothing else was decided, in hundredths.
-pub const USUAL_WEIGHT: u32 = 100;
+pub const DEFAULT_WEIGHT: u32 = 100;
 
 /// What may be copied to a store and from it. Zero: as for all others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -298,8 +298,8 @@ impl StoreView {
         let settings = known.settings.unwrap_or_default();
         // Placement of an earlier release says nothing of it.
         let policy = known.policy.unwrap_or(wire::StorePolicy {
-            leader_weight: USUAL_WEIGHT,
-            data_weight: USUAL_WEIGHT,
+            leader_weight: DEFAULT_WEIGHT,
+            data_weight: DEFAULT_WEIGHT,
             ..Default::default()
         });
         let given = |number: u64| Some(number).filter(|number| *number != 0);
@@ -352,14 +352,14 @@ impl StoreView {
     }
 
     /// Whether the store has left the cluster.
-    pub fn is_gone(&self) -> bool {
+    pub fn is_tombstone(&self) -> bool {
         self.state == TOMBSTONE
     }
 
     pub fn heartbeat(&self) -> String {
         match self.heartbeat_age_ms {
             // Nobody waits for one.
-            _ if self.is_gone() => "-".to_owned(),
+            _ if self.is_tombstone() => "-".to_owned(),
             Some(age) => format!("{} ago", duration(age)),
             None => format!("none for {}", duration(self.silent_ms)),
         }
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_shows_how_many_replicas_somebody_has_chosen_for_its_keys() {
+    fn a_region_shows_the_manual_replica_count_of_its_range() {
         let chosen = |start: &'static str, end: &'static str, voters| wire::ChosenRange {
             keys: Some(wire::KeyBounds { start_key: start.into(), end_key: end.into() }),
             counts: Some(wire::ReplicaCounts { voters, ..Default::default() }),
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_counts_its_replicas_and_leaders_and_tells_how_long_it_has_been_silent() {
+    fn a_store_shows_replicas_leaders_and_heartbeat_age() {
         use wire::StoreLiveness::{Alive, Disconnected, Down};
         let leader = Peer::voter(PeerId(5), StoreId(1));
         let regions = [RegionView::new(region(), Some(&leader)), RegionView::new(region(), None)];
@@ -606,11 +606,11 @@ mod tests {
             store.state = metapb::StoreState::Tombstone.into();
         }
         let gone = StoreView::new(gone, &regions);
-        assert_eq!((gone.is_gone(), gone.heartbeat().as_str()), (true, "-"));
+        assert_eq!((gone.is_tombstone(), gone.heartbeat().as_str()), (true, "-"));
     }
 
     #[test]
-    fn a_store_that_is_being_emptied_one_that_is_damaged_and_one_without_room_say_so() {
+    fn draining_corrupt_full_and_slow_stores_are_marked() {
         let mut known = state(30_000, wire::StoreLiveness::Disconnected);
         if let Some(store) = &mut known.store {
             store.state = metapb::StoreState::Offline.into();

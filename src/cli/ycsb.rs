@@ -47,7 +47,7 @@ const MAX_FIELDS: u64 = 1_024;
 const MAX_FIELD_SIZE: u64 = 1 << 20;
 
 /// How often the progress is drawn.
-const REDRAW: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Measures a cluster with YCSB, the Yahoo! Cloud Serving Benchmark
 ///
@@ -300,7 +300,7 @@ async fn watch(
         };
         bar.set_style(style.with_key("rate", rate).progress_chars("=> "));
     }
-    let mut redraw = tokio::time::interval(REDRAW);
+    let mut redraw = tokio::time::interval(REDRAW_INTERVAL);
     tokio::pin!(phase);
     let report = loop {
         tokio::select! {
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_ten_fields_of_a_hundred_bytes_unless_told_otherwise() {
+    fn a_record_defaults_to_ten_fields_of_a_hundred_bytes() {
         let plan = plan("all --workload a").expect("complete");
         assert!(plan.loads && plan.runs);
         assert_eq!(plan.options.shape.value_size(), 1_000);

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 /// The longest latency that is distinguished from longer ones.
-const LONGEST: Duration = Duration::from_secs(600);
+const MAX_LATENCY: Duration = Duration::from_secs(600);
 
 /// Significant decimal digits of a recorded latency.
 const PRECISION: u8 = 3;
@@ -58,7 +58,7 @@ pub struct Tally {
 
 impl Tally {
     fn new() -> Self {
-        let longest = LONGEST.as_micros() as u64;
+        let longest = MAX_LATENCY.as_micros() as u64;
         Tally {
             latencies: Histogram::new_with_bounds(1, longest, PRECISION)
                 .expect("the bounds of the histogram are constants that it accepts"),
@@ -178,6 +178,6 @@ mod tests {
     fn a_latency_beyond_the_longest_is_kept_as_the_longest() {
         let mut tally = Tally::new();
         tally.latencies.saturating_record(u64::MAX);
-        assert!(tally.latencies.max() >= LONGEST.as_micros() as u64);
+        assert!(tally.latencies.max() >= MAX_LATENCY.as_micros() as u64);
     }
 }

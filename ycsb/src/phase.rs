@@ -27,10 +27,10 @@ pub const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
 /// How long a client waits after a request that failed, so that a database which refuses everything
 /// is not asked a million times.
-const REST_AFTER_FAILURE: Duration = Duration::from_millis(5);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(5);
 
 /// How often it is looked whether a request has succeeded.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// When the run phase ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,14 +94,14 @@ pub async fn load<D: Database>(
         let mut random = stream(options.seed, client as u64);
         clients.spawn(async move {
             let mut next = numbers.start;
-            while next < numbers.end && !stop.came() {
+            while next < numbers.end && !stop.is_requested() {
                 let end = numbers.end.min(next + batch);
                 let records = (next..end)
                     .map(|number| (record::key(number), loader.shape.fill(&mut random)))
                     .collect();
                 let outcome = stop.or(loader.insert(records)).await;
                 loader.end(end - next, outcome.is_ok());
-                stop.rest_after(&outcome).await;
+                stop.back_off_after(&outcome).await;
                 next = end;
             }
             loader.measured
@@ -166,13 +166,15 @@ async fn clients<D: Database>(
         };
         clients.spawn(async move {
             for _ in 0..operations {
-                if deadline.is_some_and(|deadline| Instant::now() >= deadline) || stop.came() {
+                if deadline.is_some_and(|deadline| Instant::now() >= deadline)
+                    || stop.is_requested()
+                {
                     break;
                 }
                 // In its place: it is large, and would be moved for every operation.
                 let outcome = stop.or(pin!(client.transact(&mut transactions))).await;
                 client.end(1, outcome.is_ok());
-                stop.rest_after(&outcome).await;
+                stop.back_off_after(&outcome).await;
             }
             client.measured
         });
@@ -188,7 +190,7 @@ async fn join(
     stop: watch::Sender<Option<CutShort>>,
 ) -> (Measurements, Option<CutShort>) {
     let mut all = Measurements::default();
-    let mut look = tokio::time::interval(LOOK_AGAIN);
+    let mut watchdog = tokio::time::interval(POLL_INTERVAL);
     let mut last = (progress.succeeded.load(Ordering::Relaxed), Instant::now());
     loop {
         tokio::select! {
@@ -197,7 +199,7 @@ async fn join(
                 Some(Err(panic)) => std::panic::resume_unwind(panic.into_panic()),
                 None => break,
             },
-            _ = look.tick() => {
+            _ = watchdog.tick() => {
                 let succeeded = progress.succeeded.load(Ordering::Relaxed);
                 if succeeded != last.0 {
                     last = (succeeded, Instant::now());
@@ -228,23 +230,23 @@ fn report(
 /// remainder.
 fn share(all: u64, clients: usize, number: usize) -> Range<u64> {
     let (clients, number) = (clients as u64, number as u64);
-    let (each, rest) = (all / clients, all % clients);
-    let start = number * each + number.min(rest);
-    start..start + each + u64::from(number < rest)
+    let (each, remainder) = (all / clients, all % clients);
+    let start = number * each + number.min(remainder);
+    start..start + each + u64::from(number < remainder)
 }
 
 /// Whether the phase ends early, as each client sees it.
 struct Stop(watch::Receiver<Option<CutShort>>);
 
 impl Stop {
-    fn came(&self) -> bool {
+    fn is_requested(&self) -> bool {
         self.0.borrow().is_some()
     }
 
     /// Waits a little after a request that failed.
-    async fn rest_after(&self, outcome: &Result<(), DatabaseError>) {
-        if outcome.is_err() && !self.came() {
-            tokio::time::sleep(REST_AFTER_FAILURE).await;
+    async fn back_off_after(&self, outcome: &Result<(), DatabaseError>) {
+        if outcome.is_err() && !self.is_requested() {
+            tokio::time::sleep(FAILURE_BACKOFF).await;
         }
     }
 

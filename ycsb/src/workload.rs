@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn inserts_stop_when_too_many_are_unanswered() {
+    fn inserts_stop_when_too_many_are_in_flight() {
         let inserts = InsertSequence::new(0);
         for number in 0..MAX_INSERTS_AHEAD {
             assert_eq!(inserts.begin(), Some(number));

@@ -8,12 +8,12 @@ use esker_rpc::proto::metapb;
 use tokio::time::{Instant, sleep};
 
 use super::AdminClient;
-use super::region::LOOK_AGAIN;
+use super::region::POLL_INTERVAL;
 use crate::error::ClientError;
 
 /// For how long placement is asked again when the reason for its refusal may pass. A new leader has yet to hear of
 /// all regions.
-const PASSES_WITHIN: Duration = Duration::from_secs(12);
+const TRANSIENT_REFUSAL_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl AdminClient {
     /// Has a store leave the cluster, or stay after all, and returns when that is decided. Returns the store that
@@ -30,16 +30,16 @@ impl AdminClient {
     ) -> Result<Option<StoreId>, ClientError> {
         let began = Instant::now();
         loop {
-            let answer = self.placement.decommission_store(store, how, successor).await?;
-            if answer.refusal.is_empty() {
-                let successor = StoreId(answer.successor_store_id);
+            let response = self.placement.decommission_store(store, how, successor).await?;
+            if response.refusal.is_empty() {
+                let successor = StoreId(response.successor_store_id);
                 return Ok(Some(successor).filter(|store| *store != StoreId(0)));
             }
-            if !answer.is_passing || began.elapsed() >= PASSES_WITHIN {
+            if !response.is_passing || began.elapsed() >= TRANSIENT_REFUSAL_TIMEOUT {
                 let what = format!("store {store} stays as it is");
-                return Err(ClientError::Declined { what, reason: answer.refusal });
+                return Err(ClientError::Declined { what, reason: response.refusal });
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -49,9 +49,9 @@ impl AdminClient {
     /// [`ClientError::NoStore`] if placement knows no store with this id.
     pub async fn store_state(&self, store: StoreId) -> Result<StoreState, ClientError> {
         let states = self.placement.store_states().await?;
-        let is_meant =
+        let is_target =
             |state: &StoreState| state.store.as_ref().is_some_and(|known| known.id == store.0);
-        states.into_iter().find(is_meant).ok_or(ClientError::NoStore { store })
+        states.into_iter().find(is_target).ok_or(ClientError::NoStore { store })
     }
 
     /// Sets labels of a store. See
@@ -65,8 +65,8 @@ impl AdminClient {
         labels: Vec<metapb::StoreLabel>,
         reset: bool,
     ) -> Result<(), ClientError> {
-        let answer = self.placement.set_store_labels(store, labels, reset).await?;
-        accepted(format!("store {store} was not changed"), answer.refusal)
+        let response = self.placement.set_store_labels(store, labels, reset).await?;
+        accepted(format!("store {store} was not changed"), response.refusal)
     }
 
     /// Adds a rule for replicas, or replaces the one of its name. See

@@ -19,8 +19,8 @@ use crate::error::ClientError;
 use crate::placement::NOT_LEADER;
 
 /// For how long, and how often, the client asks again to change the members, when the leader has changed.
-const CHANGE_WITHIN: Duration = Duration::from_secs(10);
-const CHANGE_AGAIN: Duration = Duration::from_millis(250);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBER_CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a placement member may take to answer how it is.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,11 +98,11 @@ pub async fn recover_placement(
 ) -> Result<SurvivingMember, ClientError> {
     let (mut refusal, mut silence) = (None, None);
     for address in endpoints {
-        match ask_to_recover(address, lost.to_vec(), carry_out).await {
-            Ok(answer) if answer.refusal.is_empty() => {
-                return Ok(SurvivingMember { name: answer.survivor, silent: answer.silent });
+        match request_recovery(address, lost.to_vec(), carry_out).await {
+            Ok(response) if response.refusal.is_empty() => {
+                return Ok(SurvivingMember { name: response.survivor, silent: response.silent });
             }
-            Ok(answer) => refusal = Some(answer.refusal),
+            Ok(response) => refusal = Some(response.refusal),
             Err(reason) => silence = Some(reason),
         }
     }
@@ -110,7 +110,7 @@ pub async fn recover_placement(
     Err(ClientError::NotRecovered { reason })
 }
 
-async fn ask_to_recover(
+async fn request_recovery(
     address: &str,
     lost: Vec<String>,
     carry_out: bool,
@@ -118,8 +118,8 @@ async fn ask_to_recover(
     // There is no limit to the answer, because the member has its own limit.
     let channel = connect(&Dialer::default(), address, |endpoint| endpoint).await?;
     let request = wire::RecoverMemberRequest { lost, carry_out };
-    let answer = FoundingClient::new(channel).recover(request).await;
-    answer
+    let response = FoundingClient::new(channel).recover(request).await;
+    response
         .map(tonic::Response::into_inner)
         .map_err(|status| format!("{address}: {}", status.message()))
 }
@@ -160,24 +160,24 @@ impl AdminClient {
     /// All members of the placement driver. Each is asked for its state, all at once. A member that
     /// does not answer within 1 s is silent.
     pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
-        let answer = self.placement.get_members().await?;
-        let leader = answer.leader;
-        let standing_by = self.standing_by(leader.as_ref()).await;
-        let infos = answer.members.into_iter().map(|member| async {
+        let response = self.placement.get_members().await?;
+        let leader = response.leader;
+        let learners = self.learner_ids(leader.as_ref()).await;
+        let infos = response.members.into_iter().map(|member| async {
             let state = state_of(self.placement.dialer(), &member).await;
             let leads = leader.as_ref().is_some_and(|leader| leader.member_id == member.member_id);
-            let stands_by = standing_by.contains(&member.member_id);
+            let stands_by = learners.contains(&member.member_id);
             MemberInfo { member, leads, stands_by, state }
         });
         Ok(join_all(infos).await)
     }
 
     /// The ids of the members that have no vote yet, as the leader knows. None if it does not say.
-    async fn standing_by(&self, leader: Option<&pdpb::Member>) -> BTreeSet<u64> {
+    async fn learner_ids(&self, leader: Option<&pdpb::Member>) -> BTreeSet<u64> {
         let asked = async {
             let address = leader?.client_urls.first()?;
-            let hurried = |endpoint: Endpoint| endpoint.timeout(STATUS_TIMEOUT);
-            let channel = connect(self.placement.dialer(), address, hurried).await.ok()?;
+            let with_timeout = |endpoint: Endpoint| endpoint.timeout(STATUS_TIMEOUT);
+            let channel = connect(self.placement.dialer(), address, with_timeout).await.ok()?;
             let request = wire::MemberStageRequest::default();
             FoundingClient::new(channel).stage(request).await.ok()?.into_inner().group
         };
@@ -231,15 +231,15 @@ impl AdminClient {
         F: Fn(FoundingClient<Channel>) -> Fut,
         Fut: Future<Output = Result<Response<wire::ChangeMemberResponse>, Status>>,
     {
-        let refusal = |answer: &wire::ChangeMemberResponse| answer.refusal.clone();
-        let answer = self.ask_leader(change, ask, refusal).await?;
-        let member = answer.member.unwrap_or_default();
+        let refusal = |response: &wire::ChangeMemberResponse| response.refusal.clone();
+        let response = self.call_leader(change, ask, refusal).await?;
+        let member = response.member.unwrap_or_default();
         Ok(ChangedMember {
             id: member.id,
             name: member.name,
             address: member.address,
             stands_by: member.stands_by,
-            voters: answer.voters,
+            voters: response.voters,
         })
     }
 
@@ -256,10 +256,11 @@ impl AdminClient {
             let request = request.clone();
             async move { leader.replace(request).await }
         };
-        let refusal = |answer: &wire::ReplaceMemberResponse| answer.refusal.clone();
-        let answer = self.ask_leader(&Change { name, what: "replaced" }, replace, refusal).await?;
+        let refusal = |response: &wire::ReplaceMemberResponse| response.refusal.clone();
+        let response =
+            self.call_leader(&Change { name, what: "replaced" }, replace, refusal).await?;
         let id = |member: Option<wire::GroupMember>| member.map_or(0, |member| member.id);
-        Ok(ReplacedMember { removed: id(answer.removed), added: id(answer.added) })
+        Ok(ReplacedMember { removed: id(response.removed), added: id(response.added) })
     }
 
     /// Has the member of this name lead the placement driver, and returns when it does.
@@ -276,24 +277,24 @@ impl AdminClient {
                 return Ok(());
             }
             let request = wire::HandOverRequest { name: name.to_owned() };
-            let asked = self.leader(&leader).await;
+            let asked = self.connect_to_member(&leader).await;
             let reason = match asked {
                 Ok(mut asked) => match asked.hand_over(request).await.map(Response::into_inner) {
-                    Ok(answer) if answer.refusal.is_empty() => format!("{} leads", leader.name),
-                    Ok(answer) => return Err(failed(answer.refusal)),
+                    Ok(response) if response.refusal.is_empty() => format!("{} leads", leader.name),
+                    Ok(response) => return Err(failed(response.refusal)),
                     Err(status) => status.message().to_owned(),
                 },
                 Err(reason) => reason,
             };
-            if began.elapsed() >= CHANGE_WITHIN {
+            if began.elapsed() >= MEMBER_CHANGE_TIMEOUT {
                 return Err(failed(reason));
             }
-            sleep(CHANGE_AGAIN).await;
+            sleep(MEMBER_CHANGE_RETRY_INTERVAL).await;
         }
     }
 
     /// Has the leader change the members. Asks the next one while that is needed.
-    async fn ask_leader<T, F, Fut>(
+    async fn call_leader<T, F, Fut>(
         &self,
         change: &Change<'_>,
         ask: F,
@@ -307,12 +308,12 @@ impl AdminClient {
         let mut unknown = false;
         loop {
             let asked = Instant::now();
-            let reason = match self.leading().await {
+            let reason = match self.connect_to_leader().await {
                 Ok(leader) => match ask(leader).await.map(Response::into_inner) {
-                    Ok(answer) => {
-                        let refusal = refusal(&answer);
+                    Ok(response) => {
+                        let refusal = refusal(&response);
                         return match refusal.is_empty() {
-                            true => Ok(answer),
+                            true => Ok(response),
                             // Also the refusal to do again what an earlier attempt may have done.
                             false => Err(change.failed(unknown, refusal)),
                         };
@@ -327,20 +328,24 @@ impl AdminClient {
                 Err(reason) => reason,
             };
             // The leader has just changed. The new leader continues where the old one was.
-            if began.elapsed() >= CHANGE_WITHIN {
+            if began.elapsed() >= MEMBER_CHANGE_TIMEOUT {
                 return Err(change.failed(unknown, reason));
             }
-            sleep(CHANGE_AGAIN).await;
+            sleep(MEMBER_CHANGE_RETRY_INTERVAL).await;
         }
     }
 
     /// A connection to the member that leads.
-    async fn leading(&self) -> Result<FoundingClient<Channel>, String> {
+    async fn connect_to_leader(&self) -> Result<FoundingClient<Channel>, String> {
         let leader = self.placement.get_members().await.map_err(|error| error.to_string())?.leader;
-        self.leader(&leader.ok_or("the placement driver has no leader; try again")?).await
+        self.connect_to_member(&leader.ok_or("the placement driver has no leader; try again")?)
+            .await
     }
 
-    async fn leader(&self, leader: &pdpb::Member) -> Result<FoundingClient<Channel>, String> {
+    async fn connect_to_member(
+        &self,
+        leader: &pdpb::Member,
+    ) -> Result<FoundingClient<Channel>, String> {
         let address = leader.client_urls.first();
         let address = address.ok_or("the placement driver has no leader; try again")?;
         // There is no limit to the answer, because the member has its own limit and a dead

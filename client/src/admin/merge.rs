@@ -8,7 +8,7 @@ use esker_rpc::proto::esker::MergeState;
 use tokio::time::{sleep, timeout};
 
 use super::AdminClient;
-use super::region::{CHANGE_ATTEMPTS, LOOK_AGAIN};
+use super::region::{CHANGE_ATTEMPTS, POLL_INTERVAL};
 use crate::error::ClientError;
 use crate::placement::RegionInfo;
 
@@ -20,13 +20,13 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::NotMerged`] with the reason, if nothing was done or the merge was given up,
-    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `patience` has ended, or
+    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `max_wait` has ended, or
     /// when it cannot be learnt what became of the merge. Then it may happen yet.
     pub async fn merge_region(
         &self,
         region: RegionId,
         into: RegionId,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<RegionInfo, ClientError> {
         if region == into {
             let reason = "that is the same region; name a neighbour".to_owned();
@@ -34,13 +34,13 @@ impl AdminClient {
         }
         let range = self.region(region).await?.region.range;
         self.region(into).await?;
-        match timeout(patience, self.merge(region, into, &range)).await {
+        match timeout(max_wait, self.merge(region, into, &range)).await {
             // The merge may have begun.
             Ok(Err(lost @ ClientError::PlacementUnreachable { .. })) => {
                 Err(unknown(region, lost.to_string()))
             }
             Ok(ended) => ended,
-            Err(_) => Err(unknown(region, format!("it was not done within {patience:?}"))),
+            Err(_) => Err(unknown(region, format!("it was not done within {max_wait:?}"))),
         }
     }
 
@@ -50,21 +50,21 @@ impl AdminClient {
         into: RegionId,
         range: &KeyRange,
     ) -> Result<RegionInfo, ClientError> {
-        let has_it = |found: &RegionInfo| found.region.range.contains_range(range);
+        let covers_source = |found: &RegionInfo| found.region.range.contains_range(range);
         let mut attempts = 1;
         loop {
-            let answer = self.placement.merge_region(region, into).await?;
-            if answer.refusal.is_empty() {
+            let response = self.placement.merge_region(region, into).await?;
+            if response.refusal.is_empty() {
                 break;
             }
-            if !answer.is_passing || attempts == CHANGE_ATTEMPTS {
+            if !response.is_passing || attempts == CHANGE_ATTEMPTS {
                 // The call is repeated where its answer is lost, and the region may be gone by then.
-                let found = self.placement.region_by_id(into).await?.filter(has_it);
-                let reason = answer.refusal;
+                let found = self.placement.region_by_id(into).await?.filter(covers_source);
+                let reason = response.refusal;
                 return found.ok_or(ClientError::NotMerged { region, into, reason });
             }
             attempts += 1;
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         loop {
             // Asked before the map is looked at, which then shows what a merge that has ended did.
@@ -72,7 +72,7 @@ impl AdminClient {
             let found = self.placement.region_by_id(into).await?;
             match (progress.state(), found) {
                 (MergeState::Done, Some(found)) => return Ok(found),
-                (_, Some(found)) if has_it(&found) => return Ok(found),
+                (_, Some(found)) if covers_source(&found) => return Ok(found),
                 (MergeState::GivenUp, _) => {
                     return Err(ClientError::NotMerged { region, into, reason: progress.reason });
                 }
@@ -80,7 +80,7 @@ impl AdminClient {
                     let reason = "placement has another leader since it was ordered".to_owned();
                     return Err(unknown(region, reason));
                 }
-                _ => sleep(LOOK_AGAIN).await,
+                _ => sleep(POLL_INTERVAL).await,
             }
         }
     }

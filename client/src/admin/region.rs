@@ -19,10 +19,10 @@ use crate::placement::RegionInfo;
 pub const CHANGE_ATTEMPTS: usize = 20;
 
 /// The time between two looks at something that is about to change.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(150);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// How long a split that is done waits for placement to know its parts.
-const KNOWN_WITHIN: Duration = Duration::from_secs(5);
+const SPLIT_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a region is to be split.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl AdminClient {
             check_split_keys(&found.region, keys)?;
             let Some(leader) = found.leader else {
                 busy = None;
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             };
             let request = wire::SplitRegionRequest {
@@ -72,21 +72,21 @@ impl AdminClient {
                 parts,
                 keys: keys.to_vec(),
             };
-            let answer = self.store(leader.store).await?.split_region(request).await?;
-            match answer.region_error {
+            let response = self.store(leader.store).await?.split_region(request).await?;
+            match response.region_error {
                 // A part that cannot be read is treated as one that the answer leaves out.
                 None => {
-                    let parts = answer.regions.into_iter();
+                    let parts = response.regions.into_iter();
                     let parts: Vec<Region> =
                         parts.filter_map(|part| part.try_into().ok()).collect();
                     // The split is done, whether placement hears of it in time or not.
-                    let _ = timeout(KNOWN_WITHIN, self.until_known(&parts)).await;
+                    let _ = timeout(SPLIT_REPORT_TIMEOUT, self.wait_until_reported(&parts)).await;
                     return Ok(parts);
                 }
-                Some(error) => busy = look_again_or_fail("the split", region, *error).await?,
+                Some(error) => busy = wait_to_retry("the split", region, *error).await?,
             }
         }
-        Err(given_up(region, busy))
+        Err(attempts_exhausted(region, busy))
     }
 
     /// Has the leader of a region compare what the replicas hold. Each reads its data at a limited
@@ -105,35 +105,35 @@ impl AdminClient {
         for _ in 0..CHANGE_ATTEMPTS {
             let Some(leader) = self.region(region).await?.leader else {
                 busy = None;
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             };
-            let store = self.store_within(leader.store, CHECK_TIMEOUT).await?;
+            let store = self.store_with_timeout(leader.store, CHECK_TIMEOUT).await?;
             let request = wire::CheckRegionRequest { region_id: region.0 };
-            let answer = store.check_region(request).await?;
-            match answer.region_error {
-                None => return Ok(answer),
-                Some(error) => busy = look_again_or_fail("the check", region, *error).await?,
+            let response = store.check_region(request).await?;
+            match response.region_error {
+                None => return Ok(response),
+                Some(error) => busy = wait_to_retry("the check", region, *error).await?,
             }
         }
-        Err(given_up(region, busy))
+        Err(attempts_exhausted(region, busy))
     }
 
     /// Returns when placement knows these regions as they are, or newer ones with their ids.
-    async fn until_known(&self, parts: &[Region]) {
+    async fn wait_until_reported(&self, parts: &[Region]) {
         for part in parts {
             loop {
                 let known = self.region(part.id).await;
                 if known.is_ok_and(|known| known.region.epoch.version >= part.epoch.version) {
                     break;
                 }
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
 
     /// Asks the leader of a region to hand over until the replica on store `to` leads, or until
-    /// `patience` ends. A few election timeouts are enough. Does nothing if that replica leads
+    /// `max_wait` ends. A few election timeouts are enough. Does nothing if that replica leads
     /// already.
     ///
     /// # Errors
@@ -147,11 +147,11 @@ impl AdminClient {
         &self,
         region: RegionId,
         to: StoreId,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<(), ClientError> {
         // None if it never comes.
-        let deadline = Instant::now().checked_add(patience);
-        let mut is_ordered = false;
+        let deadline = Instant::now().checked_add(max_wait);
+        let mut is_requested = false;
         loop {
             let found = self.region(region).await?;
             self.check_replica(&found.region, to).await?;
@@ -167,13 +167,13 @@ impl AdminClient {
                 return Ok(());
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Err(ClientError::NotTransferred { region, store: to, waited: patience });
+                return Err(ClientError::NotTransferred { region, store: to, waited: max_wait });
             }
             let Some(leader) = found.leader else {
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
                 continue;
             };
-            if let Some(silent) = silence_of(&found, to).filter(|_| !is_ordered) {
+            if let Some(silent) = down_time(&found, to).filter(|_| !is_requested) {
                 return Err(ClientError::ReplicaDown { region, store: to, silent });
             }
             let request = wire::TransferLeaderRequest {
@@ -181,18 +181,18 @@ impl AdminClient {
                 region_epoch: Some(found.region.epoch.into()),
                 to_store: to.0,
             };
-            let answer = self.store(leader.store).await?.transfer_leader(request).await?;
-            match answer.region_error {
+            let response = self.store(leader.store).await?.transfer_leader(request).await?;
+            match response.region_error {
                 None => {
-                    is_ordered = true;
-                    sleep(LOOK_AGAIN).await;
+                    is_requested = true;
+                    sleep(POLL_INTERVAL).await;
                 }
                 Some(error) => {
-                    let looked = look_again_or_fail("the transfer of leadership", region, *error);
-                    match looked.await {
+                    let retry = wait_to_retry("the transfer of leadership", region, *error);
+                    match retry.await {
                         // The order that was accepted may still be carried out.
-                        Err(ClientError::RegionRefused { .. }) if is_ordered => {
-                            sleep(LOOK_AGAIN).await
+                        Err(ClientError::RegionRefused { .. }) if is_requested => {
+                            sleep(POLL_INTERVAL).await
                         }
                         Err(error) => return Err(error),
                         Ok(_) => {}
@@ -219,7 +219,7 @@ impl AdminClient {
 }
 
 /// After the last attempt, of which a leader that was busy may have told the reason.
-fn given_up(region: RegionId, busy: Option<String>) -> ClientError {
+fn attempts_exhausted(region: RegionId, busy: Option<String>) -> ClientError {
     match busy {
         Some(reason) => ClientError::RegionRefused { region, reason },
         None => ClientError::NoLeader { region },
@@ -227,7 +227,7 @@ fn given_up(region: RegionId, busy: Option<String>) -> ClientError {
 }
 
 /// For how long the region's leader has not heard of its replica on a store, if that is long.
-fn silence_of(found: &RegionInfo, store: StoreId) -> Option<Duration> {
+fn down_time(found: &RegionInfo, store: StoreId) -> Option<Duration> {
     let peer = found.region.peer_on(store)?.id;
     let down = found.down.iter().find(|down| down.peer == peer)?;
     Some(Duration::from_secs(down.seconds))
@@ -254,28 +254,28 @@ fn is_split_by(region: &Region, key: &Bytes) -> bool {
 /// Waits if the placement driver's view was only outdated, or if the store is busy, and returns what
 /// a busy store said. Any other error of a change is returned, one that leaves open whether the
 /// change was made as [`ClientError::ChangeUnknown`].
-async fn look_again_or_fail(
+async fn wait_to_retry(
     change: &'static str,
     region: RegionId,
     error: errorpb::Error,
 ) -> Result<Option<String>, ClientError> {
     // Asked first, because such an error promises nothing, whatever else is in it.
     if let Some(undetermined) = &error.undetermined_result {
-        let reason = first_said([&error.message, &undetermined.message]);
+        let reason = first_non_empty([&error.message, &undetermined.message]);
         return Err(ClientError::ChangeUnknown { change, region, reason });
     }
     let outdated = is_outdated_view(&error);
     let busy = error.server_is_busy.as_ref();
-    let busy = busy.map(|busy| first_said([&error.message, &busy.reason]));
+    let busy = busy.map(|busy| first_non_empty([&error.message, &busy.reason]));
     if !outdated && busy.is_none() {
         return Err(ClientError::RegionRefused { region, reason: error.message });
     }
-    sleep(LOOK_AGAIN).await;
+    sleep(POLL_INTERVAL).await;
     Ok(busy)
 }
 
 /// The first text that is not empty.
-fn first_said(texts: [&String; 2]) -> String {
+fn first_non_empty(texts: [&String; 2]) -> String {
     texts.into_iter().find(|text| !text.is_empty()).cloned().unwrap_or_default()
 }
 

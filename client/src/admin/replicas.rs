@@ -13,18 +13,18 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::AdminClient;
-use super::region::{CHANGE_ATTEMPTS, LOOK_AGAIN};
+use super::region::{CHANGE_ATTEMPTS, POLL_INTERVAL};
 use crate::error::ClientError;
 use crate::placement::RegionInfo;
 
 /// How often a new leader of placement is asked to go on with a change. It has yet to hear of the stores,
 /// which takes some seconds.
-const RESUME_ATTEMPTS: usize = 100;
+const MAX_RESUME_ATTEMPTS: usize = 100;
 /// Regions that are changed at the same time when many are spread. Placement lets a store take part in twice
 /// as many changes, and repairs need room, too.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_SCATTERS: usize = 4;
 /// How long it waits before that until all regions have their replicas.
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
+const SCATTER_PLAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What has come of spreading some regions over the stores.
 #[derive(Clone, Debug)]
@@ -64,33 +64,33 @@ impl AdminClient {
     /// # Errors
     /// [`ClientError::NotChanged`] with the reason, if nothing was done or the change was given up,
     /// [`ClientError::Misplaced`] if placement would move a replica again, [`ClientError::NoSuchRegion`], and
-    /// [`ClientError::ChangeUnknown`] when `patience` has ended, or when placement cannot be asked what became of
+    /// [`ClientError::ChangeUnknown`] when `max_wait` has ended, or when placement cannot be asked what became of
     /// the change. Then placement may go on with it.
     pub async fn change_replicas(
         &self,
         region: RegionId,
         changes: &ReplicaChanges,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<RegionInfo, ClientError> {
-        self.change_within(region, changes, patience, &AtomicBool::new(false)).await
+        self.change_with_timeout(region, changes, max_wait, &AtomicBool::new(false)).await
     }
 
     /// The same. Sets `has_begun` when placement has taken the change.
-    async fn change_within(
+    async fn change_with_timeout(
         &self,
         region: RegionId,
         changes: &ReplicaChanges,
-        patience: Duration,
+        max_wait: Duration,
         has_begun: &AtomicBool,
     ) -> Result<RegionInfo, ClientError> {
         self.region(region).await?;
-        match timeout(patience, self.change(region, changes, has_begun)).await {
+        match timeout(max_wait, self.change(region, changes, has_begun)).await {
             // The change may have begun.
             Ok(Err(lost @ ClientError::PlacementUnreachable { .. })) => {
                 Err(unknown(region, lost.to_string()))
             }
             Ok(ended) => ended,
-            Err(_) => Err(unknown(region, format!("it was not done within {patience:?}"))),
+            Err(_) => Err(unknown(region, format!("it was not done within {max_wait:?}"))),
         }
     }
 
@@ -123,16 +123,16 @@ impl AdminClient {
         &self,
         regions: &[RegionId],
         reset: bool,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Scattered, ClientError> {
         for region in regions {
             self.region(*region).await?;
         }
         let changes = self.plan_scatter(regions, reset).await?;
         let (mut moved, mut failures) = (Vec::new(), Vec::new());
-        for part in changes.chunks(AT_ONCE) {
+        for part in changes.chunks(MAX_CONCURRENT_SCATTERS) {
             let changing =
-                part.iter().map(|(region, what)| self.scatter_one(*region, what, patience));
+                part.iter().map(|(region, what)| self.scatter_one(*region, what, max_wait));
             for ((region, _), changed) in part.iter().zip(join_all(changing).await) {
                 match changed {
                     Ok(true) => moved.push(*region),
@@ -141,11 +141,11 @@ impl AdminClient {
                 }
             }
         }
-        let mut spread = Vec::with_capacity(regions.len());
+        let mut scattered = Vec::with_capacity(regions.len());
         for region in regions {
-            spread.push(self.region(*region).await?);
+            scattered.push(self.region(*region).await?);
         }
-        Ok(Scattered { regions: spread, moved, failures })
+        Ok(Scattered { regions: scattered, moved, failures })
     }
 
     /// Carries out what was planned for one region. Returns false where the plan is out of date: the region stays
@@ -154,10 +154,10 @@ impl AdminClient {
         &self,
         region: RegionId,
         planned: &ReplicaChanges,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<bool, ClientError> {
         let has_begun = AtomicBool::new(false);
-        match self.change_within(region, planned, patience, &has_begun).await {
+        match self.change_with_timeout(region, planned, max_wait, &has_begun).await {
             Ok(_) => Ok(true),
             // The stores or the rules are others by now.
             Err(ClientError::Misplaced { .. }) => Ok(false),
@@ -178,15 +178,15 @@ impl AdminClient {
         regions: &[RegionId],
         reset: bool,
     ) -> Result<Vec<(RegionId, ReplicaChanges)>, ClientError> {
-        let deadline = Instant::now() + SETTLED_WITHIN;
+        let deadline = Instant::now() + SCATTER_PLAN_TIMEOUT;
         loop {
             let plan = self.placement.plan_scatter(regions, reset).await?;
             let waits_for = plan.unsettled.first().copied().map(RegionId);
             if plan.refusal.is_empty() && waits_for.is_none() {
                 return plan.changes.into_iter().map(read).collect();
             }
-            let may_pass = plan.refusal.is_empty() || plan.is_passing;
-            if !may_pass || Instant::now() >= deadline {
+            let is_transient = plan.refusal.is_empty() || plan.is_passing;
+            if !is_transient || Instant::now() >= deadline {
                 let region = waits_for.or(regions.first().copied()).unwrap_or(RegionId(0));
                 let waits = || "it is to get or to lose a replica first; try again".to_owned();
                 let reason = Some(plan.refusal).filter(|refusal| !refusal.is_empty());
@@ -195,7 +195,7 @@ impl AdminClient {
                     reason: reason.unwrap_or_else(waits),
                 });
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -210,7 +210,7 @@ impl AdminClient {
         loop {
             let begun = self.begin(region, changes, ticket, wanted).await?;
             has_begun.store(true, Ordering::Relaxed);
-            if begun.is_done || self.is_done(region, ticket).await? {
+            if begun.is_done || self.wait_for_operator(region, ticket).await? {
                 return self.region(region).await;
             }
             // Placement has another leader, which has not heard of the change.
@@ -226,26 +226,26 @@ impl AdminClient {
         ticket: u64,
         wanted: Option<ReplicaCounts>,
     ) -> Result<ChangeReplicasResponse, ClientError> {
-        let most = if wanted.is_some() { RESUME_ATTEMPTS } else { CHANGE_ATTEMPTS };
+        let most = if wanted.is_some() { MAX_RESUME_ATTEMPTS } else { CHANGE_ATTEMPTS };
         let mut attempts = 1;
         loop {
-            let answer = self.placement.change_replicas(region, changes, ticket, wanted).await?;
-            if answer.refusal.is_empty() {
-                return Ok(answer);
+            let response = self.placement.change_replicas(region, changes, ticket, wanted).await?;
+            if response.refusal.is_empty() {
+                return Ok(response);
             }
-            if answer.is_misplaced {
-                return Err(ClientError::Misplaced { region, reason: answer.refusal });
+            if response.is_misplaced {
+                return Err(ClientError::Misplaced { region, reason: response.refusal });
             }
-            if !answer.is_passing || attempts == most {
-                return Err(ClientError::NotChanged { region, reason: answer.refusal });
+            if !response.is_passing || attempts == most {
+                return Err(ClientError::NotChanged { region, reason: response.refusal });
             }
             attempts += 1;
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits for the end of a change. Returns false if placement does not know of it.
-    async fn is_done(&self, region: RegionId, ticket: u64) -> Result<bool, ClientError> {
+    async fn wait_for_operator(&self, region: RegionId, ticket: u64) -> Result<bool, ClientError> {
         loop {
             let mut found = self.placement.operators(Some(region), ticket).await?.operators;
             let Some(operator) = found.pop() else { return Ok(false) };
@@ -254,7 +254,7 @@ impl AdminClient {
                 OperatorState::GivenUp => {
                     return Err(ClientError::NotChanged { region, reason: operator.given_up });
                 }
-                OperatorState::Running | OperatorState::Unknown => sleep(LOOK_AGAIN).await,
+                OperatorState::Running | OperatorState::Unknown => sleep(POLL_INTERVAL).await,
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::error::ClientError;
 
 /// How long a store may take to accept a connection, and to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for the check of a region, which is over after 5 minutes.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(310);
 
@@ -23,8 +23,8 @@ pub(super) async fn connect(
     address: &str,
     adjusted: impl FnOnce(Endpoint) -> Endpoint,
 ) -> Result<Channel, String> {
-    let patient = |endpoint: Endpoint| adjusted(endpoint.connect_timeout(CONNECT_TIMEOUT));
-    dialer.connect_as(address, patient).await
+    let with_timeout = |endpoint: Endpoint| adjusted(endpoint.connect_timeout(CONNECT_TIMEOUT));
+    dialer.connect_as(address, with_timeout).await
 }
 
 /// A connection to the admin service of one store, for one request. A request ends within 10 s, and
@@ -42,9 +42,9 @@ impl StoreAdmin {
         dialer: &Dialer,
         store: StoreId,
         address: String,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Result<Self, ClientError> {
-        match connect(dialer, &address, |endpoint| endpoint.timeout(patience)).await {
+        match connect(dialer, &address, |endpoint| endpoint.timeout(max_wait)).await {
             Ok(channel) => {
                 // A page of replicas may have many long bounds.
                 let client = AdminClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -59,8 +59,8 @@ impl StoreAdmin {
         mut self,
         request: wire::SplitRegionRequest,
     ) -> Result<wire::SplitRegionResponse, ClientError> {
-        let answer = self.client.split_region(request).await;
-        self.answer(answer)
+        let response = self.client.split_region(request).await;
+        self.unwrap_response(response)
     }
 
     /// Asks the store to hand over a region that it leads, once. Placement knows whether another
@@ -69,8 +69,8 @@ impl StoreAdmin {
         mut self,
         request: wire::TransferLeaderRequest,
     ) -> Result<wire::TransferLeaderResponse, ClientError> {
-        let answer = self.client.transfer_leader(request).await;
-        self.answer(answer)
+        let response = self.client.transfer_leader(request).await;
+        self.unwrap_response(response)
     }
 
     /// What the store's replica of a region reports of itself.
@@ -78,8 +78,8 @@ impl StoreAdmin {
         mut self,
         request: wire::RegionDetailRequest,
     ) -> Result<wire::RegionDetailResponse, ClientError> {
-        let answer = self.client.region_detail(request).await;
-        self.answer(answer)
+        let response = self.client.region_detail(request).await;
+        self.unwrap_response(response)
     }
 
     /// Has the store compare the replicas of a region that it leads.
@@ -87,8 +87,8 @@ impl StoreAdmin {
         mut self,
         request: wire::CheckRegionRequest,
     ) -> Result<wire::CheckRegionResponse, ClientError> {
-        let answer = self.client.check_region(request).await;
-        self.answer(answer)
+        let response = self.client.check_region(request).await;
+        self.unwrap_response(response)
     }
 
     /// A page of all replicas that the store has.
@@ -96,8 +96,8 @@ impl StoreAdmin {
         mut self,
         request: wire::ReplicasRequest,
     ) -> Result<wire::ReplicasResponse, ClientError> {
-        let answer = self.client.replicas(request).await;
-        self.answer(answer)
+        let response = self.client.replicas(request).await;
+        self.unwrap_response(response)
     }
 
     /// Removes from a region without a leader all replicas that are lost for good.
@@ -105,8 +105,8 @@ impl StoreAdmin {
         mut self,
         request: wire::RecoverRegionRequest,
     ) -> Result<wire::RecoverRegionResponse, ClientError> {
-        let answer = self.client.recover_region(request).await;
-        self.answer(answer)
+        let response = self.client.recover_region(request).await;
+        self.unwrap_response(response)
     }
 
     /// Removes witnesses of regions of which nothing else is left.
@@ -114,8 +114,8 @@ impl StoreAdmin {
         mut self,
         request: wire::RemoveWitnessesRequest,
     ) -> Result<wire::RemoveWitnessesResponse, ClientError> {
-        let answer = self.client.remove_witnesses(request).await;
-        self.answer(answer)
+        let response = self.client.remove_witnesses(request).await;
+        self.unwrap_response(response)
     }
 
     /// Makes a region that holds nothing.
@@ -123,16 +123,16 @@ impl StoreAdmin {
         mut self,
         request: wire::CreateRegionRequest,
     ) -> Result<wire::CreateRegionResponse, ClientError> {
-        let answer = self.client.create_region(request).await;
-        self.answer(answer)
+        let response = self.client.create_region(request).await;
+        self.unwrap_response(response)
     }
 
-    fn answer<T>(
+    fn unwrap_response<T>(
         self,
-        answer: Result<tonic::Response<T>, tonic::Status>,
+        response: Result<tonic::Response<T>, tonic::Status>,
     ) -> Result<T, ClientError> {
-        match answer {
-            Ok(answer) => Ok(answer.into_inner()),
+        match response {
+            Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(ClientError::NoAnswer {
                 store: self.store,
                 address: self.address,

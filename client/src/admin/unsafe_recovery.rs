@@ -19,23 +19,23 @@ use esker_rpc::proto::{esker as wire, pdpb::ErrorType};
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
-use super::store::ANSWER_TIMEOUT;
+use super::store::RESPONSE_TIMEOUT;
 use super::{AdminClient, StoreAdmin};
 use crate::error::ClientError;
 
 /// A store that was heard of so recently is not lost: twice the time between two heartbeats.
-const ALIVE: Duration = Duration::from_secs(10);
+const MIN_FAILED_STORE_SILENCE: Duration = Duration::from_secs(10);
 /// For how long, and how often, placement is asked to take lost stores out of the cluster. It waits
 /// until it has not heard of them for 10 s.
-const REMOVE_WITHIN: Duration = Duration::from_secs(15);
-const REMOVE_AGAIN: Duration = Duration::from_millis(500);
+const REMOVE_STORES_TIMEOUT: Duration = Duration::from_secs(15);
+const REMOVE_STORES_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Regions that are recovered at the same time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_RECOVERIES: usize = 16;
 /// How often the stores are asked what is left to do. A region that was split just before the loss
 /// has parts that show only when it has gone on.
-const ROUNDS: usize = 8;
+const MAX_RECOVERY_ROUNDS: usize = 8;
 /// A region counts as lost when two looks say so, with a few election timeouts between them.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(3);
+const QUORUM_LOSS_CONFIRM_DELAY: Duration = Duration::from_secs(3);
 
 /// A region that has lost the majority of its voters for good.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Replica {
     }
 
     /// Whether this is a witness that leaves the region when its joint configuration ends.
-    fn leaves(&self) -> bool {
+    fn is_demoting_witness(&self) -> bool {
         let me = self.region.peer_on(self.store);
         me.is_some_and(|me| me.witness && me.role == Role::DemotingVoter)
     }
@@ -126,7 +126,7 @@ impl AdminClient {
             match (store.state() == StoreState::Tombstone, lost.contains(&id)) {
                 (true, _) => {}
                 (false, false) => left.push(store),
-                (false, true) if state.is_heard && silent < ALIVE => {
+                (false, true) if state.is_heard && silent < MIN_FAILED_STORE_SILENCE => {
                     return Err(ClientError::StoreLives { store: id, silent });
                 }
                 (false, true) => {}
@@ -140,7 +140,7 @@ impl AdminClient {
         }
         let replicas = try_join_all(left.iter().map(|store| self.replicas(store))).await?;
         let stores = left.iter().map(|store| StoreId(store.id)).collect();
-        Ok(UnsafeRecoveryPlan { stores, ..assess(replicas.into_iter().flatten().collect()) })
+        Ok(UnsafeRecoveryPlan { stores, ..plan_recovery(replicas.into_iter().flatten().collect()) })
     }
 
     /// All replicas on a store.
@@ -150,7 +150,7 @@ impl AdminClient {
         let mut after_region = 0;
         loop {
             let dialer = self.placement.dialer();
-            let asked = StoreAdmin::connect(dialer, id, address.clone(), ANSWER_TIMEOUT).await?;
+            let asked = StoreAdmin::connect(dialer, id, address.clone(), RESPONSE_TIMEOUT).await?;
             let page = asked.replicas(wire::ReplicasRequest { after_region }).await?;
             for replica in page.replicas {
                 let region =
@@ -181,13 +181,13 @@ impl AdminClient {
     /// # Errors
     /// [`ClientError::PlacementRefused`] if one of them lives, or if no store would be left.
     pub async fn remove_failed_stores(&self, lost: &[StoreId]) -> Result<(), ClientError> {
-        let until = Instant::now() + REMOVE_WITHIN;
+        let until = Instant::now() + REMOVE_STORES_TIMEOUT;
         loop {
             match self.placement.remove_stores(lost).await {
                 Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. })
                     if Instant::now() < until =>
                 {
-                    sleep(REMOVE_AGAIN).await;
+                    sleep(REMOVE_STORES_RETRY_INTERVAL).await;
                 }
                 outcome => return outcome,
             }
@@ -214,10 +214,10 @@ impl AdminClient {
         };
         let (mut regions, mut refusal) = (Vec::new(), None);
         // A region that was being split or moved when the stores were asked only looked lost.
-        sleep(LOOK_AGAIN_AFTER).await;
+        sleep(QUORUM_LOSS_CONFIRM_DELAY).await;
         let mut known = ids(&before.regions);
         let mut left = self.plan_unsafe_recovery(lost).await?;
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_RECOVERY_ROUNDS {
             if left.regions.is_empty() {
                 break;
             }
@@ -225,9 +225,9 @@ impl AdminClient {
             let both: Vec<LostMajority> = both.cloned().collect();
             known = ids(&left.regions);
             if both.is_empty() {
-                sleep(LOOK_AGAIN_AFTER).await;
+                sleep(QUORUM_LOSS_CONFIRM_DELAY).await;
             }
-            for part in both.chunks(AT_ONCE) {
+            for part in both.chunks(MAX_CONCURRENT_RECOVERIES) {
                 let asked = part.iter().map(|lost| self.recover_region(lost, &left.stores));
                 for (lost, outcome) in part.iter().zip(join_all(asked).await) {
                     match outcome {
@@ -260,10 +260,10 @@ impl AdminClient {
             survivors: ids(&lost.survivors),
             living_stores: ids(stores),
         };
-        let answer = self.store(lost.store).await?.recover_region(request).await?;
-        match answer.refusal.is_empty() {
+        let response = self.store(lost.store).await?.recover_region(request).await?;
+        match response.refusal.is_empty() {
             true => Ok(()),
-            false => Err(ClientError::RegionRefused { region, reason: answer.refusal }),
+            false => Err(ClientError::RegionRefused { region, reason: response.refusal }),
         }
     }
 
@@ -309,18 +309,18 @@ impl AdminClient {
             let region = Region { id, range: range.clone(), epoch: Epoch::FIRST, peers };
             let request =
                 wire::CreateRegionRequest { region: Some((&region).into()), spare_id: ids.start };
-            let answer = self.store(store).await?.create_region(request).await?;
-            if answer.refusal.is_empty() {
+            let response = self.store(store).await?.create_region(request).await?;
+            if response.refusal.is_empty() {
                 return Ok(id);
             }
-            reason = answer.refusal;
+            reason = response.refusal;
         }
         Err(ClientError::RegionRefused { region: id, reason })
     }
 }
 
 /// What a cluster has lost of which these are all replicas.
-fn assess(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
+fn plan_recovery(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     let mut by_region: HashMap<RegionId, Vec<Replica>> = HashMap::new();
     for replica in replicas {
         by_region.entry(replica.region.id).or_default().push(replica);
@@ -328,8 +328,8 @@ fn assess(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     let mut regions: Vec<(Region, Vec<Replica>, Vec<StoreId>)> = by_region
         .into_values()
         .filter_map(|mut replicas| {
-            let useless = take_useless_witnesses(&mut replicas);
-            Some((newest_of(&replicas)?.clone(), replicas, useless))
+            let unusable = take_unusable_witnesses(&mut replicas);
+            Some((newest_of(&replicas)?.clone(), replicas, unusable))
         })
         .collect();
     // Where two regions have the same key, the one with the higher version got it by a split. The
@@ -337,21 +337,21 @@ fn assess(replicas: Vec<Replica>) -> UnsafeRecoveryPlan {
     regions.sort_by_key(|(newest, ..)| (Reverse(newest.epoch.version), newest.id));
     let mut held: BTreeMap<Bytes, KeyRange> = BTreeMap::new();
     let (mut lost, mut witnessed) = (Vec::new(), Vec::new());
-    for (newest, replicas, useless) in regions {
+    for (newest, replicas, unusable) in regions {
         if !replicas.iter().any(Replica::has_data) {
             // Witnesses have the log alone, and not from its beginning.
             witnessed.push(newest.id);
             continue;
         }
         if overlaps(&held, &newest.range) {
-            witnessed.extend((!useless.is_empty()).then_some(newest.id));
+            witnessed.extend((!unusable.is_empty()).then_some(newest.id));
             continue;
         }
         held.insert(newest.range.start().clone(), newest.range.clone());
         let mut survivors: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
         survivors.sort_unstable();
-        if !useless.is_empty() || !can_decide(&newest, &survivors) {
-            lost.extend(go_on_from(newest, &replicas, survivors, useless));
+        if !unusable.is_empty() || !has_quorum(&newest, &survivors) {
+            lost.extend(choose_recovery_source(newest, &replicas, survivors, unusable));
         }
     }
     lost.sort_by(|a, b| a.region.range.start().cmp(b.region.range.start()));
@@ -367,37 +367,38 @@ fn newest_of(replicas: &[Replica]) -> Option<&Region> {
 /// Takes out the witnesses that can bring no replica with data up to date, where a region has lost its majority.
 /// A witness keeps what each majority needs, and fewer are left. It has no snapshot to give, and would vote for
 /// none of the others, so the region would never have a leader. Returns the stores of these witnesses.
-fn take_useless_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
+fn take_unusable_witnesses(replicas: &mut Vec<Replica>) -> Vec<StoreId> {
     let stores: Vec<StoreId> = replicas.iter().map(|replica| replica.store).collect();
-    let is_lost = newest_of(replicas).is_some_and(|newest| !can_decide(newest, &stores));
+    let is_lost = newest_of(replicas).is_some_and(|newest| !has_quorum(newest, &stores));
     let with_data = replicas.iter().filter(|replica| replica.has_data());
     let ends: Vec<(Term, LogIndex)> = with_data.map(|replica| replica.last).collect();
     // A log that could not be read says nothing about the witness, which may have the only copy of some writes.
     if !is_lost || ends.is_empty() || ends.iter().any(|(_, index)| *index == LogIndex(0)) {
         return Vec::new();
     }
-    let is_useless = |witness: &mut Replica| {
+    let is_unusable = |witness: &mut Replica| {
         // The end of a deposed leader's log may be far enough, and yet be of a term that was replaced.
-        let goes_on = |(term, index): &(Term, LogIndex)| {
+        let connects = |(term, index): &(Term, LogIndex)| {
             index.next() >= witness.first && *term >= witness.truncated_term
         };
-        !witness.has_data() && !ends.iter().any(goes_on)
+        !witness.has_data() && !ends.iter().any(connects)
     };
-    replicas.extract_if(.., is_useless).map(|replica| replica.store).collect()
+    replicas.extract_if(.., is_unusable).map(|replica| replica.store).collect()
 }
 
 /// The region goes on from the replica with the most complete log. Of two that are equal, a
 /// member's comes first. It may be a witness, which gives its log to the others.
-fn go_on_from(
+fn choose_recovery_source(
     region: Region,
     replicas: &[Replica],
     survivors: Vec<StoreId>,
     useless_witnesses: Vec<StoreId>,
 ) -> Option<LostMajority> {
-    let best = replicas.iter().filter(|replica| !replica.leaves()).max_by_key(|replica| {
-        let is_member = region.peer_on(replica.store).is_some();
-        (replica.last, is_member, replica.has_data(), Reverse(replica.store))
-    });
+    let best =
+        replicas.iter().filter(|replica| !replica.is_demoting_witness()).max_by_key(|replica| {
+            let is_member = region.peer_on(replica.store).is_some();
+            (replica.last, is_member, replica.has_data(), Reverse(replica.store))
+        });
     let Replica { store, last: (last_term, last_index), applied, .. } = *best?;
     Some(LostMajority {
         region,
@@ -412,7 +413,7 @@ fn go_on_from(
 
 /// Whether the voters on these stores can decide anything. In a joint configuration they must be a
 /// majority of the old and of the new voters.
-fn can_decide(region: &Region, stores: &[StoreId]) -> bool {
+fn has_quorum(region: &Region, stores: &[StoreId]) -> bool {
     let is_majority = |roles: [Role; 2]| {
         let voters = region.peers.iter().filter(|peer| roles.contains(&peer.role));
         let (mut all, mut left) = (0, 0);
@@ -487,24 +488,24 @@ mod tests {
     }
 
     /// The lost regions, and the stores from which they go on.
-    fn found(losses: &UnsafeRecoveryPlan) -> Vec<(u64, u64)> {
-        losses.regions.iter().map(|lost| (lost.region.id.0, lost.store.0)).collect()
+    fn found(plan: &UnsafeRecoveryPlan) -> Vec<(u64, u64)> {
+        plan.regions.iter().map(|lost| (lost.region.id.0, lost.store.0)).collect()
     }
 
     #[test]
-    fn a_region_with_a_majority_needs_no_help_and_one_without_goes_on_from_what_is_left() {
+    fn only_regions_without_a_quorum_are_recovered() {
         let one = region(1, ("", "m"), &[1, 2, 3]);
         let two = region(2, ("m", ""), &[3, 4, 5]);
         // Stores 4 and 5 are lost.
         let left = [(&one, 1), (&one, 2), (&one, 3), (&two, 3)];
-        let losses = assess(left.map(|(region, store)| replica(region, store, (6, 9))).into());
-        assert_eq!(found(&losses), [(2, 3)]);
-        assert_eq!(losses.regions[0].survivors, [StoreId(3)]);
-        assert!(losses.keys.is_empty());
+        let plan = plan_recovery(left.map(|(region, store)| replica(region, store, (6, 9))).into());
+        assert_eq!(found(&plan), [(2, 3)]);
+        assert_eq!(plan.regions[0].survivors, [StoreId(3)]);
+        assert!(plan.keys.is_empty());
     }
 
     #[test]
-    fn of_the_survivors_the_one_with_the_most_complete_log_goes_on() {
+    fn recovery_starts_from_the_most_complete_log() {
         let five = region(1, ("", ""), &[1, 2, 3, 4, 5]);
         for (ends, store) in [
             ([(6, 90), (6, 91)], 4),
@@ -513,9 +514,9 @@ mod tests {
             ([(6, 90), (6, 90)], 2),
         ] {
             let left = vec![replica(&five, 2, ends[0]), replica(&five, 4, ends[1])];
-            let losses = assess(left);
-            assert_eq!(found(&losses), [(1, store)], "{ends:?}");
-            assert_eq!(losses.regions[0].survivors, [2, 4].map(StoreId));
+            let plan = plan_recovery(left);
+            assert_eq!(found(&plan), [(1, store)], "{ends:?}");
+            assert_eq!(plan.regions[0].survivors, [2, 4].map(StoreId));
         }
     }
 
@@ -526,34 +527,34 @@ mod tests {
         five.peers[4].witness = true;
         for (ends, store) in [([(6, 90), (6, 91)], 4), ([(6, 90), (6, 90)], 2)] {
             let left = vec![replica(&five, 2, ends[0]), replica(&five, 4, ends[1])];
-            assert_eq!(found(&assess(left)), [(1, store)], "{ends:?}");
+            assert_eq!(found(&plan_recovery(left)), [(1, store)], "{ends:?}");
         }
         let left = vec![replica(&five, 4, (6, 90)), replica(&five, 5, (6, 90))];
-        let losses = assess(left);
-        assert!(losses.regions.is_empty());
-        assert_eq!(losses.keys, from(""));
-        assert_eq!(losses.witnessed, [RegionId(1)]);
+        let plan = plan_recovery(left);
+        assert!(plan.regions.is_empty());
+        assert_eq!(plan.keys, from(""));
+        assert_eq!(plan.witnessed, [RegionId(1)]);
     }
 
     #[test]
-    fn a_witness_that_has_forgotten_what_the_last_replica_with_data_lacks_is_left_out() {
+    fn a_witness_whose_log_does_not_connect_to_a_data_replica_is_removed() {
         let mut five = region(1, ("", ""), &[1, 2, 3, 4, 5]);
         five.peers[4].witness = true;
         let witness = |first| Replica { first: LogIndex(first), ..replica(&five, 5, (6, 90)) };
-        let losses = assess(vec![replica(&five, 2, (6, 40)), witness(41)]);
-        assert_eq!(found(&losses), [(1, 5)], "its log goes on where the other one ends");
-        let losses = assess(vec![replica(&five, 2, (6, 40)), witness(42)]);
-        assert_eq!(found(&losses), [(1, 2)]);
-        let LostMajority { survivors, useless_witnesses, .. } = &losses.regions[0];
+        let plan = plan_recovery(vec![replica(&five, 2, (6, 40)), witness(41)]);
+        assert_eq!(found(&plan), [(1, 5)], "its log goes on where the other one ends");
+        let plan = plan_recovery(vec![replica(&five, 2, (6, 40)), witness(42)]);
+        assert_eq!(found(&plan), [(1, 2)]);
+        let LostMajority { survivors, useless_witnesses, .. } = &plan.regions[0];
         assert_eq!((survivors, useless_witnesses), (&vec![StoreId(2)], &vec![StoreId(5)]));
         let later = Replica { truncated_term: Term(6), ..witness(45) };
-        let losses = assess(vec![replica(&five, 2, (5, 50)), later]);
-        assert_eq!(found(&losses), [(1, 2)], "the other one's end was never committed");
-        let unread = assess(vec![replica(&five, 2, (0, 0)), witness(42)]);
+        let plan = plan_recovery(vec![replica(&five, 2, (5, 50)), later]);
+        assert_eq!(found(&plan), [(1, 2)], "the other one's end was never committed");
+        let unread = plan_recovery(vec![replica(&five, 2, (0, 0)), witness(42)]);
         assert_eq!(unread.regions[0].useless_witnesses, [], "nothing is known of the other log");
         // A region with a majority is never touched.
         let left = vec![replica(&five, 1, (6, 40)), replica(&five, 2, (6, 40)), witness(42)];
-        assert_eq!(found(&assess(left)), []);
+        assert_eq!(found(&plan_recovery(left)), []);
     }
 
     #[test]
@@ -562,14 +563,14 @@ mod tests {
         joint.peers[2].role = Role::DemotingVoter;
         joint.peers[3].role = Role::IncomingVoter;
         let decide = |stores: &[u64]| {
-            can_decide(&joint, &stores.iter().copied().map(StoreId).collect::<Vec<_>>())
+            has_quorum(&joint, &stores.iter().copied().map(StoreId).collect::<Vec<_>>())
         };
         assert!(decide(&[1, 2]) && decide(&[1, 3, 4]));
         assert!(!decide(&[1, 3]) && !decide(&[1, 4]) && !decide(&[3, 4]));
     }
 
     #[test]
-    fn a_replica_that_was_left_behind_hides_neither_a_loss_nor_a_later_region() {
+    fn a_stale_peer_hides_neither_quorum_loss_nor_a_newer_region() {
         let mut old = region(1, ("", ""), &[1, 2, 3]);
         let mut moved = region(1, ("m", ""), &[2, 3, 4]);
         moved.epoch = Epoch { conf_ver: 7, version: 2 };
@@ -582,23 +583,23 @@ mod tests {
             replica(&part, 4, (6, 9)),
             replica(&part, 5, (6, 9)),
         ];
-        let losses = assess(replicas);
-        assert_eq!(found(&losses), [(1, 4)]);
-        assert!(losses.keys.is_empty());
+        let plan = plan_recovery(replicas);
+        assert_eq!(found(&plan), [(1, 4)]);
+        assert!(plan.keys.is_empty());
         // Of a region whose keys others have by now, an old replica brings nothing back.
         old.id = RegionId(3);
-        let losses = assess(vec![replica(&old, 1, (5, 8)), replica(&part, 4, (6, 9))]);
-        assert_eq!(found(&losses), [(9, 4)]);
-        assert_eq!(losses.keys, from("m"));
+        let plan = plan_recovery(vec![replica(&old, 1, (5, 8)), replica(&part, 4, (6, 9))]);
+        assert_eq!(found(&plan), [(9, 4)]);
+        assert_eq!(plan.keys, from("m"));
     }
 
     #[test]
     fn keys_without_any_replica_are_named() {
         let parts = [region(1, ("b", "d"), &[1]), region(2, ("d", "f"), &[1])];
-        let losses = assess(parts.iter().map(|part| replica(part, 1, (6, 9))).collect());
+        let plan = plan_recovery(parts.iter().map(|part| replica(part, 1, (6, 9))).collect());
         let before = KeyRange::new("".into(), Some("b".into())).expect("a range");
-        assert_eq!(losses.keys[0], before);
-        assert_eq!(losses.keys[1..], from("f"));
-        assert_eq!(assess(Vec::new()).keys, from(""));
+        assert_eq!(plan.keys[0], before);
+        assert_eq!(plan.keys[1..], from("f"));
+        assert_eq!(plan_recovery(Vec::new()).keys, from(""));
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::cache::Route;
 use super::connections::{Connection, SendError};
-use super::dedup::Fence;
+use super::dedup::WriteState;
 use super::request::{Effect, RegionRequest};
 use super::{Attempts, Failure, KvClient, Retry, Wait};
 use crate::error::ClientError;
@@ -26,44 +26,46 @@ use crate::placement::RegionInfo;
 
 impl KvClient {
     /// Sends the request to the region that holds `key`, until it is answered.
-    pub(crate) async fn ask<R: RegionRequest>(
+    pub(crate) async fn call_region<R: RegionRequest>(
         &self,
         key: &Bytes,
         request: R,
     ) -> Result<R::Response, ClientError> {
-        self.ask_at(At::Key, key, |_| request.clone()).await.map(|(_, response)| response)
+        self.call_region_at(At::Key, key, |_| request.clone()).await.map(|(_, response)| response)
     }
 
     /// Sends the request that `make` returns to the region that lies `at` a key, until it is
     /// answered. Returns that region's route and the answer.
-    pub(crate) async fn ask_at<R: RegionRequest>(
+    pub(crate) async fn call_region_at<R: RegionRequest>(
         &self,
         at: At,
         key: &Bytes,
         make: impl Fn(&Route) -> R,
     ) -> Result<(Arc<Route>, R::Response), ClientError> {
-        let mut fence = Fence::default();
-        let asked = self.ask_place(at, &R::place(key), key, make, &mut fence).await;
+        let mut write_state = WriteState::default();
+        let asked = self
+            .call_region_with_state(at, &R::routing_key(key), key, make, &mut write_state)
+            .await;
         // A step is no outcome. Its transaction knows what the loss of one means.
         asked.map_err(|error| match R::EFFECT {
             Effect::Step => error,
-            _ => fence.conclude(R::CALL, key, error),
+            _ => write_state.final_error(R::CALL, key, error),
         })
     }
 
     /// The same for the region that lies `at` a place among the bounds of regions. Errors name `key`.
-    /// Whether an attempt may have been applied is noted in `fence`, and not in the error.
-    pub(crate) async fn ask_place<R: RegionRequest>(
+    /// Whether an attempt may have been applied is noted in `write_state`, and not in the error.
+    pub(crate) async fn call_region_with_state<R: RegionRequest>(
         &self,
         at: At,
-        place: &Bytes,
+        routing_key: &Bytes,
         key: &Bytes,
         make: impl Fn(&Route) -> R,
-        fence: &mut Fence,
+        write_state: &mut WriteState,
     ) -> Result<(Arc<Route>, R::Response), ClientError> {
         let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
         loop {
-            match self.ask_once(at, place, key, &make, &mut attempts, fence).await {
+            match self.try_region(at, routing_key, key, &make, &mut attempts, write_state).await {
                 Ok(answered) => return Ok(answered),
                 Err(Failure::Final(error)) => return Err(error),
                 Err(Failure::Again(retry)) => attempts.next(retry).await?,
@@ -72,18 +74,18 @@ impl KvClient {
     }
 
     /// One attempt, with a look for the region before it.
-    async fn ask_once<R: RegionRequest>(
+    async fn try_region<R: RegionRequest>(
         &self,
         at: At,
-        place: &Bytes,
+        routing_key: &Bytes,
         key: &Bytes,
         make: &impl Fn(&Route) -> R,
         attempts: &mut Attempts,
-        fence: &mut Fence,
+        write_state: &mut WriteState,
     ) -> Result<(Arc<Route>, R::Response), Failure> {
         let known = match at {
-            At::Key => self.shared.cache.get(place),
-            At::Below => self.shared.cache.get_below(place),
+            At::Key => self.shared.cache.get(routing_key),
+            At::Below => self.shared.cache.get_below(routing_key),
         };
         let route = match known {
             Some(route) => route,
@@ -91,32 +93,32 @@ impl KvClient {
             None => {
                 let lookup = async {
                     match at {
-                        At::Key => self.route(place).await,
-                        At::Below => self.route_below(place).await,
+                        At::Key => self.route(routing_key).await,
+                        At::Below => self.route_below(routing_key).await,
                     }
                 };
-                Box::pin(attempts.look_up(lookup)).await?
+                Box::pin(attempts.with_lookup_deadline(lookup)).await?
             }
         };
         let timeout = attempts.timeout();
-        let response = self.attempt(&route, key, make(&route), timeout, fence).await?;
+        let response = self.attempt(&route, key, make(&route), timeout, write_state).await?;
         Ok((route, response))
     }
 
     /// The region that holds a key, from the cache or from placement. Takes as long as placement
-    /// does: see [`Attempts::look_up`].
+    /// does: see [`Attempts::with_lookup_deadline`].
     pub(super) async fn route(&self, key: &Bytes) -> Result<Arc<Route>, Failure> {
         if let Some(route) = self.shared.cache.get(key) {
             return Ok(route);
         }
         // Rare, and large: it would make the future of every batch as large.
         let found = Box::pin(self.shared.placement.region_by_key(key.clone())).await?;
-        let route = self.remember(found, key)?;
+        let route = self.cache_route(found, key)?;
         if route.contains(key) { Ok(route) } else { Err(changing()) }
     }
 
     /// The region that holds the keys just below `bound`. An empty bound is above all keys. Takes as
-    /// long as placement does: see [`Attempts::look_up`].
+    /// long as placement does: see [`Attempts::with_lookup_deadline`].
     pub(super) async fn route_below(&self, bound: &Bytes) -> Result<Arc<Route>, Failure> {
         if let Some(route) = self.shared.cache.get_below(bound) {
             return Ok(route);
@@ -133,12 +135,12 @@ impl KvClient {
         if found.as_ref().is_some_and(|found| *found.region.range.start() == key) {
             found = self.shared.placement.previous_region(key.clone()).await?;
         }
-        let route = self.remember(found, &key)?;
+        let route = self.cache_route(found, &key)?;
         // There may have been a split or a merge between the two questions.
         if route.contains_below(bound) { Ok(route) } else { Err(changing()) }
     }
 
-    fn remember(&self, found: Option<RegionInfo>, key: &[u8]) -> Result<Arc<Route>, Failure> {
+    fn cache_route(&self, found: Option<RegionInfo>, key: &[u8]) -> Result<Arc<Route>, Failure> {
         let Some(found) = found else {
             let key = display_key(key);
             return Err(Failure::Final(ClientError::NoRegion { key }));
@@ -158,28 +160,28 @@ impl KvClient {
         key: &[u8],
         mut request: R,
         mut timeout: Duration,
-        fence: &mut Fence,
+        write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
         if request.context().as_ref().is_some_and(|asked| asked.stale_read || asked.replica_read) {
             let started = Instant::now();
-            let asked = Box::pin(self.ask_replica(route, key, &mut request, timeout));
+            let asked = Box::pin(self.try_replica_read(route, key, &mut request, timeout));
             if let Some(response) = asked.await {
                 return Ok(response);
             }
             timeout = timeout.saturating_sub(started.elapsed());
         }
-        self.send(route, key, request, timeout, fence).await
+        self.send(route, key, request, timeout, write_state).await
     }
 
     /// Sends one request to where `route` says, once, and not at all if `timeout` is zero. All
-    /// attempts of one write share its `fence`.
+    /// attempts of one write share its `write_state`.
     pub(super) async fn send<R: RegionRequest>(
         &self,
         route: &Arc<Route>,
         key: &[u8],
         mut request: R,
         timeout: Duration,
-        fence: &mut Fence,
+        write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
         let until = Instant::now() + timeout;
         let (region, store) = (route.region.id, route.leader.store);
@@ -192,32 +194,32 @@ impl KvClient {
             let key = display_key(key);
             Failure::Final(ClientError::Refused { call: R::CALL, key, region, store, message })
         };
-        let opened = match self.open_door(store) {
-            Some(door) => Ok(Ok(door)),
-            None => Box::pin(tokio::time::timeout_at(until, self.connect_door(store))).await,
+        let opened = match self.open_transport(store) {
+            Some(transport) => Ok(Ok(transport)),
+            None => Box::pin(tokio::time::timeout_at(until, self.connect_transport(store))).await,
         };
-        let door = match opened {
-            Ok(Ok(door)) => door,
+        let transport = match opened {
+            Ok(Ok(transport)) => transport,
             Ok(Err(SendError::Final(error))) => return Err(Failure::Final(error)),
             Ok(Err(SendError::Refused(message))) => return Err(refused(message)),
             Ok(Err(SendError::NotSent(reason) | SendError::Unknown(reason))) => {
-                return Err(self.elsewhere(route, reason));
+                return Err(self.retry_on_next_peer(route, reason));
             }
             Err(_) => {
                 let reason = format!("no connection to store {store} within {timeout:?}");
-                return Err(self.elsewhere(route, reason));
+                return Err(self.retry_on_next_peer(route, reason));
             }
         };
         let mut tag = None;
         if R::EFFECT == Effect::Write {
-            if door.remembers_writes() {
-                tag = fence.tag(&self.shared.tags, region);
+            if transport.remembers_writes() {
+                tag = write_state.tag(&self.shared.tags, region);
             }
             if tag.is_none()
-                && let Some(reason) = fence.unknown()
+                && let Some(reason) = write_state.unknown()
             {
                 // This store could apply the write a second time.
-                return Err(lost::<R>(key, reason.to_owned()));
+                return Err(outcome_unknown::<R>(key, reason.to_owned()));
             }
         }
         let asked = request.context().take().unwrap_or_default();
@@ -228,18 +230,18 @@ impl KvClient {
             api_version: ApiVersion::V1.into(),
             cluster_id: self.shared.placement.cluster_id(),
             write_tag: tag,
-            is_retry_request: asked.is_retry_request || fence.unknown().is_some(),
+            is_retry_request: asked.is_retry_request || write_state.unknown().is_some(),
             ..asked
         };
         let may_repeat = match R::EFFECT {
-            Effect::Read | Effect::Settle | Effect::Step => true,
+            Effect::Read | Effect::Idempotent | Effect::Step => true,
             Effect::Write => tag.is_some(),
             Effect::Swap => false,
         };
         bug!(RetryCompareAndSwap, may_repeat = true);
         let seen = AtomicBool::new(false);
         request.set_context(context);
-        let sent = door.send(request.into(), &seen).answered();
+        let sent = transport.send(request.into(), &seen).into_reply();
         let sent = tokio::time::timeout_at(until, sent).await;
         let sent = sent.unwrap_or_else(|_| {
             let reason = format!("store {store}: no answer within {timeout:?}");
@@ -256,74 +258,81 @@ impl KvClient {
             Ok(reply) => reply,
             Err(SendError::Refused(message)) => return Err(refused(message)),
             Err(SendError::Final(error)) => return Err(Failure::Final(error)),
-            Err(SendError::Unknown(reason)) if !may_repeat => return Err(lost::<R>(key, reason)),
-            Err(SendError::Unknown(reason)) => {
-                lose_sight::<R>(fence, &reason);
-                return Err(self.elsewhere(route, reason));
+            Err(SendError::Unknown(reason)) if !may_repeat => {
+                return Err(outcome_unknown::<R>(key, reason));
             }
-            Err(SendError::NotSent(reason)) => return Err(self.elsewhere(route, reason)),
+            Err(SendError::Unknown(reason)) => {
+                note_ambiguous::<R>(write_state, &reason);
+                return Err(self.retry_on_next_peer(route, reason));
+            }
+            Err(SendError::NotSent(reason)) => return Err(self.retry_on_next_peer(route, reason)),
         };
         let Some(mut response) = R::response(reply) else {
-            let strange = refused("the store answered another kind of request".into());
-            lose_sight::<R>(fence, "the store answered another kind of request");
-            return Err(strange);
+            let mismatch = refused("the store answered another kind of request".into());
+            note_ambiguous::<R>(write_state, "the store answered another kind of request");
+            return Err(mismatch);
         };
         if let Some(error) = R::region_error(&mut response) {
             if let Some(forgotten) = error.forgotten {
-                self.shared.tags.learn_anew(region, forgotten.applied_index);
-                if fence.unknown().is_some() {
-                    return Err(lost::<R>(key, error.message));
+                self.shared.tags.reset_horizon(region, forgotten.applied_index);
+                if write_state.unknown().is_some() {
+                    return Err(outcome_unknown::<R>(key, error.message));
                 }
-                fence.renew();
+                write_state.discard_horizon();
                 let reason = format!("region {region} remembers fewer writes than were made");
                 return Err(Failure::Again(Retry { wait: Wait::None, reason }));
             }
             if let Some(undetermined) = &error.undetermined_result {
-                let said =
+                let message =
                     if error.message.is_empty() { &undetermined.message } else { &error.message };
-                let reason = format!("store {store}: {said}");
+                let reason = format!("store {store}: {message}");
                 if !may_repeat {
-                    return Err(lost::<R>(key, reason));
+                    return Err(outcome_unknown::<R>(key, reason));
                 }
-                lose_sight::<R>(fence, &reason);
+                note_ambiguous::<R>(write_state, &reason);
             }
             // A refusal of this request in a batch, where the answer has no other place for it.
             if error.raft_entry_too_large.is_some_and(|error| error.entry_size == 0) {
                 return Err(refused(error.message));
             }
-            return Err(self.judge(R::CALL, route, error));
+            return Err(self.handle_region_error(R::CALL, route, error));
         }
-        self.shared.tags.learn(region, R::applied_index(&response));
-        let complaint = R::complaint(&response);
-        if complaint.is_empty() { Ok(response) } else { Err(refused(complaint)) }
+        self.shared.tags.advance_horizon(region, R::applied_index(&response));
+        let error_message = R::error_message(&response);
+        if error_message.is_empty() { Ok(response) } else { Err(refused(error_message)) }
     }
 
     /// The failure of a request to a store that could not be asked. The leader has probably moved,
     /// and the region's peers know that before placement does.
-    fn elsewhere(&self, route: &Arc<Route>, reason: String) -> Failure {
-        self.shared.cache.try_next_peer(route, |store| self.is_lost(store));
+    fn retry_on_next_peer(&self, route: &Arc<Route>, reason: String) -> Failure {
+        self.shared.cache.try_next_peer(route, |store| self.is_unreachable(store));
         Failure::Again(Retry { wait: Wait::Search, reason })
     }
 
-    pub(super) fn is_lost(&self, store: StoreId) -> bool {
-        self.shared.remote.lost(store).is_some()
+    pub(super) fn is_unreachable(&self, store: StoreId) -> bool {
+        self.shared.remote.poll_unreachable(store).is_some()
     }
 
     /// The way to a store in this process, or to one that there is a connection to.
-    fn open_door(&self, store: StoreId) -> Option<Door<'_>> {
+    fn open_transport(&self, store: StoreId) -> Option<Transport<'_>> {
         match self.shared.local.get(&store) {
-            Some(service) => Some(Door::Local(store, service)),
-            None => self.shared.remote.open(store).map(Door::Remote),
+            Some(service) => Some(Transport::Local(store, service)),
+            None => self.shared.remote.open(store).map(Transport::Remote),
         }
     }
 
     /// The way to a store in another process.
-    async fn connect_door(&self, store: StoreId) -> Result<Door<'_>, SendError> {
-        self.shared.remote.connection(store).await.map(Door::Remote)
+    async fn connect_transport(&self, store: StoreId) -> Result<Transport<'_>, SendError> {
+        self.shared.remote.connection(store).await.map(Transport::Remote)
     }
 
     /// Corrects the cached view of a region, and returns how to go on.
-    fn judge(&self, call: &'static str, route: &Arc<Route>, error: errorpb::Error) -> Failure {
+    fn handle_region_error(
+        &self,
+        call: &'static str,
+        route: &Arc<Route>,
+        error: errorpb::Error,
+    ) -> Failure {
         let cache = &self.shared.cache;
         let region = route.region.id;
         metrics::counter!("esker_client_region_errors_total").increment(1);
@@ -343,7 +352,7 @@ impl KvClient {
             let hint = optional_peer(not_leader.leader).ok().flatten();
             let hint = hint.filter(|leader| leader.id != route.leader.id);
             // The peers have yet to find out that their leader is gone.
-            let lost = hint.and_then(|leader| self.shared.remote.lost(leader.store));
+            let lost = hint.and_then(|leader| self.shared.remote.poll_unreachable(leader.store));
             return match hint {
                 Some(leader) if lost.is_none() => {
                     let reason = format!("store {} leads it now", leader.store);
@@ -351,7 +360,7 @@ impl KvClient {
                     again(Wait::None, reason)
                 }
                 _ => {
-                    cache.await_leader(route, Instant::now(), |store| self.is_lost(store));
+                    cache.await_leader(route, Instant::now(), |store| self.is_unreachable(store));
                     again(Wait::Search, lost.unwrap_or_else(|| "it has no leader".into()))
                 }
             };
@@ -404,16 +413,16 @@ pub(crate) enum At {
 }
 
 /// The way to one store.
-enum Door<'a> {
+enum Transport<'a> {
     Local(StoreId, &'a Arc<dyn StoreService>),
     Remote(Connection),
 }
 
-impl Door<'_> {
+impl Transport<'_> {
     fn remembers_writes(&self) -> bool {
         match self {
-            Door::Local(_, service) => service.remembers_writes(),
-            Door::Remote(connection) => connection.remembers_writes(),
+            Transport::Local(_, service) => service.remembers_writes(),
+            Transport::Remote(connection) => connection.remembers_writes(),
         }
     }
 
@@ -421,11 +430,11 @@ impl Door<'_> {
     /// [`Connection::send`].
     fn send<'a>(&'a self, request: Request, seen: &'a AtomicBool) -> Sent<'a> {
         match self {
-            Door::Local(store, service) => {
+            Transport::Local(store, service) => {
                 seen.store(true, Ordering::Relaxed);
                 Sent::Local(*store, service.handle(request, Caller::default()))
             }
-            Door::Remote(connection) => Sent::Remote(Box::pin(connection.send(request, seen))),
+            Transport::Remote(connection) => Sent::Remote(Box::pin(connection.send(request, seen))),
         }
     }
 }
@@ -438,13 +447,13 @@ enum Sent<'a> {
 }
 
 impl Sent<'_> {
-    async fn answered(self) -> Result<Reply, SendError> {
+    async fn into_reply(self) -> Result<Reply, SendError> {
         match self {
-            Sent::Local(store, answer) => answer
+            Sent::Local(store, response) => response
                 .await
                 .map(|answered| answered.reply)
                 .map_err(|status| SendError::of(format_args!("store {store}"), &status)),
-            Sent::Remote(answer) => answer.await,
+            Sent::Remote(response) => response.await,
         }
     }
 }
@@ -473,13 +482,13 @@ fn is_newer(a: &Region, b: &Region) -> bool {
 }
 
 /// Notes that an attempt may have been applied, if the request changes a region.
-fn lose_sight<R: RegionRequest>(fence: &mut Fence, reason: &str) {
+fn note_ambiguous<R: RegionRequest>(write_state: &mut WriteState, reason: &str) {
     if R::EFFECT != Effect::Read {
-        fence.lost_sight(reason.to_owned());
+        write_state.mark_ambiguous(reason.to_owned());
     }
 }
 
 /// The failure of a request that may have been applied and is not sent again.
-fn lost<R: RegionRequest>(key: &[u8], reason: String) -> Failure {
+fn outcome_unknown<R: RegionRequest>(key: &[u8], reason: String) -> Failure {
     Failure::Final(ClientError::OutcomeUnknown { call: R::CALL, key: display_key(key), reason })
 }

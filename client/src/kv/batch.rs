@@ -55,7 +55,7 @@ pub(super) struct BatchStream {
 
 /// The requests that are not answered yet.
 struct Pending {
-    room: Semaphore,
+    permits: Semaphore,
     callers: Mutex<Callers>,
 }
 
@@ -67,7 +67,7 @@ struct Callers {
 }
 
 struct Caller {
-    answer: oneshot::Sender<Result<BatchedReply, SendError>>,
+    response_tx: oneshot::Sender<Result<BatchedReply, SendError>>,
     /// Whether the store may have seen the request.
     sent: bool,
 }
@@ -76,7 +76,7 @@ impl BatchStream {
     pub(super) fn open(address: String, channel: Channel) -> Self {
         let (waiting, queue) = mpsc::channel(MAX_IN_FLIGHT);
         let pending =
-            Arc::new(Pending { room: Semaphore::new(MAX_IN_FLIGHT), callers: Mutex::default() });
+            Arc::new(Pending { permits: Semaphore::new(MAX_IN_FLIGHT), callers: Mutex::default() });
         tokio::spawn(run(address, channel, queue, Arc::clone(&pending)));
         BatchStream { waiting, next_id: Arc::default(), pending }
     }
@@ -98,30 +98,30 @@ impl BatchStream {
         seen: &AtomicBool,
     ) -> Result<BatchedReply, SendError> {
         let not_sent = |reason: &dyn ToString| SendError::NotSent(reason.to_string());
-        let _room = self.pending.room.acquire().await.map_err(|closed| not_sent(&closed))?;
+        let _permit = self.pending.permits.acquire().await.map_err(|closed| not_sent(&closed))?;
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
+        let (response_tx, response_rx) = oneshot::channel();
         {
             let mut callers = self.pending.callers.lock();
             if let Some(reason) = &callers.ended {
                 return Err(not_sent(reason));
             }
-            callers.by_id.insert(id, Caller { answer, sent: false });
+            callers.by_id.insert(id, Caller { response_tx, sent: false });
         }
-        let _listed = Listed { id, pending: &self.pending, seen };
+        let _guard = CallerGuard { id, pending: &self.pending, seen };
         self.waiting.send((id, command)).await.map_err(|_| not_sent(&"the stream has ended"))?;
-        answered.await.map_err(|_| not_sent(&"the stream has ended"))?
+        response_rx.await.map_err(|_| not_sent(&"the stream has ended"))?
     }
 }
 
 /// Takes a caller off the list when it stops waiting.
-struct Listed<'a> {
+struct CallerGuard<'a> {
     id: u64,
     pending: &'a Pending,
     seen: &'a AtomicBool,
 }
 
-impl Drop for Listed<'_> {
+impl Drop for CallerGuard<'_> {
     fn drop(&mut self) {
         let caller = self.pending.callers.lock().by_id.remove(&self.id);
         // If another task took the caller off the list, the caller was answered or is about to be.
@@ -137,7 +137,7 @@ async fn run(
     queue: mpsc::Receiver<(u64, Box<Batched>)>,
     pending: Arc<Pending>,
 ) {
-    let reason = converse(channel, queue, &pending).await;
+    let reason = run_stream(channel, queue, &pending).await;
     let reason = format!("{address}: {reason}");
     let callers = {
         let mut callers = pending.callers.lock();
@@ -151,12 +151,12 @@ async fn run(
         } else {
             SendError::NotSent(reason.clone())
         };
-        let _ = caller.answer.send(Err(error));
+        let _ = caller.response_tx.send(Err(error));
     }
 }
 
 /// Sends and receives until the stream breaks or is no longer held. Returns why it ended.
-async fn converse(
+async fn run_stream(
     channel: Channel,
     queue: mpsc::Receiver<(u64, Box<Batched>)>,
     pending: &Arc<Pending>,
@@ -172,7 +172,7 @@ async fn converse(
     };
     loop {
         match responses.next().await {
-            Some(Ok(batch)) => pending.answer(batch),
+            Some(Ok(batch)) => pending.complete(batch),
             Some(Err(status)) => return channel::describe(&status),
             None => return "the store ended the stream".into(),
         }
@@ -223,17 +223,17 @@ impl Pending {
         }
     }
 
-    fn answer(&self, batch: BatchCommandsResponse) {
+    fn complete(&self, batch: BatchCommandsResponse) {
         let mut callers = self.callers.lock();
         for (response, id) in batch.responses.into_iter().zip(batch.request_ids) {
             // Without an entry the caller has given up.
             let Some(caller) = callers.by_id.remove(&id) else {
                 continue;
             };
-            let answer = response
+            let reply = response
                 .cmd
                 .ok_or_else(|| SendError::Refused("the store does not serve this command".into()));
-            let _ = caller.answer.send(answer);
+            let _ = caller.response_tx.send(reply);
         }
     }
 }
@@ -244,11 +244,11 @@ mod tests {
 
     /// Whether a request counts as seen when its caller stops waiting after `happened`.
     fn is_seen_after(happened: impl Fn(&Pending)) -> bool {
-        let pending = Pending { room: Semaphore::new(1), callers: Mutex::default() };
-        let (answer, _answered) = oneshot::channel();
-        pending.callers.lock().by_id.insert(7, Caller { answer, sent: false });
+        let pending = Pending { permits: Semaphore::new(1), callers: Mutex::default() };
+        let (response_tx, _answered) = oneshot::channel();
+        pending.callers.lock().by_id.insert(7, Caller { response_tx, sent: false });
         let seen = AtomicBool::new(false);
-        let listed = Listed { id: 7, pending: &pending, seen: &seen };
+        let listed = CallerGuard { id: 7, pending: &pending, seen: &seen };
         happened(&pending);
         drop(listed);
         seen.into_inner()
@@ -263,7 +263,11 @@ mod tests {
             pending.mark_sent(7);
             let request_ids = vec![7];
             let responses = vec![Default::default()];
-            pending.answer(BatchCommandsResponse { responses, request_ids, ..Default::default() });
+            pending.complete(BatchCommandsResponse {
+                responses,
+                request_ids,
+                ..Default::default()
+            });
         }));
         assert!(is_seen_after(|pending| {
             pending.mark_sent(7);

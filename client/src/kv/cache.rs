@@ -9,7 +9,7 @@ use esker_model::{KeyRange, Peer, Region, StoreId};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
-use super::ELECTED_WITHIN;
+use super::MAX_ELECTION_TIME;
 
 /// Regions that are remembered.
 pub const MAX_CACHED_REGIONS: usize = 1 << 16;
@@ -108,8 +108,12 @@ impl RegionCache {
 
     /// Goes on to the next of a region's peers when a peer cannot be reached. Forgets the route
     /// after all peers have been tried.
-    pub(super) fn try_next_peer(&self, route: &Arc<Route>, is_lost: impl Fn(StoreId) -> bool) {
-        match next_peer(route, is_lost) {
+    pub(super) fn try_next_peer(
+        &self,
+        route: &Arc<Route>,
+        is_unreachable: impl Fn(StoreId) -> bool,
+    ) {
+        match next_peer(route, is_unreachable) {
             Some(next) if route.failures + 1 < route.region.peers.len() => {
                 let failures = route.failures + 1;
                 self.replace(route, Route { leader: next, failures, ..Route::clone(route) });
@@ -125,14 +129,14 @@ impl RegionCache {
         &self,
         route: &Arc<Route>,
         now: Instant,
-        is_lost: impl Fn(StoreId) -> bool,
+        is_unreachable: impl Fn(StoreId) -> bool,
     ) {
         let since = match route.leaderless {
-            Some((since, last)) if now < last + ELECTED_WITHIN => since,
+            Some((since, last)) if now < last + MAX_ELECTION_TIME => since,
             _ => now,
         };
-        match next_peer(route, is_lost) {
-            Some(next) if now < since + ELECTED_WITHIN => {
+        match next_peer(route, is_unreachable) {
+            Some(next) if now < since + MAX_ELECTION_TIME => {
                 let leaderless = Some((since, now));
                 let next = Route { leader: next, failures: 0, leaderless, ..Route::clone(route) };
                 self.replace(route, next);
@@ -154,11 +158,11 @@ impl RegionCache {
 
 /// The peer that comes after the one that was asked, and that is not on a lost store if there is such a
 /// peer.
-fn next_peer(route: &Route, is_lost: impl Fn(StoreId) -> bool) -> Option<Peer> {
+fn next_peer(route: &Route, is_unreachable: impl Fn(StoreId) -> bool) -> Option<Peer> {
     let peers = &route.region.peers;
     let asked = peers.iter().position(|peer| peer.id == route.leader.id)?;
     let after = |steps: usize| peers[(asked + steps) % peers.len()];
-    let reachable = (1..=peers.len()).map(after).find(|peer| !is_lost(peer.store));
+    let reachable = (1..=peers.len()).map(after).find(|peer| !is_unreachable(peer.store));
     reachable.or_else(|| Some(after(1)))
 }
 
@@ -236,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn old_news_of_a_region_does_not_replace_what_is_known() {
+    fn an_older_epoch_does_not_replace_a_cached_region() {
         let cache = RegionCache::default();
         cache.insert(route(1, "", "g", 5));
         cache.insert(route(1, "", "", 4));
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_neither_removes_nor_redirects_a_newer_route() {
+    fn a_late_response_neither_removes_nor_redirects_a_newer_route() {
         let cache = RegionCache::default();
         let old = cache.insert(route(1, "", "", 1));
         cache.insert(route(1, "", "", 2));
@@ -270,15 +274,15 @@ mod tests {
         for expected in [2, 3, 2, 3, 2, 3] {
             assert_eq!(asked(), Some(expected));
             cache.await_leader(&cache.get(b"a").expect("known"), now, lost);
-            now += ELECTED_WITHIN / 10;
+            now += MAX_ELECTION_TIME / 10;
         }
         // Much later there is another election.
-        now += ELECTED_WITHIN;
+        now += MAX_ELECTION_TIME;
         cache.await_leader(&cache.get(b"a").expect("known"), now, lost);
         assert_eq!(asked(), Some(3));
         // It does not end.
         for _ in 0..10 {
-            now += ELECTED_WITHIN / 10;
+            now += MAX_ELECTION_TIME / 10;
             cache.await_leader(&cache.get(b"a").expect("still known"), now, lost);
         }
         assert_eq!(asked(), None, "placement may know of other peers");

@@ -30,7 +30,7 @@ use crate::error::ClientError;
 use crate::placement::PlacementClient;
 
 /// How soon after a store could not be reached it is tried again, if somebody asks for it.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why there is no response.
 #[derive(Clone, Debug)]
@@ -107,24 +107,24 @@ impl Connection {
 }
 
 /// The connections, opened when first needed and again when they break.
-pub(super) struct Stores {
+pub(super) struct ConnectionPool {
     placement: PlacementClient,
     connections: RwLock<HashMap<StoreId, Connection>>,
     /// Held by the task that connects, so that a hundred requests make one connection to a store.
     connecting: tokio::sync::Mutex<HashMap<StoreId, Arc<tokio::sync::Mutex<()>>>>,
-    lost: Mutex<HashMap<StoreId, Lost>>,
+    lost: Mutex<HashMap<StoreId, Unreachable>>,
 }
 
 /// A store that could not be reached when it was last tried.
-struct Lost {
+struct Unreachable {
     reason: String,
     /// When it is tried again; `None` while it is being tried.
-    again_at: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
-impl Stores {
+impl ConnectionPool {
     pub(super) fn new(placement: PlacementClient) -> Self {
-        Stores {
+        ConnectionPool {
             placement,
             connections: RwLock::default(),
             connecting: Default::default(),
@@ -139,7 +139,7 @@ impl Stores {
     ) -> Result<Connection, SendError> {
         let known = || match self.open(store) {
             Some(connection) => Some(Ok(connection)),
-            None => self.lost(store).map(|reason| Err(SendError::NotSent(reason))),
+            None => self.poll_unreachable(store).map(|reason| Err(SendError::NotSent(reason))),
         };
         if let Some(known) = known() {
             return known;
@@ -172,8 +172,8 @@ impl Stores {
             // Nothing is known of the store. The next request may ask placement again.
             Err(SendError::Final(_)) if !lost.contains_key(&store) => {}
             Err(error) => {
-                let again_at = Some(Instant::now() + TRY_AGAIN);
-                lost.insert(store, Lost { reason: error.reason(), again_at });
+                let retry_at = Some(Instant::now() + RECONNECT_INTERVAL);
+                lost.insert(store, Unreachable { reason: error.reason(), retry_at });
             }
         }
         connected
@@ -214,7 +214,7 @@ impl Stores {
 
     /// Why a store cannot be reached that was reached before, or tried. Has it tried again from time to
     /// time.
-    pub(super) fn lost(self: &Arc<Self>, store: StoreId) -> Option<String> {
+    pub(super) fn poll_unreachable(self: &Arc<Self>, store: StoreId) -> Option<String> {
         if self.open(store).is_some() {
             return None;
         }
@@ -223,13 +223,13 @@ impl Stores {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
                 let ended = self.connections.read().get(&store)?.batch.ended()?;
-                let (reason, again_at) =
+                let (reason, retry_at) =
                     (format!("store {store} at {ended}"), Some(Instant::now()));
-                unknown.insert(Lost { reason, again_at })
+                unknown.insert(Unreachable { reason, retry_at })
             }
         };
-        if known.again_at.is_some_and(|at| at <= Instant::now()) {
-            known.again_at = None;
+        if known.retry_at.is_some_and(|at| at <= Instant::now()) {
+            known.retry_at = None;
             let stores = Arc::clone(self);
             tokio::spawn(async move {
                 let _ = stores.connect(store).await;
@@ -257,7 +257,7 @@ impl super::KvClient {
 async fn remembers_writes(batch: &BatchStream) -> Result<bool, String> {
     let question = Batched::Empty(BatchCommandsEmptyRequest::default());
     match batch.send(Box::new(question), &AtomicBool::new(false)).await {
-        Ok(BatchedReply::Empty(answer)) => Ok(answer.remembers_writes),
+        Ok(BatchedReply::Empty(response)) => Ok(response.remembers_writes),
         Ok(_) | Err(SendError::Refused(_)) => Ok(false),
         Err(SendError::NotSent(reason) | SendError::Unknown(reason)) => Err(reason),
         Err(SendError::Final(error)) => Err(error.to_string()),

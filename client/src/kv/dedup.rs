@@ -31,7 +31,7 @@ use super::cache::MAX_CACHED_REGIONS;
 use crate::error::ClientError;
 
 /// The source of a client's tags.
-pub(super) struct Tags {
+pub(super) struct TagSource {
     client: u64,
     next: AtomicU64,
     /// For each region, an index that its log has applied. A region's log goes on through its
@@ -39,19 +39,19 @@ pub(super) struct Tags {
     horizons: RwLock<HashMap<RegionId, AtomicU64>>,
 }
 
-impl Default for Tags {
+impl Default for TagSource {
     fn default() -> Self {
-        Tags { client: rand::random(), next: AtomicU64::new(1), horizons: RwLock::default() }
+        TagSource { client: rand::random(), next: AtomicU64::new(1), horizons: RwLock::default() }
     }
 }
 
-impl Tags {
+impl TagSource {
     fn horizon(&self, region: RegionId) -> u64 {
         self.horizons.read().get(&region).map_or(0, |known| known.load(Ordering::Relaxed))
     }
 
     /// Notes an answer of the region that its log has been applied up to this index.
-    pub(super) fn learn(&self, region: RegionId, index: u64) {
+    pub(super) fn advance_horizon(&self, region: RegionId, index: u64) {
         if index == 0 {
             return;
         }
@@ -69,18 +69,18 @@ impl Tags {
 
     /// Notes that the region refused a horizon, and is applied up to this index. That may be less than was
     /// known: a region that has lost most of its replicas for good goes on with a shorter log.
-    pub(super) fn learn_anew(&self, region: RegionId, index: u64) {
+    pub(super) fn reset_horizon(&self, region: RegionId, index: u64) {
         if let Some(known) = self.horizons.read().get(&region) {
             known.store(index, Ordering::Relaxed);
             return;
         }
-        self.learn(region, index);
+        self.advance_horizon(region, index);
     }
 }
 
 /// The state of one write over all its attempts. Each attempt makes the same changes to one region.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fence {
+pub(crate) struct WriteState {
     /// Drawn when the write is sent first, because reads need none.
     sequence: Option<u64>,
     /// The region that the write was sent to, and the horizon that went with it.
@@ -89,10 +89,10 @@ pub(crate) struct Fence {
     unknown: Option<String>,
 }
 
-impl Fence {
+impl WriteState {
     /// The tag for the next attempt; `None` where the attempt would not be recognised as the same
     /// write.
-    pub(super) fn tag(&mut self, tags: &Tags, region: RegionId) -> Option<WriteTag> {
+    pub(super) fn tag(&mut self, tags: &TagSource, region: RegionId) -> Option<WriteTag> {
         let (_, horizon) = match self.first {
             Some(first) if first.0 == region => first,
             Some(_) if self.unknown.is_some() => return None,
@@ -105,12 +105,12 @@ impl Fence {
     }
 
     /// Notes that an attempt may have been applied, or may be applied later.
-    pub(super) fn lost_sight(&mut self, reason: String) {
+    pub(super) fn mark_ambiguous(&mut self, reason: String) {
         self.unknown = Some(reason);
     }
 
     /// Notes that the region did not apply the write, and needs a fresher horizon.
-    pub(super) fn renew(&mut self) {
+    pub(super) fn discard_horizon(&mut self) {
         self.first = None;
     }
 
@@ -121,7 +121,7 @@ impl Fence {
 
     /// The error of a call that ends with `error`. That is the outcome only if nothing can have
     /// happened.
-    pub(super) fn conclude(
+    pub(super) fn final_error(
         &self,
         call: &'static str,
         key: &[u8],
@@ -151,54 +151,54 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repetition_keeps_its_tag_and_its_horizon_whatever_was_learnt_meanwhile() {
-        let tags = Tags::default();
-        tags.learn(RegionId(7), 40);
-        let mut fence = Fence::default();
-        let first = fence.tag(&tags, RegionId(7)).expect("a tag");
+    fn a_retry_keeps_its_tag_and_horizon() {
+        let tags = TagSource::default();
+        tags.advance_horizon(RegionId(7), 40);
+        let mut write_state = WriteState::default();
+        let first = write_state.tag(&tags, RegionId(7)).expect("a tag");
         assert_eq!(first.horizon, 40);
-        tags.learn(RegionId(7), 90);
-        tags.learn(RegionId(7), 60);
-        fence.lost_sight("cut off".into());
-        assert_eq!(fence.tag(&tags, RegionId(7)), Some(first));
-        let next = Fence::default().tag(&tags, RegionId(7)).expect("a tag");
+        tags.advance_horizon(RegionId(7), 90);
+        tags.advance_horizon(RegionId(7), 60);
+        write_state.mark_ambiguous("cut off".into());
+        assert_eq!(write_state.tag(&tags, RegionId(7)), Some(first));
+        let next = WriteState::default().tag(&tags, RegionId(7)).expect("a tag");
         assert_eq!((next.client, next.horizon), (first.client, 90), "answers overtake each other");
         assert_ne!(next.sequence, first.sequence);
-        tags.learn_anew(RegionId(7), 70);
-        let horizon = Fence::default().tag(&tags, RegionId(7)).map(|tag| tag.horizon);
+        tags.reset_horizon(RegionId(7), 70);
+        let horizon = WriteState::default().tag(&tags, RegionId(7)).map(|tag| tag.horizon);
         assert_eq!(horizon, Some(70), "the region has refused 90");
     }
 
     #[test]
     fn a_horizon_is_never_used_for_another_region() {
-        let tags = Tags::default();
-        tags.learn(RegionId(7), 40);
-        let mut fence = Fence::default();
-        assert_eq!(fence.tag(&tags, RegionId(7)).map(|tag| tag.horizon), Some(40));
+        let tags = TagSource::default();
+        tags.advance_horizon(RegionId(7), 40);
+        let mut write_state = WriteState::default();
+        assert_eq!(write_state.tag(&tags, RegionId(7)).map(|tag| tag.horizon), Some(40));
         assert_eq!(
-            fence.tag(&tags, RegionId(8)).map(|tag| tag.horizon),
+            write_state.tag(&tags, RegionId(8)).map(|tag| tag.horizon),
             Some(0),
             "nothing is known of it"
         );
-        fence.lost_sight("cut off".into());
-        assert_eq!(fence.tag(&tags, RegionId(7)), None, "region 8 may have applied it");
-        assert!(fence.tag(&tags, RegionId(8)).is_some());
+        write_state.mark_ambiguous("cut off".into());
+        assert_eq!(write_state.tag(&tags, RegionId(7)), None, "region 8 may have applied it");
+        assert!(write_state.tag(&tags, RegionId(8)).is_some());
     }
 
     #[test]
-    fn a_call_that_may_have_happened_does_not_end_as_if_it_had_not() {
+    fn an_ambiguous_write_returns_outcome_unknown() {
         let deadline = || ClientError::Deadline {
             call: "put",
             key: "a".into(),
             waited: std::time::Duration::from_millis(300),
             reason: "region 1: it has no leader".into(),
         };
-        let mut fence = Fence::default();
-        let error = fence.conclude("put", b"a", deadline());
+        let mut write_state = WriteState::default();
+        let error = write_state.final_error("put", b"a", deadline());
         assert!(matches!(error, ClientError::Deadline { .. }), "{error}");
-        fence.lost_sight("cut off".into());
+        write_state.mark_ambiguous("cut off".into());
         assert_eq!(
-            fence.conclude("put", b"a", deadline()).to_string(),
+            write_state.final_error("put", b"a", deadline()).to_string(),
             "put of key a may or may not have happened (gave up after 300ms: region 1: it has no \
              leader): it can still happen after a read, so repeat it only if it is safe to apply twice"
         );

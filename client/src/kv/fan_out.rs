@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 
 use super::attempt::check_size;
 use super::cache::Route;
-use super::dedup::{Fence, unknown};
+use super::dedup::{WriteState, unknown};
 use super::request::{Effect, RegionRequest};
 use super::{Attempts, Failure, KvClient, MAX_CONCURRENT_REGIONS};
 use crate::error::ClientError;
@@ -21,13 +21,13 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// Items that go to one region together.
 pub(crate) struct Part<T> {
     pub(crate) items: Vec<T>,
-    pub(crate) fence: Fence,
+    pub(crate) write_state: WriteState,
 }
 
 /// What became of the items of an operation. Those that are in none of its parts had no effect, and
 /// never will.
-pub(crate) struct Spread<T, Response> {
-    pub(crate) answered: Vec<(Part<T>, Response)>,
+pub(crate) struct FanOut<T, Response> {
+    pub(crate) completed: Vec<(Part<T>, Response)>,
     /// Parts without an answer, of which an attempt may have been applied.
     pub(crate) lost: Vec<Part<T>>,
     /// Why not all items were answered.
@@ -35,7 +35,7 @@ pub(crate) struct Spread<T, Response> {
 }
 
 impl KvClient {
-    /// The answers to all items: see [`spread`](Self::spread). A write of which a part may have
+    /// The answers to all items: see [`fan_out`](Self::fan_out). A write of which a part may have
     /// happened fails with [`ClientError::OutcomeUnknown`].
     pub(super) async fn by_region<T: Clone + Send, R: RegionRequest>(
         &self,
@@ -45,11 +45,11 @@ impl KvClient {
         make: fn(Vec<T>) -> R,
     ) -> Result<Vec<R::Response>, ClientError> {
         let first = items.iter().map(key).min().cloned().unwrap_or_default();
-        let Spread { answered, lost, error } = self.spread(items, key, size, make).await;
-        let begun = !answered.is_empty() || !lost.is_empty();
+        let FanOut { completed, lost, error } = self.fan_out(items, key, size, make).await;
+        let begun = !completed.is_empty() || !lost.is_empty();
         bug!(ReportPartialBatchAsFailed, begun = false);
         match error {
-            None => Ok(answered.into_iter().map(|(_, answer)| answer).collect()),
+            None => Ok(completed.into_iter().map(|(_, response)| response).collect()),
             Some(error) if R::EFFECT != Effect::Read && begun => {
                 Err(unknown(R::CALL, &first, error))
             }
@@ -59,14 +59,14 @@ impl KvClient {
 
     /// Sends items to the regions that their keys belong to, several regions at a time, until all
     /// are answered. Items that a region refuses because it has changed are divided again.
-    pub(crate) async fn spread<T: Clone + Send, R: RegionRequest>(
+    pub(crate) async fn fan_out<T: Clone + Send, R: RegionRequest>(
         &self,
         mut left: Vec<T>,
         key: fn(&T) -> &Bytes,
         size: impl Fn(&T) -> usize + Copy,
         make: impl Fn(Vec<T>) -> R,
-    ) -> Spread<T, R::Response> {
-        let mut done = Spread { answered: Vec::new(), lost: Vec::new(), error: None };
+    ) -> FanOut<T, R::Response> {
+        let mut done = FanOut { completed: Vec::new(), lost: Vec::new(), error: None };
         left.sort_by(|a, b| key(a).cmp(key(b)));
         let Some(first) = left.first().map(|item| key(item).clone()) else {
             return done;
@@ -75,9 +75,9 @@ impl KvClient {
         // Whether the call ends as soon as the requests that are under way are answered.
         let ending = AtomicBool::new(false);
         while done.error.is_none() && !(left.is_empty() && done.lost.is_empty()) {
-            let dividing = self.divide::<T, R>(&mut left, &mut done.lost, key, size);
+            let assigning = self.assign_parts::<T, R>(&mut left, &mut done.lost, key, size);
             let mut again = None;
-            let parts = attempts.look_up(dividing).await.unwrap_or_else(|failure| {
+            let parts = attempts.with_lookup_deadline(assigning).await.unwrap_or_else(|failure| {
                 match failure {
                     Failure::Again(retry) => again = Some(retry),
                     Failure::Final(error) => done.error = Some(error),
@@ -94,15 +94,15 @@ impl KvClient {
                     let request = make(part.items.clone());
                     // As of now, because a part may have waited for others.
                     let timeout = timing.timeout();
-                    let fence = &mut part.fence;
-                    let answer = self.attempt(&route, first, request, timeout, fence).await;
-                    (part, Some(answer))
+                    let write_state = &mut part.write_state;
+                    let response = self.attempt(&route, first, request, timeout, write_state).await;
+                    (part, Some(response))
                 })
                 .buffer_unordered(MAX_CONCURRENT_REGIONS);
-            while let Some((part, answer)) = asked.next().await {
-                match answer {
-                    Some(Ok(answer)) => {
-                        done.answered.push((part, answer));
+            while let Some((part, response)) = asked.next().await {
+                match response {
+                    Some(Ok(response)) => {
+                        done.completed.push((part, response));
                         continue;
                     }
                     Some(Err(Failure::Final(error))) if R::EFFECT == Effect::Read => {
@@ -123,7 +123,7 @@ impl KvClient {
                     Some(Err(Failure::Again(retry))) => _ = again.get_or_insert(retry),
                     None => {}
                 }
-                match part.fence.unknown() {
+                match part.write_state.unknown() {
                     Some(_) => done.lost.push(part),
                     None => left.extend(part.items),
                 }
@@ -143,7 +143,7 @@ impl KvClient {
     /// been written. Those stay as they were, because their tags stand for them as a whole. Only a
     /// step of a transaction, which needs no tag, is divided again. On failure, and when this
     /// future is dropped, all items stay where they were.
-    async fn divide<T: Clone, R: RegionRequest>(
+    async fn assign_parts<T: Clone, R: RegionRequest>(
         &self,
         left: &mut Vec<T>,
         lost: &mut Vec<Part<T>>,
@@ -151,15 +151,15 @@ impl KvClient {
         size: impl Fn(&T) -> usize + Copy,
     ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
         let mut parts = Vec::new();
-        for Part { items, fence } in &*lost {
+        for Part { items, write_state } in &*lost {
             if R::EFFECT == Effect::Step {
-                parts.extend(self.cut::<T, R>(items, fence, key, size).await?);
+                parts.extend(self.partition::<T, R>(items, write_state, key, size).await?);
             } else {
-                let part = Part { items: items.clone(), fence: fence.clone() };
-                parts.push((self.route(&R::place(key(&items[0]))).await?, part));
+                let part = Part { items: items.clone(), write_state: write_state.clone() };
+                parts.push((self.route(&R::routing_key(key(&items[0]))).await?, part));
             }
         }
-        parts.extend(self.cut::<T, R>(left, &Fence::default(), key, size).await?);
+        parts.extend(self.partition::<T, R>(left, &WriteState::default(), key, size).await?);
         left.clear();
         lost.clear();
         Ok(parts)
@@ -167,32 +167,35 @@ impl KvClient {
 
     /// Cuts sorted items into parts, each of one region and of a bounded size. Fails if an item
     /// alone is too large for a store, before any other item is sent.
-    async fn cut<T: Clone, R: RegionRequest>(
+    async fn partition<T: Clone, R: RegionRequest>(
         &self,
         items: &[T],
-        fence: &Fence,
+        write_state: &WriteState,
         key: fn(&T) -> &Bytes,
         size: impl Fn(&T) -> usize + Copy,
     ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
         let mut parts: Vec<(Arc<Route>, Part<T>)> = Vec::new();
         let mut bytes = 0;
         for item in items {
-            let (place, item_size) = (R::place(key(item)), size(item));
+            let (routing_key, item_size) = (R::routing_key(key(item)), size(item));
             if let Some((route, part)) = parts.last_mut()
-                && route.contains(&place)
+                && route.contains(&routing_key)
                 && bytes + item_size <= MAX_BATCH_BYTES
             {
                 bytes += item_size;
                 part.items.push(item.clone());
                 continue;
             }
-            let route = match self.shared.cache.get(&place) {
+            let route = match self.shared.cache.get(&routing_key) {
                 Some(route) => route,
                 // Rare, and large: it would make every request's future as large.
-                None => Box::pin(self.route(&place)).await?,
+                None => Box::pin(self.route(&routing_key)).await?,
             };
             check_size(R::CALL, &route, item_size)?;
-            parts.push((route, Part { items: vec![item.clone()], fence: fence.clone() }));
+            parts.push((
+                route,
+                Part { items: vec![item.clone()], write_state: write_state.clone() },
+            ));
             bytes = item_size;
         }
         Ok(parts)

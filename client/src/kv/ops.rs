@@ -10,7 +10,7 @@ use esker_rpc::proto::kvrpcpb::*;
 
 use super::attempt::At;
 use super::cache::Route;
-use super::dedup::{Fence, unknown};
+use super::dedup::{WriteState, unknown};
 use super::request::RegionRequest;
 use super::{Attempts, Failure, KvClient};
 use crate::error::ClientError;
@@ -47,7 +47,7 @@ impl KvClient {
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
         let request = RawGetRequest { key: key.clone(), ..Default::default() };
-        let response = self.ask(&key, request).await?;
+        let response = self.call_region(&key, request).await?;
         Ok((!response.not_found).then_some(response.value))
     }
 
@@ -70,21 +70,21 @@ impl KvClient {
     ) -> Result<(), ClientError> {
         let (key, value) = (key.into(), value.into());
         let request = RawPutRequest { key: key.clone(), value, ttl, ..Default::default() };
-        self.ask(&key, request).await.map(|_| ())
+        self.call_region(&key, request).await.map(|_| ())
     }
 
     /// Removes a key, whether it exists or not.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), ClientError> {
         let key = key.into();
         let request = RawDeleteRequest { key: key.clone(), ..Default::default() };
-        self.ask(&key, request).await.map(|_| ())
+        self.call_region(&key, request).await.map(|_| ())
     }
 
     /// How long a key has left.
     pub async fn get_ttl(&self, key: impl Into<Bytes>) -> Result<KeyTtl, ClientError> {
         let key = key.into();
         let request = RawGetKeyTtlRequest { key: key.clone(), ..Default::default() };
-        let response = self.ask(&key, request).await?;
+        let response = self.call_region(&key, request).await?;
         Ok(match response {
             RawGetKeyTtlResponse { not_found: true, .. } => KeyTtl::NotFound,
             RawGetKeyTtlResponse { ttl: 0, .. } => KeyTtl::Never,
@@ -139,7 +139,7 @@ impl KvClient {
             previous_value: expected.unwrap_or_default(),
             ..Default::default()
         };
-        let response = self.ask(&key, request).await?;
+        let response = self.call_region(&key, request).await?;
         let previous = (!response.previous_not_exist).then_some(response.previous_value);
         Ok(Swap { swapped: response.succeed, previous })
     }
@@ -147,7 +147,7 @@ impl KvClient {
     /// The pairs of those keys that exist, in key order. The keys of different regions are read at
     /// the same time, and not at one moment.
     pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
-        let answers = self
+        let responses = self
             .by_region(
                 keys,
                 |key| key,
@@ -155,7 +155,7 @@ impl KvClient {
                 |keys| RawBatchGetRequest { keys, ..Default::default() },
             )
             .await?;
-        let pairs = answers.into_iter().flat_map(|answer| answer.pairs);
+        let pairs = responses.into_iter().flat_map(|response| response.pairs);
         let mut pairs: Vec<Pair> = pairs.map(|pair| (pair.key, pair.value)).collect();
         pairs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Ok(pairs)
@@ -222,11 +222,11 @@ impl KvClient {
                 limit: wanted,
                 ..Default::default()
             };
-            let (route, answer) = self.ask_at(At::Key, &cursor, request).await?;
+            let (route, response) = self.call_region_at(At::Key, &cursor, request).await?;
             // The region returned fewer than were asked for, so it has no more.
-            let region_done = (answer.kvs.len() as u32) < wanted;
-            let last = answer.kvs.last().map(|pair| pair.key.clone());
-            let found = answer.kvs;
+            let region_done = (response.kvs.len() as u32) < wanted;
+            let last = response.kvs.last().map(|pair| pair.key.clone());
+            let found = response.kvs;
             bug!(
                 ScanSkipsFirstKeyOfPage,
                 found = found.into_iter().skip(pairs.len().min(1)).collect()
@@ -272,10 +272,10 @@ impl KvClient {
                     ..Default::default()
                 }
             };
-            let (route, answer) = self.ask_at(At::Below, &cursor, request).await?;
-            let region_done = (answer.kvs.len() as u32) < wanted;
-            let last = answer.kvs.last().map(|pair| pair.key.clone());
-            pairs.extend(answer.kvs.into_iter().map(|pair| (pair.key, pair.value)));
+            let (route, response) = self.call_region_at(At::Below, &cursor, request).await?;
+            let region_done = (response.kvs.len() as u32) < wanted;
+            let last = response.kvs.last().map(|pair| pair.key.clone());
+            pairs.extend(response.kvs.into_iter().map(|pair| (pair.key, pair.value)));
             cursor = match last {
                 _ if region_done => route.region.range.start().clone(),
                 Some(last) => last,
@@ -306,11 +306,12 @@ impl KvClient {
                 end_key: lower_end(&end, &end_key(&route.region.range)),
                 ..Default::default()
             };
-            let (route, _) =
-                self.ask_at(At::Key, &cursor, request).await.map_err(|error| match begun {
+            let (route, _) = self.call_region_at(At::Key, &cursor, request).await.map_err(
+                |error| match begun {
                     true => unknown(RawDeleteRangeRequest::CALL, &cursor, error),
                     false => error,
-                })?;
+                },
+            )?;
             let Some(reached) = route.region.range.end() else { break };
             begun = true;
             cursor = reached.clone();
@@ -340,11 +341,11 @@ impl KvClient {
         };
         let call = SplitRegionRequest::CALL;
         let mut attempts = Attempts::new(call, first, self.deadline);
-        let mut fence = Fence::default();
+        let mut write_state = WriteState::default();
         let mut begun = false;
         while let Some(key) = left.first().cloned() {
             let asked = async {
-                let route = attempts.look_up(self.route(&key)).await?;
+                let route = attempts.with_lookup_deadline(self.route(&key)).await?;
                 let inside = left.iter().take_while(|key| route.contains(key)).count();
                 let split_keys: Vec<Bytes> = left[..inside]
                     .iter()
@@ -357,20 +358,21 @@ impl KvClient {
                 let request =
                     SplitRegionRequest { split_keys, is_raw_kv: true, ..Default::default() };
                 let timeout = attempts.timeout();
-                let answer = self.attempt(&route, &key, request, timeout, &mut fence).await?;
+                let response =
+                    self.attempt(&route, &key, request, timeout, &mut write_state).await?;
                 self.shared.cache.remove(&route);
                 // A part that cannot be read is treated as one that the answer leaves out.
-                let made = answer.regions.into_iter().filter_map(|made| made.try_into().ok());
+                let made = response.regions.into_iter().filter_map(|made| made.try_into().ok());
                 Ok::<_, Failure>((inside, made.collect()))
             };
             let ended = match asked.await {
                 Ok((inside, made)) => {
-                    begun |= !made.is_empty() || fence.unknown().is_some();
+                    begun |= !made.is_empty() || write_state.unknown().is_some();
                     left.drain(..inside);
                     regions.extend(made);
                     let next = left.first().cloned().unwrap_or_default();
                     attempts = Attempts::new(call, next, self.deadline);
-                    fence = Fence::default();
+                    write_state = WriteState::default();
                     continue;
                 }
                 Err(Failure::Final(error)) => error,
@@ -381,7 +383,7 @@ impl KvClient {
             };
             return Err(match begun {
                 true => unknown(call, &key, ended),
-                false => fence.conclude(call, &key, ended),
+                false => write_state.final_error(call, &key, ended),
             });
         }
         Ok(regions)

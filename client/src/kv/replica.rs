@@ -7,7 +7,7 @@ use esker_model::Peer;
 
 use super::KvClient;
 use super::cache::Route;
-use super::dedup::Fence;
+use super::dedup::WriteState;
 use super::request::RegionRequest;
 
 /// How long a replica has for a read before the leader is asked instead.
@@ -17,7 +17,7 @@ impl KvClient {
     /// Asks one replica, once: one in this process if there is one. With `replica_read` in its
     /// context the request goes to a follower, and with `stale_read` alone to any replica. Returns
     /// `None` if there is no answer, whatever the reason. `request` is then one for the leader.
-    pub(super) async fn ask_replica<R: RegionRequest>(
+    pub(super) async fn try_replica_read<R: RegionRequest>(
         &self,
         route: &Route,
         key: &[u8],
@@ -34,7 +34,7 @@ impl KvClient {
         let serves = |peer: &&Peer| {
             !(spares_leader && peer.id == route.leader.id
                 || region.has_witness_on(peer.store)
-                || self.is_lost(peer.store))
+                || self.is_unreachable(peer.store))
         };
         let mut peers: Vec<&Peer> = region.peers.iter().filter(serves).collect();
         let is_local = |peer: &&Peer| self.shared.local.contains_key(&peer.store);
@@ -49,6 +49,6 @@ impl KvClient {
         // the leader.
         let route = Arc::new(Route::new(region.clone(), peer));
         let timeout = REPLICA_TIMEOUT.min(timeout / 2);
-        self.send(&route, key, theirs, timeout, &mut Fence::default()).await.ok()
+        self.send(&route, key, theirs, timeout, &mut WriteState::default()).await.ok()
     }
 }

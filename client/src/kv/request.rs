@@ -17,7 +17,7 @@ pub(crate) enum Effect {
     /// It sets keys to given values. It is repeated under its tag, or not at all.
     Write,
     /// A second execution changes nothing, so it is repeated as it is.
-    Settle,
+    Idempotent,
     /// Its effect depends on the value that it finds, so it is never repeated.
     Swap,
     /// A step of a transaction. The store recognises it by the transaction's timestamp, key by key.
@@ -34,7 +34,7 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
     const EFFECT: Effect;
 
     /// Where a key lies among the bounds of regions.
-    fn place(key: &Bytes) -> Cow<'_, Bytes> {
+    fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
         Cow::Borrowed(key)
     }
 
@@ -49,7 +49,7 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
     }
 
     /// The store's own complaint about the request; empty if it has none.
-    fn complaint(response: &Self::Response) -> String;
+    fn error_message(response: &Self::Response) -> String;
 }
 
 fn first_pair_error(pairs: &[KvPair]) -> String {
@@ -62,15 +62,15 @@ fn first_pair_error(pairs: &[KvPair]) -> String {
 
 macro_rules! region_request {
     (
-        $request:ident -> $response:ident, $call:literal, $effect:ident, $complaint:expr
-        $(, applied $applied:expr)? $(; place $place:path)?
+        $request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr
+        $(, applied $applied:expr)? $(; routing_key $routing_key:path)?
     ) => {
         impl RegionRequest for $request {
             const CALL: &'static str = $call;
             const EFFECT: Effect = Effect::$effect;
 
-            $(fn place(key: &Bytes) -> Cow<'_, Bytes> {
-                Cow::Owned($place(key))
+            $(fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
+                Cow::Owned($routing_key(key))
             })?
 
             fn context(&mut self) -> &mut Option<Context> {
@@ -86,9 +86,9 @@ macro_rules! region_request {
                 applied(response)
             })?
 
-            fn complaint(response: &$response) -> String {
-                let complaint: fn(&$response) -> String = $complaint;
-                complaint(response)
+            fn error_message(response: &$response) -> String {
+                let error_message: fn(&$response) -> String = $error_message;
+                error_message(response)
             }
         }
     };
@@ -115,7 +115,7 @@ write!(RawBatchDeleteRequest -> RawBatchDeleteResponse, "batch delete");
 write!(RawDeleteRangeRequest -> RawDeleteRangeResponse, "delete range");
 region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r.error.clone());
 // Splitting again at a key that is a boundary already changes nothing.
-region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Settle, |r| {
+region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Idempotent, |r| {
     r.errors.first().map(|error| format!("{error:?}")).unwrap_or_default()
 });
 
@@ -124,9 +124,9 @@ macro_rules! transactional {
     ($request:ident -> $response:ident, $call:literal, $effect:ident) => {
         transactional!($request -> $response, $call, $effect, |_| String::new());
     };
-    ($request:ident -> $response:ident, $call:literal, $effect:ident, $complaint:expr) => {
+    ($request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr) => {
         region_request!(
-            $request -> $response, $call, $effect, $complaint; place memcomparable::encode
+            $request -> $response, $call, $effect, $error_message; routing_key memcomparable::encode
         );
     };
 }

@@ -25,7 +25,7 @@ use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{self, *};
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
-use super::{Answered, PlacementClient};
+use super::{HasHeader, PlacementClient};
 use crate::error::ClientError;
 
 /// A region as its leader reported it last. A leader reports at once when the region changes, and
@@ -42,9 +42,9 @@ pub struct RegionInfo {
     pub pending: Vec<PeerId>,
 }
 
-macro_rules! answered {
+macro_rules! impl_has_header {
     ($($response:ty),* $(,)?) => {
-        $(impl Answered for $response {
+        $(impl HasHeader for $response {
             fn header(&self) -> Option<&ResponseHeader> {
                 self.header.as_ref()
             }
@@ -52,7 +52,7 @@ macro_rules! answered {
     };
 }
 
-answered!(
+impl_has_header!(
     AllocIdResponse,
     AskBatchSplitResponse,
     BootstrapResponse,
@@ -120,8 +120,8 @@ impl PlacementClient {
 
     /// Whether the cluster has its first store and its first regions.
     pub async fn is_bootstrapped(&self) -> Result<bool, ClientError> {
-        let answer = call!(self, PdClient::is_bootstrapped, IsBootstrappedRequest {}).await?;
-        Ok(answer.bootstrapped)
+        let response = call!(self, PdClient::is_bootstrapped, IsBootstrappedRequest {}).await?;
+        Ok(response.bootstrapped)
     }
 
     /// For stores. Makes the cluster: its first store, and the region that covers everything.
@@ -138,11 +138,11 @@ impl PlacementClient {
     /// its own use, too. A call that is repeated inside may leave ids unused.
     pub async fn alloc_id(&self, count: u32) -> Result<Range<u64>, ClientError> {
         let count = count.max(1);
-        let answer = call!(self, PdClient::alloc_id, AllocIdRequest { count: count }).await?;
-        let end = answer.id + 1;
+        let response = call!(self, PdClient::alloc_id, AllocIdRequest { count: count }).await?;
+        let end = response.id + 1;
         let first = end.checked_sub(u64::from(count)).filter(|first| *first > 0);
         let problem = "ids from before the first";
-        let start = first.ok_or(wrong("alloc_id", problem))?;
+        let start = first.ok_or(malformed("alloc_id", problem))?;
         Ok(start..end)
     }
 
@@ -166,9 +166,10 @@ impl PlacementClient {
 
     /// A timestamp that is no newer than any that will be handed out.
     pub async fn min_ts(&self) -> Result<Timestamp, ClientError> {
-        let answer = call!(self, PdClient::get_min_ts, GetMinTsRequest {}).await?;
-        let timestamp = answer.timestamp.ok_or_else(|| wrong("get_min_ts", "no timestamp"))?;
-        Timestamp::try_from(timestamp).map_err(|error| wrong("get_min_ts", error))
+        let response = call!(self, PdClient::get_min_ts, GetMinTsRequest {}).await?;
+        let timestamp =
+            response.timestamp.ok_or_else(|| malformed("get_min_ts", "no timestamp"))?;
+        Timestamp::try_from(timestamp).map_err(|error| malformed("get_min_ts", error))
     }
 
     /// For stores. Adds a store or updates what is known of it: its address, labels and version.
@@ -197,28 +198,29 @@ impl PlacementClient {
     /// For a store that does not exist, [`ClientError::PlacementRefused`] with `EntryNotFound` from
     /// Esker's placement driver, and [`ClientError::NoStore`] where the answer has no store in it.
     pub async fn get_store(&self, id: StoreId) -> Result<(Store, StoreStats), ClientError> {
-        let answer = call!(self, PdClient::get_store, GetStoreRequest { store_id: id.0 }).await?;
-        let store = answer.store.ok_or(ClientError::NoStore { store: id })?;
-        Ok((with_own_version(store), answer.stats.unwrap_or_default()))
+        let response = call!(self, PdClient::get_store, GetStoreRequest { store_id: id.0 }).await?;
+        let store = response.store.ok_or(ClientError::NoStore { store: id })?;
+        Ok((with_own_version(store), response.stats.unwrap_or_default()))
     }
 
     /// All stores in any state, or, with `exclude_tombstones`, only those that have not left the
     /// cluster for good. [`store_states`](Self::store_states) also says which of them are alive.
     pub async fn get_stores(&self, exclude_tombstones: bool) -> Result<Vec<Store>, ClientError> {
-        let answer = call!(
+        let response = call!(
             self,
             PdClient::get_all_stores,
             GetAllStoresRequest { exclude_tombstone_stores: exclude_tombstones }
         )
         .await?;
-        Ok(answer.stores.into_iter().map(with_own_version).collect())
+        Ok(response.stores.into_iter().map(with_own_version).collect())
     }
 
     /// Every store, whether placement has heard from it, and whether its data is damaged;
     /// tombstones, too. Only Esker's placement driver answers this.
     pub async fn store_states(&self) -> Result<Vec<StoreState>, ClientError> {
-        let answer = call!(self, PlacementAdminClient::store_states, StoreStatesRequest {}).await?;
-        Ok(answer.stores)
+        let response =
+            call!(self, PlacementAdminClient::store_states, StoreStatesRequest {}).await?;
+        Ok(response.stores)
     }
 
     /// Takes stores out of the cluster that are lost for good: all of them, or none. They cannot
@@ -377,9 +379,9 @@ impl PlacementClient {
     /// (ask again), and with [`ErrorType::NotBootstrapped`] in a cluster that has no regions yet.
     /// Other placement drivers answer the latter with `None`.
     pub async fn region_by_key(&self, key: Bytes) -> Result<Option<RegionInfo>, ClientError> {
-        let answer =
+        let response =
             call!(self, PdClient::get_region, GetRegionRequest { region_key: key }).await?;
-        RegionInfo::from_response("get_region", answer)
+        RegionInfo::from_response("get_region", response)
     }
 
     /// The region before the one that holds a key; `None` for the first.
@@ -387,17 +389,17 @@ impl PlacementClient {
     /// # Errors
     /// Those of [`region_by_key`](Self::region_by_key).
     pub async fn previous_region(&self, key: Bytes) -> Result<Option<RegionInfo>, ClientError> {
-        let answer =
+        let response =
             call!(self, PdClient::get_prev_region, GetRegionRequest { region_key: key }).await?;
-        RegionInfo::from_response("get_prev_region", answer)
+        RegionInfo::from_response("get_prev_region", response)
     }
 
     /// The region with an id; `None` if no leader has reported one.
     pub async fn region_by_id(&self, id: RegionId) -> Result<Option<RegionInfo>, ClientError> {
-        let answer =
+        let response =
             call!(self, PdClient::get_region_by_id, GetRegionByIdRequest { region_id: id.0 }).await;
-        match answer {
-            Ok(answer) => RegionInfo::from_response("get_region_by_id", answer),
+        match response {
+            Ok(response) => RegionInfo::from_response("get_region_by_id", response),
             // No leader has reported a region with this id.
             Err(ClientError::PlacementRefused { kind: ErrorType::RegionNotFound, .. }) => Ok(None),
             Err(error) => Err(error),
@@ -415,13 +417,13 @@ impl PlacementClient {
     ) -> Result<Vec<RegionInfo>, ClientError> {
         let limit = i32::try_from(limit).unwrap_or(i32::MAX);
         let (start, end) = (range.start().clone(), end_key(range));
-        let answer = call!(
+        let response = call!(
             self,
             PdClient::scan_regions,
             ScanRegionsRequest { start_key: start, end_key: end, limit: limit }
         )
         .await?;
-        let found = answer.regions.into_iter().filter_map(|found| {
+        let found = response.regions.into_iter().filter_map(|found| {
             let pdpb::Region { region, leader, down_peers, pending_peers } = found;
             let region = region?;
             Some(RegionInfo::read("scan_regions", region, leader, down_peers, &pending_peers))
@@ -438,18 +440,18 @@ impl PlacementClient {
         reason: SplitReason,
     ) -> Result<Vec<NewRegion>, ClientError> {
         let (region, reason) = (Some(metapb::Region::from(region)), i32::from(reason));
-        let answer = call!(
+        let response = call!(
             self,
             PdClient::ask_batch_split,
             AskBatchSplitRequest { region: region, split_count: count, reason: reason }
         )
         .await?;
-        if answer.ids.len() != count as usize {
+        if response.ids.len() != count as usize {
             let problem = "another number of ids than was asked for";
-            return Err(wrong("ask_batch_split", problem));
+            return Err(malformed("ask_batch_split", problem));
         }
-        let ids = answer.ids.into_iter().map(NewRegion::try_from);
-        ids.collect::<Result<_, _>>().map_err(|error| wrong("ask_batch_split", error))
+        let ids = response.ids.into_iter().map(NewRegion::try_from);
+        ids.collect::<Result<_, _>>().map_err(|error| malformed("ask_batch_split", error))
     }
 
     /// For stores. Reports the regions that a split has left and made, in the order of their keys.
@@ -468,10 +470,10 @@ impl PlacementClient {
         regions: Vec<RegionId>,
     ) -> Result<Vec<RegionId>, ClientError> {
         let regions_id: Vec<u64> = regions.into_iter().map(|region| region.0).collect();
-        let answer =
+        let response =
             call!(self, PdClient::scatter_region, ScatterRegionRequest { regions_id: regions_id })
                 .await?;
-        Ok(answer.failed_regions_id.into_iter().map(RegionId).collect())
+        Ok(response.failed_regions_id.into_iter().map(RegionId).collect())
     }
 
     /// The operator (a plan of steps) that placement is carrying out on a region, or the last one
@@ -489,21 +491,21 @@ impl PlacementClient {
 
     /// The timestamp before which old versions may be removed; 0 at first.
     pub async fn gc_safe_point(&self) -> Result<u64, ClientError> {
-        let answer = call!(self, PdClient::get_gc_safe_point, GetGcSafePointRequest {}).await?;
-        Ok(answer.safe_point)
+        let response = call!(self, PdClient::get_gc_safe_point, GetGcSafePointRequest {}).await?;
+        Ok(response.safe_point)
     }
 
     /// Requests the safe point to move forward. Returns the accepted point, which is further ahead if
     /// it was so already. [`gc_safe_point`](Self::gc_safe_point) follows when placement has resolved
     /// the locks up to it. Refused for a point in the future.
     pub async fn update_gc_safe_point(&self, safe_point: u64) -> Result<u64, ClientError> {
-        let answer = call!(
+        let response = call!(
             self,
             PdClient::update_gc_safe_point,
             UpdateGcSafePointRequest { safe_point: safe_point }
         )
         .await?;
-        Ok(answer.new_safe_point)
+        Ok(response.new_safe_point)
     }
 
     /// A key space of API version 2. `DEFAULT` always exists. The first call makes it ready, which
@@ -515,23 +517,23 @@ impl PlacementClient {
     /// of that name. Other placement drivers answer that with `None`.
     pub async fn load_keyspace(&self, name: &str) -> Result<Option<KeyspaceMeta>, ClientError> {
         let name = name.to_string();
-        let answer =
+        let response =
             call!(self, KeyspaceClient::load_keyspace, LoadKeyspaceRequest { name: name }).await?;
-        Ok(answer.keyspace)
+        Ok(response.keyspace)
     }
 }
 
 /// An answer that makes no sense.
-pub(super) fn wrong(call: &'static str, problem: impl ToString) -> ClientError {
+pub(super) fn malformed(call: &'static str, problem: impl ToString) -> ClientError {
     ClientError::PlacementAnswer { call, problem: problem.to_string() }
 }
 
 impl RegionInfo {
     fn from_response(
         call: &'static str,
-        answer: GetRegionResponse,
+        response: GetRegionResponse,
     ) -> Result<Option<Self>, ClientError> {
-        let GetRegionResponse { region, leader, down_peers, pending_peers, .. } = answer;
+        let GetRegionResponse { region, leader, down_peers, pending_peers, .. } = response;
         let found =
             region.map(|region| RegionInfo::read(call, region, leader, down_peers, &pending_peers));
         found.transpose()
@@ -545,8 +547,8 @@ impl RegionInfo {
         pending: &[metapb::Peer],
     ) -> Result<Self, ClientError> {
         Ok(RegionInfo {
-            region: region.try_into().map_err(|error| wrong(call, error))?,
-            leader: optional_peer(leader).map_err(|error| wrong(call, error))?,
+            region: region.try_into().map_err(|error| malformed(call, error))?,
+            leader: optional_peer(leader).map_err(|error| malformed(call, error))?,
             down: down_peers(down),
             pending: pending.iter().map(|peer| PeerId(peer.id)).collect(),
         })

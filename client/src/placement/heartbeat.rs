@@ -2,7 +2,7 @@
 //!
 //! A placement member that leads sends a sign of life on every stream, every [`STREAM_KEEPALIVE_INTERVAL`], as
 //! long as its lease holds. So a frozen leader, or a connection that is dead at one end, is
-//! noticed: after [`SILENCE`] the stream's holder asks all members, and goes to the current leader.
+//! noticed: after [`LEADER_SUSPECT_TIMEOUT`] the stream's holder asks all members, and goes to the current leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,21 +22,21 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::leader::Current;
-use super::{Attempt, FIRST_RETRY, LONGEST_RETRY, PlacementClient, Shared};
+use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, PlacementClient, Shared};
 use crate::error::ClientError;
 
 /// How long a leader may be silent before the other members are asked which one leads.
-const SILENCE: Duration = Duration::from_millis(900);
+const LEADER_SUSPECT_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// How long a stream may be silent while the members still name its leader. The member itself is
 /// fine, so the connection is not.
-const LONGEST_SILENCE: Duration = Duration::from_secs(3);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Steps that may wait for the region logic; beyond this the stream is not read.
 const MAX_WAITING_STEPS: usize = 1024;
 
 /// Heartbeats that wait to be sent on one connection.
-const HEARTBEATS_AHEAD: usize = 64;
+const MAX_QUEUED_HEARTBEATS: usize = 64;
 
 impl PlacementClient {
     /// For stores. Sends every heartbeat to the current leader, and returns the orders that come
@@ -69,17 +69,17 @@ async fn run(
     steps: mpsc::Sender<SchedulingCommand>,
     opened: impl Fn() + Send + Sync + 'static,
 ) {
-    let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let (mut breaks, mut refusals) = (Repeated::new(), Repeated::new());
     // A stream is open from the beginning, and a broken stream is replaced at once. A new leader
     // must hear of all regions now, and not only when a region has something to report. A member
     // that lost its memory must hear that there is a cluster.
     loop {
         let current = shared.leader.current();
-        let heard = Mutex::new(Instant::now());
-        let judged = |judgement: Result<(), (u64, ClientError)>| match judgement {
+        let last_response = Mutex::new(Instant::now());
+        let on_response = |outcome: Result<(), (u64, ClientError)>| match outcome {
             Ok(()) => {
-                *heard.lock() = Instant::now();
+                *last_response.lock() = Instant::now();
                 backoff.reset();
                 if let Some(over) = breaks.recovered(Instant::now()) {
                     tracing::info!(breaks = over.times, after = ?over.lasted, "region heartbeats are heard again");
@@ -92,11 +92,17 @@ async fn run(
                 }
             }
         };
-        let talk =
-            converse(&shared, current.channel.clone(), &mut outgoing, &steps, &opened, judged);
+        let stream = run_stream(
+            &shared,
+            current.channel.clone(),
+            &mut outgoing,
+            &steps,
+            &opened,
+            on_response,
+        );
         let end = tokio::select! {
-            end = talk => end,
-            reason = silence(&shared, &current, &heard) => End::Broken(reason),
+            end = stream => end,
+            reason = detect_silence(&shared, &current, &last_response) => End::Broken(reason),
         };
         match end {
             End::Done => return,
@@ -113,14 +119,18 @@ async fn run(
 }
 
 /// Completes when the stream to `current` is to be left although it has not broken.
-async fn silence(shared: &Shared, current: &Current, heard: &Mutex<Instant>) -> String {
+async fn detect_silence(
+    shared: &Shared,
+    current: &Current,
+    last_response: &Mutex<Instant>,
+) -> String {
     let listening = async {
         loop {
-            let quiet = heard.lock().elapsed();
-            if quiet < SILENCE {
-                tokio::time::sleep(SILENCE - quiet).await;
-            } else if quiet < LONGEST_SILENCE {
-                shared.leader.doubt(current.generation).await;
+            let quiet = last_response.lock().elapsed();
+            if quiet < LEADER_SUSPECT_TIMEOUT {
+                tokio::time::sleep(LEADER_SUSPECT_TIMEOUT - quiet).await;
+            } else if quiet < STREAM_IDLE_TIMEOUT {
+                shared.leader.probe(current.generation).await;
                 tokio::time::sleep(STREAM_KEEPALIVE_INTERVAL).await;
             } else {
                 return format!("silent for {quiet:?}");
@@ -128,24 +138,24 @@ async fn silence(shared: &Shared, current: &Current, heard: &Mutex<Instant>) -> 
         }
     };
     tokio::select! {
-        () = shared.leader.moved(current) => "another member leads".into(),
+        () = shared.leader.changed(current) => "another member leads".into(),
         reason = listening => reason,
     }
 }
 
-async fn converse(
+async fn run_stream(
     shared: &Shared,
     channel: tonic::transport::Channel,
     outgoing: &mut mpsc::Receiver<RegionReport>,
     steps: &mpsc::Sender<SchedulingCommand>,
     opened: &(impl Fn() + Send + Sync),
-    mut judged: impl FnMut(Result<(), (u64, ClientError)>),
+    mut on_response: impl FnMut(Result<(), (u64, ClientError)>),
 ) -> End {
     let stamp = |report: RegionReport| RegionHeartbeatRequest {
         header: Some(shared.header()),
         ..report.into()
     };
-    let (requests, stream) = mpsc::channel(HEARTBEATS_AHEAD);
+    let (requests, stream) = mpsc::channel(MAX_QUEUED_HEARTBEATS);
     let mut client = PdClient::new(channel);
     let mut responses = match client.region_heartbeat(ReceiverStream::new(stream)).await {
         Ok(responses) => responses.into_inner(),
@@ -169,11 +179,11 @@ async fn converse(
                 Some(Err(status)) => return End::Broken(channel::describe(&status)),
                 None => return End::Broken("the stream ended".into()),
             };
-            match shared.judge("region_heartbeat", response.header.as_ref()) {
-                Ok(()) => judged(Ok(())),
-                Err(Attempt::Again(reason)) => return End::Broken(reason),
-                Err(Attempt::Final(error)) => {
-                    judged(Err((response.region_id, error)));
+            match shared.check_header("region_heartbeat", response.header.as_ref()) {
+                Ok(()) => on_response(Ok(())),
+                Err(AttemptError::Again(reason)) => return End::Broken(reason),
+                Err(AttemptError::Final(error)) => {
+                    on_response(Err((response.region_id, error)));
                     continue;
                 }
             }

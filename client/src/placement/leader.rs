@@ -4,7 +4,7 @@
 //! system still accepts connections for it. So no question waits for one member alone. A search
 //! asks the members one after another without waiting for answers ([`HEDGE_DELAY`]). It ends with
 //! the first answer that leads to a member which itself answers that it leads. A call on a silent
-//! leader goes on, but the other members are asked ([`SUSPICION`]). The call moves as soon as
+//! leader goes on, but the other members are asked ([`LEADER_PROBE_INTERVAL`]). The call moves as soon as
 //! another member is found to lead.
 
 use std::collections::BTreeSet;
@@ -28,13 +28,13 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{FIRST_RETRY, LONGEST_RETRY};
+use super::{MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 use crate::error::{ClientError, waited_since};
 
 /// How long one member may take to name the leader. A member that knows no leader waits for an
 /// election, and its answer must not be cut off. So this is a little longer than the longest such
 /// wait.
-const ASK_TIMEOUT: Duration = Duration::from_millis(3_500);
+const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(3_500);
 
 /// How long a search waits for one member before it asks the next one as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
@@ -42,11 +42,11 @@ const HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// How long a leader may be silent before another member is asked which one leads. The question is
 /// repeated at this interval until the leader answers. Lookups may rightly take longer than this,
 /// so it costs no more than a question.
-const SUSPICION: Duration = Duration::from_millis(500);
+const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the leader is asked who the members are. When all that a client knows of are gone, it cannot
 /// find those that came after them.
-const MEMBERS_AGAIN: Duration = Duration::from_secs(10);
+const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Endpoints that are remembered. A placement driver has a handful of members.
 const MAX_ENDPOINTS: usize = 32;
@@ -58,10 +58,10 @@ pub(super) struct Leader {
     known: watch::Sender<Known>,
     /// When the latest search that was not cut short began. The lock is held by the task that
     /// searches, so that a hundred failed calls make one search.
-    looking: tokio::sync::Mutex<Option<Instant>>,
+    last_search: tokio::sync::Mutex<Option<Instant>>,
     /// When the leader last answered a call.
-    heard: Mutex<Option<Instant>>,
-    /// Whether a task waits to find out if the leader is silent: see [`Unanswered`].
+    last_response: Mutex<Option<Instant>>,
+    /// Whether a task waits to find out if the leader is silent: see [`PendingCall`].
     watching: AtomicBool,
 }
 
@@ -69,21 +69,21 @@ pub(super) struct Leader {
 /// sooner than anybody suspects a leader, the leader is doubted all the same, unless another call
 /// is answered meanwhile. Otherwise a client of hasty callers would stay with a frozen leader for
 /// ever.
-pub(super) struct Unanswered<'a> {
+pub(super) struct PendingCall<'a> {
     leader: &'a Arc<Leader>,
     generation: u64,
     since: Instant,
     is_over: bool,
 }
 
-impl Unanswered<'_> {
+impl PendingCall<'_> {
     /// The attempt ended by itself.
     pub(super) fn ended(mut self) {
         self.is_over = true;
     }
 }
 
-impl Drop for Unanswered<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
         let Ok(runtime) = Handle::try_current() else { return };
         if self.is_over || self.leader.watching.swap(true, Ordering::Relaxed) {
@@ -91,10 +91,11 @@ impl Drop for Unanswered<'_> {
         }
         let (leader, generation, since) = (self.leader.clone(), self.generation, self.since);
         runtime.spawn(async move {
-            tokio::time::sleep_until(since + SUSPICION).await;
-            let is_silent = leader.heard.lock().is_none_or(|heard| heard < since);
+            tokio::time::sleep_until(since + LEADER_PROBE_INTERVAL).await;
+            let is_silent =
+                leader.last_response.lock().is_none_or(|last_response| last_response < since);
             if is_silent {
-                leader.doubt(generation).await;
+                leader.probe(generation).await;
             }
             leader.watching.store(false, Ordering::Relaxed);
         });
@@ -138,17 +139,17 @@ struct Found {
 
 /// Which cluster the search is for.
 #[derive(Clone, Copy)]
-enum Sought {
+enum ClusterFilter {
     /// Any cluster. The id of the cluster known from before, if there is one, is sent along.
     Any(Option<u64>),
     Only(u64),
 }
 
-impl Sought {
+impl ClusterFilter {
     fn named(self) -> Option<u64> {
         match self {
-            Sought::Any(cluster) => cluster,
-            Sought::Only(cluster) => Some(cluster),
+            ClusterFilter::Any(cluster) => cluster,
+            ClusterFilter::Only(cluster) => Some(cluster),
         }
     }
 }
@@ -168,12 +169,13 @@ impl Leader {
             channel::endpoint(address)?;
         }
         let started = Instant::now();
-        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+        let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         let mut reason = None;
         loop {
             let left = deadline.saturating_sub(started.elapsed());
-            let looking = look(&dialer, &endpoints, Sought::Any(known), &mut reason);
-            match tokio::time::timeout(left, looking).await {
+            let discovery =
+                discover_leader(&dialer, &endpoints, ClusterFilter::Any(known), &mut reason);
+            match tokio::time::timeout(left, discovery).await {
                 Ok(Ok(found)) => {
                     let current = Current {
                         address: found.address,
@@ -186,13 +188,13 @@ impl Leader {
                         dialer,
                         cluster_id: found.cluster_id,
                         known: watch::Sender::new(Known { endpoints, current }),
-                        looking: tokio::sync::Mutex::default(),
-                        heard: Mutex::default(),
+                        last_search: tokio::sync::Mutex::default(),
+                        last_response: Mutex::default(),
                         watching: AtomicBool::new(false),
                     });
                 }
-                Ok(Err(Miss::Fatal(error))) => return Err(error),
-                Ok(Err(Miss::Again)) | Err(_) => {}
+                Ok(Err(SearchError::Fatal(error))) => return Err(error),
+                Ok(Err(SearchError::Again)) | Err(_) => {}
             }
             let wait = backoff.step();
             if started.elapsed() + wait >= deadline {
@@ -235,25 +237,25 @@ impl Leader {
 
     /// As [`refresh`](Self::refresh), for a connection that has not failed but is silent. The
     /// connection stays if its member still leads.
-    pub(super) async fn doubt(&self, generation: u64) {
+    pub(super) async fn probe(&self, generation: u64) {
         self.search(generation, false).await;
     }
 
     async fn search(&self, generation: u64, failed: bool) {
         let wanted = Instant::now();
-        let mut looking = self.looking.lock().await;
+        let mut last_search = self.last_search.lock().await;
         let (endpoints, current) = {
             let known = self.known.borrow();
             (known.endpoints.clone(), known.current.clone())
         };
-        let looked = looking.is_some_and(|began| began >= wanted);
-        if current.generation != generation || looked {
+        let searched = last_search.is_some_and(|began| began >= wanted);
+        if current.generation != generation || searched {
             return;
         }
         let (began, mut reason) = (Instant::now(), None);
-        let sought = Sought::Only(self.cluster_id);
-        let found = look(&self.dialer, &endpoints, sought, &mut reason).await;
-        *looking = Some(began);
+        let filter = ClusterFilter::Only(self.cluster_id);
+        let found = discover_leader(&self.dialer, &endpoints, filter, &mut reason).await;
+        *last_search = Some(began);
         match found {
             Ok(found) if !failed && current.is_same_member(found.member, &found.address) => {}
             Ok(found) => self.known.send_modify(|known| {
@@ -265,32 +267,34 @@ impl Leader {
                     generation: generation + 1,
                 };
             }),
-            Err(Miss::Again) => tracing::debug!(?reason, "no placement leader found"),
-            Err(Miss::Fatal(error)) => complain("no placement leader found", &error),
+            Err(SearchError::Again) => tracing::debug!(?reason, "no placement leader found"),
+            Err(SearchError::Fatal(error)) => {
+                warn_rate_limited("no placement leader found", &error)
+            }
         }
     }
 
     /// Learns of members that come, until the client is gone.
-    pub(super) async fn keep_up(leader: Weak<Leader>) {
+    pub(super) async fn refresh_members_loop(leader: Weak<Leader>) {
         loop {
-            tokio::time::sleep(MEMBERS_AGAIN).await;
+            tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
             let Some(leader) = leader.upgrade() else { return };
-            leader.learn_members().await;
+            leader.refresh_members().await;
         }
     }
 
-    async fn learn_members(&self) {
+    async fn refresh_members(&self) {
         let header = RequestHeader { cluster_id: self.cluster_id, ..Default::default() };
         let request = GetMembersRequest { header: Some(header) };
         let mut client = PdClient::new(self.current().channel);
-        let asked = tokio::time::timeout(ASK_TIMEOUT, client.get_members(request)).await;
-        let Ok(Ok(answer)) = asked else { return };
-        let answer = answer.into_inner();
+        let asked = tokio::time::timeout(GET_MEMBERS_TIMEOUT, client.get_members(request)).await;
+        let Ok(Ok(response)) = asked else { return };
+        let response = response.into_inner();
         let is_ours = |header: &ResponseHeader| {
             header.cluster_id == self.cluster_id && header.error.is_none()
         };
-        if answer.header.as_ref().is_some_and(is_ours) {
-            let found = urls(&answer.members);
+        if response.header.as_ref().is_some_and(is_ours) {
+            let found = urls(&response.members);
             // Nobody waits for this.
             self.known.send_if_modified(|known| {
                 known.endpoints = merge(found, std::mem::take(&mut known.endpoints));
@@ -300,18 +304,18 @@ impl Leader {
     }
 
     /// A call on the leader begins.
-    pub(super) fn asked(self: &Arc<Self>, current: &Current) -> Unanswered<'_> {
+    pub(super) fn begin_call(self: &Arc<Self>, current: &Current) -> PendingCall<'_> {
         let (generation, since) = (current.generation, Instant::now());
-        Unanswered { leader: self, generation, since, is_over: false }
+        PendingCall { leader: self, generation, since, is_over: false }
     }
 
     /// The leader has answered a call.
-    pub(super) fn answered(&self) {
-        *self.heard.lock() = Some(Instant::now());
+    pub(super) fn record_response(&self) {
+        *self.last_response.lock() = Some(Instant::now());
     }
 
     /// Completes when another member than that of `current` is known to lead.
-    pub(super) async fn moved(&self, current: &Current) {
+    pub(super) async fn changed(&self, current: &Current) {
         let mut known = self.known.subscribe();
         // The sender is a field of `self`, so the wait ends only with a value.
         let _ = known
@@ -319,23 +323,23 @@ impl Leader {
             .await;
     }
 
-    /// As [`moved`](Self::moved), for a caller that waits for an answer from `current`. Looks for
+    /// As [`changed`](Self::changed), for a caller that waits for an answer from `current`. Looks for
     /// another leader while the wait lasts.
-    pub(super) async fn left(&self, current: &Current) {
-        let doubting = async {
+    pub(super) async fn probe_until_changed(&self, current: &Current) {
+        let probing = async {
             loop {
-                tokio::time::sleep(SUSPICION).await;
-                self.doubt(current.generation).await;
+                tokio::time::sleep(LEADER_PROBE_INTERVAL).await;
+                self.probe(current.generation).await;
             }
         };
         tokio::select! {
-            () = self.moved(current) => {}
-            () = doubting => {}
+            () = self.changed(current) => {}
+            () = probing => {}
         }
     }
 }
 
-enum Miss {
+enum SearchError {
     /// No member leads now, or no leader was reached. The reason is returned separately.
     Again,
     Fatal(ClientError),
@@ -344,38 +348,38 @@ enum Miss {
 /// Asks the endpoints until one leads to a leader that answers. The next endpoint is asked whenever
 /// one has failed, or has been silent for a moment. `reason` becomes why the endpoints were of no
 /// use. If it has a value already, it changes only when all endpoints have answered again.
-async fn look(
+async fn discover_leader(
     dialer: &Dialer,
     endpoints: &[String],
-    sought: Sought,
+    filter: ClusterFilter,
     reason: &mut Option<String>,
-) -> Result<Found, Miss> {
+) -> Result<Found, SearchError> {
     let mut asked = FuturesUnordered::new();
     let mut others = endpoints.iter();
     // Why each endpoint is no help. The last reason may make no sense without the others.
     let mut reasons = BTreeSet::new();
-    let mut strangers = 0;
+    let mut non_members = 0;
     let is_first = reason.is_none();
     loop {
         if let Some(address) = others.next() {
-            asked.push(inquire(dialer, address, sought));
+            asked.push(probe_endpoint(dialer, address, filter));
         } else if asked.is_empty() {
-            if strangers == endpoints.len() {
+            if non_members == endpoints.len() {
                 let endpoints = endpoints.join(",");
-                return Err(Miss::Fatal(ClientError::NoPlacement { endpoints }));
+                return Err(SearchError::Fatal(ClientError::NoPlacement { endpoints }));
             }
-            return Err(Miss::Again);
+            return Err(SearchError::Again);
         }
         tokio::select! {
-            Some(answer) = asked.next() => match answer {
+            Some(response) = asked.next() => match response {
                 Ok(found) => return Ok(found),
-                Err(Useless::Fatal(error)) => return Err(Miss::Fatal(error)),
-                Err(useless) => {
-                    strangers += usize::from(matches!(useless, Useless::NoMember(_)));
-                    reasons.insert(useless.reason());
+                Err(ProbeError::Fatal(error)) => return Err(SearchError::Fatal(error)),
+                Err(error) => {
+                    non_members += usize::from(matches!(error, ProbeError::NoMember(_)));
+                    reasons.insert(error.reason());
                     if is_first || asked.is_empty() && others.len() == 0 {
-                        let said: Vec<&str> = reasons.iter().map(String::as_str).collect();
-                        *reason = Some(said.join("; "));
+                        let description: Vec<&str> = reasons.iter().map(String::as_str).collect();
+                        *reason = Some(description.join("; "));
                     }
                 }
             },
@@ -385,8 +389,8 @@ async fn look(
 }
 
 /// Why an endpoint led nowhere.
-enum Useless {
-    Because(String),
+enum ProbeError {
+    Failed(String),
     /// There is an answer from this address, but not from a placement member.
     NoMember(String),
     Fatal(ClientError),
@@ -394,38 +398,42 @@ enum Useless {
 
 /// Logs an error, with a limit, because every search may meet the same error, such as a member of
 /// another cluster.
-fn complain(what: &str, error: &ClientError) {
-    static STRANGERS: Mutex<Repeated> = Mutex::new(Repeated::new());
-    if let Some(times) = STRANGERS.lock().failed(std::time::Instant::now()) {
+fn warn_rate_limited(what: &str, error: &ClientError) {
+    static WARNINGS: Mutex<Repeated> = Mutex::new(Repeated::new());
+    if let Some(times) = WARNINGS.lock().failed(std::time::Instant::now()) {
         tracing::warn!(times, %error, "{what}");
     }
 }
 
-impl Useless {
+impl ProbeError {
     fn reason(self) -> String {
         match self {
-            Useless::Because(reason) => reason,
-            Useless::NoMember(address) => format!("{address} runs no placement member"),
-            Useless::Fatal(error) => error.to_string(),
+            ProbeError::Failed(reason) => reason,
+            ProbeError::NoMember(address) => format!("{address} runs no placement member"),
+            ProbeError::Fatal(error) => error.to_string(),
         }
     }
 }
 
 /// Asks one endpoint for the leader, and then asks the named member whether it leads.
-async fn inquire(dialer: &Dialer, address: &str, sought: Sought) -> Result<Found, Useless> {
-    let (channel, members) = ask(dialer, address, sought.named()).await?;
+async fn probe_endpoint(
+    dialer: &Dialer,
+    address: &str,
+    filter: ClusterFilter,
+) -> Result<Found, ProbeError> {
+    let (channel, members) = get_members(dialer, address, filter.named()).await?;
     let cluster_id = members.header.as_ref().map_or(0, |header| header.cluster_id);
-    if let Sought::Only(expected) = sought
+    if let ClusterFilter::Only(expected) = filter
         && expected != cluster_id
     {
         let address = address.to_owned();
         let error = ClientError::ClusterMismatch { address, expected, actual: cluster_id };
-        complain("a placement member was replaced", &error);
+        warn_rate_limited("a placement member was replaced", &error);
         // Another endpoint may still belong to this cluster.
-        return Err(Useless::Because(error.to_string()));
+        return Err(ProbeError::Failed(error.to_string()));
     }
     let Some(leader) = members.leader.clone() else {
-        return Err(Useless::Because(format!("{address} knows of no leader")));
+        return Err(ProbeError::Failed(format!("{address} knows of no leader")));
     };
     let endpoints = urls(&members.members);
     let member = leader.member_id;
@@ -435,61 +443,61 @@ async fn inquire(dialer: &Dialer, address: &str, sought: Sought) -> Result<Found
     }
     let mut reason = format!("{address} names a leader without an address");
     for url in &leader.client_urls {
-        let (channel, answer) = match ask(dialer, url, sought.named()).await {
+        let (channel, response) = match get_members(dialer, url, filter.named()).await {
             Ok(answered) => answered,
             Err(why) => {
                 reason = why.reason();
                 continue;
             }
         };
-        let actual = answer.header.as_ref().map_or(0, |header| header.cluster_id);
+        let actual = response.header.as_ref().map_or(0, |header| header.cluster_id);
         if actual != cluster_id {
-            return Err(Useless::Fatal(ClientError::ClusterMismatch {
+            return Err(ProbeError::Fatal(ClientError::ClusterMismatch {
                 address: url.clone(),
                 expected: cluster_id,
                 actual,
             }));
         }
-        if answer.leader.is_none_or(|named| named.member_id != member) {
+        if response.leader.is_none_or(|named| named.member_id != member) {
             reason = format!("{url} does not lead, though {address} says so");
             continue;
         }
         return Ok(Found { cluster_id, member, address: bare(url).into(), channel, endpoints });
     }
-    Err(Useless::Because(reason))
+    Err(ProbeError::Failed(reason))
 }
 
 /// One member's view of the group.
-async fn ask(
+async fn get_members(
     dialer: &Dialer,
     address: &str,
     cluster: Option<u64>,
-) -> Result<(Channel, GetMembersResponse), Useless> {
+) -> Result<(Channel, GetMembersResponse), ProbeError> {
     // A member that lost its memory learns from this header that there was a cluster.
     let header = cluster.map(|cluster_id| RequestHeader { cluster_id, ..Default::default() });
-    let asking = async {
-        let channel = dialer.connect(address).await.map_err(Useless::Because)?;
+    let request = async {
+        let channel = dialer.connect(address).await.map_err(ProbeError::Failed)?;
         let mut client = PdClient::new(channel.clone());
         let members = client
             .get_members(GetMembersRequest { header })
             .await
             .map_err(|status| match status.code() {
-                Code::Unimplemented => Useless::NoMember(bare(address).to_owned()),
-                _ => Useless::Because(format!("{address}: {}", channel::describe(&status))),
+                Code::Unimplemented => ProbeError::NoMember(bare(address).to_owned()),
+                _ => ProbeError::Failed(format!("{address}: {}", channel::describe(&status))),
             })?
             .into_inner();
         match members.header.as_ref() {
-            None => return Err(Useless::NoMember(bare(address).to_owned())),
+            None => return Err(ProbeError::NoMember(bare(address).to_owned())),
             Some(header) => {
                 if let Some(error) = &header.error {
-                    return Err(Useless::Because(format!("{address}: {}", error.message)));
+                    return Err(ProbeError::Failed(format!("{address}: {}", error.message)));
                 }
             }
         }
         Ok((channel, members))
     };
-    tokio::time::timeout(ASK_TIMEOUT, asking).await.unwrap_or_else(|_| {
-        Err(Useless::Because(format!("{address}: no answer within {ASK_TIMEOUT:?}")))
+    tokio::time::timeout(GET_MEMBERS_TIMEOUT, request).await.unwrap_or_else(|_| {
+        Err(ProbeError::Failed(format!("{address}: no answer within {GET_MEMBERS_TIMEOUT:?}")))
     })
 }
 

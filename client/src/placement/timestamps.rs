@@ -13,15 +13,15 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::calls::wrong;
-use super::{Attempt, FIRST_RETRY, LONGEST_RETRY, Shared};
+use super::calls::malformed;
+use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, Shared};
 use crate::error::ClientError;
 
 /// Timestamps asked for in one request: far fewer than fit in a millisecond (2^18).
 pub const MAX_TIMESTAMPS_PER_REQUEST: u32 = 1 << 16;
 
 /// Callers that may wait for the task.
-const MAX_WAITING: usize = 4096;
+const MAX_WAITING_CALLERS: usize = 4096;
 
 /// A member of the placement driver in this process.
 pub trait LocalOracle: Send + Sync + 'static {
@@ -29,28 +29,31 @@ pub trait LocalOracle: Send + Sync + 'static {
     fn timestamps(&self, cluster: u64, count: u32) -> Option<Timestamp>;
 }
 
-struct Wanted {
+struct TsoWaiter {
     count: u32,
-    answer: oneshot::Sender<Result<Timestamp, ClientError>>,
+    response_tx: oneshot::Sender<Result<Timestamp, ClientError>>,
 }
 
 /// Hands callers to the task that holds the stream.
 pub(super) struct Oracle {
-    wanted: mpsc::Sender<Wanted>,
+    wanted: mpsc::Sender<TsoWaiter>,
 }
 
 impl Oracle {
     /// Starts the task, which ends with the client. Must be called within a runtime.
     pub(super) fn new(shared: Weak<Shared>) -> Self {
-        let (wanted, waiting) = mpsc::channel(MAX_WAITING);
+        let (wanted, waiting) = mpsc::channel(MAX_WAITING_CALLERS);
         tokio::spawn(run(shared, waiting));
         Oracle { wanted }
     }
 
     pub(super) async fn get(&self, count: u32) -> Result<Timestamp, ClientError> {
-        let (answer, answered) = oneshot::channel();
-        self.wanted.send(Wanted { count, answer }).await.map_err(|_| ClientError::Closed)?;
-        answered.await.map_err(|_| ClientError::Closed)?
+        let (response_tx, response_rx) = oneshot::channel();
+        self.wanted
+            .send(TsoWaiter { count, response_tx })
+            .await
+            .map_err(|_| ClientError::Closed)?;
+        response_rx.await.map_err(|_| ClientError::Closed)?
     }
 }
 
@@ -60,7 +63,7 @@ struct Open {
     responses: Streaming<TsoResponse>,
 }
 
-async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<Wanted>) {
+async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<TsoWaiter>) {
     let mut open = None;
     while let Some(first) = waiting.recv().await {
         let Some(shared) = shared.upgrade() else {
@@ -87,7 +90,7 @@ async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<Wanted>) {
 }
 
 /// Serves one batch: each caller gets timestamps or an error.
-async fn serve(shared: &Shared, open: &mut Option<Open>, count: u32, batch: Vec<Wanted>) {
+async fn serve(shared: &Shared, open: &mut Option<Open>, count: u32, batch: Vec<TsoWaiter>) {
     match request(shared, open, count).await {
         Ok(last) => {
             // The batch is dealt out from its first timestamp on. Each caller gets the last of its
@@ -97,12 +100,12 @@ async fn serve(shared: &Shared, open: &mut Option<Open>, count: u32, batch: Vec<
                 let own = Timestamp::new(last.physical(), logical + u64::from(wanted.count) - 1);
                 logical += u64::from(wanted.count);
                 // A caller that has given up no longer listens.
-                let _ = wanted.answer.send(Ok(own));
+                let _ = wanted.response_tx.send(Ok(own));
             }
         }
         Err(error) => {
             for wanted in batch {
-                let _ = wanted.answer.send(Err(error.clone()));
+                let _ = wanted.response_tx.send(Err(error.clone()));
             }
         }
     }
@@ -114,7 +117,7 @@ async fn request(
     count: u32,
 ) -> Result<Timestamp, ClientError> {
     let started = Instant::now();
-    let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let current = shared.leader.current();
         let attempt = async {
@@ -122,7 +125,7 @@ async fn request(
                 Some(stream) => stream,
                 None => open.insert(connect(current.channel.clone()).await?),
             };
-            ask(shared, stream, count).await
+            round_trip(shared, stream, count).await
         };
         let failed = match shared.attempt(&current, started, attempt).await {
             Ok(timestamp) => return Ok(timestamp),
@@ -131,39 +134,43 @@ async fn request(
         // A late answer must not be taken for the answer to the next request.
         *open = None;
         let reason = match failed {
-            Attempt::Final(error) => return Err(error),
-            Attempt::Again(reason) => reason,
+            AttemptError::Final(error) => return Err(error),
+            AttemptError::Again(reason) => reason,
         };
-        shared.before_next("tso", started, &mut backoff, &current, reason).await?;
+        shared.prepare_retry("tso", started, &mut backoff, &current, reason).await?;
     }
 }
 
-async fn connect(channel: tonic::transport::Channel) -> Result<Open, Attempt> {
+async fn connect(channel: tonic::transport::Channel) -> Result<Open, AttemptError> {
     // One request is open at a time.
     let (requests, outgoing) = mpsc::channel(1);
     let responses = PdClient::new(channel)
         .tso(ReceiverStream::new(outgoing))
         .await
-        .map_err(|status| Attempt::Again(channel::describe(&status)))?
+        .map_err(|status| AttemptError::Again(channel::describe(&status)))?
         .into_inner();
     Ok(Open { requests, responses })
 }
 
-async fn ask(shared: &Shared, stream: &mut Open, count: u32) -> Result<Timestamp, Attempt> {
+async fn round_trip(
+    shared: &Shared,
+    stream: &mut Open,
+    count: u32,
+) -> Result<Timestamp, AttemptError> {
     let request = TsoRequest { header: Some(shared.header()), count, ..Default::default() };
-    let ended = || Attempt::Again("the stream of timestamps ended".into());
+    let ended = || AttemptError::Again("the stream of timestamps ended".into());
     stream.requests.send(request).await.map_err(|_| ended())?;
     let response = match stream.responses.next().await {
         Some(Ok(response)) => response,
-        Some(Err(status)) => return Err(Attempt::Again(channel::describe(&status))),
+        Some(Err(status)) => return Err(AttemptError::Again(channel::describe(&status))),
         None => return Err(ended()),
     };
-    shared.judge("tso", response.header.as_ref())?;
-    let wrong = |problem: String| Attempt::Final(wrong("tso", problem));
-    let last = response.timestamp.ok_or_else(|| wrong("no timestamp".into()))?;
-    let last = Timestamp::try_from(last).map_err(|error| wrong(error.to_string()))?;
+    shared.check_header("tso", response.header.as_ref())?;
+    let malformed = |problem: String| AttemptError::Final(malformed("tso", problem));
+    let last = response.timestamp.ok_or_else(|| malformed("no timestamp".into()))?;
+    let last = Timestamp::try_from(last).map_err(|error| malformed(error.to_string()))?;
     if response.count != count || last.logical() + 1 < u64::from(count) {
-        return Err(wrong("another number of timestamps than was asked for".into()));
+        return Err(malformed("another number of timestamps than was asked for".into()));
     }
     Ok(last)
 }

@@ -24,7 +24,7 @@ pub(super) struct Background {
 }
 
 /// The place of one transaction in the background.
-pub(super) struct Place {
+pub(super) struct Permit {
     background: Arc<Background>,
     runtime: Handle,
     start: Timestamp,
@@ -32,7 +32,7 @@ pub(super) struct Place {
 
 impl Background {
     /// A place for the transaction that began at `start`, if one is free.
-    pub(super) fn place(self: &Arc<Self>, start: Timestamp) -> Option<Place> {
+    pub(super) fn try_permit(self: &Arc<Self>, start: Timestamp) -> Option<Permit> {
         let runtime = Handle::try_current().ok()?;
         let mut is_free = false;
         // Nobody waits for the number to grow.
@@ -41,7 +41,7 @@ impl Background {
             *running += usize::from(is_free);
             false
         });
-        is_free.then(|| Place { background: Arc::clone(self), runtime, start })
+        is_free.then(|| Permit { background: Arc::clone(self), runtime, start })
     }
 
     /// Finishes a transaction in the background, or now if there is no place.
@@ -51,12 +51,12 @@ impl Background {
         commit: Option<Timestamp>,
         work: impl Future<Output = Result<(), ClientError>> + Send + 'static,
     ) {
-        match self.place(start) {
-            Some(place) => {
+        match self.try_permit(start) {
+            Some(permit) => {
                 self.committed.lock().extend(commit.map(|commit| (start, commit)));
-                place.run(work);
+                permit.run(work);
             }
-            None => note(start, work.await),
+            None => log_failure(start, work.await),
         }
     }
 
@@ -71,16 +71,16 @@ impl Background {
     }
 }
 
-impl Place {
+impl Permit {
     pub(super) fn run(self, work: impl Future<Output = Result<(), ClientError>> + Send + 'static) {
         self.runtime.clone().spawn(async move {
-            note(self.start, work.await);
+            log_failure(self.start, work.await);
             drop(self);
         });
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.background.committed.lock().remove(&self.start);
         self.background.running.send_if_modified(|running| {
@@ -91,7 +91,7 @@ impl Drop for Place {
 }
 
 /// Logs a failure that changes nothing about a transaction's outcome.
-pub(super) fn note(start: Timestamp, ended: Result<(), ClientError>) {
+pub(super) fn log_failure(start: Timestamp, ended: Result<(), ClientError>) {
     if let Err(error) = ended {
         tracing::debug!(start_ts = start.0, %error, "locks are left for others to resolve");
     }

@@ -25,13 +25,13 @@ use esker_rpc::proto::kvrpcpb::{
 };
 use tokio::time::Instant;
 
-use super::background::note;
+use super::background::log_failure;
 use super::pessimistic::Locks;
-use super::resolve::{Fate, Patience, Purpose, is_pessimistic};
+use super::resolve::{LockWaiter, Purpose, TxnStatus, is_pessimistic};
 use super::transaction::{Entry, lock_ttl};
 use super::{TxnClient, TxnOptions, failure, key_size};
 use crate::error::{ClientError, waited_since};
-use crate::kv::{At, Fence, RegionRequest, Route, Spread, unknown};
+use crate::kv::{At, FanOut, RegionRequest, Route, WriteState, unknown};
 
 /// The keys of an async commit. The primary's lock lists them, and whoever resolves it reads all.
 pub const MAX_ASYNC_KEYS: usize = 256;
@@ -62,7 +62,7 @@ struct Progress {
     /// The keys that are prewritten.
     written: Vec<Bytes>,
     /// The keys of requests that were lost, and were not answered with success since.
-    doubted: BTreeSet<Bytes>,
+    ambiguous: BTreeSet<Bytes>,
     /// Whether a request for a commit in one phase was lost.
     may_be_done: bool,
     /// Whether a store has answered with an error that every attempt would meet.
@@ -150,18 +150,23 @@ impl<'a> Commit<'a> {
         };
         if !progress.written.is_empty() {
             let (client, request) = (self.client.clone(), self.second_phase(commit, is_decided));
-            let rest = async move {
+            let secondaries = async move {
                 let request = |keys| CommitRequest { keys, ..request.clone() };
-                client.tell(progress.written, request, |said| said.error.map(|error| *error)).await
+                client
+                    .send_for_keys(progress.written, request, |response| {
+                        response.error.map(|error| *error)
+                    })
+                    .await
             };
-            self.client.background.finish(self.start, Some(commit), Box::pin(rest)).await;
+            self.client.background.finish(self.start, Some(commit), Box::pin(secondaries)).await;
         }
         Ok(commit)
     }
 
     /// Whether the transaction may commit without another request of this client.
     fn may_commit(&self, progress: &Progress) -> bool {
-        let may_be_whole = progress.written.len() + progress.doubted.len() == self.mutations.len();
+        let may_be_whole =
+            progress.written.len() + progress.ambiguous.len() == self.mutations.len();
         let by_its_locks = self.is_async && may_be_whole && !progress.has_two_phases;
         !progress.is_refuted && (progress.may_be_done || by_its_locks)
     }
@@ -179,21 +184,22 @@ impl<'a> Commit<'a> {
             false => self.start,
         };
         let least = after.max(self.locks.map_or(self.start, |locks| locks.for_update)).next();
-        let mut patience = Patience::new(self.options.lock_wait);
+        let mut waiter = LockWaiter::new(self.options.lock_wait);
         let mut left = self.mutations.clone();
         loop {
-            let is_retry = !progress.doubted.is_empty();
+            let is_retry = !progress.ambiguous.is_empty();
             let request = |mutations| self.first_phase(mutations, least, is_retry);
             let size = |mutation: &Mutation| {
                 key_size(&mutation.key) + mutation.value.len() + self.primary.len()
             };
-            let spread = self.client.kv.spread(left, |mutation| &mutation.key, size, request).await;
+            let fan_out =
+                self.client.kv.fan_out(left, |mutation| &mutation.key, size, request).await;
             let locks;
-            (left, locks) = self.note_prewrites(spread, progress)?;
+            (left, locks) = self.note_prewrites(fan_out, progress)?;
             if left.is_empty() {
                 return Ok(());
             }
-            Box::pin(self.get_past(locks, &mut patience)).await?;
+            Box::pin(self.resolve_and_wait(locks, &mut waiter)).await?;
         }
     }
 
@@ -238,32 +244,32 @@ impl<'a> Commit<'a> {
     /// Notes the answers. Returns the mutations that met locks, and those locks.
     fn note_prewrites(
         &self,
-        spread: Spread<Mutation, PrewriteResponse>,
+        fan_out: FanOut<Mutation, PrewriteResponse>,
         progress: &mut Progress,
     ) -> Result<(Vec<Mutation>, Vec<LockInfo>), ClientError> {
-        let Spread { answered, lost, mut error } = spread;
-        let parts = lost.iter().chain(answered.iter().map(|(part, _)| part));
-        for part in parts.filter(|part| part.fence.unknown().is_some()) {
-            progress.doubted.extend(part.items.iter().map(|mutation| mutation.key.clone()));
+        let FanOut { completed, lost, mut error } = fan_out;
+        let parts = lost.iter().chain(completed.iter().map(|(part, _)| part));
+        for part in parts.filter(|part| part.write_state.unknown().is_some()) {
+            progress.ambiguous.extend(part.items.iter().map(|mutation| mutation.key.clone()));
         }
         // A lost request with all keys leaves all of them in doubt, however they were cut later.
         progress.may_be_done |= self.tried_one_phase.load(Ordering::Relaxed)
             && progress.written.is_empty()
-            && progress.doubted.len() == self.mutations.len();
+            && progress.ambiguous.len() == self.mutations.len();
         let (mut left, mut locks) = (Vec::new(), Vec::new());
-        for (part, answer) in answered {
-            if answer.errors.is_empty() {
-                let commit = answer.min_commit_ts.max(answer.one_pc_commit_ts);
+        for (part, response) in completed {
+            if response.errors.is_empty() {
+                let commit = response.min_commit_ts.max(response.one_pc_commit_ts);
                 progress.commit = progress.commit.max(Timestamp(commit));
                 progress.has_two_phases |= commit == 0;
-                progress.is_done |= answer.one_pc_commit_ts != 0;
+                progress.is_done |= response.one_pc_commit_ts != 0;
                 for Mutation { key, .. } in part.items {
-                    progress.doubted.remove(&key);
+                    progress.ambiguous.remove(&key);
                     progress.written.push(key);
                 }
                 continue;
             }
-            for mut refusal in answer.errors {
+            for mut refusal in response.errors {
                 if let Some(lock) = refusal.locked.take() {
                     locks.push(*lock);
                     continue;
@@ -284,30 +290,31 @@ impl<'a> Commit<'a> {
     /// Returns when it is worth prewriting again. A prewrite waits only for older prewrites, so no
     /// circle of waits can form. Any other holder that is alive would commit after this
     /// transaction's start, which is a conflict.
-    async fn get_past(
+    async fn resolve_and_wait(
         &self,
         locks: Vec<LockInfo>,
-        patience: &mut Patience,
+        waiter: &mut LockWaiter,
     ) -> Result<(), ClientError> {
         let conflict = |lock: &LockInfo| ClientError::Conflict {
             key: display_key(&lock.key),
             other: Timestamp(lock.lock_version),
         };
         let (mut awaited, mut gone) = (None, None);
-        for met in self.client.resolve(locks, Purpose::Write).await? {
-            match met.fate {
-                Fate::Alive
-                    if is_pessimistic(&met.lock) || met.lock.lock_version > self.start.0 =>
+        for resolution in self.client.resolve(locks, Purpose::Write).await? {
+            match resolution.txn_status {
+                TxnStatus::Alive
+                    if is_pessimistic(&resolution.lock)
+                        || resolution.lock.lock_version > self.start.0 =>
                 {
-                    return Err(conflict(&met.lock));
+                    return Err(conflict(&resolution.lock));
                 }
-                Fate::Alive => awaited = Some(met.lock),
-                _ => gone = Some(met.lock),
+                TxnStatus::Alive => awaited = Some(resolution.lock),
+                _ => gone = Some(resolution.lock),
             }
         }
         match (awaited, gone) {
-            (Some(lock), _) => patience.pause(&lock).await,
-            (None, Some(lock)) if !patience.goes_on() => patience.check(&lock),
+            (Some(lock), _) => waiter.pause(&lock).await,
+            (None, Some(lock)) if !waiter.take_round() => waiter.check(&lock),
             _ => Ok(()),
         }
     }
@@ -325,7 +332,7 @@ impl<'a> Commit<'a> {
     /// Commits the primary, and keys of its region with it. Leaves the others in `progress`.
     async fn commit_primary(&self, progress: &mut Progress) -> Result<Timestamp, ClientError> {
         let (call, primary, started) = (CommitRequest::CALL, &self.primary, Instant::now());
-        let (kv, place) = (&self.client.kv, memcomparable::encode(primary));
+        let (kv, routing_key) = (&self.client.kv, memcomparable::encode(primary));
         let keys_in = |route: &Route| -> Vec<Bytes> {
             let others = self.mutations.iter().map(|mutation| &mutation.key);
             let near =
@@ -340,10 +347,13 @@ impl<'a> Commit<'a> {
                 commit_role: CommitRole::Primary.into(),
                 ..self.second_phase(commit, false)
             };
-            let mut fence = Fence::default();
-            let error = match kv.ask_place(At::Key, &place, primary, request, &mut fence).await {
+            let mut write_state = WriteState::default();
+            let error = match kv
+                .call_region_with_state(At::Key, &routing_key, primary, request, &mut write_state)
+                .await
+            {
                 Err(error) => error,
-                Ok((route, answer)) => match answer.error {
+                Ok((route, response)) => match response.error {
                     None => {
                         let done: BTreeSet<Bytes> = keys_in(&route).into_iter().collect();
                         progress.written.retain(|key| !done.contains(key));
@@ -353,7 +363,8 @@ impl<'a> Commit<'a> {
                     // committed, and its version may be gone as well.
                     Some(error) if error.txn_lock_not_found.is_some() => {
                         let error = failure(call, primary, *error);
-                        if fence.unknown().is_none() || self.is_kept(commit).await {
+                        if write_state.unknown().is_none() || self.is_above_safe_point(commit).await
+                        {
                             return Err(error);
                         }
                         error
@@ -370,7 +381,7 @@ impl<'a> Commit<'a> {
                     Some(error) => failure(call, primary, *error),
                 },
             };
-            return Err(if fence.unknown().is_some() {
+            return Err(if write_state.unknown().is_some() {
                 unknown(call, primary, error)
             } else {
                 error
@@ -379,14 +390,14 @@ impl<'a> Commit<'a> {
     }
 
     /// Whether it is certain that no version at this timestamp has been collected.
-    async fn is_kept(&self, commit: Timestamp) -> bool {
+    async fn is_above_safe_point(&self, commit: Timestamp) -> bool {
         let state = self.client.kv.placement().gc_state().await;
         state.is_ok_and(|state| state.gc_safe_point < commit.0)
     }
 
     /// Removes what was prewritten of a transaction that cannot commit, and returns `error`.
     async fn roll_back(&self, progress: Progress, error: ClientError) -> ClientError {
-        let keys: Vec<Bytes> = progress.written.into_iter().chain(progress.doubted).collect();
+        let keys: Vec<Bytes> = progress.written.into_iter().chain(progress.ambiguous).collect();
         if keys.is_empty() {
             return error;
         }
@@ -394,13 +405,13 @@ impl<'a> Commit<'a> {
         let undo = async move {
             let request =
                 |keys| BatchRollbackRequest { start_version: start.0, keys, context: None };
-            client.tell(keys, request, |answer| answer.error.map(|error| *error)).await
+            client.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
         };
         match error {
             // A store does not answer, and the caller has waited for it long enough.
             ClientError::Deadline { .. } => self.client.background.finish(start, None, undo).await,
             // The next run of the transaction would meet these locks.
-            _ => note(start, undo.await),
+            _ => log_failure(start, undo.await),
         }
         error
     }

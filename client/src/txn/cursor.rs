@@ -11,29 +11,29 @@ use esker_model::limits::KEYS_TOP;
 use esker_model::memcomparable::{encode, first_key_from};
 
 use crate::error::ClientError;
-use crate::kv::{At, Fence, KvClient, RegionRequest, Route, after};
+use crate::kv::{At, KvClient, RegionRequest, Route, WriteState, after};
 
-pub(super) struct Walk {
+pub(super) struct ScanCursor {
     /// Upwards the next key that may be returned. Downwards the key above it, or empty for none.
     pub(super) cursor: Bytes,
     /// Upwards the key behind the last, or empty for none. Downwards the last key.
     pub(super) end: Bytes,
     pub(super) reverse: bool,
     /// `None` when there are no more regions.
-    place: Option<Bytes>,
+    routing_key: Option<Bytes>,
 }
 
-impl Walk {
+impl ScanCursor {
     pub(super) fn new(cursor: Bytes, end: Bytes, reverse: bool) -> Self {
-        let place = match reverse && cursor.is_empty() {
+        let routing_key = match reverse && cursor.is_empty() {
             true => Bytes::from_static(&KEYS_TOP),
             false => encode(&cursor),
         };
-        Walk { cursor, end, reverse, place: Some(place) }
+        ScanCursor { cursor, end, reverse, routing_key: Some(routing_key) }
     }
 
     /// Asks the region in which the walk goes on. Returns `None` at the end of the range.
-    pub(super) async fn ask<R: RegionRequest>(
+    pub(super) async fn next_page<R: RegionRequest>(
         &self,
         kv: &KvClient,
         make: impl Fn() -> R,
@@ -42,14 +42,24 @@ impl Walk {
             true => (At::Below, self.cursor.is_empty() || self.cursor > self.end),
             false => (At::Key, self.end.is_empty() || self.cursor < self.end),
         };
-        let Some(place) = self.place.as_ref().filter(|_| has_keys) else { return Ok(None) };
-        kv.ask_place(at, place, &self.cursor, |_| make(), &mut Fence::default()).await.map(Some)
+        let Some(routing_key) = self.routing_key.as_ref().filter(|_| has_keys) else {
+            return Ok(None);
+        };
+        kv.call_region_with_state(
+            at,
+            routing_key,
+            &self.cursor,
+            |_| make(),
+            &mut WriteState::default(),
+        )
+        .await
+        .map(Some)
     }
 
     /// Goes on behind a key that was returned.
     pub(super) fn pass_key(&mut self, key: &Bytes) {
         self.cursor = if self.reverse { key.clone() } else { after(key) };
-        self.place = Some(encode(&self.cursor));
+        self.routing_key = Some(encode(&self.cursor));
     }
 
     /// Goes on behind a region that has no more keys.
@@ -58,7 +68,7 @@ impl Walk {
         let bound = if self.reverse { Some(range.start()) } else { range.end() };
         let bound = bound.filter(|bound| bound[..] < KEYS_TOP[..]);
         self.cursor = bound.map(|bound| first_key_from(bound)).unwrap_or_default();
-        self.place = match self.reverse {
+        self.routing_key = match self.reverse {
             // An empty cursor would mean the last key again.
             true => bound.filter(|_| !self.cursor.is_empty()).cloned(),
             false => bound.map(|_| encode(&self.cursor)),

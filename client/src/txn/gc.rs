@@ -13,9 +13,9 @@ use esker_model::Timestamp;
 use tokio::time::{sleep, timeout};
 
 use super::TxnClient;
-use super::cursor::Walk;
-use super::inspect::MAX_LOCK_PAGE;
-use super::resolve::{Fate, Purpose, Resolved};
+use super::cursor::ScanCursor;
+use super::inspect::MAX_LOCKS_PER_PAGE;
+use super::resolve::{Purpose, Resolved, TxnStatus};
 use crate::error::ClientError;
 
 /// How often [`TxnClient::gc`] asks whether its safe point is published.
@@ -95,15 +95,20 @@ impl TxnClient {
         up_to: Timestamp,
         evict_before: Timestamp,
     ) -> Result<Option<Timestamp>, ClientError> {
-        let mut walk = Walk::new(Bytes::new(), Bytes::new(), false);
+        let mut scan = ScanCursor::new(Bytes::new(), Bytes::new(), false);
         let mut oldest_live = None;
-        while let Some(locks) = self.next_locks(&mut walk, up_to, MAX_LOCK_PAGE).await? {
+        while let Some(locks) = self.next_locks(&mut scan, up_to, MAX_LOCKS_PER_PAGE).await? {
             let (overdue, recent) =
                 locks.into_iter().partition(|lock| lock.lock_version < evict_before.0);
-            let mut met = self.resolve(overdue, Purpose::Evict).await?;
-            met.extend(self.resolve(recent, Purpose::Write).await?);
-            let live = met.iter().filter(|met| matches!(met.fate, Fate::Alive | Fate::Later));
-            oldest_live = live.map(|met| Timestamp(met.lock.lock_version)).chain(oldest_live).min();
+            let mut resolution = self.resolve(overdue, Purpose::Evict).await?;
+            resolution.extend(self.resolve(recent, Purpose::Write).await?);
+            let live = resolution.iter().filter(|resolution| {
+                matches!(resolution.txn_status, TxnStatus::Alive | TxnStatus::Later)
+            });
+            oldest_live = live
+                .map(|resolution| Timestamp(resolution.lock.lock_version))
+                .chain(oldest_live)
+                .min();
         }
         Ok(oldest_live)
     }
@@ -111,7 +116,7 @@ impl TxnClient {
     /// Ends every transaction that began at `up_to` or before and has a lock, in all regions. Those
     /// that have not committed are rolled back, *also if they are alive*.
     pub async fn resolve_locks(&self, up_to: Timestamp) -> Result<Resolved, ClientError> {
-        let all = Walk::new(Bytes::new(), Bytes::new(), false);
+        let all = ScanCursor::new(Bytes::new(), Bytes::new(), false);
         self.sweep(all, up_to, Purpose::Evict).await
     }
 
@@ -122,20 +127,20 @@ impl TxnClient {
         from: impl Into<Bytes>,
         to: impl Into<Bytes>,
     ) -> Result<Resolved, ClientError> {
-        let walk = Walk::new(from.into(), to.into(), false);
-        self.sweep(walk, self.timestamp().await?, Purpose::Write).await
+        let scan = ScanCursor::new(from.into(), to.into(), false);
+        self.sweep(scan, self.timestamp().await?, Purpose::Write).await
     }
 
     async fn sweep(
         &self,
-        mut walk: Walk,
+        mut scan: ScanCursor,
         up_to: Timestamp,
         purpose: Purpose,
     ) -> Result<Resolved, ClientError> {
         let mut resolved = Resolved::default();
-        while let Some(locks) = self.next_locks(&mut walk, up_to, MAX_LOCK_PAGE).await? {
-            for met in self.resolve(locks, purpose).await? {
-                resolved.count(&met);
+        while let Some(locks) = self.next_locks(&mut scan, up_to, MAX_LOCKS_PER_PAGE).await? {
+            for resolution in self.resolve(locks, purpose).await? {
+                resolved.count(&resolution);
             }
         }
         Ok(resolved)

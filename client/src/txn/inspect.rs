@@ -7,14 +7,14 @@ use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::{LockInfo, MvccGetByKeyRequest, Op, ScanLockRequest};
 
-use super::cursor::Walk;
-use super::resolve::Patience;
+use super::cursor::ScanCursor;
+use super::resolve::LockWaiter;
 use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::RegionRequest;
 
 /// Locks asked for in one request.
-pub(super) const MAX_LOCK_PAGE: u32 = 1024;
+pub(super) const MAX_LOCKS_PER_PAGE: u32 = 1024;
 
 /// What a lock or a version does to its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,12 +92,12 @@ impl TxnClient {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Lock>, ClientError> {
-        let mut walk = Walk::new(from.into(), to.into(), false);
+        let mut scan = ScanCursor::new(from.into(), to.into(), false);
         let now = self.timestamp().await?;
         let mut locks = Vec::new();
         while (locks.len() as u32) < limit {
-            let wanted = (limit - locks.len() as u32).min(MAX_LOCK_PAGE);
-            let Some(page) = self.next_locks(&mut walk, now, wanted).await? else { break };
+            let wanted = (limit - locks.len() as u32).min(MAX_LOCKS_PER_PAGE);
+            let Some(page) = self.next_locks(&mut scan, now, wanted).await? else { break };
             locks.extend(page.into_iter().map(|lock| Lock {
                 change: lock.lock_type().into(),
                 key: lock.key,
@@ -114,7 +114,7 @@ impl TxnClient {
     pub async fn history(&self, key: impl Into<Bytes>) -> Result<History, ClientError> {
         let key = key.into();
         let request = MvccGetByKeyRequest { key: key.clone(), context: None };
-        let info = self.kv.ask(&key, request).await?.info.unwrap_or_default();
+        let info = self.kv.call_region(&key, request).await?.info.unwrap_or_default();
         let lock = info.lock.map(|lock| Lock {
             key,
             change: lock.r#type().into(),
@@ -141,37 +141,39 @@ impl TxnClient {
     /// The next locks of transactions that began at `up_to` or before. `None` at the walk's end.
     pub(super) async fn next_locks(
         &self,
-        walk: &mut Walk,
+        scan: &mut ScanCursor,
         up_to: Timestamp,
         mut limit: u32,
     ) -> Result<Option<Vec<LockInfo>>, ClientError> {
-        let mut patience = Patience::new(self.kv.deadline);
+        let mut waiter = LockWaiter::new(self.kv.deadline);
         loop {
             let request = || ScanLockRequest {
                 max_version: up_to.0,
-                start_key: walk.cursor.clone(),
-                end_key: walk.end.clone(),
+                start_key: scan.cursor.clone(),
+                end_key: scan.end.clone(),
                 limit,
                 context: None,
             };
-            let Some((route, answer)) = walk.ask(&self.kv, request).await? else { return Ok(None) };
-            if let Some(error) = answer.error {
+            let Some((route, response)) = scan.next_page(&self.kv, request).await? else {
+                return Ok(None);
+            };
+            if let Some(error) = response.error {
                 match &error.locked {
                     // It is being written, and will be listed in a moment.
-                    Some(lock) => patience.pause(lock).await?,
+                    Some(lock) => waiter.pause(lock).await?,
                     // The lock of an async commit lists all its keys, and may take megabytes.
                     None if limit > 1 && error.abort.contains("ask for fewer keys") => {
                         limit = limit.div_ceil(8);
                     }
-                    None => return Err(failure(ScanLockRequest::CALL, &walk.cursor, *error)),
+                    None => return Err(failure(ScanLockRequest::CALL, &scan.cursor, *error)),
                 }
                 continue;
             }
-            match answer.locks.last() {
-                Some(last) if answer.locks.len() as u32 >= limit => walk.pass_key(&last.key),
-                _ => walk.pass_region(&route),
+            match response.locks.last() {
+                Some(last) if response.locks.len() as u32 >= limit => scan.pass_key(&last.key),
+                _ => scan.pass_region(&route),
             }
-            return Ok(Some(answer.locks));
+            return Ok(Some(response.locks));
         }
     }
 }

@@ -18,22 +18,22 @@ use esker_rpc::proto::kvrpcpb::{
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::background::note;
-use super::resolve::{Fate, Patience, Purpose};
+use super::background::log_failure;
+use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::transaction::lock_ttl;
 use super::{TxnClient, TxnOptions, failure, key_size, millis};
 use crate::error::ClientError;
-use crate::kv::{RegionRequest, Spread};
+use crate::kv::{FanOut, RegionRequest};
 
 /// How long heartbeats keep the locks of a transaction that its program has forgotten.
 pub const MAX_LOCK_LIFE: Duration = Duration::from_secs(3600);
 
 /// The shortest time between two heartbeats. Otherwise it is a third of the locks' time to live.
-const LEAST_BEAT: Duration = Duration::from_millis(10);
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long one request waits in a store's queue. Then the client looks whether the holder is alive.
-const SHORTEST_WAIT: Duration = Duration::from_millis(100);
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
+const MIN_QUEUE_WAIT: Duration = Duration::from_millis(100);
+const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
 /// Since when a key must not have changed, if it is to be locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,13 +56,13 @@ pub(super) struct Locks {
     /// The timestamp in each lock.
     pub(super) held: BTreeMap<Bytes, Timestamp>,
     /// Keys that were asked for, and may or may not be locked.
-    doubted: Vec<Bytes>,
+    ambiguous: Vec<Bytes>,
     /// A key that is locked past a newer version, whose value could not be read.
     unread: Option<Bytes>,
     /// Whether `for_update` is that of a commit, which placement may not have handed out yet.
     is_ahead: bool,
     /// The key at which the transaction gave way in a deadlock.
-    gave_way: Option<Bytes>,
+    deadlock_key: Option<Bytes>,
     heartbeat: Option<JoinHandle<Infallible>>,
 }
 
@@ -81,10 +81,10 @@ impl Locks {
             for_update: start,
             primary: None,
             held: BTreeMap::new(),
-            doubted: Vec::new(),
+            ambiguous: Vec::new(),
             unread: None,
             is_ahead: false,
-            gave_way: None,
+            deadlock_key: None,
             heartbeat: None,
         }
     }
@@ -95,11 +95,12 @@ impl Locks {
 
     /// Fails if the transaction cannot commit any more.
     pub(super) fn check(&self) -> Result<(), ClientError> {
-        let (key, reason) = match (&self.gave_way, self.doubted.first().or(self.unread.as_ref())) {
-            (Some(key), _) => (key, "it gave way in a deadlock"),
-            (None, Some(key)) => (key, "a request for a lock was not answered"),
-            (None, None) => return Ok(()),
-        };
+        let (key, reason) =
+            match (&self.deadlock_key, self.ambiguous.first().or(self.unread.as_ref())) {
+                (Some(key), _) => (key, "it gave way in a deadlock"),
+                (None, Some(key)) => (key, "a request for a lock was not answered"),
+                (None, None) => return Ok(()),
+            };
         Err(ClientError::RolledBack { key: display_key(key), reason: reason.to_owned() })
     }
 
@@ -113,12 +114,12 @@ impl Locks {
         keys.retain(|key| !self.held.contains_key(key));
         keys.sort_unstable();
         keys.dedup();
-        let mut patience = Patience::new(self.options.lock_wait);
+        let mut waiter = LockWaiter::new(self.options.lock_wait);
         if self.primary.is_none() && !keys.is_empty() {
-            self.acquire(vec![keys.remove(0)], since, false, &mut patience).await?;
+            self.acquire(vec![keys.remove(0)], since, false, &mut waiter).await?;
         }
         if !keys.is_empty() {
-            self.acquire(keys, since, false, &mut patience).await?;
+            self.acquire(keys, since, false, &mut waiter).await?;
         }
         Ok(())
     }
@@ -132,7 +133,7 @@ impl Locks {
         self.check()?;
         // A key that is locked has not changed since.
         let since = if self.held.contains_key(&key) { Since::Now } else { since };
-        self.acquire(vec![key], since, true, &mut Patience::new(self.options.lock_wait)).await
+        self.acquire(vec![key], since, true, &mut LockWaiter::new(self.options.lock_wait)).await
     }
 
     /// The newest values of those of the keys that are locked, and may have changed since the start.
@@ -160,34 +161,38 @@ impl Locks {
         keys: Vec<Bytes>,
         since: Since,
         read: bool,
-        patience: &mut Patience,
+        waiter: &mut LockWaiter,
     ) -> Result<Option<Bytes>, ClientError> {
         let primary = self.primary.clone().unwrap_or_else(|| keys[0].clone());
         // Until this call returns, because it may be dropped.
-        self.doubted.clone_from(&keys);
+        self.ambiguous.clone_from(&keys);
         let mut call = Call { primary, left: keys, since, read, value: None, is_lost: false };
         let mut ended = Ok(());
         while ended.is_ok() && !call.left.is_empty() {
-            ended = self.ask(&mut call, patience).await;
+            ended = self.request_locks(&mut call, waiter).await;
         }
         if ended.is_ok() || !call.is_lost {
-            self.doubted.clear();
+            self.ambiguous.clear();
         }
         if self.primary.is_none() && ended.is_ok() {
             let (client, start, ttl) = (self.client.clone(), self.start, self.options.lock_ttl);
             self.primary = Some(call.primary.clone());
-            let beat = async move { client.keep_alive(call.primary, start, ttl).await };
-            self.heartbeat = Some(tokio::spawn(beat));
+            let heartbeat = async move { client.keep_alive(call.primary, start, ttl).await };
+            self.heartbeat = Some(tokio::spawn(heartbeat));
         }
         if let Err(ClientError::Deadlock { .. }) = ended {
-            self.gave_way = call.left.first().cloned();
-            note(self.start, self.release().await);
+            self.deadlock_key = call.left.first().cloned();
+            log_failure(self.start, self.release().await);
         }
         ended.map(|()| call.value)
     }
 
     /// Asks once for the keys that are left, and deals with what was in the way.
-    async fn ask(&mut self, call: &mut Call, patience: &mut Patience) -> Result<(), ClientError> {
+    async fn request_locks(
+        &mut self,
+        call: &mut Call,
+        waiter: &mut LockWaiter,
+    ) -> Result<(), ClientError> {
         // A lock request is a read. One ahead of placement would make a store commit above the timestamp of the
         // next transaction that begins, which would miss that commit.
         if self.is_ahead && call.since == Since::Now {
@@ -196,8 +201,8 @@ impl Locks {
         }
         let as_of = if call.since == Since::Start { self.start } else { self.for_update };
         // The lock is written when the wait is over, and must live until the first heartbeat.
-        let wait = (self.options.lock_ttl / 3).clamp(SHORTEST_WAIT, LONGEST_WAIT);
-        let wait = wait.min(patience.left()).min(self.client.kv.deadline / 2);
+        let wait = (self.options.lock_ttl / 3).clamp(MIN_QUEUE_WAIT, MAX_QUEUE_WAIT);
+        let wait = wait.min(waiter.left()).min(self.client.kv.deadline / 2);
         // Then a waiter gets the lock when its turn comes, although the holder has committed. It
         // would lose its turn if it had to come again with a newer timestamp.
         let wake_up_mode = match (call.since, call.left.len()) {
@@ -222,18 +227,18 @@ impl Locks {
         };
         let size = |key: &Bytes| key_size(key) + call.primary.len();
         let asked = Instant::now();
-        let Spread { answered, lost, mut error } =
-            self.client.kv.spread(keys, |key| key, size, request).await;
+        let FanOut { completed, lost, mut error } =
+            self.client.kv.fan_out(keys, |key| key, size, request).await;
         let has_queued = asked.elapsed() >= wait / 2;
         call.is_lost |= !lost.is_empty();
         let (mut locks, mut is_behind) = (Vec::new(), None);
-        for (part, mut answer) in answered {
-            if answer.errors.is_empty() {
-                call.value = self.note_locked(part.items, as_of, answer);
+        for (part, mut response) in completed {
+            if response.errors.is_empty() {
+                call.value = self.note_locked(part.items, as_of, response);
                 continue;
             }
-            call.is_lost |= part.fence.unknown().is_some();
-            for mut refusal in answer.errors.drain(..) {
+            call.is_lost |= part.write_state.unknown().is_some();
+            for mut refusal in response.errors.drain(..) {
                 if let Some(lock) = refusal.locked.take() {
                     locks.push(*lock);
                     continue;
@@ -252,17 +257,17 @@ impl Locks {
             return Err(error);
         }
         if let Some(conflict) = is_behind {
-            if !patience.goes_on() {
+            if !waiter.take_round() {
                 return Err(conflict);
             }
             self.for_update = self.for_update.max(self.client.timestamp().await?);
         }
-        let met = self.client.resolve(locks, Purpose::Write).await?;
-        match met.iter().find(|met| met.fate == Fate::Alive) {
-            Some(alive) if has_queued => patience.check(&alive.lock),
-            Some(alive) => patience.pause(&alive.lock).await,
-            None => match met.first() {
-                Some(gone) if !patience.goes_on() => patience.check(&gone.lock),
+        let resolution = self.client.resolve(locks, Purpose::Write).await?;
+        match resolution.iter().find(|resolution| resolution.txn_status == TxnStatus::Alive) {
+            Some(alive) if has_queued => waiter.check(&alive.lock),
+            Some(alive) => waiter.pause(&alive.lock).await,
+            None => match resolution.first() {
+                Some(gone) if !waiter.take_round() => waiter.check(&gone.lock),
                 _ => Ok(()),
             },
         }
@@ -273,15 +278,15 @@ impl Locks {
         &mut self,
         keys: Vec<Bytes>,
         mut as_of: Timestamp,
-        mut answer: PessimisticLockResponse,
+        mut response: PessimisticLockResponse,
     ) -> Option<Bytes> {
-        let value = match answer.results.pop() {
+        let value = match response.results.pop() {
             Some(forced) => {
                 self.is_ahead |= forced.locked_with_conflict_ts != 0;
                 as_of = as_of.max(Timestamp(forced.locked_with_conflict_ts));
                 forced.existence.then_some(forced.value)
             }
-            None => answer.values.pop().filter(|_| answer.not_founds.last() == Some(&false)),
+            None => response.values.pop().filter(|_| response.not_founds.last() == Some(&false)),
         };
         self.for_update = self.for_update.max(as_of);
         self.held.extend(keys.into_iter().map(|key| (key, as_of)));
@@ -293,8 +298,8 @@ impl Locks {
         if let Some(heartbeat) = self.heartbeat.take() {
             heartbeat.abort();
         }
-        self.doubted.retain(|key| !self.held.contains_key(key));
-        std::mem::take(&mut self.held).into_keys().chain(self.doubted.drain(..)).collect()
+        self.ambiguous.retain(|key| !self.held.contains_key(key));
+        std::mem::take(&mut self.held).into_keys().chain(self.ambiguous.drain(..)).collect()
     }
 
     pub(super) async fn release(&mut self) -> Result<(), ClientError> {
@@ -307,10 +312,10 @@ impl Drop for Locks {
     fn drop(&mut self) {
         let keys = self.forget();
         if !keys.is_empty()
-            && let Some(place) = self.client.background.place(self.start)
+            && let Some(permit) = self.client.background.try_permit(self.start)
         {
             let (client, start) = (self.client.clone(), self.start);
-            place.run(async move { client.unlock(start, Timestamp::MAX, keys).await });
+            permit.run(async move { client.unlock(start, Timestamp::MAX, keys).await });
         }
     }
 }
@@ -336,9 +341,9 @@ impl TxnClient {
         ttl: Duration,
     ) -> Infallible {
         let began = Instant::now();
-        let pause = (ttl / 3).clamp(LEAST_BEAT, MAX_LOCK_LIFE);
+        let pause = (ttl / 3).clamp(MIN_HEARTBEAT_INTERVAL, MAX_LOCK_LIFE);
         let mut next = began + pause;
-        let beat = async || {
+        let heartbeat = async || {
             // By placement's clock, as those who meet the lock will judge it.
             let age = self.timestamp().await?.physical().saturating_sub(start.physical());
             let request = TxnHeartBeatRequest {
@@ -347,15 +352,16 @@ impl TxnClient {
                 advise_lock_ttl: age.saturating_add(millis(ttl)),
                 ..Default::default()
             };
-            self.kv.ask(&primary, request).await.map(|_| ())
+            self.kv.call_region(&primary, request).await.map(|_| ())
         };
         while began.elapsed() < MAX_LOCK_LIFE {
             tokio::time::sleep_until(next).await;
             next = Instant::now() + pause;
             // One that is repeated for long would ask for a time that is over when it arrives.
-            if let Ok(ended) = tokio::time::timeout(pause.max(LONGEST_WAIT), Box::pin(beat())).await
+            if let Ok(ended) =
+                tokio::time::timeout(pause.max(MAX_QUEUE_WAIT), Box::pin(heartbeat())).await
             {
-                note(start, ended);
+                log_failure(start, ended);
             }
         }
         std::future::pending().await

@@ -39,8 +39,8 @@ const MAX_CONCURRENT_CHECKS: usize = 16;
 const MAX_PRIMARY_HOPS: u32 = 8;
 
 /// The waits for a lock of a transaction that is alive. Most are gone after one write.
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const MIN_LOCK_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_LOCK_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How often a call whose time to wait is over still asks again, because what was in its way is
 /// gone.
@@ -59,7 +59,7 @@ pub(super) enum Purpose {
 
 /// What has become of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum TxnStatus {
     Committed(Timestamp),
     RolledBack,
     /// The pessimistic locks that were met are of no use. Nothing is said about other locks.
@@ -70,11 +70,11 @@ pub(super) enum Fate {
 }
 
 /// Locks of one transaction that were in the way. They are gone unless it is alive.
-pub(super) struct Met {
+pub(super) struct Resolution {
     /// The first of them.
     pub(super) lock: LockInfo,
     pub(super) count: usize,
-    pub(super) fate: Fate,
+    pub(super) txn_status: TxnStatus,
 }
 
 /// What became of locks that were to be resolved, in numbers of locks.
@@ -89,12 +89,12 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    pub(super) fn count(&mut self, met: &Met) {
-        *match met.fate {
-            Fate::Committed(_) => &mut self.committed,
-            Fate::RolledBack | Fate::Unlocked => &mut self.rolled_back,
-            Fate::Alive | Fate::Later => &mut self.alive,
-        } += met.count;
+    pub(super) fn count(&mut self, resolution: &Resolution) {
+        *match resolution.txn_status {
+            TxnStatus::Committed(_) => &mut self.committed,
+            TxnStatus::RolledBack | TxnStatus::Unlocked => &mut self.rolled_back,
+            TxnStatus::Alive | TxnStatus::Later => &mut self.alive,
+        } += resolution.count;
     }
 }
 
@@ -121,7 +121,7 @@ impl TxnClient {
         &self,
         request: CheckTxnStatusRequest,
     ) -> Result<CheckTxnStatusResponse, ClientError> {
-        self.kv.ask(&request.primary_key.clone(), request).await
+        self.kv.call_region(&request.primary_key.clone(), request).await
     }
 
     /// Settles a commit that ended with [`ClientError::OutcomeUnknown`], or whose future was
@@ -160,7 +160,7 @@ impl TxnClient {
         // Every kind of commit needs this key's prewrite. If that has not come, the check bars it.
         let keys = vec![key.clone()];
         let check = CheckSecondaryLocksRequest { keys, start_version: start_ts.0, context: None };
-        let found = self.kv.ask(&key, check).await?;
+        let found = self.kv.call_region(&key, check).await?;
         if let Some(error) = found.error {
             return Err(failure(call, &key, *error));
         }
@@ -172,9 +172,14 @@ impl TxnClient {
             key: display_key(&key),
             reason: reason.to_owned(),
         };
-        match self.resolve(found.locks, Purpose::Evict).await?.pop().map(|met| met.fate) {
-            Some(Fate::Committed(commit)) => Ok(Some(commit)),
-            Some(Fate::Alive | Fate::Later) => {
+        match self
+            .resolve(found.locks, Purpose::Evict)
+            .await?
+            .pop()
+            .map(|resolution| resolution.txn_status)
+        {
+            Some(TxnStatus::Committed(commit)) => Ok(Some(commit)),
+            Some(TxnStatus::Alive | TxnStatus::Later) => {
                 Err(unknown("a store has not ended the transaction"))
             }
             _ if self.kv.placement().gc_state().await?.gc_safe_point > start_ts.0 => {
@@ -190,7 +195,7 @@ impl TxnClient {
         &self,
         locks: Vec<LockInfo>,
         purpose: Purpose,
-    ) -> BoxFuture<'_, Result<Vec<Met>, ClientError>> {
+    ) -> BoxFuture<'_, Result<Vec<Resolution>, ClientError>> {
         let mut groups: BTreeMap<_, Vec<LockInfo>> = BTreeMap::new();
         for lock in locks {
             let group = (lock.lock_version, lock.primary_lock.clone(), is_pessimistic(&lock));
@@ -205,35 +210,39 @@ impl TxnClient {
         &self,
         mut locks: Vec<LockInfo>,
         purpose: Purpose,
-    ) -> Result<Met, ClientError> {
+    ) -> Result<Resolution, ClientError> {
         let keys: Vec<Bytes> = locks.iter().map(|lock| lock.key.clone()).collect();
         let for_update = locks.iter().map(|lock| lock.lock_for_update_ts).max().unwrap_or(0);
         let (count, lock) = (locks.len(), locks.swap_remove(0));
         let start = Timestamp(lock.lock_version);
-        let mut fate = match self.background.commit_of(start) {
+        let mut txn_status = match self.background.commit_of(start) {
             // This client is finishing it already, and a reader need not wait for that.
             Some(commit) if matches!(purpose, Purpose::Read(_)) => {
-                return Ok(Met { lock, count, fate: Fate::Committed(commit) });
+                return Ok(Resolution { lock, count, txn_status: TxnStatus::Committed(commit) });
             }
-            Some(commit) => Fate::Committed(commit),
-            None => self.fate_of(&lock, purpose).await?,
+            Some(commit) => TxnStatus::Committed(commit),
+            None => self.txn_status(&lock, purpose).await?,
         };
-        match fate {
-            Fate::Alive | Fate::Later => {}
+        match txn_status {
+            TxnStatus::Alive | TxnStatus::Later => {}
             _ if is_pessimistic(&lock) => {
                 self.unlock(start, Timestamp(for_update), keys).await?;
-                fate = Fate::Unlocked;
+                txn_status = TxnStatus::Unlocked;
             }
-            Fate::Committed(commit) => self.end_locks(start, commit, keys).await?,
-            Fate::RolledBack | Fate::Unlocked => {
+            TxnStatus::Committed(commit) => self.end_locks(start, commit, keys).await?,
+            TxnStatus::RolledBack | TxnStatus::Unlocked => {
                 self.end_locks(start, Timestamp::ZERO, keys).await?;
             }
         }
-        Ok(Met { lock, count, fate })
+        Ok(Resolution { lock, count, txn_status })
     }
 
     /// Asks the primary key: see the table above.
-    async fn fate_of(&self, lock: &LockInfo, purpose: Purpose) -> Result<Fate, ClientError> {
+    async fn txn_status(
+        &self,
+        lock: &LockInfo,
+        purpose: Purpose,
+    ) -> Result<TxnStatus, ClientError> {
         let (now, reader) = match purpose {
             Purpose::Read(at) => (self.timestamp().await?, Some(at)),
             Purpose::Write => (self.timestamp().await?, None),
@@ -251,12 +260,12 @@ impl TxnClient {
         };
         let mut hops = 0;
         loop {
-            let status = self.kv.ask(&request.primary_key, request.clone()).await?;
+            let status = self.kv.call_region(&request.primary_key, request.clone()).await?;
             let action = status.action();
             match status.error {
-                Some(error) if error.txn_not_found.is_some() => return Ok(Fate::Alive),
+                Some(error) if error.txn_not_found.is_some() => return Ok(TxnStatus::Alive),
                 Some(error) if error.primary_mismatch.is_some() && is_pessimistic(lock) => {
-                    return Ok(Fate::Unlocked);
+                    return Ok(TxnStatus::Unlocked);
                 }
                 // Its client has named several primaries. The last one decides, or any one of a cycle.
                 Some(ref error)
@@ -273,24 +282,24 @@ impl TxnClient {
                     return Err(failure(CheckTxnStatusRequest::CALL, &lock.primary_lock, *error));
                 }
                 None if status.commit_version != 0 => {
-                    return Ok(Fate::Committed(Timestamp(status.commit_version)));
+                    return Ok(TxnStatus::Committed(Timestamp(status.commit_version)));
                 }
                 None => {}
             }
             let primary = match status.lock_info {
                 Some(primary) if primary.use_async_commit && !request.force_sync_commit => primary,
                 _ if action == Action::MinCommitTsPushed && reader.is_some() => {
-                    return Ok(Fate::Later);
+                    return Ok(TxnStatus::Later);
                 }
-                _ if status.lock_ttl == 0 => return Ok(Fate::RolledBack),
-                _ => return Ok(Fate::Alive),
+                _ if status.lock_ttl == 0 => return Ok(TxnStatus::RolledBack),
+                _ => return Ok(TxnStatus::Alive),
             };
             if !has_expired(lock.lock_version, status.lock_ttl, now) {
                 let is_later = reader.is_some_and(|at| primary.min_commit_ts > at.0);
-                return Ok(if is_later { Fate::Later } else { Fate::Alive });
+                return Ok(if is_later { TxnStatus::Later } else { TxnStatus::Alive });
             }
             match self.decide_async_commit(*primary).await? {
-                Some(fate) => return Ok(fate),
+                Some(txn_status) => return Ok(txn_status),
                 // Then the primary alone decides, as in two phases (tidb#24384).
                 None => request.force_sync_commit = true,
             }
@@ -299,7 +308,10 @@ impl TxnClient {
 
     /// Decides an async commit by all of its keys, and finishes it. Returns `None` if one of them
     /// has fallen back to two phases.
-    async fn decide_async_commit(&self, primary: LockInfo) -> Result<Option<Fate>, ClientError> {
+    async fn decide_async_commit(
+        &self,
+        primary: LockInfo,
+    ) -> Result<Option<TxnStatus>, ClientError> {
         let start_version = primary.lock_version;
         let check = |keys| CheckSecondaryLocksRequest { keys, start_version, context: None };
         let (mut committed, mut least) = (None, primary.min_commit_ts);
@@ -310,13 +322,13 @@ impl TxnClient {
         let listed = keys.len();
         keys.retain(|key| (1..=MAX_KEY_BYTES).contains(&key.len()));
         let (mut is_whole, mut is_async) = (keys.len() == listed, true);
-        for (keys, answer) in self.for_keys(keys.clone(), check).await? {
-            if let Some(error) = answer.error {
+        for (keys, response) in self.for_keys(keys.clone(), check).await? {
+            if let Some(error) = response.error {
                 return Err(failure(CheckSecondaryLocksRequest::CALL, &keys[0], *error));
             }
-            committed = committed.or((answer.commit_ts != 0).then_some(answer.commit_ts));
-            is_whole &= answer.locks.len() == keys.len();
-            for lock in answer.locks {
+            committed = committed.or((response.commit_ts != 0).then_some(response.commit_ts));
+            is_whole &= response.locks.len() == keys.len();
+            for lock in response.locks {
                 is_async &= lock.use_async_commit;
                 least = least.max(lock.min_commit_ts);
             }
@@ -329,7 +341,11 @@ impl TxnClient {
         };
         keys.push(primary.key);
         self.end_locks(Timestamp(start_version), commit, keys).await?;
-        Ok(Some(if commit == Timestamp::ZERO { Fate::RolledBack } else { Fate::Committed(commit) }))
+        Ok(Some(if commit == Timestamp::ZERO {
+            TxnStatus::RolledBack
+        } else {
+            TxnStatus::Committed(commit)
+        }))
     }
 
     /// Commits locks of a transaction that is decided, or rolls them back if `commit` is zero.
@@ -345,7 +361,7 @@ impl TxnClient {
             keys,
             ..Default::default()
         };
-        self.tell(keys, request, |answer| answer.error.map(|error| *error)).await
+        self.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
     }
 
     /// Removes pessimistic locks that were taken at `for_update` or before. It leaves no record,
@@ -362,22 +378,22 @@ impl TxnClient {
             keys,
             context: None,
         };
-        self.tell(keys, request, |answer| answer.errors.into_iter().next()).await
+        self.send_for_keys(keys, request, |response| response.errors.into_iter().next()).await
     }
 }
 
 /// How long a call still waits for the locks of others.
-pub(super) struct Patience {
+pub(super) struct LockWaiter {
     started: Instant,
     limit: Duration,
     backoff: Backoff,
     late_rounds: u32,
 }
 
-impl Patience {
+impl LockWaiter {
     pub(super) fn new(limit: Duration) -> Self {
-        let backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        Patience { started: Instant::now(), limit, backoff, late_rounds: 0 }
+        let backoff = Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF);
+        LockWaiter { started: Instant::now(), limit, backoff, late_rounds: 0 }
     }
 
     pub(super) fn left(&self) -> Duration {
@@ -385,7 +401,7 @@ impl Patience {
     }
 
     /// Whether to ask again at once, although something else may be in the way by then.
-    pub(super) fn goes_on(&mut self) -> bool {
+    pub(super) fn take_round(&mut self) -> bool {
         self.late_rounds += u32::from(self.left().is_zero());
         self.late_rounds <= MAX_LATE_ROUNDS
     }

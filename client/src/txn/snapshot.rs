@@ -11,15 +11,15 @@ use esker_rpc::proto::kvrpcpb::{
     BatchGetRequest, Context, GetRequest, IsolationLevel, KeyError, LockInfo, ScanRequest,
 };
 
-use super::cursor::Walk;
+use super::cursor::ScanCursor;
 use super::gc::holds::Hold;
-use super::resolve::{Fate, Patience, Purpose};
+use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::{TxnClient, failure};
 use crate::error::ClientError;
 use crate::kv::{At, Pair, RegionRequest, Route};
 
 /// Transactions that one read names to the stores as decided. Then it begins the list anew.
-const MAX_PASSED: usize = 1024;
+const MAX_RESOLVED_TXNS: usize = 1024;
 
 /// The keys as they were at one timestamp. Cheap to clone.
 ///
@@ -82,7 +82,7 @@ impl Snapshot {
     /// A key's value; `None` if there is none. A value may be empty.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
-        self.pass().await?;
+        self.sync_with_oracle().await?;
         let mut read = Read::new(self, GetRequest::CALL);
         loop {
             let request = |_: &Route| GetRequest {
@@ -91,12 +91,12 @@ impl Snapshot {
                 version: self.at.0,
                 ..Default::default()
             };
-            let (_, answer) = self.client.kv.ask_at(At::Key, &key, request).await?;
-            let Some(error) = answer.error else {
-                return Ok((!answer.not_found).then_some(answer.value));
+            let (_, response) = self.client.kv.call_region_at(At::Key, &key, request).await?;
+            let Some(error) = response.error else {
+                return Ok((!response.not_found).then_some(response.value));
             };
-            read.meet(&key, *error)?;
-            read.get_past_locks().await?;
+            read.note_lock(&key, *error)?;
+            read.resolve_pending_locks().await?;
         }
     }
 
@@ -109,7 +109,7 @@ impl Snapshot {
         left.sort_unstable();
         left.dedup();
         let mut pairs = Vec::with_capacity(left.len());
-        self.pass().await?;
+        self.sync_with_oracle().await?;
         let mut read = Read::new(self, BatchGetRequest::CALL);
         while !left.is_empty() {
             let request = |keys| BatchGetRequest {
@@ -118,22 +118,22 @@ impl Snapshot {
                 version: self.at.0,
                 ..Default::default()
             };
-            let answers = self.client.for_keys(std::mem::take(&mut left), request).await?;
-            for (keys, answer) in answers {
+            let responses = self.client.for_keys(std::mem::take(&mut left), request).await?;
+            for (keys, response) in responses {
                 // The keys are not missing: they were not read (tikv#9069).
-                if let Some(error) = answer.error {
-                    read.meet(&keys[0], *error)?;
+                if let Some(error) = response.error {
+                    read.note_lock(&keys[0], *error)?;
                     left.extend(keys);
                     continue;
                 }
-                for pair in answer.pairs {
+                for pair in response.pairs {
                     match pair.error {
-                        Some(error) => left.push(read.meet(&keys[0], *error)?),
+                        Some(error) => left.push(read.note_lock(&keys[0], *error)?),
                         None => pairs.push((pair.key, pair.value)),
                     }
                 }
             }
-            read.get_past_locks().await?;
+            read.resolve_pending_locks().await?;
         }
         pairs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         Ok(pairs)
@@ -147,7 +147,7 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.walk(Walk::new(from.into(), to.into(), false), limit).await
+        self.scan_with(ScanCursor::new(from.into(), to.into(), false), limit).await
     }
 
     /// Up to `limit` pairs in descending order, from below `from` (exclusive; empty means the last
@@ -158,55 +158,59 @@ impl Snapshot {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.walk(Walk::new(from.into(), to.into(), true), limit).await
+        self.scan_with(ScanCursor::new(from.into(), to.into(), true), limit).await
     }
 
-    async fn pass(&self) -> Result<(), ClientError> {
+    async fn sync_with_oracle(&self) -> Result<(), ClientError> {
         // A stale read needs no placement, and a closed timestamp is one that it has handed out.
         if !self.stale {
-            self.client.pass(self.at).await?;
+            self.client.sync_with_oracle(self.at).await?;
         }
         Ok(())
     }
 
-    pub(super) async fn walk(&self, mut walk: Walk, limit: u32) -> Result<Vec<Pair>, ClientError> {
+    pub(super) async fn scan_with(
+        &self,
+        mut scan: ScanCursor,
+        limit: u32,
+    ) -> Result<Vec<Pair>, ClientError> {
         let kv = &self.client.kv;
         let mut pairs: Vec<Pair> = Vec::new();
-        self.pass().await?;
+        self.sync_with_oracle().await?;
         let mut read = Read::new(self, ScanRequest::CALL);
         while (pairs.len() as u32) < limit {
             let wanted = (limit - pairs.len() as u32).min(kv.scan_page);
             let request = || ScanRequest {
                 context: Some(read.context()),
-                start_key: walk.cursor.clone(),
-                end_key: walk.end.clone(),
-                reverse: walk.reverse,
+                start_key: scan.cursor.clone(),
+                end_key: scan.end.clone(),
+                reverse: scan.reverse,
                 limit: wanted,
                 version: self.at.0,
                 ..Default::default()
             };
-            let Some((route, answer)) = walk.ask(kv, request).await? else { break };
-            let (before, is_last_page) = (pairs.len(), (answer.pairs.len() as u32) < wanted);
-            if let Some(error) = answer.error {
-                read.meet(&walk.cursor, *error)?;
+            let Some((route, response)) = scan.next_page(kv, request).await? else { break };
+            let (before, is_last_page) = (pairs.len(), (response.pairs.len() as u32) < wanted);
+            if let Some(error) = response.error {
+                read.note_lock(&scan.cursor, *error)?;
             }
-            pairs.reserve(answer.pairs.len());
-            for pair in answer.pairs {
+            pairs.reserve(response.pairs.len());
+            for pair in response.pairs {
                 match pair.error {
-                    Some(error) => _ = read.meet(&walk.cursor, *error)?,
+                    Some(error) => _ = read.note_lock(&scan.cursor, *error)?,
                     // What lies behind a lock is read again with the locked key.
                     None if read.locks.is_empty() => pairs.push((pair.key, pair.value)),
                     None => {}
                 }
             }
             if is_last_page && read.locks.is_empty() {
-                walk.pass_region(&route);
-                read.patience = None;
+                scan.pass_region(&route);
+                read.waiter = None;
             } else if let Some((last, _)) = pairs[before..].last() {
-                walk.pass_key(last);
-                read.patience = None;
+                scan.pass_key(last);
+                read.waiter = None;
             }
-            read.get_past_locks().await?;
+            read.resolve_pending_locks().await?;
         }
         Ok(pairs)
     }
@@ -221,13 +225,13 @@ struct Read<'a> {
     seen: Vec<u64>,
     locks: Vec<LockInfo>,
     /// Begins with the first lock.
-    patience: Option<Patience>,
+    waiter: Option<LockWaiter>,
 }
 
 impl<'a> Read<'a> {
     fn new(snapshot: &'a Snapshot, call: &'static str) -> Self {
         let (unseen, seen, locks) = Default::default();
-        Read { snapshot, call, unseen, seen, locks, patience: None }
+        Read { snapshot, call, unseen, seen, locks, waiter: None }
     }
 
     fn context(&self) -> Context {
@@ -242,7 +246,7 @@ impl<'a> Read<'a> {
     }
 
     /// Notes a lock and returns its key. Any other error ends the read.
-    fn meet(&mut self, asked: &[u8], mut error: KeyError) -> Result<Bytes, ClientError> {
+    fn note_lock(&mut self, asked: &[u8], mut error: KeyError) -> Result<Bytes, ClientError> {
         let Some(lock) = error.locked.take() else { return Err(failure(self.call, asked, error)) };
         let key = lock.key.clone();
         self.locks.push(*lock);
@@ -250,38 +254,40 @@ impl<'a> Read<'a> {
     }
 
     /// Returns when it is worth asking again for the keys that were locked.
-    async fn get_past_locks(&mut self) -> Result<(), ClientError> {
+    async fn resolve_pending_locks(&mut self) -> Result<(), ClientError> {
         // Rare, and large: it would make the future of every read as large.
         match self.locks.first().cloned() {
-            Some(first) => Box::pin(self.get_past(first)).await,
+            Some(first) => Box::pin(self.resolve_and_wait(first)).await,
             None => Ok(()),
         }
     }
 
-    async fn get_past(&mut self, first: LockInfo) -> Result<(), ClientError> {
+    async fn resolve_and_wait(&mut self, first: LockInfo) -> Result<(), ClientError> {
         let Snapshot { client, at, .. } = self.snapshot;
-        let patience = self.patience.get_or_insert_with(|| Patience::new(client.kv.deadline));
+        let waiter = self.waiter.get_or_insert_with(|| LockWaiter::new(client.kv.deadline));
         let (unseen, seen) = (&mut self.unseen, &mut self.seen);
-        if unseen.len() + seen.len() >= MAX_PASSED {
+        if unseen.len() + seen.len() >= MAX_RESOLVED_TXNS {
             unseen.clear();
             seen.clear();
         }
-        let mut is_news = true;
-        for met in client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)).await? {
-            let list = match met.fate {
-                Fate::Committed(commit) if commit <= *at => &mut *seen,
-                Fate::Committed(_) | Fate::RolledBack | Fate::Later => &mut *unseen,
-                Fate::Alive | Fate::Unlocked => {
-                    is_news = false;
+        let mut made_progress = true;
+        for resolution in
+            client.resolve(std::mem::take(&mut self.locks), Purpose::Read(*at)).await?
+        {
+            let list = match resolution.txn_status {
+                TxnStatus::Committed(commit) if commit <= *at => &mut *seen,
+                TxnStatus::Committed(_) | TxnStatus::RolledBack | TxnStatus::Later => &mut *unseen,
+                TxnStatus::Alive | TxnStatus::Unlocked => {
+                    made_progress = false;
                     continue;
                 }
             };
             // A lock that is still in a store's memory blocks a read whatever the context says.
-            match list.contains(&met.lock.lock_version) {
-                true => is_news = false,
-                false => list.push(met.lock.lock_version),
+            match list.contains(&resolution.lock.lock_version) {
+                true => made_progress = false,
+                false => list.push(resolution.lock.lock_version),
             }
         }
-        if is_news { patience.check(&first) } else { patience.pause(&first).await }
+        if made_progress { waiter.check(&first) } else { waiter.pause(&first).await }
     }
 }

@@ -10,7 +10,7 @@ use esker_rpc::display_key;
 use tokio::time::Instant;
 
 use super::commit::Commit;
-use super::cursor::Walk;
+use super::cursor::ScanCursor;
 use super::pessimistic::{Locks, Since};
 use super::{Snapshot, TxnOptions, millis};
 use crate::error::ClientError;
@@ -105,7 +105,7 @@ impl Transaction {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.walk(Walk::new(from.into(), to.into(), false), limit).await
+        self.scan_with(ScanCursor::new(from.into(), to.into(), false), limit).await
     }
 
     /// As [`Snapshot::scan_reverse`], with the transaction's own writes: from below `from` down to
@@ -116,7 +116,7 @@ impl Transaction {
         to: impl Into<Bytes>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.walk(Walk::new(from.into(), to.into(), true), limit).await
+        self.scan_with(ScanCursor::new(from.into(), to.into(), true), limit).await
     }
 
     /// Writes a value. A pessimistic transaction locks the key first, as [`lock`](Self::lock) does.
@@ -282,10 +282,10 @@ impl Transaction {
         Ok(())
     }
 
-    async fn walk(&self, walk: Walk, limit: u32) -> Result<Vec<Pair>, ClientError> {
-        let reverse = walk.reverse;
+    async fn scan_with(&self, scan: ScanCursor, limit: u32) -> Result<Vec<Pair>, ClientError> {
+        let reverse = scan.reverse;
         let (low, high) =
-            if reverse { (&walk.end, &walk.cursor) } else { (&walk.cursor, &walk.end) };
+            if reverse { (&scan.end, &scan.cursor) } else { (&scan.cursor, &scan.end) };
         let own: Vec<(&Bytes, &Option<Bytes>)> = self
             .entries
             .range::<Bytes, _>((Bound::Included(low), Bound::Unbounded))
@@ -295,7 +295,7 @@ impl Transaction {
         // Each key that was deleted may take the place of one that is wanted.
         let deleted = own.iter().filter(|(_, value)| value.is_none()).count();
         let wanted = limit.saturating_add(u32::try_from(deleted).unwrap_or(u32::MAX));
-        let mut pairs = self.read().walk(walk, wanted).await?;
+        let mut pairs = self.read().scan_with(scan, wanted).await?;
         if !own.is_empty() {
             pairs.retain(|(key, _)| self.own(key).is_none());
             pairs.extend(

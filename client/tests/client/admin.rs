@@ -12,7 +12,7 @@ use esker_rpc::proto::{errorpb, esker as wire, pdpb};
 use fake::{MISPLACED, Script, peer, region, serve};
 
 /// Longer than a transfer takes here.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn keys(keys: &[&'static str]) -> SplitAt {
     SplitAt::Keys(keys.iter().map(|key| Bytes::from_static(key.as_bytes())).collect())
@@ -46,7 +46,7 @@ async fn more_regions_than_one_page_are_listed_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn a_split_at_keys_answers_the_regions_that_came_of_it() {
+async fn a_split_at_keys_returns_the_new_regions() {
     let (admin, _) = serve(one_region()).await;
     let parts =
         admin.split_region(RegionId(2), &keys(&["m", "t"])).await.expect("the leader agrees");
@@ -95,7 +95,7 @@ async fn a_busy_leader_is_asked_again_and_named_as_busy_in_the_end() {
     assert_eq!(script.lock().changes, 3);
     script.lock().refusals = [busy()].into();
     admin
-        .transfer_leader(RegionId(2), StoreId(3), PATIENCE)
+        .transfer_leader(RegionId(2), StoreId(3), TIMEOUT)
         .await
         .expect("the leader has room at last");
     assert_eq!(script.lock().changes, 5);
@@ -121,8 +121,7 @@ async fn a_change_that_may_have_been_made_is_not_reported_as_refused_and_not_sen
         "the split of region 2 may or may not have happened (deposed): look at the region before \
          trying again"
     );
-    let error =
-        admin.transfer_leader(RegionId(2), StoreId(3), PATIENCE).await.expect_err("unknown");
+    let error = admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect_err("unknown");
     assert!(matches!(error, ClientError::ChangeUnknown { region: RegionId(2), .. }), "{error}");
     assert!(error.to_string().contains("(lost track)"), "{error}");
     assert_eq!(script.lock().changes, 2);
@@ -136,11 +135,10 @@ fn two_regions() -> Script {
 async fn a_region_is_merged_when_nothing_else_is_being_done_to_it() {
     let busy = ("region 2 has an operator already", true);
     let (admin, script) = serve(Script { plan_refusals: [busy].into(), ..two_regions() }).await;
-    let merged = admin.merge_region(RegionId(2), RegionId(3), PATIENCE).await.expect("it is free");
+    let merged = admin.merge_region(RegionId(2), RegionId(3), TIMEOUT).await.expect("it is free");
     assert_eq!((merged.region.id, &merged.region.range.start()[..]), (RegionId(3), &b"g"[..]));
     assert_eq!(script.lock().changes, 2);
-    let gone =
-        admin.merge_region(RegionId(2), RegionId(3), PATIENCE).await.expect_err("it is gone");
+    let gone = admin.merge_region(RegionId(2), RegionId(3), TIMEOUT).await.expect_err("it is gone");
     assert_eq!(gone.to_string(), "there is no region 2");
 }
 
@@ -149,13 +147,13 @@ async fn a_merge_that_is_refused_or_given_up_ends_with_the_reason() {
     let impossible = ("they are not neighbours", false);
     let script = Script { plan_refusals: [impossible].into(), ..two_regions() };
     let (admin, script) = serve(script).await;
-    let refused = admin.merge_region(RegionId(2), RegionId(3), PATIENCE).await.expect_err("no");
+    let refused = admin.merge_region(RegionId(2), RegionId(3), TIMEOUT).await.expect_err("no");
     let reason = "region 2 was not merged into region 3: they are not neighbours";
     assert_eq!(refused.to_string(), reason);
     assert_eq!(script.lock().changes, 1, "it would be refused again");
 
     script.lock().merges_fail = Some("region 3 was split");
-    let given_up = admin.merge_region(RegionId(2), RegionId(3), PATIENCE).await.expect_err("no");
+    let given_up = admin.merge_region(RegionId(2), RegionId(3), TIMEOUT).await.expect_err("no");
     assert_eq!(given_up.to_string(), "region 2 was not merged into region 3: region 3 was split");
 }
 
@@ -176,7 +174,7 @@ async fn a_replica_moves_when_nothing_else_is_being_done_to_its_region() {
     let (admin, script) = serve(script).await;
     let moves =
         admin.plan_moves(RegionId(2), &[(StoreId(1), StoreId(4))]).await.expect("it is there");
-    admin.change_replicas(RegionId(2), &moves, PATIENCE).await.expect("it is free at last");
+    admin.change_replicas(RegionId(2), &moves, TIMEOUT).await.expect("it is free at last");
     assert_eq!(stores_of(&admin, 2).await, [2, 3, 4]);
     assert_eq!(script.lock().changes, 2);
     let error =
@@ -193,17 +191,17 @@ async fn a_change_of_replicas_that_is_refused_or_given_up_ends_with_the_reason()
     let (admin, script) = serve(script).await;
     let nothing = ReplicaChanges::default();
     for reason in [impossible.0, "store 4 does not answer"] {
-        let error = admin.change_replicas(RegionId(2), &nothing, PATIENCE).await.expect_err("no");
+        let error = admin.change_replicas(RegionId(2), &nothing, TIMEOUT).await.expect_err("no");
         let expected = format!("the replicas of region 2 were not changed: {reason}");
         assert_eq!(error.to_string(), expected);
     }
     assert_eq!(script.lock().changes, 2, "neither is asked for again");
-    let error = admin.change_replicas(RegionId(9), &nothing, PATIENCE).await.expect_err("no");
+    let error = admin.change_replicas(RegionId(9), &nothing, TIMEOUT).await.expect_err("no");
     assert_eq!(error.to_string(), "there is no region 9");
 }
 
 #[tokio::test]
-async fn a_store_is_asked_to_leave_again_only_if_the_reason_against_it_may_pass() {
+async fn decommissioning_retries_only_transient_refusals() {
     let unheard = ("placement has not heard of all regions", true);
     let needed = ("region 2 would have no majority", false);
     let (admin, script) =
@@ -217,12 +215,12 @@ async fn a_store_is_asked_to_leave_again_only_if_the_reason_against_it_may_pass(
 }
 
 #[tokio::test]
-async fn a_new_leader_of_placement_goes_on_with_a_change_of_replicas() {
+async fn a_replica_change_resumes_under_a_new_placement_leader() {
     let running = Some((wire::OperatorState::Running, ""));
     let script = Script { operators: [running, None, running].into(), ..one_region() };
     let (admin, script) = serve(script).await;
     admin
-        .change_replicas(RegionId(2), &ReplicaChanges::default(), PATIENCE)
+        .change_replicas(RegionId(2), &ReplicaChanges::default(), TIMEOUT)
         .await
         .expect("the second leader has it done");
     let script = script.lock();
@@ -240,11 +238,11 @@ fn moved_to(region_id: u64, store_id: u64) -> wire::RegionChange {
 }
 
 #[tokio::test]
-async fn regions_are_spread_as_soon_as_they_have_their_replicas() {
+async fn scatter_waits_until_regions_have_their_replicas() {
     let script = Script { scatter: (vec![moved_to(2, 4), moved_to(3, 5)], 2), ..two_regions() };
     let (admin, script) = serve(script).await;
     let regions = [RegionId(2), RegionId(3)];
-    let spread = admin.scatter_regions(&regions, false, PATIENCE).await.expect("there is room");
+    let spread = admin.scatter_regions(&regions, false, TIMEOUT).await.expect("there is room");
     assert_eq!((spread.regions.len(), spread.failures.len()), (2, 0));
     assert_eq!(spread.moved, regions);
     assert_eq!(stores_of(&admin, 2).await, [2, 3, 4]);
@@ -253,20 +251,19 @@ async fn regions_are_spread_as_soon_as_they_have_their_replicas() {
 }
 
 #[tokio::test]
-async fn a_region_that_has_no_better_place_by_now_stays_as_it_is_and_that_is_no_failure() {
+async fn scatter_skips_a_misplaced_plan_without_failing() {
     let plan_refusals = [(MISPLACED, false), ("store 4 has a full disk", false)].into();
     let script = Script { scatter: (vec![moved_to(2, 4)], 0), plan_refusals, ..one_region() };
     let (admin, _) = serve(script).await;
     for (moved, failures) in [(0, 0), (0, 1), (1, 0)] {
-        let spread = admin.scatter_regions(&[RegionId(2)], false, PATIENCE).await;
+        let spread = admin.scatter_regions(&[RegionId(2)], false, TIMEOUT).await;
         let spread = spread.expect("there is a plan");
         assert_eq!((spread.moved.len(), spread.failures.len()), (moved, failures), "{spread:?}");
     }
 }
 
 #[tokio::test]
-async fn a_region_that_placement_has_moved_since_the_plan_stays_where_it_is_and_that_is_no_failure()
-{
+async fn scatter_skips_an_outdated_plan_without_failing() {
     let lead = wire::ReplicaChanges { leader_store_id: 1, ..Default::default() };
     let lead = wire::RegionChange { region_id: 2, changes: Some(lead) };
     for (planned, stores, refusal) in [
@@ -279,7 +276,7 @@ async fn a_region_that_placement_has_moved_since_the_plan_stays_where_it_is_and_
         script.regions[0].region.as_mut().expect("a region").peers = stores.map(peer).to_vec();
         script.regions[0].leader = Some(peer(2));
         let (admin, _) = serve(script).await;
-        let spread = admin.scatter_regions(&[RegionId(2)], false, PATIENCE).await;
+        let spread = admin.scatter_regions(&[RegionId(2)], false, TIMEOUT).await;
         let spread = spread.expect("there is a plan");
         assert_eq!((spread.moved.len(), spread.failures.len()), (0, 0), "{spread:?}");
     }
@@ -314,7 +311,7 @@ async fn a_split_key_outside_the_region_is_refused_with_its_range_before_anythin
 }
 
 #[tokio::test]
-async fn what_does_not_exist_is_named() {
+async fn errors_name_a_missing_region_store_or_replica() {
     let (admin, _) = serve(one_region()).await;
     let error = admin
         .split_region(RegionId(9), &SplitAt::Parts(2))
@@ -322,12 +319,12 @@ async fn what_does_not_exist_is_named() {
         .expect_err("there is no region 9");
     assert_eq!(error.to_string(), "there is no region 9");
     let error = admin
-        .transfer_leader(RegionId(2), StoreId(9), PATIENCE)
+        .transfer_leader(RegionId(2), StoreId(9), TIMEOUT)
         .await
         .expect_err("there is no store 9");
     assert!(matches!(error, ClientError::NoStore { store: StoreId(9) }), "{error}");
     let error = admin
-        .transfer_leader(RegionId(2), StoreId(4), PATIENCE)
+        .transfer_leader(RegionId(2), StoreId(4), TIMEOUT)
         .await
         .expect_err("store 4 has no replica");
     assert!(error.to_string().ends_with("choose one of 1, 2, 3"), "{error}");
@@ -337,19 +334,19 @@ async fn what_does_not_exist_is_named() {
 async fn a_transfer_ends_when_the_new_leader_is_known() {
     let script = Script { refusals: [not_leader()].into(), ..one_region() };
     let (admin, script) = serve(script).await;
-    admin.transfer_leader(RegionId(2), StoreId(3), PATIENCE).await.expect("store 3 has a replica");
+    admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect("store 3 has a replica");
     assert_eq!(script.lock().regions[0].leader, Some(peer(3)));
     let changes = script.lock().changes;
-    admin.transfer_leader(RegionId(2), StoreId(3), PATIENCE).await.expect("it leads already");
+    admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect("it leads already");
     assert_eq!(script.lock().changes, changes, "nothing is asked for twice");
 }
 
 #[tokio::test]
 async fn a_transfer_that_does_not_happen_is_not_reported_as_done() {
     let (admin, script) = serve(Script { transfers_fail: true, ..one_region() }).await;
-    let patience = Duration::from_millis(450);
+    let max_wait = Duration::from_millis(450);
     let error =
-        admin.transfer_leader(RegionId(2), StoreId(3), patience).await.expect_err("nothing moves");
+        admin.transfer_leader(RegionId(2), StoreId(3), max_wait).await.expect_err("nothing moves");
     assert!(error.to_string().contains("did not come to store 3 within"), "{error}");
     assert!(script.lock().changes > 1, "it was asked for again");
 }
@@ -358,7 +355,7 @@ async fn a_transfer_that_does_not_happen_is_not_reported_as_done() {
 async fn leadership_is_not_asked_for_where_the_replica_is_a_witness() {
     let (admin, script) = serve(one_region()).await;
     script.lock().regions[0].region.as_mut().expect("a region").peers[2].is_witness = true;
-    let error = admin.transfer_leader(RegionId(2), StoreId(3), PATIENCE).await.expect_err("never");
+    let error = admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect_err("never");
     assert_eq!(
         error.to_string(),
         "store 3 cannot lead region 2: its replica is a witness, which holds no data: choose a store \
@@ -373,21 +370,21 @@ async fn leadership_is_not_asked_for_where_the_replica_is_silent() {
     let down = pdpb::PeerStats { peer: Some(peer(3)), down_seconds: 12 };
     script.lock().regions[0].down_peers = vec![down];
     let error =
-        admin.transfer_leader(RegionId(2), StoreId(3), PATIENCE).await.expect_err("it is down");
+        admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect_err("it is down");
     assert_eq!(
         error.to_string(),
         "the leader of region 2 has not heard of the replica on store 3 for 12s: it cannot lead"
     );
     assert_eq!(script.lock().changes, 0);
-    admin.transfer_leader(RegionId(2), StoreId(2), PATIENCE).await.expect("store 2 is up");
+    admin.transfer_leader(RegionId(2), StoreId(2), TIMEOUT).await.expect("store 2 is up");
 }
 
 #[tokio::test]
-async fn a_region_is_shown_with_the_answers_of_its_stores_and_the_silence_of_others() {
+async fn replica_detail_comes_from_the_store_or_fails_with_the_cause() {
     let (admin, _) = serve(Script { stores: vec![1, 2], ..one_region() }).await;
     for store in [1, 2] {
-        let answer = admin.replica(RegionId(2), StoreId(store), false).await.expect("it answers");
-        assert_eq!((answer.term, answer.role), (5, wire::Role::Leader as i32));
+        let response = admin.replica(RegionId(2), StoreId(store), false).await.expect("it answers");
+        assert_eq!((response.term, response.role), (5, wire::Role::Leader as i32));
         let refused = admin
             .replica(RegionId(9), StoreId(store), false)
             .await

@@ -88,7 +88,7 @@ async fn single_keys_are_written_read_swapped_and_removed_wherever_they_live() {
 }
 
 #[tokio::test]
-async fn batches_are_cut_up_by_region_and_put_together_again() {
+async fn batches_are_split_by_region_and_reassembled() {
     let cluster = Cluster::start().await;
     let client = &cluster.client;
     client.batch_put(six()).await.expect("written");
@@ -106,7 +106,7 @@ async fn batches_are_cut_up_by_region_and_put_together_again() {
 }
 
 #[tokio::test]
-async fn a_batch_too_large_for_one_log_entry_is_cut_into_several_requests() {
+async fn a_batch_too_large_for_one_log_entry_becomes_several_requests() {
     let cluster = Cluster::start().await;
     let value = Bytes::from(vec![7; 100 << 10]);
     let pairs: Vec<Pair> = (0..5).map(|i| (format!("a{i}").into(), value.clone())).collect();
@@ -174,7 +174,7 @@ async fn a_leader_that_has_moved_is_asked_at_its_new_place_without_placement() {
 }
 
 #[tokio::test]
-async fn regions_that_were_split_behind_the_clients_back_are_divided_up_again() {
+async fn a_batch_is_repartitioned_after_an_unseen_split() {
     let cluster = Cluster::start().await;
     cluster.client.batch_put(six()).await.expect("written");
     cluster.world.freeze_placement();
@@ -200,7 +200,7 @@ async fn when_a_leader_dies_its_peers_are_asked_though_placement_knows_nothing_y
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_store_that_died_or_for_a_placement_that_is_silent() {
+async fn reads_bypass_a_dead_store_while_placement_is_frozen() {
     let mut cluster = Cluster::start().await;
     cluster.client.batch_put(six()).await.expect("written");
     cluster.placement.freeze(0);
@@ -227,9 +227,9 @@ async fn a_store_that_has_never_answered_holds_up_the_first_requests_and_no_othe
     for key in &keys[..2] {
         cluster.client.get(*key).await.expect("another store leads it");
     }
-    let hasty = cluster.client.clone().with_deadline(Duration::from_secs(1));
+    let short_deadline = cluster.client.clone().with_deadline(Duration::from_secs(1));
     for key in &keys[2..] {
-        hasty.get(*key).await.expect("nobody waits for that store any more");
+        short_deadline.get(*key).await.expect("nobody waits for that store any more");
     }
 }
 
@@ -329,9 +329,9 @@ async fn an_operation_that_cannot_succeed_ends_with_one_line_that_says_why() {
         "{error}"
     );
 
-    let hasty = cluster.client.clone().with_deadline(Duration::from_millis(300));
+    let short_deadline = cluster.client.clone().with_deadline(Duration::from_millis(300));
     let address = cluster.stores.remove(1).stop().await.to_string();
-    let error = hasty.put("e\n", "1").await.expect_err("its store is gone");
+    let error = short_deadline.put("e\n", "1").await.expect_err("its store is gone");
     let message = error.to_string();
     assert!(message.starts_with("put of key e\\x0A gave up after "), "{message}");
     assert!(message.contains(&address) || message.contains("leader"), "{message}");
@@ -373,7 +373,7 @@ async fn a_request_that_no_store_takes_is_refused_before_it_is_sent() {
 }
 
 /// Lets a store act on a request, and breaks the connection before the store can answer.
-async fn cut_off_once_acted(cluster: &mut Cluster) {
+async fn disconnect_after_apply(cluster: &mut Cluster) {
     let mut acted = cluster.world.acted.subscribe();
     let before = *acted.borrow_and_update();
     soon("the store acts", acted.wait_for(|now| *now > before)).await.expect("alive");
@@ -390,7 +390,7 @@ async fn a_put_whose_outcome_is_unknown_is_repeated() {
     cluster.world.mute.send_replace(true);
     let client = cluster.client.clone();
     let putting = tokio::spawn(async move { client.put("a", "1").await });
-    cut_off_once_acted(&mut cluster).await;
+    disconnect_after_apply(&mut cluster).await;
     soon("the put ends", putting).await.expect("no panic").expect("written");
     let puts = cluster.world.take_calls().into_iter().filter(|call| *call == (1, "put")).count();
     assert!(puts >= 3, "the first, the one that was cut off, and its repetition: {puts}");
@@ -418,11 +418,11 @@ async fn the_second_of_two_attempts_that_both_arrive_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_put_whose_outcome_is_unknown_is_not_repeated_where_nobody_would_know_it_again() {
-    for oblivious in [true, false] {
+async fn an_ambiguous_put_is_not_retried_without_deduplication() {
+    for ignores_tags in [true, false] {
         let mut cluster = Cluster::start().await;
-        if oblivious {
-            cluster.world.forget_about_tags();
+        if ignores_tags {
+            cluster.world.disable_dedup();
         }
         cluster.client.put("a", "0").await.expect("written");
         cluster.world.take_tags();
@@ -432,15 +432,15 @@ async fn a_put_whose_outcome_is_unknown_is_not_repeated_where_nobody_would_know_
         let mut acted = cluster.world.acted.subscribe();
         soon("the store acts", acted.wait_for(|now| *now > 1)).await.expect("alive");
         // A store that remembers writes, but not for so long.
-        cluster.world.forget_writes();
+        cluster.world.clear_dedup_table();
         cluster.world.mute.send_replace(false);
         let address = cluster.stores.remove(0).stop().await;
         let _back = Server::start_at(address, cluster.world.routes(1)).await;
         let error = soon("the put ends", putting).await.expect("no panic").expect_err("unknown");
         assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
         let tags = cluster.world.take_tags();
-        assert_eq!(tags.len(), if oblivious { 1 } else { 2 }, "{tags:?}");
-        assert_eq!(tags[0].is_none(), oblivious, "{tags:?}");
+        assert_eq!(tags.len(), if ignores_tags { 1 } else { 2 }, "{tags:?}");
+        assert_eq!(tags[0].is_none(), ignores_tags, "{tags:?}");
     }
 }
 
@@ -461,13 +461,13 @@ async fn a_write_that_the_store_lost_track_of_is_not_sent_to_a_region_with_anoth
 }
 
 #[tokio::test]
-async fn a_client_that_was_silent_for_long_learns_how_far_a_region_is_and_goes_on() {
+async fn a_client_with_a_stale_horizon_refreshes_it_and_retries() {
     let cluster = Cluster::start().await;
     cluster.client.put("a", "0").await.expect("written");
-    cluster.world.forget_writes();
+    cluster.world.clear_dedup_table();
     let other = KvClient::new(cluster.placement.connect().await, NO_LOCAL);
     other.put("a", "1").await.expect("a client that knows nothing");
-    cluster.world.forget_writes();
+    cluster.world.clear_dedup_table();
     cluster.world.take_calls();
     let batch = vec![pair("b", "1"), pair("e", "2")];
     cluster.client.batch_put(batch.clone()).await.expect("written");
@@ -477,7 +477,7 @@ async fn a_client_that_was_silent_for_long_learns_how_far_a_region_is_and_goes_o
 }
 
 #[tokio::test]
-async fn a_deadline_says_that_the_outcome_is_unknown_where_it_is_and_only_there() {
+async fn a_deadline_returns_outcome_unknown_only_after_an_ambiguous_attempt() {
     let cluster = Cluster::start().await;
     let client = &cluster.client.clone().with_deadline(Duration::from_millis(300));
     cluster.client.batch_put(six()).await.expect("written");
@@ -629,7 +629,7 @@ async fn a_region_that_does_not_hold_the_key_is_not_asked_and_its_lookup_is_repe
 }
 
 #[tokio::test]
-async fn a_batch_of_which_a_part_was_written_does_not_end_as_if_nothing_was() {
+async fn a_partly_written_batch_returns_outcome_unknown() {
     let cluster = Cluster::start().await;
     cluster.client.batch_put(six()).await.expect("written");
     // A key that its store refuses, and one in another region.
@@ -649,7 +649,7 @@ async fn a_batch_of_which_a_part_was_written_does_not_end_as_if_nothing_was() {
 }
 
 #[tokio::test]
-async fn a_range_of_which_a_part_is_gone_does_not_end_as_if_nothing_was() {
+async fn a_partly_deleted_range_returns_outcome_unknown() {
     let cluster = Cluster::start().await;
     cluster.client.batch_put(six()).await.expect("written");
     let refused = || {
@@ -674,7 +674,7 @@ async fn a_part_that_may_have_been_written_outweighs_one_that_was_refused() {
     for refused_first in [true, false] {
         let cluster = Cluster::start().await;
         // So that what is unknown stays unknown.
-        cluster.world.forget_about_tags();
+        cluster.world.disable_dedup();
         cluster.client.batch_put(six()).await.expect("written");
         let raft_entry_too_large = Some(RaftEntryTooLarge { region_id: 1, entry_size: 9_000_000 });
         let undetermined_result = Some(UndeterminedResult { message: "lost track".into() });
@@ -716,7 +716,7 @@ async fn a_swap_whose_outcome_is_unknown_is_not_repeated_and_says_so() {
     let client = cluster.client.clone();
     let swapping =
         tokio::spawn(async move { client.compare_and_swap("a", Some("0".into()), "1").await });
-    cut_off_once_acted(&mut cluster).await;
+    disconnect_after_apply(&mut cluster).await;
     let error = soon("the swap ends", swapping).await.expect("no panic").expect_err("unknown");
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
     assert!(error.to_string().contains("may or may not have happened"), "{error}");
@@ -742,7 +742,7 @@ async fn a_swap_that_the_store_is_not_sure_of_is_not_repeated_but_one_it_refused
 }
 
 #[tokio::test]
-async fn many_callers_at_once_share_a_stream_and_each_gets_its_own_answer() {
+async fn concurrent_callers_share_a_stream_and_get_their_own_responses() {
     let cluster = Cluster::start().await;
     let put_and_get = |index: usize| {
         let client = cluster.client.clone();

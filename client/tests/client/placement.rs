@@ -31,7 +31,7 @@ use crate::world::{Led, World, peer_on};
 pub const CLUSTER: u64 = 4242;
 
 /// How long anything may take while a member is silent and another member leads.
-const WITHIN: Duration = Duration::from_secs(3);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A report of this region by its only peer.
 fn report(region: u64) -> RegionReport {
@@ -259,7 +259,7 @@ impl Pd for FakeMember {
         let (responses, outgoing) = mpsc::channel(16);
         let member = FakeMember { index: self.index, members: Arc::clone(&self.members) };
         tokio::spawn(async move {
-            let mut beats = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
+            let mut ticks = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
             loop {
                 let request = tokio::select! {
                     request = requests.next() => request,
@@ -268,11 +268,11 @@ impl Pd for FakeMember {
                         let _ = responses.send(Err(status)).await;
                         return;
                     }
-                    _ = beats.tick() => {
+                    _ = ticks.tick() => {
                         member.thawed().await;
                         let header = member.header();
-                        let beat = RegionHeartbeatResponse { header, ..Default::default() };
-                        if responses.send(Ok(beat)).await.is_err() {
+                        let keepalive = RegionHeartbeatResponse { header, ..Default::default() };
+                        if responses.send(Ok(keepalive)).await.is_err() {
                             return;
                         }
                         continue;
@@ -315,7 +315,7 @@ pub struct Placement {
 
 impl Placement {
     pub async fn start(world: &World, count: usize) -> Self {
-        let (heartbeats, told) = mpsc::unbounded_channel();
+        let (heartbeats, received) = mpsc::unbounded_channel();
         let members = Arc::new(Members {
             world: world.clone(),
             addresses: Mutex::default(),
@@ -335,7 +335,7 @@ impl Placement {
             members.addresses.lock().push(server.address);
             servers.push(server);
         }
-        Placement { members, servers, heartbeats: told }
+        Placement { members, servers, heartbeats: received }
     }
 
     pub fn endpoint(&self, index: usize) -> String {
@@ -393,7 +393,7 @@ async fn calls_follow_the_leader_when_it_changes_and_when_it_dies() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_told_with_its_kind_and_not_repeated() {
+async fn a_refusal_keeps_its_kind_and_is_not_retried() {
     let placement = Placement::start(&World::new(1), 1).await;
     let client = placement.connect().await;
     let refused = client.bootstrap(Store::default(), &report(1).region).await;
@@ -418,10 +418,10 @@ async fn timestamps_are_unique_and_grow_though_callers_share_requests() {
         async move { (count, client.tso(count).await.expect("a timestamp").logical()) }
     };
     let calls = (0..CALLERS).map(|caller| ask(1 + (caller % 3) as u32));
-    let mut answers = futures_util::future::join_all(calls).await;
-    answers.sort_by_key(|(_, last)| *last);
+    let mut responses = futures_util::future::join_all(calls).await;
+    responses.sort_by_key(|(_, last)| *last);
     let mut before = 0;
-    for (count, last) in answers {
+    for (count, last) in responses {
         assert!(last + 1 - u64::from(count) > before, "{last} overlaps with {before}");
         before = last;
     }
@@ -518,7 +518,7 @@ async fn in_time<T>(what: &str, event: impl Future<Output = T>) -> T {
     let started = Instant::now();
     let value = soon(what, event).await;
     let took = started.elapsed();
-    assert!(took < WITHIN, "{what}: {took:?}");
+    assert!(took < FAILOVER_TIMEOUT, "{what}: {took:?}");
     value
 }
 
@@ -535,7 +535,7 @@ async fn an_address_that_accepts_and_never_answers_does_not_delay_the_search() {
 }
 
 #[tokio::test]
-async fn without_an_answer_the_search_ends_in_time_and_says_why() {
+async fn leader_discovery_times_out_with_the_reason() {
     let (_frozen, address) = frozen_address().await;
     let within = Duration::from_millis(300);
     let searching = PlacementClient::connect_within(vec![address.clone()], within);
@@ -545,7 +545,7 @@ async fn without_an_answer_the_search_ends_in_time_and_says_why() {
 }
 
 #[tokio::test]
-async fn everything_leaves_a_leader_that_is_silent_for_the_one_that_took_its_place() {
+async fn calls_and_streams_fail_over_from_a_frozen_leader() {
     let mut placement = Placement::start(&World::new(1), 3).await;
     let client = placement.connect().await;
     let (heartbeats, outgoing) = mpsc::channel(8);
@@ -586,15 +586,15 @@ async fn everything_leaves_a_leader_that_is_silent_for_the_one_that_took_its_pla
 }
 
 #[tokio::test]
-async fn callers_that_give_up_soon_leave_a_silent_leader_too() {
+async fn callers_with_short_timeouts_fail_over_from_a_frozen_leader() {
     let placement = Placement::start(&World::new(1), 3).await;
     let client = placement.connect().await;
     client.alloc_id(1).await.expect("ids");
     placement.freeze(0);
     placement.elect(1);
     let asked = async {
-        let hasty = Duration::from_millis(200);
-        while tokio::time::timeout(hasty, client.alloc_id(1)).await.is_err() {}
+        let short_deadline = Duration::from_millis(200);
+        while tokio::time::timeout(short_deadline, client.alloc_id(1)).await.is_err() {}
     };
     in_time("the next leader is asked", asked).await;
     assert_eq!(client.leader_address(), placement.endpoint(1));

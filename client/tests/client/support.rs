@@ -11,11 +11,11 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 /// Far longer than anything here takes. A test that waits so long has failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for something that must happen.
 pub async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, event).await {
+    match tokio::time::timeout(TIMEOUT, event).await {
         Ok(value) => value,
         Err(_) => panic!("waited in vain: {what}"),
     }

@@ -51,10 +51,10 @@ struct State {
     /// Entries of the log that all regions share.
     index: u64,
     /// Tagged writes that were carried out, unless the stores are of another kind.
-    remembered: BTreeSet<(u64, u64)>,
+    dedup_table: BTreeSet<(u64, u64)>,
     /// Writes up to this index are forgotten.
     forgotten: u64,
-    oblivious: bool,
+    ignores_tags: bool,
     /// The tags of the writes, in the order in which they came.
     tags: Vec<Option<WriteTag>>,
     /// Whether the current request is to be carried out: it is not the repetition of a remembered
@@ -154,14 +154,14 @@ impl World {
     }
 
     /// From now on the stores ignore tags, as other makers' stores do.
-    pub fn forget_about_tags(&self) {
-        self.state.lock().oblivious = true;
+    pub fn disable_dedup(&self) {
+        self.state.lock().ignores_tags = true;
     }
 
     /// Forgets every write so far.
-    pub fn forget_writes(&self) {
+    pub fn clear_dedup_table(&self) {
         let mut state = self.state.lock();
-        state.remembered.clear();
+        state.dedup_table.clear();
         state.forgotten = state.index;
     }
 
@@ -258,15 +258,15 @@ impl State {
         }
         self.index += 1;
         self.tags.push(context.write_tag);
-        if let Some(tag) = context.write_tag.filter(|_| !self.oblivious) {
+        if let Some(tag) = context.write_tag.filter(|_| !self.ignores_tags) {
             let id = (tag.client, tag.sequence);
-            if self.remembered.contains(&id) {
+            if self.dedup_table.contains(&id) {
                 self.is_new = false;
             } else if tag.horizon < self.forgotten {
                 let forgotten = Some(Forgotten { region_id, applied_index: self.index });
                 return Err(Box::new(errorpb::Error { forgotten, ..Default::default() }));
             } else {
-                self.remembered.insert(id);
+                self.dedup_table.insert(id);
             }
         }
         Ok(region)
@@ -274,7 +274,7 @@ impl State {
 
     /// The index that a store which remembers writes returns with the answer to a write.
     fn applied_index(&self) -> u64 {
-        if self.oblivious { 0 } else { self.index }
+        if self.ignores_tags { 0 } else { self.index }
     }
 
     fn range(&self, region: &Region, low: &Bytes, high: &Bytes) -> Vec<KvPair> {
@@ -309,7 +309,7 @@ macro_rules! served {
 
 impl FakeStore {
     /// Answers, unless the world is mute.
-    fn answer(&self, response: Reply) -> ResponseFuture {
+    fn respond(&self, response: Reply) -> ResponseFuture {
         self.world.acted.send_modify(|acted| *acted += 1);
         if *self.world.mute.borrow() {
             return Box::pin(std::future::pending());
@@ -324,7 +324,7 @@ impl StoreService for FakeStore {
     }
 
     fn remembers_writes(&self) -> bool {
-        !self.world.state.lock().oblivious
+        !self.world.state.lock().ignores_tags
     }
 
     fn handle(&self, request: Request, _: Caller) -> ResponseFuture {
@@ -522,6 +522,6 @@ impl StoreService for FakeStore {
             other => return unimplemented(other.name()),
         };
         drop(guard);
-        self.answer(reply)
+        self.respond(reply)
     }
 }

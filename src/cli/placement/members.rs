@@ -163,12 +163,12 @@ fn voting(voters: u32) -> String {
 
 /// Waits for a change of the members, and shows what they are.
 async fn watch<T>(admin: &AdminClient, change: impl Future<Output = T>) -> T {
-    let look = async || {
+    let status = async || {
         let members = admin.members().await.ok()?;
         let members: Vec<_> = members.into_iter().map(MemberView::from).collect();
         Some(progress(&members))
     };
-    output::watch(change, look).await
+    output::watch(change, status).await
 }
 
 fn progress(members: &[MemberView]) -> String {
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_who_waits_sees_what_the_members_are() {
+    fn progress_lists_the_members_with_their_roles() {
         let member = |id, leader, stands_by| MemberView {
             id,
             name: format!("placement-{id}"),

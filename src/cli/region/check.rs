@@ -65,9 +65,9 @@ impl ReplicaView {
 }
 
 impl CheckView {
-    pub fn new(region: RegionId, answer: wire::CheckRegionResponse) -> CheckView {
-        let replicas = answer.replicas.into_iter().filter_map(ReplicaView::new).collect();
-        CheckView { region: region.0, index: answer.index, replicas }
+    pub fn new(region: RegionId, response: wire::CheckRegionResponse) -> CheckView {
+        let replicas = response.replicas.into_iter().filter_map(ReplicaView::new).collect();
+        CheckView { region: region.0, index: response.index, replicas }
     }
 
     /// The text for people.
@@ -87,9 +87,9 @@ impl CheckView {
     /// Succeeds if all replicas are known to hold the same.
     pub fn verdict(&self) -> Result<(), CliError> {
         let region = RegionId(self.region);
-        let stores = |is_meant: &dyn Fn(&'static str) -> bool| {
-            let meant = self.replicas.iter().filter(|replica| is_meant(replica.found));
-            let stores: Vec<_> = meant.map(|replica| replica.peer.store.to_string()).collect();
+        let stores = |is_target: &dyn Fn(&'static str) -> bool| {
+            let matching = self.replicas.iter().filter(|replica| is_target(replica.found));
+            let stores: Vec<_> = matching.map(|replica| replica.peer.store.to_string()).collect();
             match &stores[..] {
                 [] => None,
                 [one] => Some(format!("store {one}")),
@@ -97,13 +97,13 @@ impl CheckView {
             }
         };
         if let Some(stores) = stores(&|found| found == DAMAGED) {
-            return Err(CliError::DamagedReplicas { region, stores });
+            return Err(CliError::CorruptReplicas { region, stores });
         }
         if let Some(stores) = stores(&|found| found == DIFFERS) {
             return Err(CliError::DifferentReplicas { region, stores });
         }
         match stores(&|found| found != SAME) {
-            Some(stores) => Err(CliError::SilentReplicas { region, stores }),
+            Some(stores) => Err(CliError::UnresponsiveReplicas { region, stores }),
             None => Ok(()),
         }
     }
@@ -124,8 +124,8 @@ mod tests {
             wire::CheckedReplica { peer: Some(peer), finding: finding.into(), checksum }
         });
         let replicas = replicas.collect();
-        let answer = wire::CheckRegionResponse { region_error: None, index: 5, replicas };
-        CheckView::new(RegionId(2), answer)
+        let response = wire::CheckRegionResponse { region_error: None, index: 5, replicas };
+        CheckView::new(RegionId(2), response)
     }
 
     #[test]

@@ -33,7 +33,7 @@ struct Replica {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum Status {
-    Answered(RaftStatus),
+    Responded(RaftStatus),
     Silent { error: String },
 }
 
@@ -67,26 +67,29 @@ struct Snapshot {
 /// Asks all replicas at once. A replica that does not answer is shown as such.
 pub async fn detail(admin: &AdminClient, region: RegionInfo) -> RegionDetail {
     let mut region = RegionView::from(region);
-    let questions = region.peers.iter().map(|peer| async {
+    let requests = region.peers.iter().map(|peer| async {
         Ok(admin.replica(RegionId(region.id), StoreId(peer.store), false).await?)
     });
-    let answers = futures_util::future::join_all(questions).await;
+    let responses = futures_util::future::join_all(requests).await;
     let asked = admin.placement().operators(Some(RegionId(region.id)), 0).await;
     let chosen: Option<ReplicaCounts> =
-        asked.ok().and_then(|answer| answer.chosen?.try_into().ok());
+        asked.ok().and_then(|response| response.chosen?.try_into().ok());
     region.chosen_replicas = chosen.map(ChosenView::from);
-    RegionDetail::new(region, answers)
+    RegionDetail::new(region, responses)
 }
 
 impl RegionDetail {
-    /// `answers` come in the order of the region's peers.
-    fn new(region: RegionView, answers: Vec<Result<wire::RegionDetailResponse, CliError>>) -> Self {
-        let leading = answers
+    /// `responses` come in the order of the region's peers.
+    fn new(
+        region: RegionView,
+        responses: Vec<Result<wire::RegionDetailResponse, CliError>>,
+    ) -> Self {
+        let leading = responses
             .iter()
-            .filter_map(|answer| answer.as_ref().ok())
-            .filter(|answer| answer.role == wire::Role::Leader as i32)
+            .filter_map(|response| response.as_ref().ok())
+            .filter(|response| response.role == wire::Role::Leader as i32)
             // A deposed leader may not know yet that it is deposed, so the newest term is right.
-            .max_by_key(|answer| answer.term)
+            .max_by_key(|response| response.term)
             .cloned();
         let progress_of = |peer: u64| {
             let progress = &leading.as_ref()?.progress;
@@ -105,10 +108,10 @@ impl RegionDetail {
         let replicas = region
             .peers
             .iter()
-            .zip(&answers)
-            .map(|(peer, answer)| Replica {
+            .zip(&responses)
+            .map(|(peer, response)| Replica {
                 peer: peer.clone(),
-                status: Status::new(answer),
+                status: Status::new(response),
                 progress: progress_of(peer.id),
             })
             .collect();
@@ -161,7 +164,7 @@ impl Replica {
     /// Why the replica did not answer, as a line below the table.
     fn silence(&self) -> Option<String> {
         match &self.status {
-            Status::Answered(_) => None,
+            Status::Responded(_) => None,
             Status::Silent { error } => Some(format!("\nno answer: {error}")),
         }
     }
@@ -170,7 +173,7 @@ impl Replica {
         let mut row =
             vec![self.peer.id.to_string(), self.peer.store.to_string(), self.peer.role.to_owned()];
         match &self.status {
-            Status::Answered(status) => {
+            Status::Responded(status) => {
                 row.push(status.raft_role.to_owned());
                 let numbers = [
                     status.term,
@@ -203,21 +206,21 @@ impl Progress {
 }
 
 impl Status {
-    fn new(answer: &Result<wire::RegionDetailResponse, CliError>) -> Self {
-        match answer {
-            Ok(answer) => Status::Answered(RaftStatus {
-                raft_role: match wire::Role::try_from(answer.role) {
+    fn new(response: &Result<wire::RegionDetailResponse, CliError>) -> Self {
+        match response {
+            Ok(response) => Status::Responded(RaftStatus {
+                raft_role: match wire::Role::try_from(response.role) {
                     Ok(wire::Role::Follower) => "follower",
                     Ok(wire::Role::Candidate) => "candidate",
                     Ok(wire::Role::Leader) => "leader",
                     Ok(wire::Role::Learner) => "learner",
                     Ok(wire::Role::Unknown) | Err(_) => "unknown",
                 },
-                term: answer.term,
-                first_index: answer.first_index,
-                last_index: answer.last_index,
-                commit_index: answer.commit_index,
-                applied_index: answer.applied_index,
+                term: response.term,
+                first_index: response.first_index,
+                last_index: response.last_index,
+                commit_index: response.commit_index,
+                applied_index: response.applied_index,
             }),
             Err(error) => Status::Silent { error: one_line(error) },
         }
@@ -251,7 +254,7 @@ mod tests {
         }
     }
 
-    fn answer(role: wire::Role, term: u64, applied_index: u64) -> wire::RegionDetailResponse {
+    fn response(role: wire::Role, term: u64, applied_index: u64) -> wire::RegionDetailResponse {
         wire::RegionDetailResponse {
             role: role as i32,
             term,
@@ -267,7 +270,7 @@ mod tests {
 
     #[test]
     fn each_replica_shows_what_it_says_and_what_the_leader_knows_of_it() {
-        let mut leader = answer(wire::Role::Leader, 7, 90);
+        let mut leader = response(wire::Role::Leader, 7, 90);
         leader.approximate_size = 4_096;
         leader.progress = vec![wire::PeerProgress {
             peer: Some(esker_rpc::proto::metapb::Peer { id: 4, store_id: 2, ..Default::default() }),
@@ -279,7 +282,7 @@ mod tests {
         }];
         let detail = RegionDetail::new(
             region(),
-            vec![Ok(leader), Ok(answer(wire::Role::Follower, 7, 87)), silent()],
+            vec![Ok(leader), Ok(response(wire::Role::Follower, 7, 87)), silent()],
         );
         let text = detail.text();
         let row = |peer: &str| {
@@ -301,7 +304,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_gets_all_data_shows_how_much_of_it_was_sent() {
-        let mut leader = answer(wire::Role::Leader, 7, 90);
+        let mut leader = response(wire::Role::Leader, 7, 90);
         leader.progress = vec![wire::PeerProgress {
             peer: Some(esker_rpc::proto::metapb::Peer { id: 5, store_id: 3, ..Default::default() }),
             state: "snapshot".to_owned(),
@@ -317,9 +320,9 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_was_deposed_and_does_not_know_is_not_believed() {
+    fn the_leader_with_the_newest_term_is_believed() {
         let (mut old, mut new) =
-            (answer(wire::Role::Leader, 7, 1), answer(wire::Role::Leader, 8, 1));
+            (response(wire::Role::Leader, 7, 1), response(wire::Role::Leader, 8, 1));
         (old.approximate_size, new.approximate_size) = (1, 2);
         let detail = RegionDetail::new(region(), vec![Ok(old), Ok(new), silent()]);
         assert_eq!(detail.approximate_size, Some(2));
@@ -327,15 +330,15 @@ mod tests {
 
     #[test]
     fn a_replica_on_a_store_that_does_not_exist_says_so() {
-        let answers =
+        let responses =
             vec![silent(), silent(), Err(ClientError::NoStore { store: StoreId(3) }.into())];
-        let text = RegionDetail::new(region(), answers).text();
+        let text = RegionDetail::new(region(), responses).text();
         assert!(text.contains("\nno answer: there is no store 3: "), "{text}");
         assert!(text.lines().all(|line| line.len() < 100), "{text}");
     }
 
     #[test]
-    fn it_says_so_if_somebody_has_chosen_how_many_replicas_there_are_to_be() {
+    fn a_manual_replica_count_is_shown() {
         let detail = |region| RegionDetail::new(region, vec![silent(), silent(), silent()]);
         assert!(!detail(region()).text().contains("wanted"));
         let chosen = ReplicaCounts { voters: 3, learners: 1, witnesses: 0 };

@@ -9,7 +9,7 @@ use crate::cli::view::duration;
 
 /// Says on standard error what is wrong with placement's map, if anything is. A placement driver of an older
 /// release cannot say.
-pub async fn note_faults(admin: &AdminClient) {
+pub async fn warn_of_map_problems(admin: &AdminClient) {
     if let Ok(faults) = admin.placement().check_region_map().await {
         for line in lines(&faults) {
             note(&line);
@@ -87,7 +87,7 @@ mod tests {
             keys: Some(keys("c", "g")),
             known_region_id: 4,
         };
-        let told = lines(&MapFaultsResponse {
+        let output = lines(&MapFaultsResponse {
             holes: vec![keys("", "c"), keys("t", ""), keys("x", "y")],
             leaderless: vec![LeaderlessRegion { region, store_id: 3, silent_ms: 45_000 }],
             disputes: vec![dispute.clone(), dispute],
@@ -101,8 +101,8 @@ mod tests {
             ["region 17 has no leader: store 3 led it", "`esker region recover`"],
             ["store 5 reports region 9", "from c to g, of which region 4 has some, and"],
         ];
-        assert_eq!(told.len(), expected.len());
-        for (line, parts) in told.iter().zip(expected) {
+        assert_eq!(output.len(), expected.len());
+        for (line, parts) in output.iter().zip(expected) {
             assert!(parts.iter().all(|part| line.contains(part)), "{line}");
         }
     }

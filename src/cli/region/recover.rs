@@ -38,14 +38,14 @@ pub struct RecoverArguments {
 #[derive(Debug, Serialize)]
 struct Recovery {
     done: bool,
-    regions: Vec<RegionLoss>,
+    regions: Vec<RecoveredRegion>,
     /// Keys of which no replica is left.
-    lost_keys: Vec<KeyLoss>,
+    lost_keys: Vec<LostRange>,
 }
 
 /// A region, and the replica from which it goes on.
 #[derive(Debug, Serialize)]
-struct RegionLoss {
+struct RecoveredRegion {
     id: u64,
     start_key: Text,
     end_key: Text,
@@ -59,7 +59,7 @@ struct RegionLoss {
 }
 
 #[derive(Debug, Serialize)]
-struct KeyLoss {
+struct LostRange {
     start_key: Text,
     end_key: Text,
     /// The empty region that was made for them.
@@ -68,7 +68,8 @@ struct KeyLoss {
 
 impl RecoverArguments {
     pub async fn execute(self, admin: &AdminClient, json: bool) -> Result<(), CliError> {
-        let found = admin.plan_unsafe_recovery(&self.lost_stores).await.map_err(not_asked)?;
+        let found =
+            admin.plan_unsafe_recovery(&self.lost_stores).await.map_err(unreachable_store)?;
         let is_whole = found.regions.is_empty() && found.keys.is_empty();
         let recovery = match self.yes && !is_whole {
             true => self.recover(admin, found).await?,
@@ -89,7 +90,7 @@ impl RecoverArguments {
         before: UnsafeRecoveryPlan,
     ) -> Result<Recovery, CliError> {
         let recovered = admin.recover_regions(&self.lost_stores, &before).await;
-        let Recovered { regions, left, refusal } = recovered.map_err(not_asked)?;
+        let Recovered { regions, left, refusal } = recovered.map_err(unreachable_store)?;
         if !left.regions.is_empty() {
             let regions = left.regions.len();
             return Err(CliError::NotRecovered { regions, reason: refusal });
@@ -111,16 +112,16 @@ impl RecoverArguments {
 }
 
 /// Every store that is left must answer, or else it is to be named among the lost ones.
-fn not_asked(error: ClientError) -> CliError {
+fn unreachable_store(error: ClientError) -> CliError {
     match error {
-        error @ ClientError::NoAnswer { .. } => CliError::NotAsked { error },
+        error @ ClientError::NoAnswer { .. } => CliError::StoreUnreachable { error },
         error => error.into(),
     }
 }
 
 impl Recovery {
     fn new(done: bool, regions: &[LostMajority], keys: &[KeyRange]) -> Self {
-        let region = |lost: &LostMajority| RegionLoss {
+        let region = |lost: &LostMajority| RecoveredRegion {
             id: lost.region.id.0,
             start_key: Text(lost.region.range.start().clone()),
             end_key: Text(end_key(&lost.region.range)),
@@ -131,7 +132,7 @@ impl Recovery {
             survivors: lost.survivors.iter().map(|store| store.0).collect(),
             removed_witnesses: lost.useless_witnesses.iter().map(|store| store.0).collect(),
         };
-        let keys = keys.iter().map(|keys| KeyLoss {
+        let keys = keys.iter().map(|keys| LostRange {
             start_key: Text(keys.start().clone()),
             end_key: Text(end_key(keys)),
             region: None,
@@ -227,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dry_run_shows_from_where_each_region_would_go_on_and_which_keys_are_gone() {
+    fn a_dry_run_shows_recovery_sources_and_lost_ranges() {
         let range = |start: &'static str, end: &'static str| {
             KeyRange::new(Bytes::from(start), Some(Bytes::from(end))).expect("a range")
         };

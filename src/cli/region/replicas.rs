@@ -178,11 +178,11 @@ async fn change(
 
 /// Waits for a change of regions, and shows what placement does to them.
 async fn watch<T>(admin: &AdminClient, regions: &[RegionId], change: impl Future<Output = T>) -> T {
-    let look = async || {
-        let answer = admin.placement().operators(None, 0).await.ok()?;
-        Some(progress(&answer.operators, regions))
+    let status = async || {
+        let response = admin.placement().operators(None, 0).await.ok()?;
+        Some(progress(&response.operators, regions))
     };
-    output::watch(change, look).await
+    output::watch(change, status).await
 }
 
 /// What is being done to the first of some regions, and to how many others something is.
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_who_waits_sees_the_step_that_is_being_done() {
+    fn progress_shows_the_current_step() {
         let step = |what: &str, is_done| wire::OperatorStep { what: what.to_owned(), is_done };
         let operator = |region_id| wire::Operator {
             region_id,

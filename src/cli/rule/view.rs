@@ -132,17 +132,17 @@ impl TryFrom<wire::ChosenRange> for ChosenView {
 impl TryFrom<wire::RulesResponse> for RulesView {
     type Error = Malformed;
 
-    fn try_from(answer: wire::RulesResponse) -> Result<RulesView, Malformed> {
-        let (rules, chosen) = (answer.rules.into_iter(), answer.chosen.into_iter());
+    fn try_from(response: wire::RulesResponse) -> Result<RulesView, Malformed> {
+        let (rules, chosen) = (response.rules.into_iter(), response.chosen.into_iter());
         Ok(RulesView {
             rules: rules.map(RuleView::try_from).collect::<Result<_, _>>()?,
-            location: answer.site.unwrap_or_default().labels,
+            location: response.site.unwrap_or_default().labels,
             chosen: chosen.map(ChosenView::try_from).collect::<Result<_, _>>()?,
-            unsettled_regions: answer.unsettled_regions,
-            stranded_regions: answer.stranded_regions,
-            silent_regions: answer.silent_regions,
-            is_partial: answer.is_partial,
-            moves_begin_in_ms: answer.moves_begin_in_ms,
+            unsettled_regions: response.unsettled_regions,
+            stranded_regions: response.stranded_regions,
+            silent_regions: response.silent_regions,
+            is_partial: response.is_partial,
+            moves_begin_in_ms: response.moves_begin_in_ms,
             checked: None,
         })
     }
@@ -157,8 +157,8 @@ impl RulesView {
     /// How many regions a check has found that cannot meet their rules. None count while a store is disconnected,
     /// because it may be back soon.
     pub fn stranded(&self) -> u64 {
-        let all_answer = self.checked.as_ref().is_some_and(|found| found.silent_stores.is_empty());
-        if all_answer { self.stranded_regions } else { 0 }
+        let all_respond = self.checked.as_ref().is_some_and(|found| found.silent_stores.is_empty());
+        if all_respond { self.stranded_regions } else { 0 }
     }
 
     /// Takes in what a check looks at beside the rules: the stores that are disconnected, and the regions that
@@ -337,13 +337,13 @@ mod tests {
             missing: missing.iter().map(ToString::to_string).collect(),
         };
         let counts = Some(wire::ReplicaCounts { voters: 4, ..Default::default() });
-        let answer = wire::RulesResponse {
+        let response = wire::RulesResponse {
             rules: vec![state(eu, &["1 more store is needed"]), state(default, &[])],
             site: Some(wire::Site { labels: vec!["zone".to_owned()], ..Default::default() }),
             chosen: vec![wire::ChosenRange { keys: bounds("t", ""), counts }],
             ..Default::default()
         };
-        RulesView::try_from(answer).expect("it is well formed")
+        RulesView::try_from(response).expect("it is well formed")
     }
 
     #[test]
@@ -368,24 +368,24 @@ mod tests {
     }
 
     #[test]
-    fn regions_that_are_not_yet_as_the_rules_want_are_counted_and_when_they_move_is_told() {
+    fn unsettled_regions_are_counted_with_their_delay() {
         let mut view = view();
         assert!(!view.text().contains("not yet"));
         view.unsettled_regions = 3;
-        let told = |view: &RulesView| view.text().lines().next_back().map(str::to_owned);
+        let output = |view: &RulesView| view.text().lines().next_back().map(str::to_owned);
         let now =
             "regions that are not yet as the rules want: 3; placement changes a few at a time";
-        assert_eq!(told(&view).as_deref(), Some(now));
+        assert_eq!(output(&view).as_deref(), Some(now));
         view.moves_begin_in_ms = 42_000;
-        assert!(told(&view).is_some_and(|line| line.ends_with("for a minute, in 42.0 s")));
+        assert!(output(&view).is_some_and(|line| line.ends_with("for a minute, in 42.0 s")));
     }
 
     #[test]
     fn placement_is_not_said_to_change_regions_that_wait_for_a_store() {
         let view = RulesView { stranded_regions: 2, silent_regions: 5, is_partial: true, ..view() };
         let text = view.text();
-        for told in ["no store is free: 2; ", "does not answer: 5; ", "no time to look at all"] {
-            assert!(text.contains(told), "{text}");
+        for output in ["no store is free: 2; ", "does not answer: 5; ", "no time to look at all"] {
+            assert!(text.contains(output), "{text}");
         }
         assert!(!text.contains("placement changes"), "{text}");
     }
@@ -409,21 +409,21 @@ mod tests {
     #[test]
     fn a_check_says_that_all_rules_are_met_only_if_that_is_known_of_every_region() {
         assert_eq!(checked(view(), &[], 1, 3), "all rules are met", "the witness was chosen");
-        for told in [
+        for output in [
             checked(view(), &[], 1, 2),
             checked(RulesView { is_partial: true, ..view() }, &[], 1, 3),
             checked(RulesView { unsettled_regions: 1, ..view() }, &[], 1, 3),
         ] {
-            assert!(!told.contains("are met"), "{told}");
+            assert!(!output.contains("are met"), "{output}");
         }
     }
 
     #[test]
-    fn a_check_tells_of_a_witness_in_the_place_of_a_voter_and_of_stores_that_do_not_answer() {
-        let told = checked(view(), &[4, 7], 0, 3);
-        let lines: Vec<_> = told.lines().collect();
-        assert!(lines[0].contains("a copy less: 1, such as region 1;"), "{told}");
-        assert!(lines[1].starts_with("stores 4, 7 do not answer") && lines.len() == 2, "{told}");
+    fn a_check_reports_unwanted_witnesses_and_disconnected_stores() {
+        let output = checked(view(), &[4, 7], 0, 3);
+        let lines: Vec<_> = output.lines().collect();
+        assert!(lines[0].contains("a copy less: 1, such as region 1;"), "{output}");
+        assert!(lines[1].starts_with("stores 4, 7 do not answer") && lines.len() == 2, "{output}");
     }
 
     #[test]

@@ -13,35 +13,35 @@ use crate::cli::error::CliError;
 use crate::cli::output::{note, progress};
 
 /// How often somebody looks.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long something that hinders the store from being emptied may last. It may pass by itself, as when another
 /// store or placement starts again.
-const HINDERED_FOR: Duration = Duration::from_secs(60);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often somebody without a terminal is told how far it is.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far a store is that is to leave.
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
     /// It has left.
-    Gone,
+    Tombstone,
     /// Somebody has decided that it stays.
-    Stays,
+    Cancelled,
     /// It is being emptied.
-    Leaves,
+    Draining,
     /// The replica of this region can go nowhere.
-    Hindered(RegionId),
+    Blocked(RegionId),
 }
 
 fn stage(state: &wire::StoreState) -> Stage {
     let known = state.store.as_ref().map(|store| store.state);
     match known.and_then(|state| metapb::StoreState::try_from(state).ok()) {
-        Some(metapb::StoreState::Tombstone) => Stage::Gone,
-        Some(metapb::StoreState::Up) => Stage::Stays,
-        _ if state.stranded_region_id != 0 => Stage::Hindered(RegionId(state.stranded_region_id)),
-        _ => Stage::Leaves,
+        Some(metapb::StoreState::Tombstone) => Stage::Tombstone,
+        Some(metapb::StoreState::Up) => Stage::Cancelled,
+        _ if state.stranded_region_id != 0 => Stage::Blocked(RegionId(state.stranded_region_id)),
+        _ => Stage::Draining,
     }
 }
 
@@ -62,7 +62,7 @@ fn left(store: StoreId, state: &wire::StoreState) -> String {
 
 /// How far a store is, as one line. Names the other stores that do not answer: a replica that is to go to one of them, or
 /// that needs one for a majority, waits.
-fn told(store: StoreId, state: &wire::StoreState, all: &[wire::StoreState]) -> String {
+fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreState]) -> String {
     let mut silent = disconnected(all);
     silent.retain(|other| *other != store.0);
     match silent_stores(&silent).filter(|_| state.replicas > 0) {
@@ -77,36 +77,36 @@ pub async fn wait(admin: &AdminClient, store: StoreId) -> Result<(), CliError> {
     let bar = progress();
     let mut noted = Instant::now();
     // When nothing hindered it last.
-    let mut well = Instant::now();
+    let mut last_unblocked = Instant::now();
     let ended = loop {
-        let hindrance = match admin.placement().store_states().await {
+        let blocker = match admin.placement().store_states().await {
             Err(error) => Some(CliError::from(error)),
             Ok(all) => {
-                let is_meant = |state: &&wire::StoreState| {
+                let is_target = |state: &&wire::StoreState| {
                     state.store.as_ref().is_some_and(|known| known.id == store.0)
                 };
                 // Its record may have been removed, too.
-                let Some(state) = all.iter().find(is_meant) else { break Ok(()) };
-                let line = told(store, state, &all);
-                if bar.is_hidden() && noted.elapsed() >= TELL_EVERY {
+                let Some(state) = all.iter().find(is_target) else { break Ok(()) };
+                let line = progress_line(store, state, &all);
+                if bar.is_hidden() && noted.elapsed() >= PROGRESS_LINE_INTERVAL {
                     note(&line);
                     noted = Instant::now();
                 }
                 bar.set_message(line);
                 match stage(state) {
-                    Stage::Gone => break Ok(()),
-                    Stage::Stays => break Err(CliError::StoreStays(store)),
-                    Stage::Hindered(region) => Some(CliError::StoreHindered { store, region }),
-                    Stage::Leaves => None,
+                    Stage::Tombstone => break Ok(()),
+                    Stage::Cancelled => break Err(CliError::DrainCancelled(store)),
+                    Stage::Blocked(region) => Some(CliError::DrainBlocked { store, region }),
+                    Stage::Draining => None,
                 }
             }
         };
-        match hindrance {
-            None => well = Instant::now(),
-            Some(hindrance) if well.elapsed() >= HINDERED_FOR => break Err(hindrance),
+        match blocker {
+            None => last_unblocked = Instant::now(),
+            Some(blocker) if last_unblocked.elapsed() >= BLOCKED_TIMEOUT => break Err(blocker),
             Some(_) => {}
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(POLL_INTERVAL).await;
     };
     bar.finish_and_clear();
     ended
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_person_who_waits_hears_what_is_left_and_then_what_is_waited_for() {
+    fn drain_progress_shows_remaining_replicas_then_the_final_wait() {
         use wire::StoreLiveness::{Alive, Disconnected};
         for (replicas, liveness, expected) in [
             (7, Alive, "store 4: 7 replicas are left (2.00 KiB)"),
@@ -126,13 +126,13 @@ mod tests {
         ] {
             let liveness = liveness.into();
             let state = wire::StoreState { replicas, liveness, bytes: 2_048, ..Default::default() };
-            let told = left(StoreId(4), &state);
-            assert!(told.ends_with(expected), "{told}");
+            let line = left(StoreId(4), &state);
+            assert!(line.ends_with(expected), "{line}");
         }
     }
 
     #[test]
-    fn a_person_who_waits_hears_which_other_stores_do_not_answer() {
+    fn drain_progress_names_other_disconnected_stores() {
         use metapb::StoreState::{Offline, Tombstone, Up};
         use wire::StoreLiveness::{Alive, Disconnected};
         let known =
@@ -147,23 +147,23 @@ mod tests {
             known(5, Up, Alive),
             known(6, Tombstone, Disconnected),
         ];
-        assert_eq!(told(StoreId(4), &all[0], &all), "store 4: 7 replicas are left (0 B)");
+        assert_eq!(progress_line(StoreId(4), &all[0], &all), "store 4: 7 replicas are left (0 B)");
         all.push(known(7, Up, Disconnected));
         assert_eq!(
-            told(StoreId(4), &all[0], &all),
+            progress_line(StoreId(4), &all[0], &all),
             "store 4: 7 replicas are left (0 B); store 7 does not answer, and replicas that need it \
              wait: start it, or another store"
         );
     }
 
     #[test]
-    fn a_store_that_leaves_is_waited_for_until_it_is_gone_stays_or_cannot_be_emptied() {
+    fn the_drain_stage_follows_the_store_state() {
         use metapb::StoreState::{Offline, Tombstone, Up};
         for (state, stranded_region_id, expected) in [
-            (Offline, 0, Stage::Leaves),
-            (Offline, 7, Stage::Hindered(RegionId(7))),
-            (Tombstone, 7, Stage::Gone),
-            (Up, 0, Stage::Stays),
+            (Offline, 0, Stage::Draining),
+            (Offline, 7, Stage::Blocked(RegionId(7))),
+            (Tombstone, 7, Stage::Tombstone),
+            (Up, 0, Stage::Cancelled),
         ] {
             let store = metapb::Store { state: state.into(), ..Default::default() };
             let known =

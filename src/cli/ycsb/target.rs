@@ -71,10 +71,10 @@ impl Target {
     ) -> Result<Vec<PhaseReport>, CliError> {
         // Whoever forgot the target would write over the records of a cluster.
         if directory.is_some() && self != Target::Rocksdb {
-            return Err(CliError::StrayDirectory);
+            return Err(CliError::DirectoryWithoutRocksDb);
         }
         if mode == Mode::Txn && self != Target::Esker {
-            return Err(CliError::StrayMode);
+            return Err(CliError::ModeWithoutEsker);
         }
         let json = cluster.json;
         match self {

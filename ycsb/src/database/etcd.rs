@@ -25,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 const MAX_OPERATIONS: usize = 128;
 
 /// The largest answer: that of a scan of long records.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// A client of etcd. It sends everything to the leader, which spares a follower to pass it on, as
 /// etcd's own benchmark does when it is told to (`--target-leader`). Reads are linearizable.
@@ -60,7 +60,7 @@ impl EtcdClient {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
             let client = KvClient::new(dialer.connect(endpoint).await?)
-                .max_decoding_message_size(MAX_ANSWER_BYTES);
+                .max_decoding_message_size(MAX_RESPONSE_BYTES);
             connections.push(client);
         }
         Ok(EtcdClient { connections, next: AtomicUsize::new(0), is_at_leader })
@@ -89,8 +89,8 @@ impl EtcdClient {
 
     async fn range(&self, request: RangeRequest) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {
         let mut connection = self.connection();
-        let answer = within(connection.range(request)).await?;
-        Ok(answer.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect())
+        let response = within(connection.range(request)).await?;
+        Ok(response.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect())
     }
 }
 
@@ -98,7 +98,7 @@ async fn within<T>(
     request: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> Result<T, DatabaseError> {
     match tokio::time::timeout(DEADLINE, request).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => {
             Err(DatabaseError::Request(format!("etcd: {}", describe(&status)).into()))
         }

@@ -22,7 +22,7 @@ async fn now(client: &TxnClient) -> Result<Snapshot, DatabaseError> {
 }
 
 /// Runs a transaction until it does not lose. That is safe, because these have read nothing.
-async fn insist<T, F>(run: impl Fn() -> F) -> Result<(), DatabaseError>
+async fn retry_conflicts<T, F>(run: impl Fn() -> F) -> Result<(), DatabaseError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
@@ -42,7 +42,7 @@ impl Database for TxnClient {
 
     async fn write(&self, key: Bytes, value: Bytes) -> Result<(), DatabaseError> {
         let key = stored(&key);
-        insist(|| Box::pin(self.put(key.clone(), value.clone()))).await
+        retry_conflicts(|| Box::pin(self.put(key.clone(), value.clone()))).await
     }
 
     async fn write_batch(&self, records: Vec<(Bytes, Bytes)>) -> Result<(), DatabaseError> {
@@ -53,7 +53,7 @@ impl Database for TxnClient {
             }
             txn.commit().await
         };
-        insist(run).await
+        retry_conflicts(run).await
     }
 
     async fn scan(&self, start: Bytes, limit: u32) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {

@@ -14,7 +14,7 @@ struct Memory {
 }
 
 impl Memory {
-    fn answer(&self, key: &Bytes) -> Result<(), DatabaseError> {
+    fn respond(&self, key: &Bytes) -> Result<(), DatabaseError> {
         let number = 1 + self.requests.fetch_add(1, Ordering::Relaxed);
         match self.fails {
             Some(each) if number.is_multiple_of(each) => Err(DatabaseError::Request(
@@ -27,24 +27,24 @@ impl Memory {
 
 impl Database for Memory {
     async fn read(&self, key: Bytes) -> Result<Option<Bytes>, DatabaseError> {
-        self.answer(&key)?;
+        self.respond(&key)?;
         Ok(self.table.lock().get(&key).cloned())
     }
 
     async fn write(&self, key: Bytes, value: Bytes) -> Result<(), DatabaseError> {
-        self.answer(&key)?;
+        self.respond(&key)?;
         self.table.lock().insert(key, value);
         Ok(())
     }
 
     async fn write_batch(&self, records: Vec<(Bytes, Bytes)>) -> Result<(), DatabaseError> {
-        self.answer(&records[0].0)?;
+        self.respond(&records[0].0)?;
         self.table.lock().extend(records);
         Ok(())
     }
 
     async fn scan(&self, start: Bytes, limit: u32) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {
-        self.answer(&start)?;
+        self.respond(&start)?;
         let table = self.table.lock();
         let found = table.range(start..).take(limit as usize);
         Ok(found.map(|(key, value)| (key.clone(), value.clone())).collect())
@@ -176,12 +176,12 @@ fn shares_cover_everything_once() {
 /// Answers so many requests, and never another one.
 struct Silent {
     table: Memory,
-    answers: u64,
+    max_responses: u64,
 }
 
 impl Silent {
-    async fn answer(&self) {
-        if self.table.requests.load(Ordering::Relaxed) >= self.answers {
+    async fn respond(&self) {
+        if self.table.requests.load(Ordering::Relaxed) >= self.max_responses {
             std::future::pending().await
         }
     }
@@ -189,22 +189,22 @@ impl Silent {
 
 impl Database for Silent {
     async fn read(&self, key: Bytes) -> Result<Option<Bytes>, DatabaseError> {
-        self.answer().await;
+        self.respond().await;
         self.table.read(key).await
     }
 
     async fn write(&self, key: Bytes, value: Bytes) -> Result<(), DatabaseError> {
-        self.answer().await;
+        self.respond().await;
         self.table.write(key, value).await
     }
 
     async fn write_batch(&self, records: Vec<(Bytes, Bytes)>) -> Result<(), DatabaseError> {
-        self.answer().await;
+        self.respond().await;
         self.table.write_batch(records).await
     }
 
     async fn scan(&self, start: Bytes, limit: u32) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {
-        self.answer().await;
+        self.respond().await;
         self.table.scan(start, limit).await
     }
 }
@@ -214,7 +214,7 @@ async fn a_database_that_goes_away_ends_the_phase_with_what_was_measured() {
     let give_up_after = Duration::from_millis(100);
     let options = Options { give_up_after, ..options(Workload::U) };
     let progress = Arc::new(Progress::default());
-    let database = Arc::new(Silent { table: Memory::default(), answers: 500 });
+    let database = Arc::new(Silent { table: Memory::default(), max_responses: 500 });
     let loaded = load(&database, &options, &progress).await;
     assert_eq!(loaded.operations - loaded.errors, 500);
     // One request of each client that had not loaded its share yet.

@@ -12,11 +12,11 @@ use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::*;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
-use super::wrong;
+use super::malformed;
 use crate::error::ClientError;
-use crate::placement::{Answered, PlacementClient};
+use crate::placement::{HasHeader, PlacementClient};
 
-answered!(
+impl_has_header!(
     AdvanceGcSafePointResponse,
     AdvanceTxnSafePointResponse,
     DeleteGcBarrierResponse,
@@ -46,7 +46,7 @@ impl PlacementClient {
             life_time: (status.life_time_ms != 0)
                 .then(|| Duration::from_millis(status.life_time_ms)),
             safe_point: Timestamp(status.safe_point),
-            held_by: Some(status.held_by).filter(|said| !said.is_empty()),
+            held_by: Some(status.held_by).filter(|description| !description.is_empty()),
         })
     }
 
@@ -67,8 +67,8 @@ impl PlacementClient {
 
     /// The two safe points, and the barriers that hold them back.
     pub async fn gc_state(&self) -> Result<GcState, ClientError> {
-        let answer = call!(self, PdClient::get_gc_state, GetGcStateRequest {}).await?;
-        answer.gc_state.ok_or_else(|| wrong("get_gc_state", "no state"))
+        let response = call!(self, PdClient::get_gc_state, GetGcStateRequest {}).await?;
+        response.gc_state.ok_or_else(|| malformed("get_gc_state", "no state"))
     }
 
     /// Keeps the versions that a snapshot at `at` sees, for a time of at least a second. A barrier of
@@ -108,7 +108,7 @@ impl PlacementClient {
             AdvanceTxnSafePointRequest { target: target.0 }
         );
         let moved = moved.await?;
-        let held_by = Some(moved.blocker_description).filter(|said| !said.is_empty());
+        let held_by = Some(moved.blocker_description).filter(|description| !description.is_empty());
         Ok((Timestamp(moved.new_txn_safe_point), held_by))
     }
 

@@ -12,10 +12,10 @@ use esker_rpc::proto::metapb::StoreLabel;
 use esker_rpc::proto::pdpb::ResponseHeader;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
-use super::{Answered, PlacementClient};
+use super::{HasHeader, PlacementClient};
 use crate::error::ClientError;
 
-answered!(
+impl_has_header!(
     RemoveRuleResponse,
     RetireStoreResponse,
     RulesResponse,

@@ -13,9 +13,9 @@ use esker_rpc::version::{HOLD_NAME, HOLD_PATH};
 use tonic::{Code, Response, Status};
 
 use crate::error::ClientError;
-use crate::placement::{Answered, PlacementClient};
+use crate::placement::{HasHeader, PlacementClient};
 
-answered!(GetClusterVersionResponse, SyncStoreResponse);
+impl_has_header!(GetClusterVersionResponse, SyncStoreResponse);
 
 /// The cluster version, and what keeps it from advancing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct ClusterVersionStatus {
 /// A response that has no header, because its call is refused with a gRPC status.
 struct Headerless<T>(T);
 
-impl<T> Answered for Headerless<T> {
+impl<T> HasHeader for Headerless<T> {
     fn header(&self) -> Option<&ResponseHeader> {
         static SUCCESS: ResponseHeader = ResponseHeader { cluster_id: 0, error: None };
         Some(&SUCCESS)

@@ -1,6 +1,6 @@
 //! Keeps automatic garbage collection behind the live transactions and snapshots of one client.
 //!
-//! Each registers its timestamp here, in memory. While one of them is older than [`MIN_AGE`], a task reports
+//! Each registers its timestamp here, in memory. While one of them is older than [`MIN_HOLD_AGE`], a task reports
 //! the oldest timestamp to placement every second. So short transactions cost no request. Placement forgets a
 //! report that is not repeated, so a dead client holds nothing for long.
 
@@ -17,7 +17,7 @@ use crate::PlacementClient;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Placement stays further behind than this and one interval without being told.
-const MIN_AGE: Duration = Duration::from_millis(500);
+const MIN_HOLD_AGE: Duration = Duration::from_millis(500);
 
 /// The holds of one client.
 #[derive(Default)]
@@ -86,7 +86,7 @@ impl Reporter {
                 }
                 // What the safe point has passed is lost, and must not stop collection.
                 let readable = || state.live.range((safe_point, 0)..(Timestamp::MAX, 0));
-                let is_due = readable().any(|(_, taken)| taken.elapsed() >= MIN_AGE);
+                let is_due = readable().any(|(_, taken)| taken.elapsed() >= MIN_HOLD_AGE);
                 readable().next().map(|((at, _), _)| *at).filter(|_| is_due)
             };
             if oldest.is_some() || reported.is_some() {

@@ -153,7 +153,7 @@ impl Pd for Fake {
         Response<Pin<Box<dyn Stream<Item = Result<pdpb::TsoResponse, Status>> + Send>>>,
         Status,
     > {
-        let answers = requests.into_inner().map(|request| {
+        let responses = requests.into_inner().map(|request| {
             request.map(|request| pdpb::TsoResponse {
                 header: header(),
                 count: request.count,
@@ -164,7 +164,7 @@ impl Pd for Fake {
                 }),
             })
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn get_store(
@@ -386,13 +386,13 @@ impl PlacementAdmin for Fake {
         request: Request<wire::PlanScatterRequest>,
     ) -> Result<Response<wire::PlanScatterResponse>, Status> {
         let mut script = self.script.lock();
-        let mut answer = wire::PlanScatterResponse { header: header(), ..Default::default() };
+        let mut response = wire::PlanScatterResponse { header: header(), ..Default::default() };
         match script.scatter.1 {
-            0 => answer.changes = script.scatter.0.clone(),
-            _ => answer.unsettled = request.into_inner().region_ids,
+            0 => response.changes = script.scatter.0.clone(),
+            _ => response.unsettled = request.into_inner().region_ids,
         }
         script.scatter.1 = script.scatter.1.saturating_sub(1);
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn retire_store(
