@@ -62,19 +62,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_who_asked_is_told_once_of_the_first_finding() {
-        let corruption_latch = CorruptionLatch::default();
-        let told = Arc::new(Mutex::new(Vec::new()));
+    fn each_listener_is_notified_once_of_the_first_corruption() {
+        let latch = CorruptionLatch::default();
+        let notified = Arc::new(Mutex::new(Vec::new()));
         let listen = |name: &'static str| {
-            let told = told.clone();
-            corruption_latch.on_found(move |what| told.lock().push(format!("{name}: {what}")));
+            let notified = notified.clone();
+            latch.on_found(move |what| notified.lock().push(format!("{name}: {what}")));
         };
         listen("early");
-        assert_eq!(corruption_latch.found(), None);
-        corruption_latch.report("7.sst");
-        corruption_latch.report("8.sst");
+        assert_eq!(latch.found(), None);
+        latch.report("7.sst");
+        latch.report("8.sst");
         listen("late");
-        assert_eq!(corruption_latch.found(), Some("7.sst"));
-        assert_eq!(*told.lock(), ["early: 7.sst", "late: 7.sst"]);
+        assert_eq!(latch.found(), Some("7.sst"));
+        assert_eq!(*notified.lock(), ["early: 7.sst", "late: 7.sst"]);
     }
 }

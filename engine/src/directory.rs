@@ -397,8 +397,8 @@ impl DataDir {
     }
 
     /// The error for a part that is at fault.
-    pub(crate) fn not_whole(&self, owner: Ident, part: Part, fault: StampMismatch) -> DirError {
-        let what = match fault {
+    pub(crate) fn incomplete(&self, owner: Ident, part: Part, mismatch: StampMismatch) -> DirError {
+        let what = match mismatch {
             StampMismatch::New => "is new: it holds nothing of what the store wrote".to_owned(),
             StampMismatch::Older { generation, newest } => {
                 format!("is an older copy, from the {} of {} starts", ordinal(generation), newest)

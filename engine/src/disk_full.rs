@@ -21,11 +21,11 @@ use crate::error::{EngineError, Location};
 const NO_SPACE: &str = "No space left on device";
 
 /// How often a write that waits is tried.
-const TRY_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long RocksDB may refuse writes although there is room. There are places where it takes the want
 /// of room for something worse, and does not recover before it is opened again.
-const RECOVERS_WITHIN: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Whether RocksDB gives this reason because the disk has no room.
 pub(crate) fn is_no_space(reason: &str) -> bool {
@@ -36,10 +36,10 @@ pub(crate) fn is_no_space(reason: &str) -> bool {
 #[derive(Default)]
 pub struct DiskFullPolicy {
     /// Free bytes with which RocksDB recovers.
-    needed: u64,
-    is_awaited: AtomicBool,
+    required_free_bytes: u64,
+    waits_for_space: AtomicBool,
     /// Some write has found no room, and none has found any since.
-    is_lacking: AtomicBool,
+    is_full: AtomicBool,
     outage: Mutex<Option<Outage>>,
     changed: Condvar,
 }
@@ -47,57 +47,60 @@ pub struct DiskFullPolicy {
 struct Outage {
     began: Instant,
     /// When there was last too little room.
-    lacked: Instant,
+    last_full: Instant,
 }
 
 impl DiskFullPolicy {
     /// For an engine with memtables of this size.
     pub(crate) fn new(memtable_bytes: usize) -> DiskFullPolicy {
-        DiskFullPolicy { needed: 2 * memtable_bytes as u64, ..DiskFullPolicy::default() }
+        DiskFullPolicy {
+            required_free_bytes: 2 * memtable_bytes as u64,
+            ..DiskFullPolicy::default()
+        }
     }
 
     /// Whether writes are to wait for room from now on. At first they do not: an engine that does not
     /// open, or a store that does not start, is tried again from the beginning. When a store stops,
     /// writes that wait fail.
-    pub fn set_wait_for_space(&self, is_awaited: bool) {
+    pub fn set_wait_for_space(&self, waits_for_space: bool) {
         let _outage = self.outage.lock();
-        self.is_awaited.store(is_awaited, Ordering::Release);
+        self.waits_for_space.store(waits_for_space, Ordering::Release);
         self.changed.notify_all();
     }
 
     /// Waits for a moment. Returns whether to try again.
     fn wait(&self, at: &Location) -> bool {
         let mut outage = self.outage.lock();
-        if !self.is_awaited.load(Ordering::Acquire) {
+        if !self.waits_for_space.load(Ordering::Acquire) {
             return false;
         }
         let now = Instant::now();
         let known = outage.get_or_insert_with(|| {
-            self.is_lacking.store(true, Ordering::Release);
+            self.is_full.store(true, Ordering::Release);
             tracing::error!(
                 "the disk has no room for the {} in {}: its writes wait until there is some",
                 at.engine,
                 at.dir.display()
             );
-            Outage { began: now, lacked: now }
+            Outage { began: now, last_full: now }
         });
-        if free_bytes(&at.dir) < self.needed {
-            known.lacked = now;
+        if free_bytes(&at.dir) < self.required_free_bytes {
+            known.last_full = now;
         }
-        if now - known.lacked > RECOVERS_WITHIN {
+        if now - known.last_full > RECOVERY_TIMEOUT {
             return false;
         }
-        self.changed.wait_for(&mut outage, TRY_AGAIN);
-        self.is_awaited.load(Ordering::Acquire)
+        self.changed.wait_for(&mut outage, RETRY_INTERVAL);
+        self.waits_for_space.load(Ordering::Acquire)
     }
 
     /// A write was done.
-    fn found(&self, at: &Location) {
-        if !self.is_lacking.load(Ordering::Acquire) {
+    fn record_success(&self, at: &Location) {
+        if !self.is_full.load(Ordering::Acquire) {
             return;
         }
         if let Some(outage) = self.outage.lock().take() {
-            self.is_lacking.store(false, Ordering::Release);
+            self.is_full.store(false, Ordering::Release);
             let (engine, dir, lasted) = (at.engine, at.dir.display(), outage.began.elapsed());
             tracing::warn!("the disk has room again for the {engine} in {dir}, after {lasted:?}");
         }
@@ -118,7 +121,7 @@ impl Location {
         loop {
             match attempt() {
                 Ok(done) => {
-                    self.disk_full_policy.found(self);
+                    self.disk_full_policy.record_success(self);
                     return Ok(done);
                 }
                 Err(error) if error.is_no_space() && self.disk_full_policy.wait(self) => {}

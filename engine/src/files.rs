@@ -29,7 +29,7 @@ const NEEDS_FLUSH: &str = "requires flush";
 
 /// How often memtables are flushed for the files of one family while others write. One time is enough
 /// where nobody writes to the range of the files.
-const FLUSHES: usize = 3;
+const MAX_INGEST_FLUSHES: usize = 3;
 
 /// How the data of one family is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,9 @@ impl KvEngine {
         for cf in Cf::ALL {
             let files: Vec<&SstFile> = files.iter().filter(|file| file.cf == cf).collect();
             let mut flushes = 0;
-            while !files.is_empty() && !self.ingest_family(cf, &files, flushes == FLUSHES)? {
+            while !files.is_empty()
+                && !self.ingest_family(cf, &files, flushes == MAX_INGEST_FLUSHES)?
+            {
                 self.persist()?;
                 flushes += 1;
             }

@@ -31,7 +31,7 @@ impl DataDir {
             Some(ident) => {
                 let (kv_stamp, log_stamp) = (kv.stamp()?, log.stamp()?);
                 let whole = check(&ident, kv_stamp.as_ref(), log_stamp.as_ref(), log.sequence());
-                whole.map_err(|(part, fault)| self.not_whole(ident.owner, part, fault))?;
+                whole.map_err(|(part, mismatch)| self.incomplete(ident.owner, part, mismatch))?;
             }
             None => {
                 // A first use that a crash interrupted left a mark of no generation.

@@ -33,7 +33,7 @@ struct Operation {
     /// Where the key starts in the arena; the value or range end follows it.
     at: usize,
     key_len: usize,
-    rest_len: usize,
+    tail_len: usize,
 }
 
 /// An ordered list of changes. A later change wins over an earlier one.
@@ -60,8 +60,8 @@ impl Operations {
         }
     }
 
-    fn push(&mut self, kind: Kind, cf: Cf, key: &[u8], rest: &[u8]) {
-        self.push_with(kind, cf, key, |arena| arena.extend_from_slice(rest));
+    fn push(&mut self, kind: Kind, cf: Cf, key: &[u8], tail: &[u8]) {
+        self.push_with(kind, cf, key, |arena| arena.extend_from_slice(tail));
     }
 
     /// As [`put`](Self::put), with a value that `write` appends in place.
@@ -78,8 +78,8 @@ impl Operations {
         let at = self.arena.len();
         self.arena.extend_from_slice(key);
         write(&mut self.arena);
-        let rest_len = self.arena.len() - at - key.len();
-        self.list.push(Operation { kind, cf, at, key_len: key.len(), rest_len });
+        let tail_len = self.arena.len() - at - key.len();
+        self.list.push(Operation { kind, cf, at, key_len: key.len(), tail_len });
     }
 
     /// Adds the operations of `other` after these.
@@ -133,16 +133,16 @@ impl Operations {
         handle: impl Fn(Cf) -> Option<&'db F>,
     ) {
         for operation in &self.list {
-            let bytes = &self.arena[operation.at..][..operation.key_len + operation.rest_len];
-            let (key, rest) = bytes.split_at(operation.key_len);
+            let bytes = &self.arena[operation.at..][..operation.key_len + operation.tail_len];
+            let (key, tail) = bytes.split_at(operation.key_len);
             let Some(cf) = handle(operation.cf) else {
                 assert!(!matches!(operation.kind, Kind::Put), "a put to an absent column family");
                 continue;
             };
             match operation.kind {
-                Kind::Put => batch.put_cf(cf, key, rest),
+                Kind::Put => batch.put_cf(cf, key, tail),
                 Kind::Delete => batch.delete_cf(cf, key),
-                Kind::DeleteRange => batch.delete_range_cf(cf, key, rest),
+                Kind::DeleteRange => batch.delete_range_cf(cf, key, tail),
             }
         }
     }

@@ -23,17 +23,17 @@ const MIB: usize = 1 << 20;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The part of a memtable that its filter takes: ten bits for a record of 125 bytes, and ten for its key
 /// without the version.
-const MEMTABLE_FILTER: f64 = 0.02;
+const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const KV_BLOCK_BYTES: usize = 16 * KIB;
 const KV_SST_BYTES: u64 = 32 * MIB as u64;
 /// The size of level 1 (or the base level) in memtables, so that level 0 moves down in one piece.
 const BASE_LEVEL_MEMTABLES: u64 = 4;
 /// Memtables per family, the active one included, before writes wait for a flush.
-const MEMTABLES: i32 = 4;
-const LOG_MEMTABLES: i32 = 3;
+const MAX_KV_MEMTABLES: i32 = 4;
+const MAX_LOG_MEMTABLES: i32 = 3;
 /// A file of which this part is deletions is compacted at once. Deletions are small, so by sizes alone
 /// the space of collected versions and of expired values would return only after many more writes.
-const COMPACTED_FROM_DELETIONS: f64 = 0.3;
+const COMPACTION_DELETION_RATIO: f64 = 0.3;
 /// Reads get slower with every range deletion in a memtable. A memtable with this many is full.
 const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
 /// Flushes and compactions write out this much at a time rather than all at the
@@ -41,9 +41,9 @@ const LOG_RANGE_DELETIONS_PER_MEMTABLE: u32 = 512;
 const BYTES_PER_BACKGROUND_SYNC: u64 = MIB as u64;
 /// RocksDB takes disk space for the log this much at a time, before it is written. By default
 /// RocksDB takes 1.1 memtables at once, of which an idle store never uses anything.
-const LOG_PREALLOCATION: u64 = 4 * MIB as u64;
+const LOG_PREALLOCATION_BYTES: u64 = 4 * MIB as u64;
 /// The same for the list of an instance's files.
-const MANIFEST_PREALLOCATION: usize = 64 * KIB;
+const MANIFEST_PREALLOCATION_BYTES: usize = 64 * KIB;
 const INFO_LOG_BYTES: usize = 8 * MIB;
 const INFO_LOG_FILES: usize = 4;
 /// How many bytes of a key of the log say whose it is: the kind, and a group or a number.
@@ -99,7 +99,7 @@ impl Default for EngineOptions {
             block_cache_bytes: 256 * MIB,
             write_buffer_bytes: 64 * MIB,
             log_write_buffer_bytes: 128 * MIB,
-            log_preallocation_bytes: LOG_PREALLOCATION,
+            log_preallocation_bytes: LOG_PREALLOCATION_BYTES,
             max_background_jobs: cores.clamp(2, 8) as i32,
             max_open_files: 1024,
             lose_memtables_on_close: false,
@@ -134,7 +134,7 @@ impl EngineOptions {
         options.set_max_background_jobs(self.max_background_jobs);
         options.set_max_open_files(self.max_open_files);
         options.set_bytes_per_sync(BYTES_PER_BACKGROUND_SYNC);
-        options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION);
+        options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
         options.set_keep_log_file_num(INFO_LOG_FILES);
         options.set_max_log_file_size(INFO_LOG_BYTES);
         // Nobody reads the periodic dumps, and they would wake every instance.
@@ -172,7 +172,7 @@ impl EngineOptions {
         // families.
         options.set_atomic_flush(true);
         // Transactions fill three families at once, which together may have what one has.
-        options.set_db_write_buffer_size(self.write_buffer_bytes * MEMTABLES as usize);
+        options.set_db_write_buffer_size(self.write_buffer_bytes * MAX_KV_MEMTABLES as usize);
         // Safety: the pointer is used while `options` lives.
         unsafe {
             librocksdb_sys::rocksdb_options_set_avoid_flush_during_shutdown(
@@ -198,7 +198,7 @@ impl EngineOptions {
             table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
             table.set_whole_key_filtering(true);
             table.set_optimize_filters_for_memory(true);
-            options.add_compact_on_deletion_collector_factory(0, 0, COMPACTED_FROM_DELETIONS);
+            options.add_compact_on_deletion_collector_factory(0, 0, COMPACTION_DELETION_RATIO);
         }
         // A read knows its key but not the version. So the filters have keys without it, too.
         if cf == Cf::Write {
@@ -210,14 +210,14 @@ impl EngineOptions {
         }
         // Each commit and each read asks these for a record that is hardly ever there: a lock, or a rollback.
         if matches!(cf, Cf::Lock | Cf::Write) && matches!(self.environment, Environment::Disk) {
-            options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER);
+            options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
             options.set_memtable_whole_key_filtering(true);
         }
         self.family(&mut options, &mut table);
         options.set_num_levels(LEVELS);
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
         options.set_write_buffer_size(self.write_buffer_bytes);
-        options.set_max_write_buffer_number(MEMTABLES);
+        options.set_max_write_buffer_number(MAX_KV_MEMTABLES);
         options.set_target_file_size_base(KV_SST_BYTES);
         options.set_max_bytes_for_level_base(self.write_buffer_bytes as u64 * BASE_LEVEL_MEMTABLES);
         options
@@ -240,7 +240,7 @@ impl EngineOptions {
         table.set_block_size(KV_BLOCK_BYTES);
         self.family(&mut options, &mut table);
         options.set_write_buffer_size(self.log_write_buffer_bytes);
-        options.set_max_write_buffer_number(LOG_MEMTABLES);
+        options.set_max_write_buffer_number(MAX_LOG_MEMTABLES);
         // Most of what is flushed is deleted soon, so the files gather before work is spent on
         // them.
         options.set_level_zero_file_num_compaction_trigger(8);

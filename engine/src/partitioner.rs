@@ -22,7 +22,7 @@ use rocksdb::{AsRawPtr, Options};
 pub(crate) const LEVELS: c_int = 7;
 
 /// A file that has less does not end at a region's beginning. There may be very many small regions.
-const LEAST_FILE_BYTES: u64 = 1 << 20;
+const MIN_FILE_BYTES: u64 = 1 << 20;
 
 /// See [`KvEngine::partition_files_at`](crate::KvEngine::partition_files_at).
 type Starts = dyn Fn(&[u8], &[u8]) -> Vec<Bytes> + Send + Sync;
@@ -46,7 +46,7 @@ impl Regions {
     /// Has the compactions of a column family begin files with these regions.
     pub fn partition(self: &Arc<Self>, family: &mut Options) {
         let regions = Arc::into_raw(self.clone()).cast();
-        let calls = Calls { regions, begin, cuts, end, forget };
+        let calls = Calls { regions, begin, should_partition, end, forget };
         // Safety: the factory copies the calls. It has a count of `regions`, which it gives back by
         // `forget`. The options share the factory with whatever is opened with them.
         unsafe {
@@ -63,7 +63,7 @@ struct Compaction {
     /// partitioner while it holds the lock that every reader needs. Whoever knows the regions may read
     /// under a lock of its own, and the two threads would wait for each other for ever. So the question waits
     /// for the first key, when RocksDB holds no lock.
-    asks: Option<(Arc<Regions>, [Vec<u8>; 2])>,
+    pending_lookup: Option<(Arc<Regions>, [Vec<u8>; 2])>,
     starts: Vec<Bytes>,
     /// The first of them that is not passed.
     next: usize,
@@ -76,20 +76,20 @@ impl Compaction {
         smallest: &[u8],
         largest: &[u8],
     ) -> Compaction {
-        let asks = (output_level == LEVELS - 1)
+        let pending_lookup = (output_level == LEVELS - 1)
             .then(|| (regions.clone(), [smallest.to_vec(), largest.to_vec()]));
-        Compaction { asks, starts: Vec::new(), next: 0 }
+        Compaction { pending_lookup, starts: Vec::new(), next: 0 }
     }
 
     /// Whether a file of so many bytes ends between these neighbouring keys.
-    fn cuts(&mut self, before: &[u8], next: &[u8], file_bytes: u64) -> bool {
-        if let Some((regions, [smallest, largest])) = self.asks.take() {
+    fn should_partition(&mut self, before: &[u8], next: &[u8], file_bytes: u64) -> bool {
+        if let Some((regions, [smallest, largest])) = self.pending_lookup.take() {
             self.starts = regions.between(&smallest, &largest);
         }
         while self.starts.get(self.next).is_some_and(|start| start[..] <= *before) {
             self.next += 1;
         }
-        file_bytes >= LEAST_FILE_BYTES
+        file_bytes >= MIN_FILE_BYTES
             && self.starts.get(self.next).is_some_and(|start| start[..] <= *next)
     }
 }
@@ -106,7 +106,7 @@ struct Calls {
         *const c_char,
         usize,
     ) -> *mut c_void,
-    cuts:
+    should_partition:
         unsafe extern "C" fn(*mut c_void, *const c_char, usize, *const c_char, usize, u64) -> bool,
     end: unsafe extern "C" fn(*mut c_void),
     forget: unsafe extern "C" fn(*const c_void),
@@ -150,7 +150,7 @@ unsafe extern "C" fn begin(
 /// # Safety
 /// `compaction` comes from `begin` and has not ended, nobody else uses it, and both keys are there for the
 /// call.
-unsafe extern "C" fn cuts(
+unsafe extern "C" fn should_partition(
     compaction: *mut c_void,
     before: *const c_char,
     before_bytes: usize,
@@ -162,7 +162,7 @@ unsafe extern "C" fn cuts(
     let (compaction, before, next) = unsafe {
         (&mut *compaction.cast::<Compaction>(), key(before, before_bytes), key(next, next_bytes))
     };
-    compaction.cuts(before, next, file_bytes)
+    compaction.should_partition(before, next, file_bytes)
 }
 
 /// # Safety
@@ -192,11 +192,11 @@ mod tests {
             let starts = ["b", "d", "f"].map(Bytes::from);
             starts.into_iter().filter(|start| start[..] > *after && start[..] <= *to).collect()
         }));
-        assert!(!last.cuts(b"a", b"aa", LEAST_FILE_BYTES));
-        assert!(last.cuts(b"aa", b"b", LEAST_FILE_BYTES));
-        assert!(!last.cuts(b"b", b"c", LEAST_FILE_BYTES), "it has begun there");
-        assert!(!last.cuts(b"c", b"e", LEAST_FILE_BYTES - 1));
+        assert!(!last.should_partition(b"a", b"aa", MIN_FILE_BYTES));
+        assert!(last.should_partition(b"aa", b"b", MIN_FILE_BYTES));
+        assert!(!last.should_partition(b"b", b"c", MIN_FILE_BYTES), "it has begun there");
+        assert!(!last.should_partition(b"c", b"e", MIN_FILE_BYTES - 1));
         let mut other = Compaction::new(&regions, LEVELS - 2, b"a", b"e");
-        assert!(!other.cuts(b"aa", b"b", LEAST_FILE_BYTES));
+        assert!(!other.should_partition(b"aa", b"b", MIN_FILE_BYTES));
     }
 }

@@ -79,15 +79,15 @@ impl KvEngine {
     }
 
     /// How the users' data in the range is spread over its keys. Reads the whole range, past the
-    /// block cache. Returns nothing if `goes_on`, which is asked now and then, says `false`.
+    /// block cache. Returns nothing if `should_continue`, which is asked now and then, says `false`.
     pub fn size_distribution(
         &self,
         start: &[u8],
         end: Option<&[u8]>,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<SizeDistribution>, EngineError> {
         /// How many pairs are read before it is asked again.
-        const ASK_AFTER: u64 = 4_096;
+        const CANCELLATION_CHECK_PAIRS: u64 = 4_096;
         let mut pairs: u64 = 0;
         let snapshot = self.snapshot();
         let (mut chunks, mut bytes) = (Vec::new(), 0);
@@ -97,7 +97,7 @@ impl KvEngine {
             iter.seek_to_first();
             while iter.valid()? {
                 pairs += 1;
-                if pairs.is_multiple_of(ASK_AFTER) && !goes_on() {
+                if pairs.is_multiple_of(CANCELLATION_CHECK_PAIRS) && !should_continue() {
                     return Ok(None);
                 }
                 sampler.add(iter.key(), (iter.key().len() + iter.value().len()) as u64);
@@ -132,29 +132,29 @@ impl SizeDistribution {
     /// equal parts. The result is shorter where single pairs are too large to be cut.
     pub fn split_keys_by_count(&self, parts: u32) -> Vec<Vec<u8>> {
         let (total, parts) = (u128::from(self.bytes), u128::from(parts.max(1)));
-        self.cut(parts - 1, |part| (part * total).div_ceil(parts))
+        self.split_keys(parts - 1, |part| (part * total).div_ceil(parts))
     }
 
     /// The same for parts of so many bytes. The last one has between a half and one and a half of that.
     pub fn split_keys_by_size(&self, bytes: u64) -> Vec<Vec<u8>> {
         let (total, bytes) = (u128::from(self.bytes), u128::from(bytes.max(1)));
-        let cuts = (2 * total).saturating_sub(bytes) / (2 * bytes);
-        self.cut(cuts, |part| part * bytes)
+        let count = (2 * total).saturating_sub(bytes) / (2 * bytes);
+        self.split_keys(count, |part| part * bytes)
     }
 
     /// Cuts where the parts end, which are counted from 1.
-    fn cut(&self, cuts: u128, end_of: impl Fn(u128) -> u128) -> Vec<Vec<u8>> {
+    fn split_keys(&self, count: u128, end_of: impl Fn(u128) -> u128) -> Vec<Vec<u8>> {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         let mut before: u128 = 0;
         // The part that is being filled.
         let mut part = 1;
         for chunk in &self.chunks {
-            if part <= cuts && before > 0 && before >= end_of(part) {
+            if part <= count && before > 0 && before >= end_of(part) {
                 let above_last = keys.last().is_none_or(|last| *last < chunk.key);
                 if above_last && chunk.key > self.start {
                     keys.push(chunk.key.clone());
                 }
-                while part <= cuts && before >= end_of(part) {
+                while part <= count && before >= end_of(part) {
                     part += 1;
                 }
             }

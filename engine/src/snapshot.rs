@@ -20,11 +20,11 @@ const READAHEAD_BYTES: usize = 2 << 20;
 
 /// Deleted pairs and older versions that a short scan passes over in one step. A step over them
 /// takes a tenth of a millisecond.
-const SHORT_SCAN_PASSES: u64 = 1_000;
+const MAX_SKIPPED_KEYS: u64 = 1_000;
 
 /// The same among locks. Each commit leaves a lock and its deletion until they are compacted, and a
 /// short scan of a thousand keys that were just written passes them all in one step.
-const SHORT_SCAN_LOCK_PASSES: u64 = 4_096;
+const MAX_SKIPPED_LOCK_KEYS: u64 = 4_096;
 
 /// All families at one moment. Clones share that moment.
 #[derive(Clone)]
@@ -91,8 +91,8 @@ impl KvSnapshot {
     /// Begin such a scan again elsewhere.
     pub fn iter_skip_limited(&self, cf: Cf, lower: &[u8], upper: Option<&[u8]>) -> KvIter {
         let mut options = ReadOptions::default();
-        let passes = if cf == Cf::Lock { SHORT_SCAN_LOCK_PASSES } else { SHORT_SCAN_PASSES };
-        options.set_max_skippable_internal_keys(passes);
+        let max_skipped = if cf == Cf::Lock { MAX_SKIPPED_LOCK_KEYS } else { MAX_SKIPPED_KEYS };
+        options.set_max_skippable_internal_keys(max_skipped);
         self.iter_with(cf, lower, upper, options)
     }
 
@@ -160,7 +160,7 @@ pub struct KvIter {
     snapshot: KvSnapshot,
 }
 
-const NOWHERE: &str = "an iterator was used that stands on no pair: valid() was not asked";
+const INVALID_ITERATOR: &str = "an iterator was used that stands on no pair: valid() was not asked";
 
 impl KvIter {
     /// Moves to the first key at or after `key`, within the bounds.
@@ -190,11 +190,11 @@ impl KvIter {
     }
 
     pub fn next(&mut self) {
-        self.raw.as_mut().filter(|raw| raw.valid()).expect(NOWHERE).next();
+        self.raw.as_mut().filter(|raw| raw.valid()).expect(INVALID_ITERATOR).next();
     }
 
     pub fn prev(&mut self) {
-        self.raw.as_mut().filter(|raw| raw.valid()).expect(NOWHERE).prev();
+        self.raw.as_mut().filter(|raw| raw.valid()).expect(INVALID_ITERATOR).prev();
     }
 
     /// Whether the iterator stands on a pair. `Ok(false)` is the end of the
@@ -214,14 +214,14 @@ impl KvIter {
     pub fn key(&self) -> &[u8] {
         match self.raw.as_ref().and_then(DBRawIterator::key) {
             Some(key) => key,
-            None => panic!("{NOWHERE}"),
+            None => panic!("{INVALID_ITERATOR}"),
         }
     }
 
     pub fn value(&self) -> &[u8] {
         match self.raw.as_ref().and_then(DBRawIterator::value) {
             Some(value) => value,
-            None => panic!("{NOWHERE}"),
+            None => panic!("{INVALID_ITERATOR}"),
         }
     }
 }

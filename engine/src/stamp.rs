@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_a_crash_interrupted_is_whole_and_an_old_part_is_not() {
+    fn an_interrupted_start_is_accepted_and_an_old_part_is_refused() {
         for whole in [(4, 4, 4), (4, 4, 5), (4, 5, 5), (0, 0, 0), (0, 0, 1)] {
             assert_eq!(at(whole.0, whole.1, whole.2), Ok(()), "{whole:?}");
         }
@@ -153,15 +153,15 @@ mod tests {
     }
 
     #[test]
-    fn a_new_or_a_strangers_part_is_named() {
+    fn a_new_or_foreign_part_is_named() {
         let ours = stamp(4);
-        let stranger = Ident { cluster_id: 7, store_id: 5 };
-        let foreign = Stamp { owner: stranger, ..ours };
+        let other_store = Ident { cluster_id: 7, store_id: 5 };
+        let foreign = Stamp { owner: other_store, ..ours };
         assert_eq!(check(&ours, None, Some(&ours), 0), Err((Part::Kv, StampMismatch::New)));
         assert_eq!(check(&ours, Some(&ours), None, 0), Err((Part::Log, StampMismatch::New)));
         assert_eq!(
             check(&ours, Some(&ours), Some(&foreign), 0),
-            Err((Part::Log, StampMismatch::Foreign { owner: stranger }))
+            Err((Part::Log, StampMismatch::Foreign { owner: other_store }))
         );
         // The same ids, but another directory: an earlier life of the store.
         let earlier = Stamp { lineage: 8, ..ours };

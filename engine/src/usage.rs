@@ -39,14 +39,14 @@ impl FamilyUsage {
 }
 
 impl KvEngine {
-    /// Reads the whole range of a family, past the block cache. Returns `None` if `goes_on`, which is
+    /// Reads the whole range of a family, past the block cache. Returns `None` if `should_continue`, which is
     /// asked now and then, returns `false`.
     pub fn usage(
         &self,
         cf: Cf,
         start: &[u8],
         end: Option<&[u8]>,
-        goes_on: &dyn Fn() -> bool,
+        should_continue: &dyn Fn() -> bool,
     ) -> Result<Option<FamilyUsage>, EngineError> {
         // The sizes come first: what is written during the scan must not count as dead.
         let shared = self.shared();
@@ -79,7 +79,7 @@ impl KvEngine {
                 Cf::Lock | Cf::Value | Cf::Meta => {}
             }
             if usage.live_bytes >= next_check {
-                if !goes_on() {
+                if !should_continue() {
                     return Ok(None);
                 }
                 next_check = usage.live_bytes + CANCELLATION_CHECK_BYTES;

@@ -171,7 +171,7 @@ fn find_later_batch(data: &[u8], flaw: usize, end: u64) -> Option<usize> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flaw {
     /// The file ends inside the batch.
-    CutShort,
+    Truncated,
     Invalid,
 }
 
@@ -190,12 +190,12 @@ impl Fragment<'_> {
         let (at, left) =
             if left < FRAGMENT_HEADER_BYTES { (at + left, BLOCK_BYTES) } else { (at, left) };
         let start = at + FRAGMENT_HEADER_BYTES;
-        let mut header = data.get(at..start).ok_or(Flaw::CutShort)?;
+        let mut header = data.get(at..start).ok_or(Flaw::Truncated)?;
         let (masked_checksum, length) = (header.get_u32_le(), usize::from(header.get_u16_le()));
         if FRAGMENT_HEADER_BYTES + length > left {
             return Err(Flaw::Invalid);
         }
-        let payload = data.get(start..start + length).ok_or(Flaw::CutShort)?;
+        let payload = data.get(start..start + length).ok_or(Flaw::Truncated)?;
         Ok(Fragment { kind: header.get_u8(), payload, masked_checksum, end: start + length })
     }
 

@@ -54,10 +54,10 @@ impl Slot {
     fn encode(self) -> [u8; SLOT_BYTES] {
         let mut stored = [0; SLOT_BYTES];
         let (fields, checksum) = stored.split_at_mut(SLOT_BYTES - 4);
-        let mut rest = &mut *fields;
-        rest.put_u8(FORMAT);
+        let mut tail = &mut *fields;
+        tail.put_u8(FORMAT);
         for field in [self.lineage, self.generation, self.sequence] {
-            rest.put_u64(field);
+            tail.put_u64(field);
         }
         checksum.copy_from_slice(&crc32c::crc32c(fields).to_be_bytes());
         stored

@@ -295,7 +295,7 @@ async fn split(
                     handle.middle_keys(&known, parts)?,
                 ))
             };
-            service.survey(region, cuts).await?
+            service.scan_region(region, cuts).await?
         }
     };
     service.split_at(region, epoch, keys).await
@@ -355,6 +355,6 @@ async fn detail(
 /// The checksum over all that a replica holds of a region, and the applied index at that moment.
 async fn checksum(service: &Storage, region: &Region) -> Result<RegionChecksum, StorageError> {
     let (handle, known) = (service.store().clone(), region.clone());
-    let sum = service.survey(region.id, move || Ok(handle.checksum(&known)?)).await?;
+    let sum = service.scan_region(region.id, move || Ok(handle.checksum(&known)?)).await?;
     Ok(sum.into())
 }

@@ -5,7 +5,7 @@ use esker_model::{NewRegion, Region, StoreId, Timestamp};
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
 use esker_rpc::proto::pdpb::SplitReason;
 use esker_rpc::service::{Reply, Request};
-use esker_storage::cluster::{Asked, Cluster};
+use esker_storage::cluster::{Cluster, ClusterFuture};
 
 /// The placement driver and the other stores, by way of a client.
 pub struct ClusterLink(KvClient);
@@ -16,18 +16,20 @@ impl ClusterLink {
     }
 }
 
-fn asked<'a, T, E: ToString>(call: impl Future<Output = Result<T, E>> + Send + 'a) -> Asked<'a, T> {
+fn asked<'a, T, E: ToString>(
+    call: impl Future<Output = Result<T, E>> + Send + 'a,
+) -> ClusterFuture<'a, T> {
     Box::pin(async { call.await.map_err(|error| error.to_string()) })
 }
 
 impl Cluster for ClusterLink {
-    fn split_ids(&self, region: Region, count: u32) -> Asked<'_, Vec<NewRegion>> {
+    fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         asked(async move {
             self.0.placement().ask_batch_split(&region, count, SplitReason::Admin).await
         })
     }
 
-    fn locate(&self, key: bytes::Bytes, below: bool) -> Asked<'_, (Region, StoreId)> {
+    fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)> {
         Box::pin(async move {
             let placement = self.0.placement();
             let mut found = asked(placement.region_by_key(key.clone())).await?;
@@ -39,33 +41,33 @@ impl Cluster for ClusterLink {
         })
     }
 
-    fn timestamps(&self, count: u32) -> Asked<'_, Timestamp> {
+    fn timestamps(&self, count: u32) -> ClusterFuture<'_, Timestamp> {
         asked(self.0.placement().tso(count))
     }
 
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
-    ) -> Asked<'_, CheckTxnStatusResponse> {
+    ) -> ClusterFuture<'_, CheckTxnStatusResponse> {
         asked(async { TxnClient::new(self.0.clone()).check_txn_status(request).await })
     }
 
-    fn safe_point(&self) -> Asked<'_, Timestamp> {
+    fn safe_point(&self) -> ClusterFuture<'_, Timestamp> {
         asked(async { self.0.placement().gc_safe_point().await.map(Timestamp) })
     }
 
-    fn stores(&self) -> Asked<'_, Vec<StoreId>> {
+    fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
         asked(async {
             let stores = self.0.placement().get_stores(true).await;
             stores.map(|stores| stores.iter().map(|store| StoreId(store.id)).collect())
         })
     }
 
-    fn end_async_commit(&self, lock: LockInfo) -> Asked<'_, ()> {
+    fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()> {
         asked(async { TxnClient::new(self.0.clone()).evict(lock).await })
     }
 
-    fn ask(&self, store: StoreId, request: Request) -> Asked<'_, Reply> {
+    fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
         asked(self.0.send_to_store(store, request))
     }
 }

@@ -11,7 +11,7 @@ use esker_model::{Epoch, NewRegion, Region, RegionId};
 use esker_raftstore::{HotRegion, ReadDelegate};
 use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::SplitReason;
-use esker_storage::cluster::Asked;
+use esker_storage::cluster::ClusterFuture;
 use esker_storage::{Storage, StorageError};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -150,7 +150,7 @@ impl SplitChecker {
         keys: Vec<Bytes>,
         reason: SplitReason,
     ) -> Result<Vec<Region>, StorageError> {
-        let ids = |region: Region, count| -> Asked<'_, Vec<NewRegion>> {
+        let ids = |region: Region, count| -> ClusterFuture<'_, Vec<NewRegion>> {
             Box::pin(async move {
                 let ids = self.placement.ask_batch_split(&region, count, reason).await;
                 ids.map_err(|error| error.to_string())

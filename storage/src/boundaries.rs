@@ -9,7 +9,7 @@ use esker_rpc::boundaries::{self, Route};
 use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, unimplemented};
 
 use crate::Storage;
-use crate::error::for_habit;
+use crate::error::apply_scan_quirk;
 use crate::keys::KeyLayout;
 use crate::relay::{Relay, depends_on_boundaries};
 
@@ -48,44 +48,44 @@ impl Storage {
                         if relay.is_needed(&request) {
                             // Only the region itself can recognize a repeated write.
                             if context.write_tag.is_some() {
-                                return outdated(&request, &region, &caller);
+                                return epoch_not_match(&request, &region, &caller);
                             }
                             return Box::pin(relay.run(request));
                         }
                     }
                     (Route::Rounded | Route::Unknown, _) => {
-                        return outdated(&request, &region, &caller);
+                        return epoch_not_match(&request, &region, &caller);
                     }
                 }
             }
         }
-        let habit = caller.scans;
-        let answer = self.clone().answer(request, caller).unwrap_or_else(|| unimplemented(name));
+        let quirk = caller.scans;
+        let pending = self.clone().dispatch(request, caller).unwrap_or_else(|| unimplemented(name));
         if route == Route::Stored && !decodes {
-            return answer;
+            return pending;
         }
         Box::pin(async move {
-            let mut answered = answer.await?;
+            let mut response = pending.await?;
             if decodes {
-                boundaries::round_reply(&mut answered.reply, habit);
+                boundaries::round_reply(&mut response.reply, quirk);
             }
-            if let Some(error) = boundaries::region_error(&mut answered.reply) {
+            if let Some(error) = boundaries::region_error(&mut response.reply) {
                 route.keep_in(error, !decodes);
             }
-            Ok(answered)
+            Ok(response)
         })
     }
 }
 
 /// Tells a raw client the region as it is stored.
-fn outdated(request: &Request, region: &Region, caller: &Caller) -> ResponseFuture {
+fn epoch_not_match(request: &Request, region: &Region, caller: &Caller) -> ResponseFuture {
     let error = RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] };
     refuse(request, &error, caller)
 }
 
 fn refuse(request: &Request, error: &RequestError, caller: &Caller) -> ResponseFuture {
     let reply = match boundaries::refusal(request, error.to_proto()) {
-        Reply::RawScan(scan) => for_habit(Ok(scan), caller.scans).map(Reply::RawScan),
+        Reply::RawScan(scan) => apply_scan_quirk(Ok(scan), caller.scans).map(Reply::RawScan),
         reply => Ok(reply),
     };
     Box::pin(ready(reply.map(Into::into)))

@@ -41,5 +41,5 @@ pub trait Cluster: Send + Sync + 'static {
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()>;
 
     /// Sends a request to another store, once.
-    fn ask(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply>;
+    fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply>;
 }

@@ -86,7 +86,7 @@ impl From<StoreError> for StorageError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Engine(error) => error.into(),
-            damaged => StorageError::Corrupt(damaged.to_string()),
+            corrupt => StorageError::Corrupt(corrupt.to_string()),
         }
     }
 }
@@ -104,7 +104,7 @@ enum Refusal {
     /// Inside the response, where the client's transaction acts on it.
     Key(Box<KeyError>),
     /// For the user: in the response if it has a place for a text, otherwise a status.
-    Said(Status),
+    Message(Status),
     /// For the user: the store cannot read its data. This says nothing about a transaction.
     Fault(Status),
     /// For the user, always a status, because the client must not interpret a response.
@@ -116,7 +116,7 @@ impl Refusal {
         match error {
             StorageError::Region(error) => Refusal::Region(Box::new(error.to_proto())),
             StorageError::Key(error) => Refusal::Key(error),
-            StorageError::Refused(why) => Refusal::Said(Status::invalid_argument(why)),
+            StorageError::Refused(why) => Refusal::Message(Status::invalid_argument(why)),
             StorageError::OtherCluster { asked, here } => {
                 Refusal::Status(Status::failed_precondition(format!(
                     "the request is for cluster {asked}, this store belongs to cluster {here}: \
@@ -149,8 +149,8 @@ pub(crate) trait Refusable: Default {
     /// # Errors
     /// The text's status, where the response has no place for a text. Responses to reads of several
     /// keys have a place for an error in each pair, but published clients take that error for data.
-    fn set_text(&mut self, said: Status) -> Result<(), Status> {
-        Err(said)
+    fn set_text(&mut self, status: Status) -> Result<(), Status> {
+        Err(status)
     }
 
     /// Puts a failure of the store into the response.
@@ -181,8 +181,8 @@ macro_rules! refusable {
                 self.region_error = Some(error.into());
             }
 
-            fn set_text(&mut self, said: Status) -> Result<(), Status> {
-                self.set_key_error(Box::new(abort(said.message().to_owned())))
+            fn set_text(&mut self, status: Status) -> Result<(), Status> {
+                self.set_key_error(Box::new(abort(status.message().to_owned())))
             }
 
             fn set_fault(&mut self, fault: Status) -> Result<(), Status> {
@@ -201,8 +201,8 @@ macro_rules! refusable {
                 self.region_error = Some(error.into());
             }
 
-            fn set_text(&mut self, said: Status) -> Result<(), Status> {
-                self.error = said.message().to_owned();
+            fn set_text(&mut self, status: Status) -> Result<(), Status> {
+                self.error = status.message().to_owned();
                 Ok(())
             }
         })*
@@ -263,8 +263,8 @@ impl Refusable for CheckSecondaryLocksResponse {
         self.region_error = Some(error.into());
     }
 
-    fn set_text(&mut self, said: Status) -> Result<(), Status> {
-        self.set_region_error(final_region_error(&said));
+    fn set_text(&mut self, status: Status) -> Result<(), Status> {
+        self.set_region_error(final_region_error(&status));
         Ok(())
     }
 }
@@ -274,18 +274,18 @@ impl Refusable for RawChecksumResponse {
         self.region_error = Some(error.into());
     }
 
-    fn set_text(&mut self, said: Status) -> Result<(), Status> {
-        self.set_region_error(final_region_error(&said));
-        self.error = said.message().to_owned();
+    fn set_text(&mut self, status: Status) -> Result<(), Status> {
+        self.set_region_error(final_region_error(&status));
+        self.error = status.message().to_owned();
         Ok(())
     }
 }
 
 /// A region error that clients show to their callers and do not repeat. `RaftEntryTooLarge` is the only kind that
 /// all of them treat so.
-fn final_region_error(said: &Status) -> errorpb::Error {
+fn final_region_error(status: &Status) -> errorpb::Error {
     errorpb::Error {
-        message: said.message().to_owned(),
+        message: status.message().to_owned(),
         raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
         ..Default::default()
     }
@@ -298,11 +298,11 @@ fn both(error: Box<KeyError>) -> (Vec<KvPair>, Option<Box<KeyError>>) {
 }
 
 /// The answer. A failure is put into the response where the response has a place for it.
-pub(crate) fn told<R: Refusable>(
+pub(crate) fn into_response<R: Refusable>(
     storage: &Storage,
-    answer: Result<R, StorageError>,
+    result: Result<R, StorageError>,
 ) -> Result<R, Status> {
-    let error = match answer {
+    let error = match result {
         Ok(response) => return Ok(response),
         Err(error) => error,
     };
@@ -310,7 +310,7 @@ pub(crate) fn told<R: Refusable>(
     match Refusal::of(storage, error) {
         Refusal::Region(error) => response.set_region_error(*error),
         Refusal::Key(error) => response.set_key_error(error)?,
-        Refusal::Said(status) => response.set_text(status)?,
+        Refusal::Message(status) => response.set_text(status)?,
         Refusal::Fault(status) => response.set_fault(status)?,
         Refusal::Status(status) => return Err(status),
     }
@@ -319,17 +319,17 @@ pub(crate) fn told<R: Refusable>(
 
 /// The answer to a scan for a client that ignores region errors. The client gets a status in their
 /// place.
-pub(crate) fn for_habit(
-    answer: Result<RawScanResponse, Status>,
-    habit: ScanQuirk,
+pub(crate) fn apply_scan_quirk(
+    result: Result<RawScanResponse, Status>,
+    quirk: ScanQuirk,
 ) -> Result<RawScanResponse, Status> {
-    match answer {
+    match result {
         Ok(RawScanResponse { region_error: Some(error), .. })
-            if habit == ScanQuirk::IgnoresRegionErrors =>
+            if quirk == ScanQuirk::IgnoresRegionErrors =>
         {
             Err(Status::unavailable(error.message))
         }
-        answer => answer,
+        result => result,
     }
 }
 
@@ -339,7 +339,7 @@ impl Storage {
         match Refusal::of(self, error) {
             Refusal::Region(error) => *error,
             Refusal::Key(error) => errorpb::Error { message: error.abort, ..Default::default() },
-            Refusal::Said(status) | Refusal::Fault(status) | Refusal::Status(status) => {
+            Refusal::Message(status) | Refusal::Fault(status) | Refusal::Status(status) => {
                 errorpb::Error { message: status.message().to_owned(), ..Default::default() }
             }
         }

@@ -17,7 +17,7 @@
 //! | [`target`] | which region a request is for, and what its client knows of that region |
 //! | [`error`] | why a request was not carried out, and how its client learns of that |
 //!
-//! A new request is a function in [`raw`], `txn` or [`split`], and a line in `Storage::answer`.
+//! A new request is a function in [`raw`], `txn` or [`split`], and a line in `Storage::dispatch`.
 
 mod boundaries;
 pub mod cluster;
@@ -45,7 +45,7 @@ pub use cluster::Cluster;
 pub use error::StorageError;
 pub use reads::ReadLimits;
 
-use raw::ttl::Expiries;
+use raw::ttl::ExpiryTracker;
 use reads::Reads;
 use txn::{Transactions, commands};
 
@@ -62,7 +62,7 @@ struct Shared {
     cluster: Arc<dyn Cluster>,
     reads: Arc<Reads>,
     transactions: Arc<Transactions>,
-    expiries: Arc<Expiries>,
+    expiries: Arc<ExpiryTracker>,
     has_other_threads: bool,
 }
 
@@ -96,19 +96,23 @@ impl Storage {
             self.detect_deadlocks(),
             self.close_timestamps(),
             self.collect_garbage(),
-            self.return_space(),
+            self.flush_after_gc(),
             self.remove_expired()
         );
     }
 
     /// Sends a request to a store, which may be this one.
-    async fn ask<P: Procedure>(&self, store: StoreId, request: P) -> Result<P::Response, String> {
+    async fn call_store<P: Procedure>(
+        &self,
+        store: StoreId,
+        request: P,
+    ) -> Result<P::Response, String> {
         let reply = match store == self.store_id() {
             true => {
-                let answered = self.handle(request.into(), Caller::default()).await;
-                answered.map_err(|status| status.message().to_owned())?.reply
+                let response = self.handle(request.into(), Caller::default()).await;
+                response.map_err(|status| status.message().to_owned())?.reply
             }
-            false => self.shared.cluster.ask(store, request.into()).await?,
+            false => self.shared.cluster.call_store(store, request.into()).await?,
         };
         P::response(reply).ok_or_else(|| format!("store {store} answered another request"))
     }
@@ -132,21 +136,22 @@ impl Storage {
     }
 
     /// Answers a request that is served here; `None` for any other.
-    fn answer(self, request: Request, caller: Caller) -> Option<ResponseFuture> {
+    fn dispatch(self, request: Request, caller: Caller) -> Option<ResponseFuture> {
         macro_rules! reply {
-            ($variant:ident, $answer:expr) => {{
+            ($variant:ident, $result:expr) => {{
                 Box::pin(async move {
-                    let answer = $answer.await;
-                    error::told(&self, answer).map(|response| Reply::$variant(response).into())
+                    let result = $result.await;
+                    error::into_response(&self, result)
+                        .map(|response| Reply::$variant(response).into())
                 })
             }};
         }
         // For what may return much: the response comes with the room that it takes.
         macro_rules! large_reply {
-            ($variant:ident, $answer:expr) => {{
+            ($variant:ident, $result:expr) => {{
                 Box::pin(async move {
-                    let (answer, room) = apart($answer.await);
-                    let response = error::told(&self, answer)?;
+                    let (result, room) = split_permit($result.await);
+                    let response = error::into_response(&self, result)?;
                     Ok(StoreResponse { reply: Reply::$variant(response), permit: room })
                 })
             }};
@@ -170,9 +175,9 @@ impl Storage {
                 large_reply!(RawCompareAndSwap, raw::compare_and_swap(&self, request, caller))
             }
             Request::RawScan(request) => Box::pin(async move {
-                let habit = caller.scans;
-                let (answer, room) = apart(raw::scan::scan(&self, request, caller).await);
-                let response = error::for_habit(error::told(&self, answer), habit)?;
+                let quirk = caller.scans;
+                let (result, room) = split_permit(raw::scan::scan(&self, request, caller).await);
+                let response = error::apply_scan_quirk(error::into_response(&self, result), quirk)?;
                 Ok(StoreResponse { reply: Reply::RawScan(response), permit: room })
             }),
             Request::RawBatchScan(request) => {
@@ -261,10 +266,10 @@ impl Storage {
 }
 
 /// An answer, and the room that it takes.
-fn apart<T>(
-    answer: Result<(T, ResponsePermit), StorageError>,
+fn split_permit<T>(
+    result: Result<(T, ResponsePermit), StorageError>,
 ) -> (Result<T, StorageError>, ResponsePermit) {
-    match answer {
+    match result {
         Ok((response, room)) => (Ok(response), room),
         Err(error) => (Err(error), ResponsePermit::default()),
     }

@@ -5,7 +5,7 @@ use esker_rpc::proto::kvrpcpb::{KeyError, KvPair};
 use prost::Message;
 
 use crate::StorageError;
-use crate::reads::Turn;
+use crate::reads::TimeSlice;
 
 /// The first block has this size, and each further one twice that of the one before.
 const FIRST_BLOCK_BYTES: usize = 4 << 10;
@@ -41,11 +41,11 @@ impl Pairs {
     /// Adds a key that cannot be read, if there is room for the reason.
     pub fn push_error(
         &mut self,
-        turn: &mut Turn,
+        slice: &mut TimeSlice,
         key: &[u8],
         error: Box<KeyError>,
     ) -> Result<(), StorageError> {
-        turn.add_pair(key.len(), size_of::<KeyError>() + error.encoded_len())?;
+        slice.add_pair(key.len(), size_of::<KeyError>() + error.encoded_len())?;
         self.push(key, &[]).error = Some(error);
         Ok(())
     }

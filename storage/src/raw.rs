@@ -99,7 +99,7 @@ async fn write(
 
 /// As [`write`], but returns the index at which the log decided the write, for a client that sent a
 /// tag; otherwise 0.
-async fn decided(
+async fn write_tagged(
     storage: &Storage,
     target: Target,
     mutations: Vec<Mutation>,
@@ -116,7 +116,7 @@ fn expires_at(now_s: u64, ttl: u64) -> Option<u64> {
 }
 
 /// What an answer with this value alone takes of the room for answers.
-fn room_for(value: &Bytes) -> usize {
+fn quota_bytes(value: &Bytes) -> usize {
     Some(value.len()).filter(|size| *size > SMALL_VALUE_BYTES).unwrap_or(0)
 }
 
@@ -132,7 +132,7 @@ pub(crate) async fn get(
             let not_found = RawGetResponse { not_found: true, ..Default::default() };
             return Ok((not_found, ResponsePermit::default()));
         };
-        let size = room_for(&found.value);
+        let size = quota_bytes(&found.value);
         let response = RawGetResponse { value: found.value, ..Default::default() };
         if size == 0 {
             return Ok((response, ResponsePermit::default()));
@@ -183,15 +183,15 @@ async fn put_pairs(
     let first_expiry = pairs.iter().filter_map(|(.., ttl)| expires_at(now_s, *ttl)).min();
     // The write has copies, and the message that they came in need not wait with it.
     drop(pairs);
-    let index = decided(storage, target, mutations, registration).await?;
-    note_expiry(storage, target, first_expiry);
+    let index = write_tagged(storage, target, mutations, registration).await?;
+    record_expiry(storage, target, first_expiry);
     Ok(index)
 }
 
 /// Has a value that was written removed when it expires.
-fn note_expiry(storage: &Storage, target: Target, at_s: Option<u64>) {
+fn record_expiry(storage: &Storage, target: Target, at_s: Option<u64>) {
     if let Some(at_s) = at_s {
-        storage.shared.expiries.note(target.region, at_s);
+        storage.shared.expiries.record(target.region, at_s);
     }
 }
 
@@ -238,7 +238,7 @@ async fn delete_keys(
         .map(|key| Ok(Mutation::Delete { cf, key: target.layout.stored(key)? }))
         .collect::<Result<_, RequestError>>()?;
     storage.check_raw_deletes(cf, target.layout, keys)?;
-    decided(storage, target, mutations, None).await
+    write_tagged(storage, target, mutations, None).await
 }
 
 pub(crate) async fn delete(
@@ -277,7 +277,7 @@ pub(crate) async fn delete_range(
         None => range,
     };
     let applied_index =
-        decided(storage, target, vec![Mutation::DeleteRange { cf, range }], None).await?;
+        write_tagged(storage, target, vec![Mutation::DeleteRange { cf, range }], None).await?;
     Ok(RawDeleteRangeResponse { applied_index, ..Default::default() })
 }
 
@@ -294,7 +294,7 @@ pub(crate) async fn compare_and_swap(
     // The answer to a swap that takes place has the expected value. A write cannot be taken back, so
     // there is room for that before.
     let mut claim = storage.claim(caller.connection);
-    let size = expected.as_ref().map_or(0, room_for);
+    let size = expected.as_ref().map_or(0, quota_bytes);
     if !claim.try_reserve(size) {
         claim.wait_for(size, size).await?;
     }
@@ -313,9 +313,9 @@ pub(crate) async fn compare_and_swap(
     };
     let result = write(storage, target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
     let swap = result.swap.expect("a compare-and-swap answers with its result");
-    note_expiry(storage, target, expires_at.filter(|_| swap.swapped));
+    record_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);
-    let size = previous.as_ref().map_or(0, room_for);
+    let size = previous.as_ref().map_or(0, quota_bytes);
     if !claim.try_reserve(size) {
         // The value is another one, so nothing has changed.
         return Err(StorageError::QuotaExceeded);

@@ -2,7 +2,7 @@
 //!
 //! Such a read is a `Read`, which goes on in turns. The first turn is a short one on the thread of
 //! the caller, and most reads need no other. The thread serves other clients, too, and heartbeats.
-//! So what is not done then goes on in turns of [`TURN`] on threads for blocking work, of which the
+//! So what is not done then goes on in turns of [`TIME_SLICE`] on threads for blocking work, of which the
 //! reads share a few. Between two turns it waits in line behind the others. Reads that have just come
 //! there have threads of their own, so that a scan of some thousand pairs is not held up by those of
 //! whole regions.
@@ -36,10 +36,10 @@ use crate::{Storage, StorageError};
 const _: () = assert!(size_of::<KvPair>() <= 96);
 
 /// How long a read may keep the thread on which it begins.
-const FIRST_TURN: Duration = Duration::from_millis(1);
+const FIRST_TIME_SLICE: Duration = Duration::from_millis(1);
 
 /// How long a read that takes long goes on before others get its thread.
-pub const TURN: Duration = Duration::from_millis(10);
+pub const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// A turn that is not over after this long stands before very many deleted pairs, which is one step
 /// of the engine. Others get another thread then.
@@ -55,16 +55,16 @@ pub const MAX_LONG_READS: usize = 256;
 pub const MAX_WAITING_READS: usize = 1 << 10;
 
 /// Surveys of whole regions, for operators, at the same time. Others wait.
-pub const MAX_OPERATOR_SURVEYS: usize = 2;
+pub const MAX_REGION_SCANS: usize = 2;
 
 /// An answer that has outgrown its room waits for room for one that is so many times as large. Were it
 /// less, many large answers at once would outgrow their room again and again, and none would be
 /// finished. Were it always room for the largest answer, those of a few megabytes would wait for each
 /// other.
-const LARGER: usize = 16;
+const RESPONSE_GROWTH_FACTOR: usize = 16;
 
 /// Bytes that are read between two looks at the clock. A pair counts as a kilobyte more.
-const LOOK_AFTER_BYTES: usize = 64 << 10;
+const CLOCK_CHECK_BYTES: usize = 64 << 10;
 
 /// What an operator may set.
 #[derive(Clone, Copy, Debug)]
@@ -83,26 +83,26 @@ impl Default for ReadLimits {
 
 /// What the reads of a store share.
 pub(crate) struct Reads {
-    answers: Arc<ResponseQuota>,
-    under_way: Arc<Semaphore>,
+    quota: Arc<ResponseQuota>,
+    in_flight: Arc<Semaphore>,
     waiting: Semaphore,
     /// Threads for the first turn on such a thread, and for all later ones.
     first: Semaphore,
     later: Semaphore,
     stuck: Semaphore,
-    surveys: Arc<Semaphore>,
+    region_scans: Arc<Semaphore>,
 }
 
 impl Reads {
     pub fn new(limits: ReadLimits) -> Arc<Self> {
         Arc::new(Reads {
-            answers: ResponseQuota::new(limits.response_bytes, HOLD_PATIENCE),
-            under_way: Arc::new(Semaphore::new(MAX_LONG_READS)),
+            quota: ResponseQuota::new(limits.response_bytes, HOLD_PATIENCE),
+            in_flight: Arc::new(Semaphore::new(MAX_LONG_READS)),
             waiting: Semaphore::new(MAX_WAITING_READS),
             first: Semaphore::new(limits.threads),
             later: Semaphore::new(limits.threads),
             stuck: Semaphore::new(MAX_STUCK_READS),
-            surveys: Arc::new(Semaphore::new(MAX_OPERATOR_SURVEYS)),
+            region_scans: Arc::new(Semaphore::new(MAX_REGION_SCANS)),
         })
     }
 
@@ -110,13 +110,13 @@ impl Reads {
     ///
     /// # Errors
     /// When there is none within the time that a client is let wait.
-    async fn place(&self) -> Result<OwnedSemaphorePermit, StorageError> {
-        let place = async {
+    async fn admit_long_read(&self) -> Result<OwnedSemaphorePermit, StorageError> {
+        let permit = async {
             let _waiting = self.waiting.try_acquire().ok()?;
-            let place = Arc::clone(&self.under_way).acquire_owned();
-            timeout(HOLD_PATIENCE, place).await.ok()?.ok()
+            let permit = Arc::clone(&self.in_flight).acquire_owned();
+            timeout(HOLD_PATIENCE, permit).await.ok()?.ok()
         };
-        place.await.ok_or_else(|| {
+        permit.await.ok_or_else(|| {
             metrics::counter!("esker_reads_refused_total", "reason" => "threads").increment(1);
             let reason = "too many reads of this store take long".to_owned();
             RequestError::ServerIsBusy { reason }.into()
@@ -126,38 +126,38 @@ impl Reads {
 
 /// A read that can stop after any step, and go on later on another thread.
 pub(crate) trait Read: Send + 'static {
-    type Answer: Send + 'static;
+    type Output: Send + 'static;
 
     /// Whether the read begins on the thread of its caller, because it may well be short.
     const MAY_BE_SHORT: bool = true;
 
     /// Goes on until the read is done, or until its turn is over: then this returns `None`.
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Self::Answer>, StorageError>;
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Self::Output>, StorageError>;
 }
 
 /// What a read may do before others have theirs.
-pub(crate) struct Turn {
+pub(crate) struct TimeSlice {
     claim: Reservation,
     /// Bytes of the answer so far.
-    answer: usize,
+    response_bytes: usize,
     /// The end of the turn; `None` for a read that nobody has to wait for.
     until: Option<Instant>,
     /// Bytes since the last look at the clock.
-    unwatched: usize,
+    unchecked_bytes: usize,
     manner: Manner,
     /// Pairs that were passed over because their time to live was over.
     expired: u64,
 }
 
-impl Turn {
+impl TimeSlice {
     fn new(claim: Reservation) -> Self {
         let (until, manner) = (None, Manner::Patiently);
-        Turn { claim, answer: 0, until, unwatched: 0, manner, expired: 0 }
+        TimeSlice { claim, response_bytes: 0, until, unchecked_bytes: 0, manner, expired: 0 }
     }
 
     fn begin(&mut self, length: Duration, manner: Manner) {
         self.until = Some(Instant::now() + length);
-        self.unwatched = 0;
+        self.unchecked_bytes = 0;
         self.manner = manner;
     }
 
@@ -167,13 +167,13 @@ impl Turn {
     }
 
     /// To be asked between two steps. `bytes` is what the last of them read.
-    pub fn is_over(&mut self, bytes: usize) -> bool {
-        const EACH: usize = 1 << 10;
-        self.unwatched += EACH + bytes;
-        if self.unwatched < LOOK_AFTER_BYTES {
+    pub fn charge(&mut self, bytes: usize) -> bool {
+        const PAIR_OVERHEAD_BYTES: usize = 1 << 10;
+        self.unchecked_bytes += PAIR_OVERHEAD_BYTES + bytes;
+        if self.unchecked_bytes < CLOCK_CHECK_BYTES {
             return false;
         }
-        self.unwatched = 0;
+        self.unchecked_bytes = 0;
         self.until.is_some_and(|until| until <= Instant::now())
     }
 
@@ -196,7 +196,7 @@ impl Turn {
 
     /// A pair that was added is not in the answer after all.
     pub fn remove_pair(&mut self, key: usize, value: usize) {
-        self.answer -= size_of::<KvPair>() + key + value;
+        self.response_bytes -= size_of::<KvPair>() + key + value;
     }
 
     /// Makes sure that there is room for one more pair of these sizes in the answer. A key of one
@@ -205,9 +205,9 @@ impl Turn {
     /// # Errors
     /// When the answer would be too large, or there is no room for it now.
     pub fn add_pair(&mut self, key: usize, value: usize) -> Result<(), StorageError> {
-        self.answer += size_of::<KvPair>() + key + value;
-        check_answer_size(&self.claim, self.answer)?;
-        match self.claim.try_reserve(self.answer) {
+        self.response_bytes += size_of::<KvPair>() + key + value;
+        check_response_size(&self.claim, self.response_bytes)?;
+        match self.claim.try_reserve(self.response_bytes) {
             true => Ok(()),
             false => Err(StorageError::QuotaExceeded),
         }
@@ -218,7 +218,7 @@ impl Turn {
 ///
 /// A larger one is refused as a whole. A client would take fewer pairs than it asked for to mean that there are
 /// no more.
-pub(crate) fn check_answer_size(claim: &Reservation, bytes: usize) -> Result<(), StorageError> {
+pub(crate) fn check_response_size(claim: &Reservation, bytes: usize) -> Result<(), StorageError> {
     if bytes <= claim.max_bytes() {
         return Ok(());
     }
@@ -235,7 +235,7 @@ type Outcome<A> = Result<Option<A>, StorageError>;
 impl Storage {
     /// A claim for one answer that leaves by this connection.
     pub(crate) fn claim(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
-        self.shared.reads.answers.claim(connection)
+        self.shared.reads.quota.claim(connection)
     }
 
     /// Carries out a read of one view of a region, and returns its answer with the room that it
@@ -246,29 +246,29 @@ impl Storage {
         target: Target,
         connection: Option<Arc<ConnectionQuota>>,
         begin: impl Fn(RegionSnapshot, u64) -> R + Send,
-    ) -> Result<(R::Answer, ResponsePermit), StorageError> {
-        let mut turn = Turn::new(self.claim(connection));
-        let mut place = match R::MAY_BE_SHORT || !self.shared.has_other_threads {
+    ) -> Result<(R::Output, ResponsePermit), StorageError> {
+        let mut slice = TimeSlice::new(self.claim(connection));
+        let mut permit = match R::MAY_BE_SHORT || !self.shared.has_other_threads {
             true => None,
-            false => Some(self.shared.reads.place().await?),
+            false => Some(self.shared.reads.admit_long_read().await?),
         };
         loop {
-            turn.answer = 0;
+            slice.response_bytes = 0;
             let view = self.view(target).await?;
             let read = begin(view, self.now_s());
             let outcome;
-            (turn, outcome) = self.attempt(target.region, read, turn, place.take()).await?;
+            (slice, outcome) = self.attempt(target.region, read, slice, permit.take()).await?;
             // What was read is dropped, with its view. Whoever waits holds nothing that others wait
             // for.
             match outcome {
-                Ok(Some(answer)) => return Ok((answer, turn.claim.finish(turn.answer))),
+                Ok(Some(output)) => return Ok((output, slice.claim.finish(slice.response_bytes))),
                 Err(StorageError::QuotaExceeded) => {
-                    let wanted = turn.answer.saturating_mul(LARGER);
-                    turn.claim.wait_for(turn.answer, wanted).await?;
+                    let wanted = slice.response_bytes.saturating_mul(RESPONSE_GROWTH_FACTOR);
+                    slice.claim.wait_for(slice.response_bytes, wanted).await?;
                 }
                 Ok(None) | Err(StorageError::Engine(EngineError::TooManyDeleted)) => {
-                    turn.claim.release();
-                    place = Some(self.shared.reads.place().await?);
+                    slice.claim.release();
+                    permit = Some(self.shared.reads.admit_long_read().await?);
                 }
                 Err(error) => return Err(error),
             }
@@ -281,41 +281,41 @@ impl Storage {
         &self,
         region: RegionId,
         mut read: R,
-        mut turn: Turn,
-        place: Option<OwnedSemaphorePermit>,
-    ) -> Result<(Turn, Outcome<R::Answer>), StorageError> {
-        let place = match place {
-            Some(place) => place,
+        mut slice: TimeSlice,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<(TimeSlice, Outcome<R::Output>), StorageError> {
+        let permit = match permit {
+            Some(permit) => permit,
             None => {
                 if self.shared.has_other_threads {
-                    turn.begin(FIRST_TURN, Manner::Briefly);
+                    slice.begin(FIRST_TIME_SLICE, Manner::Briefly);
                 }
-                let outcome = read.go_on(&mut turn);
-                turn.count(0);
+                let outcome = read.run_slice(&mut slice);
+                slice.count(0);
                 if !matches!(outcome, Ok(None)) {
-                    return Ok((turn, outcome));
+                    return Ok((slice, outcome));
                 }
-                match Arc::clone(&self.shared.reads.under_way).try_acquire_owned() {
-                    Ok(place) => place,
-                    Err(_) => return Ok((turn, outcome)),
+                match Arc::clone(&self.shared.reads.in_flight).try_acquire_owned() {
+                    Ok(permit) => permit,
+                    Err(_) => return Ok((slice, outcome)),
                 }
             }
         };
         // A turn does not end when its client gives up. So it belongs to a task of its own, which
         // has its place, its thread and its room until then.
         let (done, ended) = oneshot::channel();
-        tokio::spawn(self.clone().go_on(read, turn, place, done));
+        tokio::spawn(self.clone().run_long_read(read, slice, permit, done));
         let stopped = RequestError::Stopped { store: self.shared.store.store_id(), region };
         ended.await.map_err(|_| stopped.into())
     }
 
     /// Goes on with a read on threads for such reads, for as long as somebody waits for it.
-    async fn go_on<R: Read>(
+    async fn run_long_read<R: Read>(
         self,
         mut read: R,
-        mut turn: Turn,
-        _place: OwnedSemaphorePermit,
-        done: oneshot::Sender<(Turn, Outcome<R::Answer>)>,
+        mut slice: TimeSlice,
+        _permit: OwnedSemaphorePermit,
+        done: oneshot::Sender<(TimeSlice, Outcome<R::Output>)>,
     ) {
         metrics::counter!("esker_reads_long_total").increment(1);
         let mut threads = &self.shared.reads.first;
@@ -325,10 +325,10 @@ impl Storage {
                 return;
             }
             let mut running = spawn_blocking(move || {
-                turn.begin(TURN, Manner::Patiently);
-                let (outcome, deleted) = counting_deleted(|| read.go_on(&mut turn));
-                turn.count(deleted);
-                (read, turn, outcome)
+                slice.begin(TIME_SLICE, Manner::Patiently);
+                let (outcome, deleted) = counting_deleted(|| read.run_slice(&mut slice));
+                slice.count(deleted);
+                (read, slice, outcome)
             });
             let ended = match timeout(STUCK_AFTER, &mut running).await {
                 Ok(ended) => ended,
@@ -343,10 +343,10 @@ impl Storage {
             // Otherwise it panicked, or the process ends.
             let Ok(ended) = ended else { return };
             let outcome;
-            (read, turn, outcome) = ended;
+            (read, slice, outcome) = ended;
             if !matches!(outcome, Ok(None)) {
                 drop(read);
-                let _ = done.send((turn, outcome));
+                let _ = done.send((slice, outcome));
                 return;
             }
             threads = &self.shared.reads.later;
@@ -354,17 +354,17 @@ impl Storage {
     }
 
     /// Surveys a whole region on a thread that may be blocked.
-    pub async fn survey<T: Send + 'static>(
+    pub async fn scan_region<T: Send + 'static>(
         &self,
         region: RegionId,
-        survey: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+        scan: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
-        let place = Arc::clone(&self.shared.reads.surveys).acquire_owned().await;
-        let survey = move || {
-            let _place = place;
-            survey()
+        let permit = Arc::clone(&self.shared.reads.region_scans).acquire_owned().await;
+        let scan = move || {
+            let _permit = permit;
+            scan()
         };
-        self.read_long(region, survey).await
+        self.read_long(region, scan).await
     }
 
     /// Reads a bounded part of a region on such a thread.

@@ -21,9 +21,9 @@ use esker_rpc::service::{
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::error::{Refusable, for_habit, told};
+use crate::error::{Refusable, apply_scan_quirk, into_response};
 use crate::keys::KeyLayout;
-use crate::reads::check_answer_size;
+use crate::reads::check_response_size;
 use crate::target::context_of;
 use crate::{Storage, StorageError};
 
@@ -64,7 +64,7 @@ struct Gathered {
 impl Gathered {
     fn add(&mut self, pairs: Vec<KvPair>) -> Result<(), StorageError> {
         self.bytes += pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        check_answer_size(&self.claim, self.bytes)?;
+        check_response_size(&self.claim, self.bytes)?;
         if !self.claim.try_reserve(self.bytes) {
             return Err(StorageError::QuotaExceeded);
         }
@@ -153,55 +153,55 @@ impl Relay {
                     start_key: scan.start_key.clone(),
                     end_key: scan.end_key.clone(),
                 };
-                let (kvs, room) = crate::apart(self.scan(&scan, &[range]).await);
-                let response =
-                    self.told(kvs.map(|kvs| kvrpcpb::RawScanResponse { kvs, region_error: None }));
-                (Reply::RawScan(for_habit(response, self.caller.scans)?), room)
+                let (kvs, room) = crate::split_permit(self.scan(&scan, &[range]).await);
+                let response = self
+                    .respond(kvs.map(|kvs| kvrpcpb::RawScanResponse { kvs, region_error: None }));
+                (Reply::RawScan(apply_scan_quirk(response, self.caller.scans)?), room)
             }
             Request::RawBatchScan(batch) => {
                 let kvrpcpb::RawBatchScanRequest { each_limit, key_only, cf, reverse, .. } = batch;
                 let limit = each_limit;
                 let scan =
                     kvrpcpb::RawScanRequest { limit, key_only, cf, reverse, ..Default::default() };
-                let (kvs, room) = crate::apart(self.scan(&scan, &batch.ranges).await);
+                let (kvs, room) = crate::split_permit(self.scan(&scan, &batch.ranges).await);
                 let response =
                     kvs.map(|kvs| kvrpcpb::RawBatchScanResponse { kvs, region_error: None });
-                (Reply::RawBatchScan(self.told(response)?), room)
+                (Reply::RawBatchScan(self.respond(response)?), room)
             }
             Request::RawBatchGet(get) => {
-                let (pairs, room) = crate::apart(self.batch_get(get).await);
+                let (pairs, room) = crate::split_permit(self.batch_get(get).await);
                 let response =
                     pairs.map(|pairs| kvrpcpb::RawBatchGetResponse { pairs, region_error: None });
-                (Reply::RawBatchGet(self.told(response)?), room)
+                (Reply::RawBatchGet(self.respond(response)?), room)
             }
             Request::RawChecksum(sum) => {
                 let response = self.checksum(sum).await;
-                (Reply::RawChecksum(self.told(response)?), ResponsePermit::default())
+                (Reply::RawChecksum(self.respond(response)?), ResponsePermit::default())
             }
             Request::RawDeleteRange(delete) => {
                 let done = self.delete_range(delete).await;
-                (Reply::RawDeleteRange(self.written(done)?), ResponsePermit::default())
+                (Reply::RawDeleteRange(self.respond_to_write(done)?), ResponsePermit::default())
             }
             Request::RawBatchDelete(delete) => {
                 let done = self.batch_delete(delete).await;
-                (Reply::RawBatchDelete(self.written(done)?), ResponsePermit::default())
+                (Reply::RawBatchDelete(self.respond_to_write(done)?), ResponsePermit::default())
             }
             Request::RawBatchPut(put) => {
                 let done = self.batch_put(put).await;
-                (Reply::RawBatchPut(self.written(done)?), ResponsePermit::default())
+                (Reply::RawBatchPut(self.respond_to_write(done)?), ResponsePermit::default())
             }
             other => unreachable!("{} is never relayed", other.name()),
         };
         Ok(StoreResponse { reply, permit: room })
     }
 
-    fn told<R: Refusable>(&self, response: Result<R, StorageError>) -> Result<R, Status> {
-        told(&self.storage, response)
+    fn respond<R: Refusable>(&self, response: Result<R, StorageError>) -> Result<R, Status> {
+        into_response(&self.storage, response)
     }
 
     /// The response to a write. Any other region error would promise that no part was applied.
-    fn written<R: Refusable>(&self, done: Result<(), StorageError>) -> Result<R, Status> {
-        self.told(match done {
+    fn respond_to_write<R: Refusable>(&self, done: Result<(), StorageError>) -> Result<R, Status> {
+        self.respond(match done {
             Err(StorageError::Region(_)) if self.has_written => {
                 Err(RequestError::Undetermined(self.region.id).into())
             }
@@ -221,9 +221,9 @@ impl Relay {
     ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
         let mut found = self.gather();
         for range in ranges {
-            let (mut rest, mut limit) = (self.clip(range, scan.reverse), scan.limit);
+            let (mut remaining, mut limit) = (self.clip(range, scan.reverse), scan.limit);
             while limit > 0
-                && let Some((part, leader)) = self.next_part(&mut rest, scan.reverse).await?
+                && let Some((part, leader)) = self.next_part(&mut remaining, scan.reverse).await?
             {
                 let (lower, upper) = (part.start().clone(), end_key(&part));
                 let (start_key, end_key) =
@@ -243,8 +243,8 @@ impl Relay {
     ) -> Result<kvrpcpb::RawChecksumResponse, StorageError> {
         let mut total = kvrpcpb::RawChecksumResponse::default();
         for range in &request.ranges {
-            let mut rest = self.clip(range, false);
-            while let Some((part, leader)) = self.next_part(&mut rest, false).await? {
+            let mut remaining = self.clip(range, false);
+            while let Some((part, leader)) = self.next_part(&mut remaining, false).await? {
                 let (start_key, end_key) = (part.start().clone(), end_key(&part));
                 let (ranges, algorithm) =
                     (vec![kvrpcpb::KeyRange { start_key, end_key }], request.algorithm);
@@ -263,8 +263,8 @@ impl Relay {
         &mut self,
         request: kvrpcpb::RawDeleteRangeRequest,
     ) -> Result<(), StorageError> {
-        let mut rest = scanned(&request.start_key, &request.end_key, false);
-        while let Some((part, leader)) = self.next_part(&mut rest, false).await? {
+        let mut remaining = scanned(&request.start_key, &request.end_key, false);
+        while let Some((part, leader)) = self.next_part(&mut remaining, false).await? {
             let (start_key, end_key) = (part.start().clone(), end_key(&part));
             let part = kvrpcpb::RawDeleteRangeRequest { start_key, end_key, ..request.clone() };
             self.has_written = true;
@@ -277,8 +277,8 @@ impl Relay {
         &self,
         mut request: kvrpcpb::RawBatchGetRequest,
     ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
-        let (mut found, mut rest) = (self.gather(), std::mem::take(&mut request.keys));
-        while let Some((keys, leader)) = self.next_group(&mut rest, |key| key).await? {
+        let (mut found, mut remaining) = (self.gather(), std::mem::take(&mut request.keys));
+        while let Some((keys, leader)) = self.next_group(&mut remaining, |key| key).await? {
             let part = kvrpcpb::RawBatchGetRequest { keys, ..request.clone() };
             found.add(self.send(&leader, part).await?.pairs)?;
         }
@@ -289,8 +289,8 @@ impl Relay {
         &mut self,
         mut request: kvrpcpb::RawBatchDeleteRequest,
     ) -> Result<(), StorageError> {
-        let mut rest = std::mem::take(&mut request.keys);
-        while let Some((keys, leader)) = self.next_group(&mut rest, |key| key).await? {
+        let mut remaining = std::mem::take(&mut request.keys);
+        while let Some((keys, leader)) = self.next_group(&mut remaining, |key| key).await? {
             let part = kvrpcpb::RawBatchDeleteRequest { keys, ..request.clone() };
             self.has_written = true;
             refused_if(self.send(&leader, part).await?.error)?;
@@ -304,9 +304,11 @@ impl Relay {
     ) -> Result<(), StorageError> {
         let (pairs, ttls) = (std::mem::take(&mut request.pairs), std::mem::take(&mut request.ttls));
         let ttl_of = |at: usize| ttls.get(at).or(ttls.first()).copied().unwrap_or(request.ttl);
-        let mut rest: Vec<_> =
+        let mut remaining: Vec<_> =
             pairs.into_iter().enumerate().map(|(at, pair)| (pair, ttl_of(at))).collect();
-        while let Some((group, leader)) = self.next_group(&mut rest, |(pair, _)| &pair.key).await? {
+        while let Some((group, leader)) =
+            self.next_group(&mut remaining, |(pair, _)| &pair.key).await?
+        {
             let (pairs, ttls) = group.into_iter().unzip();
             let part = kvrpcpb::RawBatchPutRequest { pairs, ttls, ..request.clone() };
             self.has_written = true;
@@ -322,10 +324,10 @@ impl Relay {
     /// Takes the keys of one region off the start of a range, or off its end.
     async fn next_part(
         &self,
-        rest: &mut Option<KeyRange>,
+        remaining: &mut Option<KeyRange>,
         reverse: bool,
     ) -> Result<Option<(KeyRange, Leader)>, StorageError> {
-        let Some(range) = rest.take() else { return Ok(None) };
+        let Some(range) = remaining.take() else { return Ok(None) };
         let top = Bytes::from_static(&KEYS_TOP);
         let key = if reverse { range.end().unwrap_or(&top) } else { range.start() };
         let leader = self.locate(key, reverse).await?;
@@ -335,19 +337,21 @@ impl Relay {
         } else {
             held.end().cloned().map(KeyRange::from)
         };
-        *rest = beyond.and_then(|beyond| beyond.intersection(&range));
+        *remaining = beyond.and_then(|beyond| beyond.intersection(&range));
         Ok(Some((range.intersection(held).ok_or_else(|| self.retry())?, leader)))
     }
 
     /// Takes the items of one region out of a batch.
     async fn next_group<T>(
         &self,
-        rest: &mut Vec<T>,
+        remaining: &mut Vec<T>,
         key: fn(&T) -> &Bytes,
     ) -> Result<Option<(Vec<T>, Leader)>, StorageError> {
-        let Some(first) = rest.first().map(|first| key(first).clone()) else { return Ok(None) };
+        let Some(first) = remaining.first().map(|first| key(first).clone()) else {
+            return Ok(None);
+        };
         let leader = self.locate(&first, false).await?;
-        let group = rest.extract_if(.., |item| leader.region.contains(key(item))).collect();
+        let group = remaining.extract_if(.., |item| leader.region.contains(key(item))).collect();
         Ok(Some((group, leader)))
     }
 
@@ -371,11 +375,11 @@ impl Relay {
         part.set_context(context_of(leader.region.id, leader.region.epoch));
         let reply = async {
             if leader.store != self.storage.store_id() {
-                let reply = self.storage.shared.cluster.ask(leader.store, part.into()).await;
+                let reply = self.storage.shared.cluster.call_store(leader.store, part.into()).await;
                 return reply.map_err(|_| self.retry());
             }
             match self.storage.handle(part.into(), Caller::default()).await {
-                Ok(answered) => Ok(answered.reply),
+                Ok(response) => Ok(response.reply),
                 Err(status) => Err(StorageError::Refused(status.message().to_owned())),
             }
         };

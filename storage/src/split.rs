@@ -29,11 +29,11 @@ use crate::{Storage, StorageError};
 
 /// How long a request with many keys tries each further split, and the pauses between its attempts.
 const NEXT_SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
-const NEXT_SPLIT_PAUSES: (Duration, Duration) =
+const NEXT_SPLIT_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(1), Duration::from_millis(200));
 
 /// The longest prefix of a raw key whose encoded form is a single group.
-const FENCED_PREFIX_BYTES: usize = 7;
+const GUARDED_PREFIX_BYTES: usize = 7;
 
 /// The encoded key that a stored key extends, as the key of a version does.
 fn extended_key(key: &Bytes) -> Option<Bytes> {
@@ -66,8 +66,8 @@ fn may_extend(store: &StoreHandle, view: &KvSnapshot, encoded: &Bytes) -> bool {
 
 /// Encoded keys just below and just above the raw keys that begin like this one. As boundaries, they keep
 /// `key` out of the regions that clients of transactions look up.
-fn fences(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
-    let prefix = &key[..key.len().min(FENCED_PREFIX_BYTES)];
+fn guard_keys(key: &[u8]) -> impl Iterator<Item = Bytes> + use<> {
+    let prefix = &key[..key.len().min(GUARDED_PREFIX_BYTES)];
     let mut shorter =
         (0..=prefix.len()).rev().map(|length| memcomparable::encode(&prefix[..length]));
     let below = shorter.find(|form| &form[..] < key);
@@ -84,17 +84,17 @@ pub fn split_keys(store: &StoreHandle, region: &Region, keys: Vec<Bytes>) -> Vec
     let boundary = |key: Bytes| {
         extended_key(&key).filter(|encoded| !may_extend(store, &view, encoded)).unwrap_or(key)
     };
-    let mut cuts: BTreeSet<_> = keys.into_iter().map(boundary).collect();
+    let mut chosen: BTreeSet<_> = keys.into_iter().map(boundary).collect();
     if !store.features().allows(Feature::RoundedBoundaries) && holds_records(&view, &region.range) {
-        let raw = cuts.iter().filter(|cut| memcomparable::length(cut).is_none());
-        let around: BTreeSet<_> = raw.flat_map(|cut| fences(cut)).collect();
-        cuts.extend(around.into_iter().take(MAX_SPLIT_KEYS.saturating_sub(cuts.len())));
+        let raw = chosen.iter().filter(|key| memcomparable::length(key).is_none());
+        let around: BTreeSet<_> = raw.flat_map(|key| guard_keys(key)).collect();
+        chosen.extend(around.into_iter().take(MAX_SPLIT_KEYS.saturating_sub(chosen.len())));
     }
-    cuts.into_iter().filter(|cut| cut != region.range.start() && region.contains(cut)).collect()
+    chosen.into_iter().filter(|key| key != region.range.start() && region.contains(key)).collect()
 }
 
 /// Checks that no boundary would separate a transactional key from its versions.
-fn check_cuts(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
+fn check_split_keys(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
     let view = store.engine().snapshot();
     let separates =
         |key: &&Bytes| extended_key(key).is_some_and(|of| !may_extend(store, &view, &of));
@@ -164,7 +164,7 @@ impl Storage {
             // No command is proposed if a later one would be refused.
             let view = self.view(self.target(Some(&context_of(region, epoch)))?).await?;
             keys.iter().try_for_each(|key| check_key(view.descriptor(), key))?;
-            check_cuts(self.store(), &keys)
+            check_split_keys(self.store(), &keys)
                 .map_err(|reason| RequestError::Split { region, reason })?;
         }
         let later = keys.split_off(keys.len().min(MAX_SPLIT_KEYS));
@@ -187,7 +187,7 @@ impl Storage {
         ids: &(impl Fn(Region, u32) -> ClusterFuture<'a, Vec<NewRegion>> + Sync),
     ) -> Option<Vec<Region>> {
         let deadline = Instant::now() + NEXT_SPLIT_TIMEOUT;
-        let mut pauses = Backoff::new(NEXT_SPLIT_PAUSES.0, NEXT_SPLIT_PAUSES.1);
+        let mut pauses = Backoff::new(NEXT_SPLIT_BACKOFF.0, NEXT_SPLIT_BACKOFF.1);
         while Instant::now() < deadline {
             let epoch = self.store().status(region.id).await.ok()?.region.epoch;
             if epoch.version > region.epoch.version {
@@ -219,12 +219,12 @@ impl Storage {
         let checked = keys.clone();
         let ids = async |region: &Region, count| {
             // A split that will be refused uses up no ids.
-            check_cuts(self.store(), &checked)?;
+            check_split_keys(self.store(), &checked)?;
             let ids = ids(region.clone(), count).await?;
             if !extended.is_empty() {
                 // After a linearizable read, the engine has the writes of earlier leaders.
                 self.view(target).await.map_err(|error| self.region_error(error).message)?;
-                check_cuts(self.store(), &checked)?;
+                check_split_keys(self.store(), &checked)?;
             }
             Ok(ids)
         };

@@ -14,16 +14,16 @@ use crate::target::Target;
 use crate::{Storage, StorageError};
 
 /// The pause between two looks at what is due.
-pub(crate) const ROUND: Duration = Duration::from_secs(1);
+pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After a read a sweep pauses so many times as long as the read took: where something is known to be there, and
 /// where that is only to be found out.
-pub(crate) const KEEPING_UP: u32 = 1;
-pub(crate) const SEARCHING: u32 = 20;
+pub(crate) const BUSY_PAUSE_FACTOR: u32 = 1;
+pub(crate) const SEARCH_PAUSE_FACTOR: u32 = 20;
 
 /// A region that is led here.
 #[derive(Clone, Copy)]
-pub(crate) struct Led {
+pub(crate) struct LedRegion {
     pub target: Target,
     pub term: Term,
     /// How far its log is committed.
@@ -31,19 +31,19 @@ pub(crate) struct Led {
 }
 
 /// The outcome of a sweep's write, if it is known soon. A region without a majority holds up no others for longer.
-pub(crate) async fn in_time<T>(
+pub(crate) async fn with_write_timeout<T>(
     target: Target,
     write: impl Future<Output = Result<T, StorageError>>,
 ) -> Result<T, StorageError> {
-    const PATIENCE: Duration = Duration::from_secs(5);
-    timeout(PATIENCE, write)
+    const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+    timeout(WRITE_TIMEOUT, write)
         .await
         .unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
 }
 
 impl Storage {
     /// The regions that are led here, in the order of their ids.
-    pub(crate) fn led(&self) -> Vec<Led> {
+    pub(crate) fn led_regions(&self) -> Vec<LedRegion> {
         let mut led = Vec::new();
         self.store().delegates().for_each(|replica| {
             if replica.leads() {
@@ -51,7 +51,7 @@ impl Storage {
                 let context = RequestContext { epoch: region.epoch, ..RequestContext::default() };
                 let target =
                     Target { region: region.id, context, layout: KeyLayout::Plain, stale: None };
-                led.push(Led {
+                led.push(LedRegion {
                     target,
                     term: replica.last_lease_term(),
                     index: replica.position().committed(),

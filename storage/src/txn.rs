@@ -12,7 +12,7 @@
 //! | `recent` | which keys were written lately, so that commands on others search for no conflict |
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
-//! | `memory` | the largest timestamp that was read, and locks that are not applied yet |
+//! | `lock_table` | the largest timestamp that was read, and locks that are not applied yet |
 //! | `clock` | what is known of placement's time, and the commit wait |
 //! | `oracle` | what is known of other stores' reads and of the safe point |
 //! | `waits`, `deadlock` | requests that wait for a lock, and cycles among them |
@@ -20,7 +20,7 @@
 //! | `gc` | the removal of versions that nobody can read |
 //! | `apart` | that no key is both raw and transactional |
 //! | `raw_writes` | raw writes in flight, which commands on the same key wait for |
-//! | `divided` | rollbacks on a key whose versions a region boundary divides |
+//! | `straddling` | rollbacks on a key whose versions a region boundary divides |
 //! | `key_error` | why a request was not carried out for a key |
 
 mod changes;
@@ -57,13 +57,13 @@ use crate::Storage;
 #[derive(Default)]
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
-    memory: Arc<lock_table::MemoryLocks>,
+    lock_table: Arc<lock_table::LockTable>,
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
-    written: recent_writes::Written,
+    recent_writes: recent_writes::RecentWrites,
     raw_writes: Arc<raw_writes::RawWrites>,
-    waits: Arc<lock_wait::Waits>,
-    closed: closed_ts::Closed,
+    waits: Arc<lock_wait::WaitQueues>,
+    closed: closed_ts::ClosedTsTracker,
     /// Until a store has met a transaction, it does nothing for them in the background.
     is_used: AtomicBool,
 }
@@ -86,7 +86,7 @@ impl Storage {
     }
 
     /// Whether this store has met a transaction, be it only as a follower.
-    fn has_transactions(&self) -> bool {
+    fn detect_transactions(&self) -> bool {
         if !self.txn().is_used()
             && holds_records(&self.store().engine().snapshot(), &KeyRange::all())
         {

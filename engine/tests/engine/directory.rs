@@ -59,7 +59,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Expects that a start is refused, with one line that says which part is at fault and what to do.
 /// Returns the line.
-fn not_whole(path: &Path, part: &str) -> String {
+fn assert_incomplete(path: &Path, part: &str) -> String {
     let line =
         started(path).err().unwrap_or_else(|| panic!("{part} at fault was not seen")).to_string();
     assert!(line.contains("store 4 of cluster 7000000000000000001"), "{line}");
@@ -98,7 +98,7 @@ fn a_missing_directory_is_made_and_found_again() {
 }
 
 #[test]
-fn a_directory_has_one_owner_for_good() {
+fn the_owner_of_a_directory_never_changes() {
     let folder = folder();
     let (mut directory, engines) = started(folder.path()).expect("a start");
     let other = Ident { store_id: 5, ..OURS };
@@ -116,11 +116,11 @@ fn a_part_that_is_missing_or_empty_or_new_is_named() {
     copy(&path, &whole);
     for part in ["kv", "log"] {
         fs::remove_dir_all(path.join(part)).expect("a folder");
-        assert!(not_whole(&path, part).contains("is missing"));
+        assert!(assert_incomplete(&path, part).contains("is missing"));
         assert!(!path.join(part).exists(), "a refusal made the part anew");
         // A mount point without its disk.
         fs::create_dir(path.join(part)).expect("a folder");
-        assert!(not_whole(&path, part).contains("is empty"));
+        assert!(assert_incomplete(&path, part).contains("is empty"));
         copy(&whole, &path);
         // A part that was made anew by hand, or by an older program.
         fs::remove_dir_all(path.join(part)).expect("a folder");
@@ -128,14 +128,14 @@ fn a_part_that_is_missing_or_empty_or_new_is_named() {
         let _ = fs::remove_dir_all(&strange);
         drop(open(&strange).and_then(|d| d.open_engines(&EngineOptions::default())).expect("new"));
         copy(&strange.join(part), &path.join(part));
-        assert!(not_whole(&path, part).contains("is new"));
+        assert!(assert_incomplete(&path, part).contains("is new"));
         copy(&whole, &path);
     }
     // Both at once: the error names the first that is seen.
     for part in ["kv", "log"] {
         fs::remove_dir_all(path.join(part)).expect("a folder");
     }
-    assert!(not_whole(&path, "kv").contains("is missing"));
+    assert!(assert_incomplete(&path, "kv").contains("is missing"));
     copy(&whole, &path);
     started(&path).expect("what is whole again starts");
 }
@@ -170,11 +170,11 @@ fn an_old_copy_of_a_part_is_named_also_of_the_same_start() {
     copy(&path, &whole);
     for (part, says) in [("kv", "2nd of 4 starts"), ("log", "2nd of 4 starts")] {
         copy(&yesterday.join(part), &path.join(part));
-        assert!(not_whole(&path, part).contains(says));
+        assert!(assert_incomplete(&path, part).contains(says));
         copy(&whole, &path);
     }
     fs::copy(yesterday.join("IDENT"), path.join("IDENT")).expect("the ident");
-    assert!(not_whole(&path, "IDENT").contains("2nd of 4 starts"));
+    assert!(assert_incomplete(&path, "IDENT").contains("2nd of 4 starts"));
     copy(&whole, &path);
 
     // Copied while the store ran, and put back before it was started again.
@@ -189,7 +189,7 @@ fn an_old_copy_of_a_part_is_named_also_of_the_same_start() {
     engines.kv.persist().expect("a flush");
     drop((directory, engines));
     copy(&folder.path().join("earlier"), &path.join("log"));
-    assert!(not_whole(&path, "log").contains("it ends at change"));
+    assert!(assert_incomplete(&path, "log").contains("it ends at change"));
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn another_stores_part_is_named_with_its_owner() {
     copy(&ours, &whole);
     for part in ["kv", "log"] {
         copy(&theirs.join(part), &ours.join(part));
-        assert!(not_whole(&ours, part).contains("belongs to store 5"));
+        assert!(assert_incomplete(&ours, part).contains("belongs to store 5"));
         copy(&whole, &ours);
     }
 }
@@ -233,7 +233,7 @@ fn a_first_start_that_a_crash_interrupted_is_begun_again() {
 }
 
 #[test]
-fn what_was_found_damaged_does_not_open_again() {
+fn a_directory_marked_corrupt_does_not_open_again() {
     let folder = folder();
     used(folder.path(), 1);
     DataDir::mark_corrupt(folder.path(), "000012.sst: block checksum mismatch\nat 17")
@@ -254,7 +254,7 @@ fn a_directory_is_used_by_one_at_a_time() {
 }
 
 #[test]
-fn old_snapshots_are_removed_and_the_rest_is_kept() {
+fn emptying_snapshots_keeps_the_engines() {
     let folder = folder();
     let directory = open(folder.path()).expect("a directory");
     fs::create_dir(directory.snap().join("region-1")).expect("a folder");
@@ -297,7 +297,7 @@ fn a_place_where_nothing_can_be_made_is_refused() {
 }
 
 #[test]
-fn an_ident_of_another_format_or_a_damaged_one_is_refused() {
+fn a_corrupt_ident_or_one_of_another_format_is_refused() {
     let folder = folder();
     let ident = folder.path().join("IDENT");
     let with = |text: &[u8]| {
@@ -311,7 +311,7 @@ fn an_ident_of_another_format_or_a_damaged_one_is_refused() {
         with(b"format = 4\nowner = someone\n"),
         DirError::UnknownFormat { found: 4, .. }
     ));
-    for damaged in [
+    for corrupt in [
         b"".as_slice(),
         b"format = 2\ncluster = 1\n",
         b"format = 2\ncluster = 1\nstore = 1\n",
@@ -320,7 +320,7 @@ fn an_ident_of_another_format_or_a_damaged_one_is_refused() {
         b"\xff\xfe",
         &[b' '; 10_000],
     ] {
-        assert!(matches!(with(damaged), DirError::BadIdent { .. }));
+        assert!(matches!(with(corrupt), DirError::BadIdent { .. }));
     }
     let found = fs::read(&ident).expect("the ident");
     assert_eq!(found, [b' '; 10_000], "a refusal changed the ident");

@@ -14,9 +14,9 @@ const MIB: usize = 1 << 20;
 const DISK_MIB: usize = 64;
 
 /// Longer than a write takes that need not wait.
-const A_WHILE: Duration = Duration::from_secs(1);
+const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 /// RocksDB looks every five seconds whether there is room again.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A small file system in memory, gone when this is dropped.
 struct SmallDisk(tempfile::TempDir);
@@ -78,14 +78,14 @@ fn write_through(disk: &SmallDisk, write: impl Fn(u64) + Send) -> u64 {
         });
         let mut last = 0;
         loop {
-            match is_done.recv_timeout(A_WHILE) {
+            match is_done.recv_timeout(BLOCKED_AFTER) {
                 Ok(number) => last = number,
                 Err(RecvTimeoutError::Timeout) => break,
                 Err(RecvTimeoutError::Disconnected) => panic!("write {} failed", last + 1),
             }
         }
         fs::remove_file(&filler).expect("it is there");
-        let next = is_done.recv_timeout(PATIENCE).expect("it goes on");
+        let next = is_done.recv_timeout(TIMEOUT).expect("it goes on");
         assert_eq!(next, last + 1);
         // The writer ends when nobody listens, after a few more.
         drop(is_done);
@@ -99,7 +99,7 @@ fn open_log(folder: &Path) -> LogEngine {
 
 #[test]
 #[ignore = "needs namespaces: mounts a tmpfs"]
-fn a_log_whose_disk_is_full_acknowledges_nothing_until_there_is_room_and_loses_nothing() {
+fn log_writes_wait_on_a_full_disk_and_lose_nothing() {
     let disk = SmallDisk::mount();
     let log = open_log(disk.0.path());
     log.disk_full_policy().set_wait_for_space(true);
@@ -117,7 +117,7 @@ fn a_log_whose_disk_is_full_acknowledges_nothing_until_there_is_room_and_loses_n
 
 #[test]
 #[ignore = "needs namespaces: mounts a tmpfs"]
-fn a_data_engine_whose_disk_is_full_goes_on_when_there_is_room() {
+fn kv_writes_resume_when_a_full_disk_has_space_again() {
     let disk = SmallDisk::mount();
     let kv = KvEngine::open(&disk.0.path().join("kv"), &options()).expect("the engine opens");
     kv.disk_full_policy().set_wait_for_space(true);
@@ -136,7 +136,7 @@ fn a_data_engine_whose_disk_is_full_goes_on_when_there_is_room() {
 
 #[test]
 #[ignore = "needs namespaces: mounts a tmpfs"]
-fn a_write_that_waits_for_room_fails_when_the_store_stops() {
+fn a_write_that_waits_for_space_fails_when_the_store_stops() {
     let disk = SmallDisk::mount();
     let log = open_log(disk.0.path());
     log.disk_full_policy().set_wait_for_space(true);
@@ -150,7 +150,7 @@ fn a_write_that_waits_for_room_fails_when_the_store_stops() {
                 log.write(&batch).err()
             })
         });
-        thread::sleep(A_WHILE);
+        thread::sleep(BLOCKED_AFTER);
         log.disk_full_policy().set_wait_for_space(false);
         writer.join().expect("no panic").expect("an error")
     });

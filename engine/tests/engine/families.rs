@@ -2,7 +2,7 @@
 
 use esker_engine::{Cf, KvBatch, KvEngine, SstBuilder};
 
-use crate::{Place, everywhere};
+use crate::{Fixture, on_disk_and_in_memory};
 
 fn put(engine: &KvEngine, cf: Cf, key: &str) {
     let mut batch = KvBatch::new();
@@ -10,8 +10,8 @@ fn put(engine: &KvEngine, cf: Cf, key: &str) {
     engine.write(&batch).expect("a write");
 }
 
-fn families_on_disk(place: &Place) -> Vec<String> {
-    let names = rocksdb::DB::list_cf(&rocksdb::Options::default(), place.path("kv"));
+fn families_on_disk(fixture: &Fixture) -> Vec<String> {
+    let names = rocksdb::DB::list_cf(&rocksdb::Options::default(), fixture.path("kv"));
     let mut names = names.expect("the list is readable");
     names.sort();
     names
@@ -19,8 +19,8 @@ fn families_on_disk(place: &Place) -> Vec<String> {
 
 #[test]
 fn reads_and_deletes_create_no_family_that_an_older_release_cannot_open() {
-    let place = Place::on_disk();
-    let engine = place.kv();
+    let fixture = Fixture::on_disk();
+    let engine = fixture.kv();
     for cf in [Cf::RawLock, Cf::RawWrite] {
         let mut batch = KvBatch::new();
         batch.delete(cf, b"k");
@@ -35,18 +35,21 @@ fn reads_and_deletes_create_no_family_that_an_older_release_cannot_open() {
         assert!(!iter.valid().expect("a scan"));
     }
     assert_eq!(engine.approximate_size(b"", None).expect("an estimate"), 0);
-    assert_eq!(families_on_disk(&place), ["default", "lock", "meta", "value", "write"]);
+    assert_eq!(families_on_disk(&fixture), ["default", "lock", "meta", "value", "write"]);
     put(&engine, Cf::RawLock, "k");
-    assert_eq!(families_on_disk(&place), ["default", "lock", "meta", "raw-lock", "value", "write"]);
+    assert_eq!(
+        families_on_disk(&fixture),
+        ["default", "lock", "meta", "raw-lock", "value", "write"]
+    );
 }
 
 #[test]
 fn a_created_family_is_as_durable_as_the_others() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let before = engine.snapshot();
         put(&engine, Cf::RawLock, "k");
-        let mut builder = SstBuilder::new(&engine, &place.path("1.sst"), Cf::RawWrite);
+        let mut builder = SstBuilder::new(&engine, &fixture.path("1.sst"), Cf::RawWrite);
         builder.put(b"k", b"raw-write").expect("a pair");
         let file = builder.finish().expect("a finished file").expect("a file with pairs");
         engine.ingest(&[file]).expect("an ingestion");
@@ -56,7 +59,7 @@ fn a_created_family_is_as_durable_as_the_others() {
         put(&engine, Cf::RawLock, "unflushed");
         engine.close_like_a_crash();
 
-        let engine = place.kv();
+        let engine = fixture.kv();
         for cf in Cf::DATA {
             let expected = cf.is_optional().then(|| cf.name().as_bytes().to_vec());
             assert_eq!(engine.get(cf, b"k").expect("a read"), expected, "{cf}");

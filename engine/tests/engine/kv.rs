@@ -2,7 +2,7 @@ use std::fs;
 
 use esker_engine::{Cf, EngineError, EngineOptions, KvBatch, KvEngine, counting_deleted};
 
-use crate::{Place, everywhere};
+use crate::{Fixture, on_disk_and_in_memory};
 
 fn put(engine: &KvEngine, cf: Cf, key: &[u8], value: &[u8]) {
     let mut batch = KvBatch::new();
@@ -16,8 +16,8 @@ fn get(engine: &KvEngine, cf: Cf, key: &[u8]) -> Option<Vec<u8>> {
 
 #[test]
 fn a_crash_loses_memtables_but_keeps_what_was_persisted() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         put(&engine, Cf::Default, b"early", b"1");
         put(&engine, Cf::Meta, b"applied", b"1");
         engine.persist().expect("a flush");
@@ -26,7 +26,7 @@ fn a_crash_loses_memtables_but_keeps_what_was_persisted() {
         assert_eq!(get(&engine, Cf::Default, b"late"), Some(b"2".to_vec()));
         engine.close_like_a_crash();
 
-        let engine = place.kv();
+        let engine = fixture.kv();
         assert_eq!(get(&engine, Cf::Default, b"early"), Some(b"1".to_vec()));
         assert_eq!(get(&engine, Cf::Meta, b"applied"), Some(b"1".to_vec()));
         assert_eq!(get(&engine, Cf::Default, b"late"), None);
@@ -35,22 +35,22 @@ fn a_crash_loses_memtables_but_keeps_what_was_persisted() {
 
 #[test]
 fn a_clean_close_keeps_everything() {
-    for mut place in [Place::on_disk(), Place::in_memory()] {
-        place.options.lose_memtables_on_close = false;
-        let engine = place.kv();
+    for mut fixture in [Fixture::on_disk(), Fixture::in_memory()] {
+        fixture.options.lose_memtables_on_close = false;
+        let engine = fixture.kv();
         put(&engine, Cf::Write, b"key", b"value");
         drop(engine);
-        assert_eq!(get(&place.kv(), Cf::Write, b"key"), Some(b"value".to_vec()));
+        assert_eq!(get(&fixture.kv(), Cf::Write, b"key"), Some(b"value".to_vec()));
     }
 }
 
 #[test]
 fn what_a_crash_leaves_is_one_prefix_of_the_writes_across_all_families() {
-    for mut place in [Place::on_disk(), Place::in_memory()] {
+    for mut fixture in [Fixture::on_disk(), Fixture::in_memory()] {
         // So small that RocksDB flushes many times by itself, each time because
         // of one family only.
-        place.options.write_buffer_bytes = 64 << 10;
-        let engine = place.kv();
+        fixture.options.write_buffer_bytes = 64 << 10;
+        let engine = fixture.kv();
         let value = [7; 1024];
         const WRITES: u32 = 2000;
         for number in 1..=WRITES {
@@ -62,7 +62,7 @@ fn what_a_crash_leaves_is_one_prefix_of_the_writes_across_all_families() {
         }
         engine.close_like_a_crash();
 
-        let engine = place.kv();
+        let engine = fixture.kv();
         let applied = get(&engine, Cf::Meta, b"applied").expect("some writes were flushed");
         let applied = u32::from_be_bytes(applied.try_into().expect("four bytes"));
         for number in 1..=WRITES {
@@ -79,8 +79,8 @@ fn what_a_crash_leaves_is_one_prefix_of_the_writes_across_all_families() {
 
 #[test]
 fn a_durable_read_sees_only_what_a_crash_would_leave() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let durable = |key: &[u8]| engine.get_durable(Cf::Meta, key).expect("a read");
         put(&engine, Cf::Meta, b"applied", b"1");
         assert_eq!(durable(b"applied"), None);
@@ -94,9 +94,9 @@ fn a_durable_read_sees_only_what_a_crash_would_leave() {
 }
 
 #[test]
-fn later_changes_of_a_batch_win_and_families_are_apart() {
-    everywhere(|place| {
-        let engine = place.kv();
+fn later_changes_of_a_batch_win_and_families_are_independent() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         put(&engine, Cf::Lock, b"b", b"lock");
         let mut first = KvBatch::new();
         first.put(Cf::Default, b"a", b"old");
@@ -120,8 +120,8 @@ fn later_changes_of_a_batch_win_and_families_are_apart() {
 
 #[test]
 fn a_deleted_range_without_end_reaches_the_last_key_and_a_reversed_one_deletes_nothing() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let last = vec![0xff; esker_engine::MAX_KEY_BYTES];
         put(&engine, Cf::Default, b"a", b"");
         put(&engine, Cf::Default, &last, b"");
@@ -137,8 +137,8 @@ fn a_deleted_range_without_end_reaches_the_last_key_and_a_reversed_one_deletes_n
 
 #[test]
 fn a_snapshot_and_its_iterators_outlive_the_handle_and_see_no_later_write() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         put(&engine, Cf::Default, b"a", b"1");
         put(&engine, Cf::Default, b"b", b"1");
         let snapshot = engine.snapshot();
@@ -171,10 +171,10 @@ fn a_snapshot_and_its_iterators_outlive_the_handle_and_see_no_later_write() {
 }
 
 #[test]
-fn a_short_scan_gives_up_before_many_deleted_pairs_and_another_counts_them() {
+fn a_skip_limited_scan_fails_at_many_tombstones_and_a_full_scan_counts_them() {
     const DELETED: u32 = 3_000;
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         put(&engine, Cf::Default, b"a", b"");
         let mut batch = KvBatch::new();
         for number in 0..DELETED {
@@ -206,8 +206,8 @@ fn a_short_scan_gives_up_before_many_deleted_pairs_and_another_counts_them() {
 
 #[test]
 fn an_iterator_stays_within_its_bounds_in_both_directions() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         for key in [b"a", b"c", b"e", b"g"] {
             put(&engine, Cf::Default, key, b"");
         }
@@ -244,8 +244,8 @@ fn an_iterator_stays_within_its_bounds_in_both_directions() {
 
 #[test]
 fn deleting_files_frees_what_is_wholly_inside_and_spares_the_neighbours_first_key() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         for key in [b"a", b"b", b"m"] {
             put(&engine, Cf::Default, key, b"value");
         }
@@ -264,14 +264,14 @@ fn deleting_files_frees_what_is_wholly_inside_and_spares_the_neighbours_first_ke
 }
 
 #[test]
-fn a_damaged_file_is_named_and_no_value_is_returned() {
-    let place = Place::on_disk();
-    let engine = place.kv();
+fn a_corrupt_file_is_named_and_no_value_is_returned() {
+    let fixture = Fixture::on_disk();
+    let engine = fixture.kv();
     let value: Vec<u8> = (0..4000_u32).flat_map(u32::to_be_bytes).collect();
     put(&engine, Cf::Default, b"key", &value);
     engine.persist().expect("a flush");
     engine.close_like_a_crash();
-    let file = fs::read_dir(place.path("kv"))
+    let file = fs::read_dir(fixture.path("kv"))
         .expect("the engine's folder")
         .map(|entry| entry.expect("an entry").path())
         .find(|path| path.extension().is_some_and(|extension| extension == "sst"))
@@ -280,7 +280,7 @@ fn a_damaged_file_is_named_and_no_value_is_returned() {
     bytes[100] ^= 1;
     fs::write(&file, bytes).expect("the file is damaged");
 
-    let engine = place.kv();
+    let engine = fixture.kv();
     let error = engine.get(Cf::Default, b"key").expect_err("a failed checksum");
     assert!(error.is_corruption(), "{error}");
     let name = file.file_name().expect("a name").to_string_lossy().into_owned();
@@ -294,27 +294,27 @@ fn a_damaged_file_is_named_and_no_value_is_returned() {
 
 #[test]
 fn a_folder_that_cannot_be_opened_is_named() {
-    let place = Place::on_disk();
-    fs::write(place.path("kv"), b"a file").expect("a file");
+    let fixture = Fixture::on_disk();
+    fs::write(fixture.path("kv"), b"a file").expect("a file");
     let error =
-        KvEngine::open(&place.path("kv"), &place.options).err().expect("a file is no folder");
-    let path = place.path("kv").display().to_string();
+        KvEngine::open(&fixture.path("kv"), &fixture.options).err().expect("a file is no folder");
+    let path = fixture.path("kv").display().to_string();
     assert!(error.to_string().contains(&path), "{error}");
 }
 
 #[test]
 fn an_open_engine_cannot_be_opened_again() {
-    everywhere(|place| {
-        let _engine = place.kv();
-        assert!(KvEngine::open(&place.path("kv"), &place.options).is_err());
+    on_disk_and_in_memory(|fixture| {
+        let _engine = fixture.kv();
+        assert!(KvEngine::open(&fixture.path("kv"), &fixture.options).is_err());
     });
 }
 
 #[test]
-fn many_stores_in_one_memory_are_apart_and_leave_no_trace_on_the_disk() {
-    let place = Place::in_memory();
-    let folder = |number: u32| place.path(&number.to_string());
-    let open = |number| KvEngine::open(&folder(number), &place.options).expect("a store");
+fn in_memory_stores_are_isolated_and_leave_no_files_on_disk() {
+    let fixture = Fixture::in_memory();
+    let folder = |number: u32| fixture.path(&number.to_string());
+    let open = |number| KvEngine::open(&folder(number), &fixture.options).expect("a store");
     let stores: Vec<KvEngine> = (0..20).map(open).collect();
     for (number, store) in stores.iter().enumerate() {
         put(store, Cf::Default, b"number", &[number as u8]);
@@ -329,8 +329,8 @@ fn many_stores_in_one_memory_are_apart_and_leave_no_trace_on_the_disk() {
 
 #[test]
 fn statistics_count_memtables_and_files() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         put(&engine, Cf::Default, b"key", &[1; 100_000]);
         let before = engine.statistics().expect("statistics");
         assert!(before.memtable_bytes >= 100_000, "{before:?}");
@@ -344,10 +344,10 @@ fn statistics_count_memtables_and_files() {
 
 #[test]
 fn the_block_cache_is_shared_by_clones_of_the_options() {
-    let place = Place::on_disk();
-    let clone: EngineOptions = place.options.clone();
-    let first = place.kv();
-    let second = KvEngine::open(&place.path("other"), &clone).expect("another store");
+    let fixture = Fixture::on_disk();
+    let clone: EngineOptions = fixture.options.clone();
+    let first = fixture.kv();
+    let second = KvEngine::open(&fixture.path("other"), &clone).expect("another store");
     put(&first, Cf::Default, b"key", &[1; 50_000]);
     first.persist().expect("a flush");
     assert!(get(&first, Cf::Default, b"key").is_some());

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use esker_engine::{EngineError, LogBatch, LogEngine};
 use proptest::prelude::*;
 
-use crate::{Place, everywhere};
+use crate::{Fixture, on_disk_and_in_memory};
 
 const ALL: usize = usize::MAX;
 
@@ -30,8 +30,8 @@ fn indexes(log: &LogEngine, group: u64, low: u64, high: u64) -> Vec<u64> {
 
 #[test]
 fn what_was_written_is_there_after_a_crash() {
-    everywhere(|place| {
-        let log = place.log();
+    on_disk_and_in_memory(|fixture| {
+        let log = fixture.log();
         let mut batch = LogBatch::new();
         batch.put_state(7, b"term 3");
         batch.append(7, 1, b"7/1");
@@ -39,7 +39,7 @@ fn what_was_written_is_there_after_a_crash() {
         log.write(&batch).expect("a write");
         drop(log);
 
-        let log = place.log();
+        let log = fixture.log();
         assert_eq!(log.state(7).expect("a read"), Some(Bytes::from("term 3")));
         assert_eq!(log.state(8).expect("a read"), None);
         assert_eq!(indexes(&log, 7, 1, 3), [1, 2]);
@@ -50,12 +50,12 @@ fn what_was_written_is_there_after_a_crash() {
 
 #[test]
 fn a_torn_write_is_lost_as_a_whole_and_the_ones_before_it_are_not() {
-    let place = Place::on_disk();
-    let log = place.log();
+    let fixture = Fixture::on_disk();
+    let log = fixture.log();
     append(&log, 1, 1..=3);
     append(&log, 1, 4..=6);
     drop(log);
-    let wal = fs::read_dir(place.path("log"))
+    let wal = fs::read_dir(fixture.path("log"))
         .expect("the log's folder")
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
@@ -65,15 +65,15 @@ fn a_torn_write_is_lost_as_a_whole_and_the_ones_before_it_are_not() {
     let length = file.metadata().expect("its length").len();
     file.set_len(length - 3).expect("the WAL is cut");
 
-    let log = place.log();
+    let log = fixture.log();
     assert_eq!(log.bounds(1).expect("a read"), Some((1, 3)));
     assert_eq!(indexes(&log, 1, 1, 4), [1, 2, 3]);
 }
 
 #[test]
 fn entries_stop_at_the_size_limit_but_give_at_least_one() {
-    everywhere(|place| {
-        let log = place.log();
+    on_disk_and_in_memory(|fixture| {
+        let log = fixture.log();
         append(&log, 1, 1..=9);
         let count = |max_bytes| log.entries(1, 1, 10, max_bytes).expect("entries").len();
         assert_eq!(count(0), 1);
@@ -87,8 +87,8 @@ fn entries_stop_at_the_size_limit_but_give_at_least_one() {
 
 #[test]
 fn a_missing_entry_is_a_gap_that_names_group_and_index() {
-    everywhere(|place| {
-        let log = place.log();
+    on_disk_and_in_memory(|fixture| {
+        let log = fixture.log();
         append(&log, 4, [1, 2, 4]);
         append(&log, 5, [3]);
         for (low, high, missing) in [(1, 5, 3), (0, 2, 0), (4, 6, 5), (3, 4, 3)] {
@@ -106,9 +106,9 @@ fn a_missing_entry_is_a_gap_that_names_group_and_index() {
 }
 
 #[test]
-fn a_conflicting_tail_is_cut_and_written_over_in_one_batch() {
-    everywhere(|place| {
-        let log = place.log();
+fn a_conflicting_suffix_is_truncated_and_overwritten_in_one_batch() {
+    on_disk_and_in_memory(|fixture| {
+        let log = fixture.log();
         append(&log, 1, 1..=100);
         append(&log, 2, 1..=100);
         let mut batch = LogBatch::new();
@@ -124,8 +124,8 @@ fn a_conflicting_tail_is_cut_and_written_over_in_one_batch() {
 
 #[test]
 fn compaction_drops_the_front_of_one_group_only() {
-    everywhere(|place| {
-        let log = place.log();
+    on_disk_and_in_memory(|fixture| {
+        let log = fixture.log();
         append(&log, 1, 1..=200);
         append(&log, 2, 1..=3);
         log.compact(1, 1, 151).expect("a compaction");
@@ -135,14 +135,14 @@ fn compaction_drops_the_front_of_one_group_only() {
         log.compact(1, 155, 155).expect("nothing to compact");
         assert_eq!(log.bounds(2).expect("a read"), Some((1, 3)));
         drop(log);
-        assert_eq!(place.log().bounds(1).expect("a read"), Some((155, 200)));
+        assert_eq!(fixture.log().bounds(1).expect("a read"), Some((155, 200)));
     });
 }
 
 #[test]
 fn a_removed_group_leaves_nothing_and_its_neighbours_everything() {
-    everywhere(|place| {
-        let log = place.log();
+    on_disk_and_in_memory(|fixture| {
+        let log = fixture.log();
         let groups = [0, 1, 2, u64::MAX - 1, u64::MAX];
         for group in groups {
             let mut batch = LogBatch::new();
@@ -172,7 +172,7 @@ fn a_removed_group_leaves_nothing_and_its_neighbours_everything() {
 #[derive(Clone, Debug)]
 enum Step {
     Append(u64, u64, u8),
-    Cut(u64, u64, u64),
+    DeleteEntries(u64, u64, u64),
     PutState(u64, u8),
     Remove(u64),
     Compact(u64, u64, u64),
@@ -185,7 +185,7 @@ fn step() -> impl Strategy<Value = Step> {
     let index = 0..100_u64;
     prop_oneof![
         8 => (group.clone(), index.clone(), any::<u8>()).prop_map(|(g, i, v)| Step::Append(g, i, v)),
-        2 => (group.clone(), index.clone(), index.clone()).prop_map(|(g, a, b)| Step::Cut(g, a, b)),
+        2 => (group.clone(), index.clone(), index.clone()).prop_map(|(g, a, b)| Step::DeleteEntries(g, a, b)),
         2 => (group.clone(), any::<u8>()).prop_map(|(g, v)| Step::PutState(g, v)),
         1 => group.clone().prop_map(Step::Remove),
         1 => (group, index.clone(), index).prop_map(|(g, a, b)| Step::Compact(g, a, b)),
@@ -206,7 +206,7 @@ impl Model {
             Step::Append(group, index, value) => {
                 self.entries.insert((group, index), vec![value]);
             }
-            Step::Cut(group, from, to) | Step::Compact(group, from, to) => {
+            Step::DeleteEntries(group, from, to) | Step::Compact(group, from, to) => {
                 self.entries.retain(|&(g, i), _| g != group || i < from || i >= to)
             }
             Step::PutState(group, value) => {
@@ -249,15 +249,15 @@ proptest! {
 
     #[test]
     fn the_log_holds_what_a_sorted_map_would(steps in prop::collection::vec(step(), 1..80)) {
-        let place = Place::in_memory();
-        let mut log = place.log();
+        let fixture = Fixture::in_memory();
+        let mut log = fixture.log();
         let mut model = Model::default();
         let mut batch = LogBatch::new();
         let mut unwritten = Vec::new();
         for step in &steps {
             match *step {
                 Step::Append(group, index, value) => batch.append(group, index, &[value]),
-                Step::Cut(group, from, to) => batch.delete_entries(group, from, to),
+                Step::DeleteEntries(group, from, to) => batch.delete_entries(group, from, to),
                 Step::PutState(group, value) => batch.put_state(group, &[value]),
                 // Through another batch, so that merging is tried as well.
                 Step::Remove(group) => {
@@ -279,7 +279,7 @@ proptest! {
                 }
                 Step::Reopen => {
                     drop(log);
-                    log = place.log();
+                    log = fixture.log();
                     batch.clear();
                     unwritten.clear();
                     model.check(&log);

@@ -18,16 +18,16 @@ use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use tempfile::TempDir;
 
 /// A store's place on disk or in memory. Closing an engine in it is a crash.
-pub struct Place {
+pub struct Fixture {
     pub options: EngineOptions,
     folder: PathBuf,
     _temporary: Option<TempDir>,
 }
 
-impl Place {
-    pub fn on_disk() -> Place {
+impl Fixture {
+    pub fn on_disk() -> Fixture {
         let temporary = tempfile::tempdir().expect("a temporary folder");
-        Place {
+        Fixture {
             options: EngineOptions {
                 lose_memtables_on_close: true,
                 block_cache_bytes: 8 << 20,
@@ -38,8 +38,8 @@ impl Place {
         }
     }
 
-    pub fn in_memory() -> Place {
-        Place {
+    pub fn in_memory() -> Fixture {
+        Fixture {
             options: EngineOptions::in_memory(MemoryEnv::new()),
             folder: PathBuf::from("/a/store"),
             _temporary: None,
@@ -71,7 +71,7 @@ pub fn noise(bytes: usize) -> Vec<u8> {
 }
 
 /// Runs a test in both environments.
-pub fn everywhere(test: impl Fn(&Place)) {
-    test(&Place::on_disk());
-    test(&Place::in_memory());
+pub fn on_disk_and_in_memory(test: impl Fn(&Fixture)) {
+    test(&Fixture::on_disk());
+    test(&Fixture::in_memory());
 }

@@ -1,6 +1,6 @@
 use esker_engine::{Cf, KvBatch, KvEngine, SizeDistribution};
 
-use crate::everywhere;
+use crate::on_disk_and_in_memory;
 
 /// Pairs with values that do not compress, so that sizes on disk are known.
 fn fill(engine: &KvEngine, cf: Cf, prefix: &str, pairs: u32, value_bytes: usize) {
@@ -37,9 +37,9 @@ fn size_distribution(engine: &KvEngine, start: &[u8], end: Option<&[u8]>) -> Siz
 }
 
 #[test]
-fn all_data_families_are_cut_into_about_equal_parts() {
-    everywhere(|place| {
-        let engine = place.kv();
+fn split_keys_give_about_equal_parts_across_all_data_families() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         // More pairs than the sampler keeps, in sizes that differ.
         fill(&engine, Cf::Default, "k", 9000, 50);
         fill(&engine, Cf::Write, "k0010", 90, 4000);
@@ -69,9 +69,9 @@ fn all_data_families_are_cut_into_about_equal_parts() {
 }
 
 #[test]
-fn what_cannot_be_cut_gives_fewer_keys() {
-    everywhere(|place| {
-        let engine = place.kv();
+fn large_pairs_give_fewer_split_keys() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let parts = |parts| size_distribution(&engine, b"", None).split_keys_by_count(parts);
         assert!(parts(4).is_empty());
         fill(&engine, Cf::Default, "a", 1, 1_000_000);
@@ -83,26 +83,26 @@ fn what_cannot_be_cut_gives_fewer_keys() {
 }
 
 #[test]
-fn parts_of_a_size_leave_no_small_rest() {
-    everywhere(|place| {
-        let engine = place.kv();
+fn splitting_by_size_leaves_no_small_last_part() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         fill(&engine, Cf::Default, "k", 1000, 93);
         let size_distribution = size_distribution(&engine, b"", None);
         assert_eq!(size_distribution.bytes(), 100_000);
-        let cuts = |bytes| size_distribution.split_keys_by_size(bytes);
+        let split_keys = |bytes| size_distribution.split_keys_by_size(bytes);
         // The last part has between a half and one and a half of the others.
-        assert_eq!(cuts(40_000), [b"k000400", b"k000800"]);
-        assert_eq!(cuts(41_000), [b"k000410"]);
-        assert_eq!(cuts(66_000), [b"k000660"]);
-        assert!(cuts(67_000).is_empty());
-        assert!(cuts(200_000).is_empty());
+        assert_eq!(split_keys(40_000), [b"k000400", b"k000800"]);
+        assert_eq!(split_keys(41_000), [b"k000410"]);
+        assert_eq!(split_keys(66_000), [b"k000660"]);
+        assert!(split_keys(67_000).is_empty());
+        assert!(split_keys(200_000).is_empty());
     });
 }
 
 #[test]
 fn the_approximate_size_counts_memtables_and_files_of_the_range_only() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let size = |start: &str, end: Option<&str>| {
             engine.approximate_size(start.as_bytes(), end.map(str::as_bytes)).expect("a size")
         };

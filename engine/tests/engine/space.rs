@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use esker_engine::{EngineOptions, LogBatch, LogEngine};
 
-use crate::{Place, noise};
+use crate::{Fixture, noise};
 
 const MIB: u64 = 1 << 20;
 
@@ -36,9 +36,9 @@ fn a_log_takes_little_more_than_it_holds() {
 #[test]
 fn entries_that_were_dropped_give_their_space_back() {
     const ENTRIES: u64 = 256;
-    let mut place = Place::on_disk();
-    place.options.log_write_buffer_bytes = MIB as usize;
-    let log = place.log();
+    let mut fixture = Fixture::on_disk();
+    fixture.options.log_write_buffer_bytes = MIB as usize;
+    let log = fixture.log();
     for index in 1..=ENTRIES {
         let mut batch = LogBatch::new();
         batch.append(1, index, &noise(64 << 10));

@@ -5,16 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_engine::{Cf, KvBatch, SstBuilder, SstFile};
 
-use crate::{Place, everywhere, noise};
+use crate::{Fixture, noise, on_disk_and_in_memory};
 
 fn build(
-    place: &Place,
+    fixture: &Fixture,
     engine: &esker_engine::KvEngine,
     name: &str,
     cf: Cf,
     keys: &[&str],
 ) -> SstFile {
-    let mut builder = SstBuilder::new(engine, &place.path(name), cf);
+    let mut builder = SstBuilder::new(engine, &fixture.path(name), cf);
     for key in keys {
         builder.put(key.as_bytes(), b"ingested").expect("a pair");
     }
@@ -24,8 +24,8 @@ fn build(
 
 #[test]
 fn ingested_files_replace_a_deleted_range_and_survive_a_crash() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let mut batch = KvBatch::new();
         batch.put(Cf::Default, b"a", b"old");
         batch.put(Cf::Default, b"gone", b"old");
@@ -37,9 +37,9 @@ fn ingested_files_replace_a_deleted_range_and_survive_a_crash() {
         engine.write(&batch).expect("a write");
 
         let files = vec![
-            build(place, &engine, "1.sst", Cf::Default, &["a", "b"]),
-            build(place, &engine, "2.sst", Cf::Default, &["c", "d"]),
-            build(place, &engine, "3.sst", Cf::Write, &["w"]),
+            build(fixture, &engine, "1.sst", Cf::Default, &["a", "b"]),
+            build(fixture, &engine, "2.sst", Cf::Default, &["c", "d"]),
+            build(fixture, &engine, "3.sst", Cf::Write, &["w"]),
         ];
         assert!(files.iter().all(|file| file.bytes > 0 && file.entries > 0));
         engine.ingest(&files).expect("an ingestion");
@@ -52,7 +52,7 @@ fn ingested_files_replace_a_deleted_range_and_survive_a_crash() {
         drop(before);
         engine.close_like_a_crash();
 
-        let engine = place.kv();
+        let engine = fixture.kv();
         let get = |cf, key: &str| engine.get(cf, key.as_bytes()).expect("a read");
         for (cf, key) in [
             (Cf::Default, "a"),
@@ -70,9 +70,9 @@ fn ingested_files_replace_a_deleted_range_and_survive_a_crash() {
 
 #[test]
 fn writes_after_an_ingestion_win_over_it() {
-    everywhere(|place| {
-        let engine = place.kv();
-        let file = build(place, &engine, "1.sst", Cf::Default, &["a", "b"]);
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
+        let file = build(fixture, &engine, "1.sst", Cf::Default, &["a", "b"]);
         engine.ingest(&[file]).expect("an ingestion");
         let mut batch = KvBatch::new();
         batch.put(Cf::Default, b"a", b"new");
@@ -85,12 +85,12 @@ fn writes_after_an_ingestion_win_over_it() {
 
 #[test]
 fn files_land_at_the_lowest_level_where_nothing_is_and_nothing_is_flushed_for_them() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let mut batch = KvBatch::new();
         batch.put(Cf::Default, b"z", b"neighbour");
         engine.write(&batch).expect("a write");
-        let file = build(place, &engine, "1.sst", Cf::Default, &["a", "b"]);
+        let file = build(fixture, &engine, "1.sst", Cf::Default, &["a", "b"]);
         engine.ingest(&[file]).expect("an ingestion");
         let shape = engine.lsm_shape(Cf::Default).expect("its files");
         assert_eq!(shape.files.iter().sum::<u64>(), 1, "{shape:?}");
@@ -106,8 +106,8 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
     const PAIRS: u8 = 32;
     const VALUE_BYTES: usize = 64 << 10;
     for (begins, lowest) in [(true, 3), (false, 1)] {
-        everywhere(|place| {
-            let engine = place.kv();
+        on_disk_and_in_memory(|fixture| {
+            let engine = fixture.kv();
             if begins {
                 engine.partition_files_at(|after, to| {
                     let starts = ["a", "z"].map(Bytes::from).into_iter();
@@ -122,7 +122,7 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
             }
             engine.write(&batch).expect("a write");
             engine.compact(Cf::Default, b"", None).expect("a compaction");
-            let file = build(place, &engine, "1.sst", Cf::Default, &["m", "n"]);
+            let file = build(fixture, &engine, "1.sst", Cf::Default, &["m", "n"]);
             engine.ingest(&[file]).expect("an ingestion");
             let shape = engine.lsm_shape(Cf::Default).expect("its files");
             assert_eq!(shape.files.last(), Some(&lowest), "{begins}: {shape:?}");
@@ -135,10 +135,10 @@ fn files_land_at_the_lowest_level_between_those_of_neighbours() {
 #[test]
 fn others_read_while_the_engine_asks_where_regions_begin() {
     /// Far longer than a view takes.
-    const PATIENCE: Duration = Duration::from_secs(10);
-    everywhere(|place| {
-        let engine = place.kv();
-        let (asked, answers) = mpsc::channel();
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
+        let (asked, results) = mpsc::channel();
         let reader = engine.clone();
         engine.partition_files_at(move |_, _| {
             let (reader, (done, is_done)) = (reader.clone(), mpsc::channel());
@@ -147,7 +147,7 @@ fn others_read_while_the_engine_asks_where_regions_begin() {
                 drop(reader);
                 let _ = done.send(());
             });
-            let _ = asked.send(is_done.recv_timeout(PATIENCE));
+            let _ = asked.send(is_done.recv_timeout(TIMEOUT));
             Vec::new()
         });
         let mut batch = KvBatch::new();
@@ -157,21 +157,21 @@ fn others_read_while_the_engine_asks_where_regions_begin() {
         engine.compact(Cf::Default, b"", None).expect("a compaction");
         // So that the engine holds itself no longer.
         engine.partition_files_at(|_, _| Vec::new());
-        let answers: Vec<_> = answers.iter().collect();
-        assert!(!answers.is_empty(), "it was not asked");
-        assert!(answers.iter().all(Result::is_ok), "the reader waited for the engine: {answers:?}");
+        let results: Vec<_> = results.iter().collect();
+        assert!(!results.is_empty(), "it was not asked");
+        assert!(results.iter().all(Result::is_ok), "the reader waited for the engine: {results:?}");
     });
 }
 
 /// Why a range in which nothing is must not be deleted before files come.
 #[test]
 fn a_deletion_of_nothing_keeps_files_at_the_first_level() {
-    everywhere(|place| {
-        let engine = place.kv();
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let mut batch = KvBatch::new();
         batch.delete_range(Cf::Default, b"a", Some(b"c"));
         engine.write(&batch).expect("a write");
-        let file = build(place, &engine, "1.sst", Cf::Default, &["a", "b"]);
+        let file = build(fixture, &engine, "1.sst", Cf::Default, &["a", "b"]);
         engine.ingest(&[file]).expect("an ingestion");
         let shape = engine.lsm_shape(Cf::Default).expect("its files");
         assert_eq!(shape.files[0], 2, "the deletion and the file: {shape:?}");
@@ -180,9 +180,9 @@ fn a_deletion_of_nothing_keeps_files_at_the_first_level() {
 }
 
 #[test]
-fn an_engine_knows_whether_somebody_may_still_read_what_was_there_before() {
-    everywhere(|place| {
-        let engine = place.kv();
+fn an_engine_reports_whether_an_older_snapshot_is_open() {
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
         let write = || {
             let mut batch = KvBatch::new();
             batch.put(Cf::Default, b"a", b"value");
@@ -205,9 +205,9 @@ fn an_engine_knows_whether_somebody_may_still_read_what_was_there_before() {
 
 #[test]
 fn an_ingestion_can_be_repeated_and_a_builder_without_pairs_makes_no_file() {
-    let place = Place::on_disk();
-    let engine = place.kv();
-    let file = build(&place, &engine, "1.sst", Cf::Default, &["a"]);
+    let fixture = Fixture::on_disk();
+    let engine = fixture.kv();
+    let file = build(&fixture, &engine, "1.sst", Cf::Default, &["a"]);
     assert!(file.path.exists());
     engine.ingest(std::slice::from_ref(&file)).expect("an ingestion");
     assert!(file.path.exists());
@@ -221,27 +221,27 @@ fn an_ingestion_can_be_repeated_and_a_builder_without_pairs_makes_no_file() {
     engine.ingest(std::slice::from_ref(&file)).expect("the same ingestion again");
     assert!(engine.get(Cf::Default, b"a").expect("a read").is_some());
 
-    let builder = SstBuilder::new(&engine, &place.path("2.sst"), Cf::Default);
+    let builder = SstBuilder::new(&engine, &fixture.path("2.sst"), Cf::Default);
     assert_eq!(builder.finish().expect("nothing to finish"), None);
-    assert!(!place.path("2.sst").exists());
+    assert!(!fixture.path("2.sst").exists());
 }
 
 #[test]
 fn an_unfinished_file_is_taken_away() {
-    let place = Place::on_disk();
-    let engine = place.kv();
-    let mut builder = SstBuilder::new(&engine, &place.path("1.sst"), Cf::Default);
+    let fixture = Fixture::on_disk();
+    let engine = fixture.kv();
+    let mut builder = SstBuilder::new(&engine, &fixture.path("1.sst"), Cf::Default);
     builder.put(b"a", b"").expect("a pair");
-    assert!(place.path("1.sst").exists());
+    assert!(fixture.path("1.sst").exists());
     drop(builder);
-    assert!(!place.path("1.sst").exists());
+    assert!(!fixture.path("1.sst").exists());
 }
 
 #[test]
 fn pairs_out_of_order_are_refused_with_the_files_name() {
-    everywhere(|place| {
-        let engine = place.kv();
-        let mut builder = SstBuilder::new(&engine, &place.path("1.sst"), Cf::Default);
+    on_disk_and_in_memory(|fixture| {
+        let engine = fixture.kv();
+        let mut builder = SstBuilder::new(&engine, &fixture.path("1.sst"), Cf::Default);
         builder.put(b"b", b"").expect("a pair");
         let error = builder.put(b"a", b"").expect_err("a is below b");
         assert!(error.to_string().contains("1.sst"), "{error}");

@@ -6,7 +6,7 @@ use esker_engine::{Cf, KvBatch, KvEngine, SstBuilder, SstFile};
 use proptest::prelude::*;
 use rocksdb::{BlockBasedOptions, Options, SstFileWriter};
 
-use crate::Place;
+use crate::Fixture;
 
 const KEYS: u8 = 6;
 const VERSIONS: u64 = 4;
@@ -47,8 +47,8 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn take(place: &Place, engine: &KvEngine, step: Step, model: &mut BTreeSet<Record>) {
-    let (mut batch, path) = (KvBatch::new(), place.path("ingested.sst"));
+fn take(fixture: &Fixture, engine: &KvEngine, step: Step, model: &mut BTreeSet<Record>) {
+    let (mut batch, path) = (KvBatch::new(), fixture.path("ingested.sst"));
     match step {
         Step::Put(record) => {
             batch.put(Cf::Write, &stored(record), b"");
@@ -94,10 +94,10 @@ proptest! {
     #[test]
     fn the_versions_of_a_key_are_found_wherever_they_lie(steps in prop::collection::vec(steps(), 1..50)) {
         // Only there do memtables have filters.
-        let place = Place::on_disk();
-        let (engine, mut model) = (place.kv(), BTreeSet::new());
+        let fixture = Fixture::on_disk();
+        let (engine, mut model) = (fixture.kv(), BTreeSet::new());
         for step in steps {
-            take(&place, &engine, step, &mut model);
+            take(&fixture, &engine, step, &mut model);
             let view = engine.snapshot();
             for number in 0..KEYS {
                 let mut versions = view.iter_versions(&key(number));

@@ -13,32 +13,32 @@ use esker_rpc::service::Caller;
 
 use super::{family, malformed};
 use crate::pairs::Pairs;
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::target::check_key;
 use crate::{Storage, StorageError};
 
 /// A key as it is stored, and as its client knows it.
-type Asked = (Bytes, Bytes);
+type KeyPair = (Bytes, Bytes);
 
 /// Gets that are under way.
 struct Gets {
     view: RegionSnapshot,
     now_s: u64,
     cf: Cf,
-    keys: Arc<[Asked]>,
+    keys: Arc<[KeyPair]>,
     /// The key that is next.
     next: usize,
     found: Pairs,
 }
 
 impl Read for Gets {
-    type Answer = Vec<KvPair>;
+    type Output = Vec<KvPair>;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Vec<KvPair>>, StorageError> {
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
         let Gets { view, now_s, cf, keys, next, found } = self;
         let mut bytes = 0;
         while let Some((stored, key)) = keys.get(*next) {
-            if turn.is_over(bytes) {
+            if slice.charge(bytes) {
                 return Ok(None);
             }
             *next += 1;
@@ -49,7 +49,7 @@ impl Read for Gets {
                 let is_live = value.is_live(*now_s);
                 bug!(ReadExpiredValue, is_live = true);
                 if is_live {
-                    turn.add_pair(key.len(), value.value.len())?;
+                    slice.add_pair(key.len(), value.value.len())?;
                     found.push(key, value.value);
                 }
                 Ok::<(), StorageError>(())
@@ -72,7 +72,7 @@ pub(crate) async fn batch_get(
         .keys
         .into_iter()
         .map(|key| Ok((target.layout.stored(&key)?, key)))
-        .collect::<Result<Arc<[Asked]>, RequestError>>()?;
+        .collect::<Result<Arc<[KeyPair]>, RequestError>>()?;
     let begin = |view, now_s| Gets {
         view,
         now_s,

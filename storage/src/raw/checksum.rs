@@ -6,9 +6,9 @@ use esker_engine::Cf;
 use esker_raftstore::{Manner, RegionSnapshot};
 use esker_rpc::proto::kvrpcpb::*;
 
-use super::cursor::{Direction, Walk, asked};
+use super::cursor::{Cursor, Direction, requested_range};
 use crate::keys::KeyLayout;
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::{Storage, StorageError};
 
 /// A checksum that is being computed.
@@ -20,32 +20,35 @@ struct Sum {
     /// The range that is next.
     next: usize,
     /// In the range before.
-    walk: Option<Walk>,
+    cursor: Option<Cursor>,
     sum: RawChecksumResponse,
 }
 
 impl Read for Sum {
-    type Answer = RawChecksumResponse;
+    type Output = RawChecksumResponse;
 
     /// It reads everything there is.
     const MAY_BE_SHORT: bool = false;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<RawChecksumResponse>, StorageError> {
-        let Sum { view, now_s, layout, ranges, next, walk, sum } = self;
+    fn run_slice(
+        &mut self,
+        slice: &mut TimeSlice,
+    ) -> Result<Option<RawChecksumResponse>, StorageError> {
+        let Sum { view, now_s, layout, ranges, next, cursor, sum } = self;
         loop {
-            let Some(range) = walk else {
+            let Some(range) = cursor else {
                 let Some(range) = ranges.get(*next) else { break };
-                if turn.is_over(0) {
+                if slice.charge(0) {
                     return Ok(None);
                 }
                 *next += 1;
-                if let Some(range) = asked(*layout, &range.start_key, &range.end_key) {
-                    let (up, manner) = (Direction::Up, Manner::Uncached);
-                    *walk = Walk::begin(view, Cf::Default, range, up, manner)?;
+                if let Some(range) = requested_range(*layout, &range.start_key, &range.end_key) {
+                    let (forward, manner) = (Direction::Forward, Manner::Uncached);
+                    *cursor = Cursor::begin(view, Cf::Default, range, forward, manner)?;
                 }
                 continue;
             };
-            let is_done = range.go_on(turn, *now_s, |_, key, value| {
+            let is_done = range.run_slice(slice, *now_s, |_, key, value| {
                 if let Some(key) = layout.of_client(key) {
                     let mut digest = crc64fast::Digest::new();
                     digest.write(&key);
@@ -59,7 +62,7 @@ impl Read for Sum {
             if !is_done {
                 return Ok(None);
             }
-            *walk = None;
+            *cursor = None;
         }
         Ok(Some(std::mem::take(sum)))
     }
@@ -89,7 +92,7 @@ pub(crate) async fn checksum(
         layout: target.layout,
         ranges: Arc::clone(&ranges),
         next: 0,
-        walk: None,
+        cursor: None,
         sum: RawChecksumResponse::default(),
     };
     let (sum, _) = storage.read(target, None, begin).await?;

@@ -16,21 +16,21 @@ use esker_rpc::display_key;
 use super::malformed;
 use crate::StorageError;
 use crate::keys::KeyLayout;
-use crate::reads::Turn;
+use crate::reads::TimeSlice;
 
 /// The range that was asked for, in the stored form of keys; `None` for a range without a key.
-pub(super) fn asked(layout: KeyLayout, lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
+pub(super) fn requested_range(layout: KeyLayout, lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
     KeyRange::new(layout.bound(lower), bound(layout.bound(upper))).ok()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
-    Up,
-    Down,
+    Forward,
+    Backward,
 }
 
 /// A place in a range of stored pairs.
-pub(super) struct Walk {
+pub(super) struct Cursor {
     cf: Cf,
     range: KeyRange,
     direction: Direction,
@@ -38,7 +38,7 @@ pub(super) struct Walk {
     iter: RegionIter,
 }
 
-impl Walk {
+impl Cursor {
     /// Begins at the first pair, or at the last one for a walk downwards; `None` where no part of
     /// the range lies in the region.
     ///
@@ -50,17 +50,17 @@ impl Walk {
         range: KeyRange,
         direction: Direction,
         manner: Manner,
-    ) -> Result<Option<Walk>, StorageError> {
+    ) -> Result<Option<Cursor>, StorageError> {
         match direction {
-            Direction::Up => begins_in(&range, view.descriptor())?,
-            Direction::Down => ends_in(&range, view.descriptor())?,
+            Direction::Forward => begins_in(&range, view.descriptor())?,
+            Direction::Backward => ends_in(&range, view.descriptor())?,
         }
         let Some(mut iter) = view.iter(cf, &range, manner) else { return Ok(None) };
         match direction {
-            Direction::Up => iter.seek_to_first(),
-            Direction::Down => iter.seek_to_last(),
+            Direction::Forward => iter.seek_to_first(),
+            Direction::Backward => iter.seek_to_last(),
         }
-        Ok(Some(Walk { cf, range, direction, manner, iter }))
+        Ok(Some(Cursor { cf, range, direction, manner, iter }))
     }
 
     /// Goes on in the manner of a new turn.
@@ -70,8 +70,8 @@ impl Walk {
         }
         let Some(mut iter) = view.iter(self.cf, &self.range, manner) else { return Ok(()) };
         match self.direction {
-            Direction::Up => iter.seek(self.iter.key()),
-            Direction::Down => iter.seek_for_prev(self.iter.key()),
+            Direction::Forward => iter.seek(self.iter.key()),
+            Direction::Backward => iter.seek_for_prev(self.iter.key()),
         }
         (self.iter, self.manner) = (iter, manner);
         Ok(())
@@ -79,28 +79,28 @@ impl Walk {
 
     /// Shows the pairs that are alive to `visit`, which returns whether it wants more. Returns
     /// whether the walk is done: if not, it goes on in the next turn.
-    pub fn go_on(
+    pub fn run_slice(
         &mut self,
-        turn: &mut Turn,
+        slice: &mut TimeSlice,
         now_s: u64,
-        mut visit: impl FnMut(&mut Turn, &[u8], &[u8]) -> Result<bool, StorageError>,
+        mut visit: impl FnMut(&mut TimeSlice, &[u8], &[u8]) -> Result<bool, StorageError>,
     ) -> Result<bool, StorageError> {
         let mut bytes = 0;
         while self.iter.valid()? {
-            if turn.is_over(bytes) {
+            if slice.charge(bytes) {
                 return Ok(false);
             }
             let (key, stored) = (self.iter.key(), self.iter.value());
             bytes = key.len() + stored.len();
             let found = StoredValue::read(stored).map_err(|error| malformed(error, key))?;
             if !found.is_live(now_s) {
-                turn.pass_expired();
-            } else if !visit(turn, key, found.value)? {
+                slice.pass_expired();
+            } else if !visit(slice, key, found.value)? {
                 return Ok(true);
             }
             match self.direction {
-                Direction::Up => self.iter.next(),
-                Direction::Down => self.iter.prev(),
+                Direction::Forward => self.iter.next(),
+                Direction::Backward => self.iter.prev(),
             }
         }
         Ok(true)
@@ -111,7 +111,7 @@ impl Walk {
 fn begins_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
     match region.contains(range.start()) {
         true => Ok(()),
-        false => Err(elsewhere(region, range.start())),
+        false => Err(key_not_in_region(region, range.start())),
     }
 }
 
@@ -134,7 +134,7 @@ fn ends_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
         )));
     }
     match range.end() {
-        Some(upper) if upper <= region.range.start() => Err(elsewhere(region, upper)),
+        Some(upper) if upper <= region.range.start() => Err(key_not_in_region(region, upper)),
         _ => Ok(()),
     }
 }
@@ -145,7 +145,7 @@ pub(super) fn holds_the_last_key(region: &Region) -> bool {
 }
 
 /// The error for a client whose view of the region is outdated.
-fn elsewhere(region: &Region, key: &Bytes) -> StorageError {
+fn key_not_in_region(region: &Region, key: &Bytes) -> StorageError {
     RequestError::KeyNotInRegion {
         region: region.id,
         key: key.clone(),

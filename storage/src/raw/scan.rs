@@ -13,11 +13,11 @@ use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanQuirk};
 
-use super::cursor::{Direction, Walk, asked, holds_the_last_key};
+use super::cursor::{Cursor, Direction, holds_the_last_key, requested_range};
 use super::family;
 use crate::keys::KeyLayout;
 use crate::pairs::Pairs;
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
@@ -26,7 +26,7 @@ pub const MAX_SCAN_LIMIT: u32 = 100_000;
 
 /// What a scan of one region returns.
 #[derive(Clone, Copy, Debug)]
-struct ScanShape {
+struct ScanOptions {
     cf: Cf,
     layout: KeyLayout,
     /// Of pairs in each range.
@@ -35,7 +35,7 @@ struct ScanShape {
     direction: Direction,
 }
 
-impl ScanShape {
+impl ScanOptions {
     /// The part of the key space from `start` to `end`: up from `start` to `end` (exclusive), or down
     /// from `start` (exclusive) to `end` (inclusive). `None` for a part that has no pairs.
     fn range(
@@ -44,10 +44,11 @@ impl ScanShape {
         end: &Bytes,
     ) -> Result<Option<esker_model::KeyRange>, StorageError> {
         let (lower, upper) = match self.direction {
-            Direction::Up => (start, end),
-            Direction::Down => (end, start),
+            Direction::Forward => (start, end),
+            Direction::Backward => (end, start),
         };
-        let Some(range) = asked(self.layout, lower, upper).filter(|_| self.limit != 0) else {
+        let Some(range) = requested_range(self.layout, lower, upper).filter(|_| self.limit != 0)
+        else {
             return Ok(None);
         };
         if self.limit > MAX_SCAN_LIMIT {
@@ -64,12 +65,12 @@ impl ScanShape {
 struct Scan {
     view: RegionSnapshot,
     now_s: u64,
-    shape: ScanShape,
+    options: ScanOptions,
     ranges: Arc<[KeyRange]>,
     /// The range that is next.
     next: usize,
     /// In the range before, with the number of pairs that the scan had found when it came there.
-    walk: Option<(Walk, usize)>,
+    cursor: Option<(Cursor, usize)>,
     found: Pairs,
 }
 
@@ -80,33 +81,34 @@ struct Found {
 }
 
 impl Read for Scan {
-    type Answer = Found;
+    type Output = Found;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Found>, StorageError> {
-        let Scan { view, now_s, shape, ranges, next, walk, found } = self;
-        if let Some((walk, _)) = walk {
-            walk.resume(view, turn.manner())?;
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Found>, StorageError> {
+        let Scan { view, now_s, options, ranges, next, cursor, found } = self;
+        if let Some((cursor, _)) = cursor {
+            cursor.resume(view, slice.manner())?;
         }
         loop {
-            let Some((range, before)) = walk else {
+            let Some((range, before)) = cursor else {
                 let Some(range) = ranges.get(*next) else { break };
-                if turn.is_over(0) {
+                if slice.charge(0) {
                     return Ok(None);
                 }
                 *next += 1;
-                if let Some(range) = shape.range(&range.start_key, &range.end_key)? {
-                    let range = shape.layout.clip(range, view.descriptor());
-                    let begun = Walk::begin(view, shape.cf, range, shape.direction, turn.manner())?;
-                    *walk = begun.map(|begun| (begun, found.len()));
+                if let Some(range) = options.range(&range.start_key, &range.end_key)? {
+                    let range = options.layout.clip(range, view.descriptor());
+                    let begun =
+                        Cursor::begin(view, options.cf, range, options.direction, slice.manner())?;
+                    *cursor = begun.map(|begun| (begun, found.len()));
                 }
                 continue;
             };
-            let limit = *before + shape.limit as usize;
-            let is_done = range.go_on(turn, *now_s, |turn, key, value| {
+            let limit = *before + options.limit as usize;
+            let is_done = range.run_slice(slice, *now_s, |slice, key, value| {
                 // A key that was stored in another layout is not among the client's keys.
-                if let Some(key) = shape.layout.of_client(key) {
-                    let value: &[u8] = if shape.key_only { &[] } else { value };
-                    turn.add_pair(key.len(), value.len())?;
+                if let Some(key) = options.layout.of_client(key) {
+                    let value: &[u8] = if options.key_only { &[] } else { value };
+                    slice.add_pair(key.len(), value.len())?;
                     found.push(&key, value);
                 }
                 Ok(found.len() < limit)
@@ -114,7 +116,7 @@ impl Read for Scan {
             if !is_done {
                 return Ok(None);
             }
-            *walk = None;
+            *cursor = None;
         }
         let pairs = std::mem::take(found).into_vec();
         Ok(Some(Found { pairs, region: Arc::clone(view.descriptor()) }))
@@ -125,24 +127,24 @@ async fn run(
     storage: &Storage,
     target: Target,
     connection: Option<Arc<ConnectionQuota>>,
-    shape: ScanShape,
+    options: ScanOptions,
     ranges: Vec<KeyRange>,
 ) -> Result<(Found, ResponsePermit), StorageError> {
     let ranges: Arc<[KeyRange]> = ranges.into();
     let begin = |view, now_s| Scan {
         view,
         now_s,
-        shape,
+        options,
         ranges: Arc::clone(&ranges),
         next: 0,
-        walk: None,
+        cursor: None,
         found: Pairs::default(),
     };
     storage.read(target, connection, begin).await
 }
 
 fn direction(reverse: bool) -> Direction {
-    if reverse { Direction::Down } else { Direction::Up }
+    if reverse { Direction::Backward } else { Direction::Forward }
 }
 
 pub(crate) async fn scan(
@@ -151,7 +153,7 @@ pub(crate) async fn scan(
     caller: Caller,
 ) -> Result<(RawScanResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let shape = ScanShape {
+    let options = ScanOptions {
         cf: family(&request.cf)?,
         layout: target.layout,
         limit: request.limit,
@@ -161,8 +163,8 @@ pub(crate) async fn scan(
     let upper = if request.reverse { &request.start_key } else { &request.end_key };
     let has_upper_bound = !upper.is_empty();
     let range = KeyRange { start_key: request.start_key, end_key: request.end_key };
-    let (found, room) = run(storage, target, caller.connection, shape, vec![range]).await?;
-    check_habit(caller.scans, &found.region, has_upper_bound, shape, found.pairs.len())?;
+    let (found, room) = run(storage, target, caller.connection, options, vec![range]).await?;
+    check_scan_quirk(caller.scans, &found.region, has_upper_bound, options, found.pairs.len())?;
     Ok((RawScanResponse { kvs: found.pairs, ..Default::default() }, room))
 }
 
@@ -173,28 +175,28 @@ pub(crate) async fn batch_scan(
     caller: Caller,
 ) -> Result<(RawBatchScanResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let shape = ScanShape {
+    let options = ScanOptions {
         cf: family(&request.cf)?,
         layout: target.layout,
         limit: request.each_limit,
         key_only: request.key_only,
         direction: direction(request.reverse),
     };
-    let (found, room) = run(storage, target, caller.connection, shape, request.ranges).await?;
+    let (found, room) = run(storage, target, caller.connection, options, request.ranges).await?;
     Ok((RawBatchScanResponse { kvs: found.pairs, ..Default::default() }, room))
 }
 
 /// Checks that a client with this habit comes to the right result with an answer of so many pairs.
 /// Where it would not ask for the rest although it should, it gets an error instead.
-fn check_habit(
-    habit: ScanQuirk,
+fn check_scan_quirk(
+    quirk: ScanQuirk,
     region: &Region,
     has_upper_bound: bool,
-    shape: ScanShape,
+    options: ScanOptions,
     found: usize,
 ) -> Result<(), StorageError> {
     // A client that has as many pairs as it wants does not go on.
-    if habit != ScanQuirk::StopsOrWraps || found >= shape.limit as usize {
+    if quirk != ScanQuirk::StopsOrWraps || found >= options.limit as usize {
         return Ok(());
     }
     let id = region.id;

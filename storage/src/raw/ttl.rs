@@ -23,34 +23,34 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::malformed;
-use crate::sweep::{self, ROUND};
+use crate::sweep::{self, ROUND_INTERVAL};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
 /// Values that are removed at the same time, and bytes that are read in one view.
-const MAX_KEYS: usize = 256;
+const MAX_KEYS_PER_STEP: usize = 256;
 const MAX_READ_BYTES: usize = 4 << 20;
 
 /// How long a region is led before it is searched, on a store that has met no value that expires.
 const SEARCH_AFTER: Duration = Duration::from_secs(600);
 
 /// Every so many rounds a store looks which regions it has begun to lead.
-const ROUNDS_BETWEEN_LOOKS: u64 = 30;
+const ROUNDS_BETWEEN_CHECKS: u64 = 30;
 
 /// A region rests so many times as long as its sweep took, in which it was read as a whole.
-const REST: u32 = 4;
+const COOLDOWN_FACTOR: u32 = 4;
 
 /// What a store knows of values that expire.
 #[derive(Default)]
-pub(crate) struct Expiries {
+pub(crate) struct ExpiryTracker {
     /// When the first one of a region does, in seconds since 1970.
     first: Mutex<HashMap<RegionId, u64>>,
     are_used: AtomicBool,
 }
 
-impl Expiries {
+impl ExpiryTracker {
     /// The region has a value that expires then.
-    pub(super) fn note(&self, region: RegionId, at_s: u64) {
+    pub(super) fn record(&self, region: RegionId, at_s: u64) {
         self.are_used.store(true, Relaxed);
         self.first
             .lock()
@@ -61,18 +61,18 @@ impl Expiries {
 }
 
 /// One region, for as long as it has the same leader and range.
-struct Reign {
+struct RegionSweep {
     of: (Term, u64),
     since: Instant,
     is_searched: bool,
-    rests_until: Instant,
+    cooldown_until: Instant,
 }
 
 /// What a look at a part of a region has found.
 struct Expired {
     keys: Vec<Bytes>,
     /// Where to go on.
-    rest: Option<Bytes>,
+    remaining: Option<Bytes>,
     /// When the first of the others expires.
     next_s: Option<u64>,
 }
@@ -80,37 +80,45 @@ struct Expired {
 impl Storage {
     /// Removes values as they expire, for ever.
     pub(crate) async fn remove_expired(&self) {
-        let (expiries, mut reigns) = (&self.shared.expiries, HashMap::<RegionId, Reign>::new());
+        let (expiries, mut states) =
+            (&self.shared.expiries, HashMap::<RegionId, RegionSweep>::new());
         for round in 1u64.. {
-            sleep(ROUND).await;
+            sleep(ROUND_INTERVAL).await;
             let now_s = self.now_s();
             let is_due = expiries.first.lock().values().any(|first| *first <= now_s);
-            if !is_due && round % ROUNDS_BETWEEN_LOOKS != 0 {
+            if !is_due && round % ROUNDS_BETWEEN_CHECKS != 0 {
                 continue;
             }
-            let (now, mut before) = (Instant::now(), std::mem::take(&mut reigns));
+            let (now, mut before) = (Instant::now(), std::mem::take(&mut states));
             // What is known to be due does not wait for the search of all regions.
-            let search_until = now + ROUND * ROUNDS_BETWEEN_LOOKS as u32 / 2;
-            for sweep::Led { target, term, .. } in self.led() {
+            let search_until = now + ROUND_INTERVAL * ROUNDS_BETWEEN_CHECKS as u32 / 2;
+            for sweep::LedRegion { target, term, .. } in self.led_regions() {
                 let of = (term, target.context.epoch.version);
                 let known = before.remove(&target.region).filter(|known| known.of == of);
-                let mut reign =
-                    known.unwrap_or(Reign { of, since: now, is_searched: false, rests_until: now });
+                let mut state = known.unwrap_or(RegionSweep {
+                    of,
+                    since: now,
+                    is_searched: false,
+                    cooldown_until: now,
+                });
                 let is_due =
                     expiries.first.lock().get(&target.region).is_some_and(|first| *first <= now_s);
-                let is_searched_now = !reign.is_searched
+                let is_searched_now = !state.is_searched
                     && Instant::now() < search_until
-                    && (expiries.are_used.load(Relaxed) || now - reign.since >= SEARCH_AFTER);
-                if (is_due || is_searched_now) && reign.rests_until <= now {
-                    let (began, pause) =
-                        (Instant::now(), if is_due { sweep::KEEPING_UP } else { sweep::SEARCHING });
+                    && (expiries.are_used.load(Relaxed) || now - state.since >= SEARCH_AFTER);
+                if (is_due || is_searched_now) && state.cooldown_until <= now {
+                    let (began, pause) = (
+                        Instant::now(),
+                        if is_due { sweep::BUSY_PAUSE_FACTOR } else { sweep::SEARCH_PAUSE_FACTOR },
+                    );
                     expiries.first.lock().remove(&target.region);
-                    reign.is_searched = self.remove_expired_of(target, pause).await.is_ok();
-                    reign.rests_until = Instant::now() + began.elapsed() * REST / pause;
+                    state.is_searched = self.remove_expired_of(target, pause).await.is_ok();
+                    state.cooldown_until =
+                        Instant::now() + began.elapsed() * COOLDOWN_FACTOR / pause;
                 }
-                reigns.insert(target.region, reign);
+                states.insert(target.region, state);
             }
-            expiries.first.lock().retain(|region, _| reigns.contains_key(region));
+            expiries.first.lock().retain(|region, _| states.contains_key(region));
         }
     }
 
@@ -134,9 +142,9 @@ impl Storage {
             let now_s = self.now_s();
             let found =
                 self.sweep_step(target, pause, move |view| find(view, cf, &start, now_s)).await?;
-            from = found.rest;
+            from = found.remaining;
             if let Some(next_s) = found.next_s {
-                self.shared.expiries.note(target.region, next_s);
+                self.shared.expiries.record(target.region, next_s);
             }
             let removals = found.keys.into_iter().map(|key| {
                 let swap = CompareAndSwap { cf, key, expected: None, then: Swap::Delete, now_s };
@@ -147,7 +155,7 @@ impl Storage {
                 )
             });
             let removals = try_join_all(removals).err_into();
-            let removed = sweep::in_time(target, removals).await?.len();
+            let removed = sweep::with_write_timeout(target, removals).await?.len();
             metrics::counter!("esker_raw_expired_removed_total").increment(removed as u64);
         }
         Ok(())
@@ -158,11 +166,11 @@ fn find(view: &RegionSnapshot, cf: Cf, from: &[u8], now_s: u64) -> Result<Expire
     let (start, end) = bounds(&view.descriptor().range);
     let mut pairs = view.uncounted().iter_uncached(cf, start, end);
     pairs.seek(from.max(start));
-    let (mut found, mut bytes) = (Expired { keys: Vec::new(), rest: None, next_s: None }, 0);
+    let (mut found, mut bytes) = (Expired { keys: Vec::new(), remaining: None, next_s: None }, 0);
     while pairs.valid()? {
         let (key, stored) = (pairs.key(), pairs.value());
-        if bytes >= MAX_READ_BYTES || found.keys.len() >= MAX_KEYS {
-            found.rest = Some(Bytes::copy_from_slice(key));
+        if bytes >= MAX_READ_BYTES || found.keys.len() >= MAX_KEYS_PER_STEP {
+            found.remaining = Some(Bytes::copy_from_slice(key));
             break;
         }
         bytes += key.len() + stored.len();

@@ -38,9 +38,9 @@ const VERY_MANY: u32 = 300_000;
 const BRIEF: Duration = Duration::from_millis(12);
 
 /// Nobody hears this store.
-struct Nowhere;
+struct NoCluster;
 
-impl Outbox for Nowhere {
+impl Outbox for NoCluster {
     fn send(&self, _: Envelope) {}
     fn send_snapshot(&self, _: Envelope, _: RegionSnapshotSource) {}
     fn report_region(&self, _: RegionReport) {}
@@ -48,13 +48,13 @@ impl Outbox for Nowhere {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-fn nobody<T: Send + 'static>() -> ClusterFuture<'static, T> {
+fn unavailable<T: Send + 'static>() -> ClusterFuture<'static, T> {
     Box::pin(std::future::ready(Err("there is nobody to ask".to_owned())))
 }
 
-impl Cluster for Nowhere {
+impl Cluster for NoCluster {
     fn split_ids(&self, _: Region, _: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
-        nobody()
+        unavailable()
     }
 
     fn locate(
@@ -62,49 +62,49 @@ impl Cluster for Nowhere {
         _: bytes::Bytes,
         _: bool,
     ) -> ClusterFuture<'_, (Region, esker_model::StoreId)> {
-        nobody()
+        unavailable()
     }
 
     fn timestamps(&self, _: u32) -> ClusterFuture<'_, esker_model::Timestamp> {
-        nobody()
+        unavailable()
     }
 
     fn check_txn_status(
         &self,
         _: CheckTxnStatusRequest,
     ) -> ClusterFuture<'_, CheckTxnStatusResponse> {
-        nobody()
+        unavailable()
     }
 
     fn safe_point(&self) -> ClusterFuture<'_, esker_model::Timestamp> {
-        nobody()
+        unavailable()
     }
 
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
-        nobody()
+        unavailable()
     }
 
     fn end_async_commit(&self, _: esker_rpc::proto::kvrpcpb::LockInfo) -> ClusterFuture<'_, ()> {
-        nobody()
+        unavailable()
     }
 
-    fn ask(
+    fn call_store(
         &self,
         _: StoreId,
         _: esker_rpc::service::Request,
     ) -> ClusterFuture<'_, esker_rpc::service::Reply> {
-        nobody()
+        unavailable()
     }
 }
 
 /// A store that leads its one region.
-struct Led {
+struct Fixture {
     running: RunningStore,
     storage: Storage,
 }
 
-impl Led {
-    async fn start() -> Led {
+impl Fixture {
+    async fn start() -> Fixture {
         let options = EngineOptions::in_memory(MemoryEnv::new());
         let kv = KvEngine::open(Path::new("/kv"), &options).expect("an engine");
         let log = LogEngine::open(Path::new("/log"), &options).expect("an engine");
@@ -122,17 +122,17 @@ impl Led {
                 heartbeat_interval: Duration::from_millis(20),
                 ..StoreConfig::default()
             },
-            outbox: Arc::new(Nowhere),
+            outbox: Arc::new(NoCluster),
             clock: Arc::new(SystemClock::new()),
         });
         let running = opened.expect("the store opens").start().expect("threads");
         let limits =
             ReadLimits { response_bytes: MIN_RESPONSE_QUOTA_BYTES, ..ReadLimits::default() };
-        let storage = Storage::new(running.handle().clone(), 1, Arc::new(Nowhere), limits);
-        let led = Led { running, storage };
+        let storage = Storage::new(running.handle().clone(), 1, Arc::new(NoCluster), limits);
+        let fixture = Fixture { running, storage };
         // The first request waits until the region has a leader.
-        led.write(vec![Mutation::Delete { cf: Cf::Default, key: "a".into() }]).await;
-        led
+        fixture.write(vec![Mutation::Delete { cf: Cf::Default, key: "a".into() }]).await;
+        fixture
     }
 
     async fn write(&self, mutations: Vec<Mutation>) {
@@ -143,9 +143,9 @@ impl Led {
 
     /// Writes as many pairs, each by this mutation of its key.
     async fn fill(&self, pairs: u32, mutation: impl Fn(Bytes) -> Mutation) {
-        const AT_ONCE: usize = 10_000;
+        const BATCH_PAIRS: usize = 10_000;
         let numbers: Vec<u32> = (0..pairs).collect();
-        for some in numbers.chunks(AT_ONCE) {
+        for some in numbers.chunks(BATCH_PAIRS) {
             let key = |number: &u32| Bytes::from(format!("k{number:08}"));
             self.write(some.iter().map(|number| mutation(key(number))).collect()).await;
         }
@@ -167,12 +167,12 @@ impl Led {
         let request =
             RawScanRequest { context: Some(context), limit, reverse, ..Default::default() };
         let caller = Caller { connection: connection.cloned(), ..Caller::default() };
-        let answer = self.storage.handle(request.into(), caller);
-        let scanned = |answer| match answer {
+        let result = self.storage.handle(request.into(), caller);
+        let scanned = |result| match result {
             Ok(StoreResponse { reply: Reply::RawScan(response), permit: room }) => (response, room),
             other => panic!("{other:?}"),
         };
-        answer.map(scanned).boxed()
+        result.map(scanned).boxed()
     }
 }
 
@@ -187,34 +187,35 @@ fn worked() -> Duration {
 }
 
 #[tokio::test]
-async fn a_short_scan_is_answered_on_the_thread_of_its_caller() {
-    let led = Led::start().await;
-    led.fill(1_000, |key| put(key, vec![b'v'; 1_000], None)).await;
+async fn a_short_scan_completes_on_its_callers_thread() {
+    let fixture = Fixture::start().await;
+    fixture.fill(1_000, |key| put(key, vec![b'v'; 1_000], None)).await;
     let connection = Arc::default();
     for reverse in [false, true] {
         // The lease may have run out, or others have the core for the whole of its turn.
-        let mut answers =
-            (0..100).map(|_| led.scan(100, reverse, Some(&connection)).now_or_never());
-        let (response, room) = answers.find_map(|answer| answer).expect("it goes nowhere else");
+        let mut attempts =
+            (0..100).map(|_| fixture.scan(100, reverse, Some(&connection)).now_or_never());
+        let (response, room) = attempts.find_map(|result| result).expect("it goes nowhere else");
         assert_eq!(response.kvs.len(), 100, "{:?}", response.region_error);
         assert!(room.bytes() > 100 * 1_000);
     }
-    led.running.stop();
+    fixture.running.stop();
 }
 
 #[tokio::test]
-async fn a_scan_over_very_many_pairs_that_are_gone_keeps_no_thread_of_others() {
-    let led = Led::start().await;
+async fn a_scan_over_many_dead_pairs_does_not_block_its_callers_thread() {
+    let fixture = Fixture::start().await;
     for gone in ["expired", "deleted"] {
-        led.fill(VERY_MANY, |key| match gone {
-            "expired" => put(key, "", Some(1)),
-            _ => Mutation::Delete { cf: Cf::Default, key },
-        })
-        .await;
-        led.write(vec![put("a".into(), "first", None), put("z".into(), "last", None)]).await;
+        fixture
+            .fill(VERY_MANY, |key| match gone {
+                "expired" => put(key, "", Some(1)),
+                _ => Mutation::Delete { cf: Cf::Default, key },
+            })
+            .await;
+        fixture.write(vec![put("a".into(), "first", None), put("z".into(), "last", None)]).await;
         for reverse in [false, true] {
             let before = worked();
-            let (response, _) = led.scan(10, reverse, None).await;
+            let (response, _) = fixture.scan(10, reverse, None).await;
             let here = worked() - before;
             let mut found: Vec<_> = response.kvs.iter().map(|pair| &pair.value[..]).collect();
             found.sort();
@@ -222,21 +223,21 @@ async fn a_scan_over_very_many_pairs_that_are_gone_keeps_no_thread_of_others() {
             assert!(here < BRIEF, "{gone}: its caller's thread worked for {here:?}");
         }
     }
-    led.running.stop();
+    fixture.running.stop();
 }
 
 #[tokio::test]
-async fn an_answer_that_nobody_takes_costs_room_and_nothing_else() {
+async fn an_unread_response_holds_quota_but_no_snapshot() {
     const PAIRS: u32 = 30;
-    let led = Led::start().await;
+    let fixture = Fixture::start().await;
     for number in 0..PAIRS {
-        led.write(vec![put(number.to_string().into(), vec![b'v'; 1 << 20], None)]).await;
+        fixture.write(vec![put(number.to_string().into(), vec![b'v'; 1 << 20], None)]).await;
     }
-    let engine = led.running.handle().engine();
+    let engine = fixture.running.handle().engine();
     let holders = engine.holders();
     let [one, other] = [(); 2].map(|()| Arc::default());
 
-    let (response, unread) = led.scan(PAIRS, false, Some(&one)).await;
+    let (response, unread) = fixture.scan(PAIRS, false, Some(&one)).await;
     assert_eq!(response.kvs.len() as u32, PAIRS);
     assert!(unread.bytes() >= PAIRS as usize * (1 << 20));
     let released = async {
@@ -247,14 +248,14 @@ async fn an_answer_that_nobody_takes_costs_room_and_nothing_else() {
     timeout(HOLD_PATIENCE, released).await.expect("it keeps a view of the engine");
 
     // There is room for one such answer.
-    let (response, _) = led.scan(PAIRS, false, Some(&other)).await;
+    let (response, _) = fixture.scan(PAIRS, false, Some(&other)).await;
     let busy = response.region_error.expect("no room, and no data").server_is_busy;
     assert!(busy.is_some() && response.kvs.is_empty());
-    let (small, _) = led.scan(1, false, None).await;
+    let (small, _) = fixture.scan(1, false, None).await;
     assert_eq!(small.kvs.len(), 1, "who is in the same process takes no room");
 
-    let waiting = led.scan(PAIRS, true, Some(&other));
-    let (answer, ()) = futures_util::join!(waiting, async { drop(unread) });
-    assert_eq!(answer.0.kvs.len() as u32, PAIRS, "{:?}", answer.0.region_error);
-    led.running.stop();
+    let waiting = fixture.scan(PAIRS, true, Some(&other));
+    let (result, ()) = futures_util::join!(waiting, async { drop(unread) });
+    assert_eq!(result.0.kvs.len() as u32, PAIRS, "{:?}", result.0.region_error);
+    fixture.running.stop();
 }

@@ -87,7 +87,7 @@ impl Changes {
         }
         // These locks decide whether their transaction commits, so none may come back (tikv#5575).
         let is_primary = lock.primary == key.plain;
-        self.note_rollback(
+        self.write_rollback(
             (reader, shared),
             key,
             lock.start_ts,
@@ -96,7 +96,7 @@ impl Changes {
     }
 
     /// Leaves a record by which late requests of the transaction fail.
-    pub fn note_rollback(
+    pub fn write_rollback(
         &mut self,
         (reader, shared): (Reader<'_>, &Transactions),
         key: &Key,
@@ -171,7 +171,7 @@ fn seal_below(
     let is_sealed =
         ts <= shared.clock.issued() && reader.lock(key)?.is_none_or(|lock| lock.start_ts >= ts);
     if is_sealed {
-        shared.memory.raise(ts);
+        shared.lock_table.raise(ts);
     }
     Ok(is_sealed)
 }

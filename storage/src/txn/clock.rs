@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::key_error::abort;
-use super::oracle::in_time;
+use super::oracle::with_placement_timeout;
 use crate::{Storage, StorageError};
 
 /// For so many milliseconds after its last timestamp, a store believes that placement's time goes on as its
@@ -113,7 +113,7 @@ impl Storage {
         count: u32,
     ) -> Result<Timestamp, StorageError> {
         let asked_at = self.monotonic_ms();
-        let ts = in_time(region, self.shared.cluster.timestamps(count)).await?;
+        let ts = with_placement_timeout(region, self.shared.cluster.timestamps(count)).await?;
         self.txn().clock.observe(ts, asked_at);
         Ok(ts)
     }
@@ -149,7 +149,7 @@ impl Storage {
     }
 
     /// The same for the start of a transaction that may be rolled back. Readers can skip its rollback only if the
-    /// store knows that the timestamp was issued: see `Changes::note_rollback`.
+    /// store knows that the timestamp was issued: see `Changes::write_rollback`.
     pub(super) async fn checked_for_rollback(
         &self,
         region: RegionId,
@@ -201,13 +201,13 @@ impl Storage {
             if self.store().is_stopped() {
                 return Err(RequestError::Undetermined(region).into());
             }
-            let is_answered = self.fresh_timestamps(region, count).await.is_ok();
+            let has_response = self.fresh_timestamps(region, count).await.is_ok();
             count = 1;
             match lead() {
                 0 => {}
                 // Placement's time may stand still, so the timestamps in between are used up.
-                lead if is_answered && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
-                _ if is_answered => sleep(clock.time_until(commit_ts)).await,
+                lead if has_response && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
+                _ if has_response => sleep(clock.time_until(commit_ts)).await,
                 _ => sleep(RETRY_PAUSE).await,
             }
         }

@@ -27,39 +27,39 @@ use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{sleep, timeout};
 
-use self::incoming::Heard;
-use self::outgoing::Announced;
+use self::incoming::Incoming;
+use self::outgoing::Outgoing;
 pub(crate) use self::safe_ts::store_safe_ts;
 use super::lock_table::Span;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
 /// The pause between two rounds.
-const ROUND: Duration = Duration::from_secs(1);
+const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a round waits for memory locks. A region that still has one then is left out.
-const APPLIED_WITHIN: Duration = Duration::from_millis(200);
+const LOCK_TABLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Every so many rounds a store forgets what it knows of regions that have left it, if any may have.
-const ROUNDS_BETWEEN_TIDYING: u64 = 60;
+const ROUNDS_BETWEEN_PRUNES: u64 = 60;
 
 #[derive(Default)]
-pub(super) struct Closed {
+pub(super) struct ClosedTsTracker {
     watch: Mutex<LeaderWatch>,
-    announced: Mutex<Announced>,
+    outgoing: Mutex<Outgoing>,
     /// By the store that closed it, which may be this one.
-    heard: RwLock<HashMap<StoreId, Heard>>,
+    incoming: RwLock<HashMap<StoreId, Incoming>>,
     safe_ts: safe_ts::Cache,
 }
 
-impl Closed {
+impl ClosedTsTracker {
     /// The timestamp up to which this replica can be read, and the entry that a view must have for that.
     fn of(&self, replica: &ReadDelegate) -> (Timestamp, LogIndex) {
         let (region, applied) = (replica.descriptor(), replica.position().applied());
-        self.heard
+        self.incoming
             .read()
             .values()
-            .filter_map(|heard| heard.reached(&region, applied))
+            .filter_map(|incoming| incoming.reached(&region, applied))
             .max()
             .unwrap_or_default()
     }
@@ -68,65 +68,71 @@ impl Closed {
 impl Storage {
     /// Closes timestamps, and learns which ones others have closed, for ever.
     pub(crate) async fn close_timestamps(&self) {
-        let (watch, mut tidied) = (&self.txn().closed.watch, [0; 2]);
+        let (watch, mut pruned) = (&self.txn().closed.watch, [0; 2]);
         for round in 1u64.. {
-            if self.has_transactions() {
+            if self.detect_transactions() {
                 let mut leaders = watch.lock().leaders(self.store().delegates());
                 let here = self.store().store_id();
                 leaders.retain(|store| *store != here);
                 let own = async {
                     // Placement may be away. Then nothing is closed until it is back.
                     let _ = self.close().await;
-                    self.hear(here).await;
+                    self.fetch_closed(here).await;
                 };
-                tokio::join!(own, join_all(leaders.into_iter().map(|store| self.hear(store))));
-                if round % ROUNDS_BETWEEN_TIDYING == 0 {
+                tokio::join!(
+                    own,
+                    join_all(leaders.into_iter().map(|store| self.fetch_closed(store)))
+                );
+                if round % ROUNDS_BETWEEN_PRUNES == 0 {
                     // Twice after a change, because what others say of it comes later.
                     let successions = watch.lock().successions();
-                    if successions != tidied[0] {
-                        self.tidy();
+                    if successions != pruned[0] {
+                        self.prune();
                     }
-                    tidied = [tidied[1], successions];
+                    pruned = [pruned[1], successions];
                 }
             }
-            sleep(ROUND).await;
+            sleep(CLOSE_INTERVAL).await;
         }
     }
 
     async fn close(&self) -> Result<(), StorageError> {
         let ts = self.fresh_timestamp(RegionId(0)).await?;
-        let memory = &self.txn().memory;
-        let _ =
-            timeout(APPLIED_WITHIN, memory.before_read(ts, Span::Ranges(&[KeyRange::all()]))).await;
-        let unapplied = memory.unapplied(ts);
+        let lock_table = &self.txn().lock_table;
+        let _ = timeout(
+            LOCK_TABLE_TIMEOUT,
+            lock_table.before_read(ts, Span::Ranges(&[KeyRange::all()])),
+        )
+        .await;
+        let unapplied = lock_table.unapplied(ts);
         let (now, closed) = (self.store().clock().now(), &self.txn().closed);
         let mut watch = closed.watch.lock();
-        let looked_at = watch.look(self.store().delegates(), now, &unapplied);
-        closed.announced.lock().close(ts, looked_at);
+        let updates = watch.look(self.store().delegates(), now, &unapplied);
+        closed.outgoing.lock().close(ts, updates);
         Ok(())
     }
 
-    async fn hear(&self, store: StoreId) {
-        let heard = &self.txn().closed.heard;
-        let known_ts = heard.read().get(&store).map_or(0, |heard| heard.ts().0);
+    async fn fetch_closed(&self, store: StoreId) {
+        let incoming = &self.txn().closed.incoming;
+        let known_ts = incoming.read().get(&store).map_or(0, |incoming| incoming.ts().0);
         let request = ClosedTimestampsRequest {
             context: None,
             store_id: self.store().store_id().0,
             known_ts,
         };
-        if let Ok(Ok(answer)) = timeout(HOLD_PATIENCE, self.ask(store, request)).await
-            && answer.region_error.is_none()
+        if let Ok(Ok(response)) = timeout(HOLD_PATIENCE, self.call_store(store, request)).await
+            && response.region_error.is_none()
         {
             let applied = |region| {
                 self.store().delegates().get(region).map(|known| known.position().applied())
             };
-            heard.write().entry(store).or_default().take(answer, applied);
+            incoming.write().entry(store).or_default().take(response, applied);
         }
     }
 
-    fn tidy(&self) {
+    fn prune(&self) {
         let is_here = |region| self.store().delegates().get(region).is_some();
-        self.txn().closed.heard.write().retain(|_, heard| heard.tidy(is_here));
+        self.txn().closed.incoming.write().retain(|_, incoming| incoming.prune(is_here));
         self.forget_synced();
     }
 
@@ -135,7 +141,7 @@ impl Storage {
     ///
     /// # Errors
     /// When the timestamp is not closed here.
-    pub(super) fn aim_at_closed(
+    pub(super) fn route_stale_read(
         &self,
         target: &mut Target,
         ts: Timestamp,
@@ -178,7 +184,7 @@ pub(crate) async fn closed_timestamps(
     Ok(storage
         .txn()
         .closed
-        .announced
+        .outgoing
         .lock()
         .since(Timestamp(request.known_ts), StoreId(request.store_id)))
 }

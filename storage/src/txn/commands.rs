@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use super::key::Key;
 use super::reader::Reader;
 use super::record::{Lock, MAX_SHORT_VALUE_BYTES};
-use super::scheduler::{FEW_KEYS, Needs, Work};
+use super::scheduler::{CommandContext, MAX_INLINE_KEYS, Needs};
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
@@ -59,9 +59,15 @@ fn move_to_front(keys: &mut [Key], primary: &Bytes) -> bool {
 }
 
 /// What is done to each key of a request that can be carried out in parts.
-trait Settle: Fn(&mut Work<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static {}
+trait KeyAction:
+    Fn(&mut CommandContext<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static
+{
+}
 
-impl<F: Fn(&mut Work<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static> Settle for F {}
+impl<F: Fn(&mut CommandContext<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static>
+    KeyAction for F
+{
+}
 
 impl Storage {
     /// Decides an async commit in the place of a client that would get it wrong. To that client it is as if
@@ -82,7 +88,7 @@ impl Storage {
         keys: &[Key],
     ) -> Result<Option<Bytes>, StorageError> {
         let (view, keys) = (self.view(target).await?, keys.to_vec());
-        let is_short = keys.len() <= FEW_KEYS;
+        let is_short = keys.len() <= MAX_INLINE_KEYS;
         let find = move || {
             keys.iter().try_for_each(|key| check_key(view.descriptor(), &key.stored))?;
             for key in &keys {
@@ -97,41 +103,44 @@ impl Storage {
         if is_short { find() } else { Box::pin(self.read_long(target.region, find)).await }
     }
 
-    /// Carries out `settle` for each key, in as many commands as it takes.
+    /// Carries out `per_key` for each key, in as many commands as it takes.
     ///
     /// A region error may come after some parts were applied. The client repeats the request, which is harmless.
     /// The one part that decides a commit is the caller's to report: see `commit`.
-    async fn settle(
+    async fn execute_in_parts(
         &self,
         target: Target,
         keys: &[Key],
-        settle: &Arc<impl Settle>,
+        per_key: &Arc<impl KeyAction>,
     ) -> Result<(), StorageError> {
         for part in parts(keys) {
-            let settle = settle.clone();
-            let settled = self.execute(target, part, Needs::default(), move |mut work| {
-                work.keys.iter().try_for_each(|key| settle(&mut work, key))
+            let per_key = per_key.clone();
+            let executed = self.execute(target, part, Needs::default(), move |mut cx| {
+                cx.keys.iter().try_for_each(|key| per_key(&mut cx, key))
             });
-            settled.await?;
+            executed.await?;
         }
         Ok(())
     }
 
     /// The same for all keys of the region whose locks are `wanted`.
-    async fn settle_region(
+    async fn execute_on_locks(
         &self,
         target: Target,
         wanted: impl Fn(&Lock) -> bool + Clone + Send + Sync + 'static,
-        settle: impl Fn(&mut Work<'_>, &Key) -> Result<(), StorageError> + Send + Sync + 'static,
+        per_key: impl Fn(&mut CommandContext<'_>, &Key) -> Result<(), StorageError>
+        + Send
+        + Sync
+        + 'static,
     ) -> Result<(), StorageError> {
-        let (settle, mut rest) = (Arc::new(settle), Some(esker_model::KeyRange::all()));
-        while let Some(range) = rest.take() {
+        let (per_key, mut remaining) = (Arc::new(per_key), Some(esker_model::KeyRange::all()));
+        while let Some(range) = remaining.take() {
             let (locks, _) =
                 self.locks(target, range, LOCKS_PER_STEP, wanted.clone(), None).await?;
             let keys: Vec<Key> = locks.into_iter().map(|(key, _)| key).collect();
-            self.settle(target, &keys, &settle).await?;
+            self.execute_in_parts(target, &keys, &per_key).await?;
             let last = keys.last().filter(|_| keys.len() == LOCKS_PER_STEP);
-            rest =
+            remaining =
                 last.map(|last| esker_model::KeyRange::from(Bytes::from(last.at(Timestamp::ZERO))));
         }
         Ok(())

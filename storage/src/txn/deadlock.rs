@@ -21,13 +21,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use crate::{Storage, StorageError};
 
 /// Most waits are over sooner, and cost no message.
-const SUSPECT_AFTER: Duration = Duration::from_millis(10);
+const DETECTION_DELAY: Duration = Duration::from_millis(10);
 /// The pause between two looks, while there are such waits.
-const LOOK_AFTER: Duration = Duration::from_millis(20);
+const DETECTION_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a look waits for the last store, and for placement.
-const ANSWER_WITHIN: Duration = Duration::from_millis(200);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a list of the stores is used.
-const STORES_KNOWN_FOR: Duration = Duration::from_secs(2);
+const STORE_LIST_TTL: Duration = Duration::from_secs(2);
 
 /// `GetLockWaitInfo`: which transactions wait on this store, and for which.
 pub(crate) async fn lock_wait_info(
@@ -44,43 +44,45 @@ impl Storage {
         let waits = &self.txn().waits;
         let (mut stores, mut known_until) = (Vec::new(), Instant::now());
         loop {
-            let Some(since) = waits.suspect_since() else {
+            let Some(since) = waits.oldest_wait_start() else {
                 waits.joined.notified().await;
                 continue;
             };
-            if since.elapsed() < SUSPECT_AFTER {
-                sleep_until(since + SUSPECT_AFTER).await;
+            if since.elapsed() < DETECTION_DELAY {
+                sleep_until(since + DETECTION_DELAY).await;
                 continue;
             }
             if known_until <= Instant::now() {
-                if let Ok(Ok(known)) = timeout(ANSWER_WITHIN, self.shared.cluster.stores()).await {
+                if let Ok(Ok(known)) = timeout(RESPONSE_TIMEOUT, self.shared.cluster.stores()).await
+                {
                     stores = known;
                 }
-                known_until = Instant::now() + STORES_KNOWN_FOR;
+                known_until = Instant::now() + STORE_LIST_TTL;
             }
-            self.look_for_cycles(&stores).await;
-            sleep(LOOK_AFTER).await;
+            self.detect_cycles(&stores).await;
+            sleep(DETECTION_INTERVAL).await;
         }
     }
 
-    async fn look_for_cycles(&self, stores: &[StoreId]) {
-        let (waits, until) = (&self.txn().waits, Instant::now() + ANSWER_WITHIN);
+    async fn detect_cycles(&self, stores: &[StoreId]) {
+        let (waits, until) = (&self.txn().waits, Instant::now() + RESPONSE_TIMEOUT);
         let others = stores.iter().filter(|store| **store != self.store().store_id());
-        let mut answers: FuturesUnordered<_> =
-            others.map(|store| self.ask(*store, GetLockWaitInfoRequest::default())).collect();
+        let mut responses: FuturesUnordered<_> = others
+            .map(|store| self.call_store(*store, GetLockWaitInfoRequest::default()))
+            .collect();
         let mut elsewhere = Vec::new();
         let mut refused = HashSet::new();
         // After each answer, so that a slow store holds up no cycle among the others.
         loop {
             for cycle in cycles(&waits.entries(), &elsewhere) {
                 let victim = cycle[cycle.len() - 1].clone();
-                if refused.insert(victim.txn) && waits.refuse(&victim, deadlock(cycle)) {
+                if refused.insert(victim.txn) && waits.abort_wait(&victim, deadlock(cycle)) {
                     metrics::counter!("esker_txn_deadlocks_total").increment(1);
                 }
             }
-            match timeout_at(until, answers.next()).await {
-                Ok(Some(answer)) => {
-                    elsewhere.extend(answer.into_iter().flat_map(|answer| answer.entries))
+            match timeout_at(until, responses.next()).await {
+                Ok(Some(response)) => {
+                    elsewhere.extend(response.into_iter().flat_map(|response| response.entries))
                 }
                 Ok(None) | Err(_) => return,
             }

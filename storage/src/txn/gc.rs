@@ -24,23 +24,23 @@ use tokio::time::sleep;
 use super::key::{self, Key};
 use super::key_error::abort;
 use super::record::{Write, WriteKind};
-use super::scheduler::{Needs, Work};
-use crate::sweep::{self, Led, ROUND};
+use super::scheduler::{CommandContext, Needs};
+use crate::sweep::{self, LedRegion, ROUND_INTERVAL};
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
 /// Keys of one command, and about the bytes of its entry.
-const MAX_KEYS: usize = 128;
+const MAX_KEYS_PER_STEP: usize = 128;
 const MAX_COMMAND_BYTES: usize = 256 << 10;
 
 /// Records that are read in one view.
-const MAX_READ: usize = 1 << 14;
+const MAX_RECORDS_PER_STEP: usize = 1 << 14;
 
 /// Regions that are collected at the same time.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_REGIONS: usize = 4;
 
 /// Every so many rounds the regions are looked at although the safe point is the same: others may be led here now.
-const ROUNDS_BETWEEN_LOOKS: u64 = 10;
+const ROUNDS_BETWEEN_CHECKS: u64 = 10;
 
 /// A walk is followed by a round of pause for so many records that it has read, up to a limit. The safe point
 /// moves all the time, and a store with much data would otherwise never stop reading it.
@@ -62,7 +62,7 @@ struct Collected {
 }
 
 impl Collected {
-    fn holds(&self, led: &Led, safe_point: Timestamp) -> bool {
+    fn holds(&self, led: &LedRegion, safe_point: Timestamp) -> bool {
         let is_unwritten = self.index == led.index && safe_point < self.next;
         self.version == led.target.context.epoch.version
             && (self.safe_point == safe_point || is_unwritten)
@@ -73,7 +73,7 @@ impl Collected {
 struct Garbage {
     keys: Vec<Key>,
     /// Where to go on.
-    rest: Option<Bytes>,
+    remaining: Option<Bytes>,
     /// The oldest record above the safe point.
     next: Timestamp,
     /// Records that were read.
@@ -86,32 +86,35 @@ impl Storage {
         let (mut known, mut last) = (HashMap::<RegionId, Collected>::new(), Timestamp::ZERO);
         let mut paused_until = 0;
         for round in 0u64.. {
-            sleep(ROUND).await;
+            sleep(ROUND_INTERVAL).await;
             if !self.txn().is_used() {
                 continue;
             }
-            let Ok(safe_point) = self.learn_safe_point(RegionId(0)).await else { continue };
+            let Ok(safe_point) = self.fetch_safe_point(RegionId(0)).await else { continue };
             if safe_point == Timestamp::ZERO
                 || round < paused_until
-                || safe_point == last && round % ROUNDS_BETWEEN_LOOKS != 0
+                || safe_point == last && round % ROUNDS_BETWEEN_CHECKS != 0
             {
                 continue;
             }
             last = safe_point;
             known.retain(|region, _| self.store().delegates().get(*region).is_some());
-            let mut due = self.led();
+            let mut due = self.led_regions();
             due.retain(|led| {
                 !known.get(&led.target.region).is_some_and(|known| known.holds(led, safe_point))
             });
-            let collect = |led: Led| async move {
-                let Led { target, index, .. } = led;
+            let collect = |led: LedRegion| async move {
+                let LedRegion { target, index, .. } = led;
                 // What fails is tried again, here or by the next leader.
                 let (next, read) = self.collect_region(target, safe_point).await.ok()?;
                 let version = target.context.epoch.version;
                 Some((target.region, Collected { version, index, safe_point, next }, read))
             };
-            let collected: Vec<_> =
-                stream::iter(due).map(collect).buffer_unordered(AT_ONCE).collect().await;
+            let collected: Vec<_> = stream::iter(due)
+                .map(collect)
+                .buffer_unordered(MAX_CONCURRENT_REGIONS)
+                .collect()
+                .await;
             let mut records = 0;
             for (region, collected, read) in collected.into_iter().flatten() {
                 known.insert(region, collected);
@@ -123,13 +126,13 @@ impl Storage {
 
     /// Flushes when this store, in whatever role, has applied removals and no more come. Their space returns
     /// only then, and deletions are too small to fill a memtable.
-    pub(crate) async fn return_space(&self) {
+    pub(crate) async fn flush_after_gc(&self) {
         let (mut last, mut quiet) = (0, None);
         if !self.shared.has_other_threads {
             return;
         }
         loop {
-            sleep(ROUND).await;
+            sleep(ROUND_INTERVAL).await;
             let collections = self.store().delegates().collections();
             quiet = match std::mem::replace(&mut last, collections) == collections {
                 true => quiet.map(|rounds| rounds + 1),
@@ -151,16 +154,16 @@ impl Storage {
     ) -> Result<(Timestamp, usize), StorageError> {
         let (mut from, mut next, mut read) = (Some(Bytes::new()), Timestamp::MAX, 0);
         while let Some(start) = from {
-            let look = move |view: &RegionSnapshot| find(view, &start, safe_point);
-            let garbage = self.sweep_step(target, sweep::KEEPING_UP, look).await?;
-            (from, next) = (garbage.rest, next.min(garbage.next));
+            let step = move |view: &RegionSnapshot| find(view, &start, safe_point);
+            let garbage = self.sweep_step(target, sweep::BUSY_PAUSE_FACTOR, step).await?;
+            (from, next) = (garbage.remaining, next.min(garbage.next));
             read += garbage.read;
             let mut keys: Arc<[Key]> = garbage.keys.into();
             while !keys.is_empty() {
                 let needs = Needs { time: true, ..Needs::default() };
-                let removal = self
-                    .execute(target, keys.clone(), needs, move |work| collect(work, safe_point));
-                let done = sweep::in_time(target, removal).await?;
+                let removal =
+                    self.execute(target, keys.clone(), needs, move |cx| collect(cx, safe_point));
+                let done = sweep::with_write_timeout(target, removal).await?;
                 keys = keys[done..].into();
             }
         }
@@ -177,13 +180,15 @@ fn find(
     let (start, end) = bounds(&view.descriptor().range);
     let mut records = view.uncounted().iter_uncached(Cf::Write, start, end);
     records.seek(from.max(start));
-    let mut garbage = Garbage { keys: Vec::new(), rest: None, next: Timestamp::MAX, read: 0 };
+    let mut garbage = Garbage { keys: Vec::new(), remaining: None, next: Timestamp::MAX, read: 0 };
     // The key whose put stays.
     let mut kept = Vec::new();
     while records.valid()? {
         let (stored, ts) = key::parts(records.key())?;
-        if kept != stored && (garbage.read >= MAX_READ || garbage.keys.len() >= MAX_KEYS) {
-            garbage.rest = Some(Bytes::copy_from_slice(records.key()));
+        if kept != stored
+            && (garbage.read >= MAX_RECORDS_PER_STEP || garbage.keys.len() >= MAX_KEYS_PER_STEP)
+        {
+            garbage.remaining = Some(Bytes::copy_from_slice(records.key()));
             break;
         }
         garbage.read += 1;
@@ -204,8 +209,8 @@ fn find(
 }
 
 /// Removes what fits into one command. Returns how many keys are done.
-fn collect(work: Work<'_>, safe_point: Timestamp) -> Result<usize, StorageError> {
-    let Work { keys, reader, changes, .. } = work;
+fn collect(cx: CommandContext<'_>, safe_point: Timestamp) -> Result<usize, StorageError> {
+    let CommandContext { keys, reader, changes, .. } = cx;
     changes.mutations.push(Mutation::Collected { key: keys[0].stored.clone(), safe_point });
     let (mut bytes, mut done) = (0, 0);
     'keys: for key in keys {
@@ -241,7 +246,7 @@ pub(crate) async fn gc(storage: &Storage, request: GcRequest) -> Result<GcRespon
     let target = storage.target(request.context.as_ref())?;
     storage.txn().set_used();
     let (asked, safe_point) =
-        (Timestamp(request.safe_point), storage.learn_safe_point(target.region).await?);
+        (Timestamp(request.safe_point), storage.fetch_safe_point(target.region).await?);
     if asked > safe_point {
         let why = format!(
             "the GC safe point is {}, not {}: move it at placement first",

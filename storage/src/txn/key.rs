@@ -70,15 +70,15 @@ impl Key {
     }
 
     /// Whether the region ends among the places of this key's records. Such a key has none, and gets none: see
-    /// `divided`.
-    pub fn is_divided_in(&self, region: &Region) -> bool {
+    /// `straddling`.
+    pub fn straddles_end_of(&self, region: &Region) -> bool {
         region.range.end().is_some_and(|end| end.starts_with(&self.stored))
     }
 
     /// Checks that the region has all records of this key.
     pub fn check_in(&self, region: &Region) -> Result<(), StorageError> {
         check_key(region, &self.stored)?;
-        match self.is_divided_in(region) {
+        match self.straddles_end_of(region) {
             false => Ok(()),
             true => Err(StorageError::Refused(format!(
                 "region {} was cut for raw keys in the middle of key {}: merge it with the next one",

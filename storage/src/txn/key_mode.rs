@@ -36,11 +36,11 @@ const TRANSACTIONAL_SPACE: u8 = b'x';
 /// Of a raw request only so many keys are looked up. A client that is mistaken is so in all of them.
 const MAX_KEYS_LOOKED_UP: usize = 16;
 
-fn is_raw(key: &[u8]) -> StorageError {
+fn raw_key_error(key: &[u8]) -> StorageError {
     StorageError::Refused(format!("key {} is a raw key: use a raw client for it", display_key(key)))
 }
 
-fn is_transactional(key: &[u8]) -> StorageError {
+fn txn_key_error(key: &[u8]) -> StorageError {
     StorageError::Refused(format!(
         "key {} belongs to transactions: use a transaction for it",
         display_key(key)
@@ -49,7 +49,7 @@ fn is_transactional(key: &[u8]) -> StorageError {
 
 pub(super) fn check_transactional_space(layout: KeyLayout, key: &[u8]) -> Result<(), StorageError> {
     match layout == KeyLayout::Memcomparable && key.first() == Some(&RAW_SPACE) {
-        true => Err(is_raw(key)),
+        true => Err(raw_key_error(key)),
         false => Ok(()),
     }
 }
@@ -66,7 +66,7 @@ fn has_transactional_value(reader: Reader<'_>, key: &Key) -> Result<bool, Storag
 /// Checks that a key of a transaction has no raw value.
 pub(super) fn check_not_raw(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<(), StorageError> {
     match has_raw_value(reader, key, now_s)? {
-        true => Err(is_raw(&key.plain)),
+        true => Err(raw_key_error(&key.plain)),
         false => Ok(()),
     }
 }
@@ -84,7 +84,7 @@ pub(super) fn check_delete(
     match reader.outcome(key, start_ts)? {
         // An earlier attempt has removed the value. An error would say that the transaction has failed.
         Outcome::Committed(_) => Ok(()),
-        _ => Err(is_raw(&key.plain)),
+        _ => Err(raw_key_error(&key.plain)),
     }
 }
 
@@ -163,7 +163,7 @@ impl Storage {
             stored.push(key.stored.clone());
             keys.push(key);
         }
-        let permit = self.room_for_command(target, &keys, Needs::default()).await?;
+        let permit = self.reserve_command(target, &keys, Needs::default()).await?;
         let latches = timeout(HOLD_PATIENCE, self.hold_latches(&stored, Some(permit))).await;
         latches.map_err(|_| RequestError::ServerIsBusy {
             reason: "a command of a transaction on the same key is in flight".into(),
@@ -217,7 +217,7 @@ impl Storage {
         }
         if layout == KeyLayout::Memcomparable {
             let other = keys.find(|key| key.first() == Some(&TRANSACTIONAL_SPACE));
-            return other.map_or(Ok(()), |key| Err(is_transactional(key)));
+            return other.map_or(Ok(()), |key| Err(txn_key_error(key)));
         }
         if !self.txn().is_used() {
             return Ok(());
@@ -228,7 +228,7 @@ impl Storage {
                 (Reader(&view), Key { plain: plain.clone(), stored: memcomparable::encode(plain) });
             let is_taken = reader.lock(&key)?.is_some() || has_transactional_value(reader, &key)?;
             if is_taken && !passes(reader, &key)? {
-                return Err(is_transactional(plain));
+                return Err(txn_key_error(plain));
             }
         }
         Ok(())

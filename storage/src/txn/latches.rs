@@ -46,19 +46,19 @@ impl Latches {
         hashes.sort_unstable();
         hashes.dedup();
         for hash in &hashes {
-            let turn = match self.shard(*hash).lock().entry(*hash) {
+            let granted = match self.shard(*hash).lock().entry(*hash) {
                 Entry::Vacant(free) => {
                     free.insert(VecDeque::new());
                     continue;
                 }
                 Entry::Occupied(mut held) => {
-                    let (passed, turn) = oneshot::channel();
+                    let (passed, granted) = oneshot::channel();
                     held.get_mut().push_back(passed);
-                    turn
+                    granted
                 }
             };
             // A sender is dropped only after it has sent.
-            let _ = turn.await;
+            let _ = granted.await;
         }
         Held { latches: self, hashes }
     }

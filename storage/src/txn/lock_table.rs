@@ -26,7 +26,7 @@ use super::key_error::locked;
 use super::record::Lock;
 
 #[derive(Default)]
-pub(super) struct MemoryLocks {
+pub(super) struct LockTable {
     max_ts: AtomicU64,
     /// Commands that have keys in the table, or are about to.
     writers: AtomicUsize,
@@ -38,12 +38,12 @@ pub(super) struct MemoryLocks {
 struct Pending {
     lock: Lock,
     keys: Vec<Key>,
-    is_over: SetOnce<()>,
+    done: SetOnce<()>,
 }
 
 /// Keys in the table, which leave it when this is dropped.
 pub(super) struct Published {
-    locks: Arc<MemoryLocks>,
+    locks: Arc<LockTable>,
     pending: Arc<Pending>,
 }
 
@@ -54,7 +54,7 @@ pub(super) enum Span<'a> {
     Ranges(&'a [KeyRange]),
 }
 
-impl MemoryLocks {
+impl LockTable {
     /// No commit that is computed from now on is at this timestamp or before it. The caller has checked
     /// that its time has come.
     pub fn raise(&self, ts: Timestamp) {
@@ -68,7 +68,7 @@ impl MemoryLocks {
         self.writers.fetch_add(1, SeqCst);
         let mut table = self.table.write();
         lock.min_commit_ts = lock.min_commit_ts.max(Timestamp(self.max_ts.load(SeqCst)).next());
-        let pending = Arc::new(Pending { lock, keys, is_over: SetOnce::new() });
+        let pending = Arc::new(Pending { lock, keys, done: SetOnce::new() });
         table.extend(pending.keys.iter().map(|key| (key.stored.clone(), pending.clone())));
         Published { locks: self.clone(), pending }
     }
@@ -86,7 +86,7 @@ impl MemoryLocks {
         let mut until = None;
         for (stored, pending) in self.blocking(ts, span) {
             let until = *until.get_or_insert_with(|| Instant::now() + HOLD_PATIENCE);
-            if Box::pin(timeout_at(until, pending.is_over.wait())).await.is_err() {
+            if Box::pin(timeout_at(until, pending.done.wait())).await.is_err() {
                 let key = pending.keys.iter().find(|key| key.stored == stored);
                 let key = key.expect("a writer is in the table under its own keys");
                 return Err(Box::new(locked(&key.plain, &pending.lock)));
@@ -106,7 +106,7 @@ impl MemoryLocks {
     fn blocking(&self, ts: Timestamp, span: Span<'_>) -> Vec<(Bytes, Arc<Pending>)> {
         let table = self.table.read();
         let mut found: Vec<(Bytes, Arc<Pending>)> = Vec::new();
-        let look = |(key, pending): (&Bytes, &Arc<Pending>)| {
+        let visit = |(key, pending): (&Bytes, &Arc<Pending>)| {
             let is_known = found.last().is_some_and(|(_, last)| Arc::ptr_eq(last, pending));
             if pending.lock.min_commit_ts <= ts && !is_known {
                 found.push((key.clone(), pending.clone()));
@@ -118,9 +118,9 @@ impl MemoryLocks {
         };
         match span {
             Span::Keys(keys) => {
-                keys.iter().filter_map(|key| table.get_key_value(&key.stored)).for_each(look)
+                keys.iter().filter_map(|key| table.get_key_value(&key.stored)).for_each(visit)
             }
-            Span::Ranges(ranges) => ranges.iter().flat_map(within).for_each(look),
+            Span::Ranges(ranges) => ranges.iter().flat_map(within).for_each(visit),
         }
         found
     }
@@ -140,6 +140,6 @@ impl Drop for Published {
         }
         drop(table);
         self.locks.writers.fetch_sub(1, SeqCst);
-        let _ = self.pending.is_over.set(());
+        let _ = self.pending.done.set(());
     }
 }

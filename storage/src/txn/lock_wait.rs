@@ -25,16 +25,16 @@ pub(super) const MAX_WAITERS: usize = 1 << 14;
 
 /// A waiter that was woken and went without the lock has met a conflict, as a rule. So long the others wait for
 /// it to come back with a later timestamp.
-const COMES_BACK_WITHIN: Duration = Duration::from_millis(20);
+const WAKE_UP_DELAY: Duration = Duration::from_millis(20);
 
 /// How often a waiter looks whether its region is still led here.
-const LOOK_AFTER: Duration = Duration::from_millis(50);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The start of a waiter's transaction, and a number that tells its requests apart.
 type Age = (Timestamp, u64);
 
 #[derive(Default)]
-pub(super) struct Waits {
+pub(super) struct WaitQueues {
     /// By stored key. No queue is empty.
     queues: Mutex<HashMap<Bytes, Queue>>,
     /// The waiters in all queues.
@@ -48,18 +48,18 @@ struct Queue {
     plain: Bytes,
     /// While there is none, the first waiter has been woken, or is about to be.
     holder: Option<Timestamp>,
-    waiters: BTreeMap<Age, Arc<Bell>>,
+    waiters: BTreeMap<Age, Arc<WaiterState>>,
 }
 
 /// What others know of a waiter.
-struct Bell {
+struct WaiterState {
     since: Instant,
     /// The same by the wall clock, in milliseconds since 1970.
     since_ms: u64,
     /// Its transaction has no lock yet, so nobody waits for it.
     is_first: bool,
     signal: Mutex<Signal>,
-    rung: Notify,
+    wakeup: Notify,
 }
 
 #[derive(Default)]
@@ -74,9 +74,9 @@ enum Signal {
 
 /// One request. It leaves its queue when this is dropped.
 pub(super) struct Waiter {
-    waits: Arc<Waits>,
+    waits: Arc<WaitQueues>,
     age: Age,
-    bell: Arc<Bell>,
+    state: Arc<WaiterState>,
     /// The stored key in whose queue it is.
     key: Mutex<Option<Bytes>>,
 }
@@ -88,12 +88,12 @@ pub(super) enum Woken {
     Deadlock(Box<Deadlock>),
 }
 
-impl Bell {
-    fn ring(&self, signal: Signal) {
+impl WaiterState {
+    fn wake(&self, signal: Signal) {
         let mut known = self.signal.lock();
         if !matches!(*known, Signal::Deadlock(_)) {
             *known = signal;
-            self.rung.notify_one();
+            self.wakeup.notify_one();
         }
     }
 }
@@ -101,7 +101,7 @@ impl Bell {
 impl Queue {
     fn wake_first(&self, signal: Signal) {
         if let Some(first) = self.waiters.values().next() {
-            first.ring(signal);
+            first.wake(signal);
         }
     }
 
@@ -112,7 +112,7 @@ impl Queue {
     }
 }
 
-impl Waits {
+impl WaitQueues {
     /// A request of a transaction, which is in no queue yet.
     pub fn waiter(
         self: &Arc<Self>,
@@ -120,10 +120,11 @@ impl Waits {
         is_first: bool,
         since_ms: u64,
     ) -> Arc<Waiter> {
-        let (signal, rung) = Default::default();
-        let bell = Arc::new(Bell { since: Instant::now(), since_ms, is_first, signal, rung });
+        let (signal, wakeup) = Default::default();
+        let state =
+            Arc::new(WaiterState { since: Instant::now(), since_ms, is_first, signal, wakeup });
         let age = (start_ts, self.numbers.fetch_add(1, SeqCst));
-        Arc::new(Waiter { waits: self.clone(), age, bell, key: Mutex::new(None) })
+        Arc::new(Waiter { waits: self.clone(), age, state, key: Mutex::new(None) })
     }
 
     /// Takes what a command has done to locks, while it still has their latches.
@@ -145,13 +146,13 @@ impl Waits {
         for queue in self.queues.lock().values() {
             let Some(holder) = queue.holder else { continue };
             let others = queue.waiters.iter().filter(|((start_ts, _), _)| *start_ts != holder);
-            entries.extend(others.map(|((start_ts, _), bell)| WaitForEntry {
+            entries.extend(others.map(|((start_ts, _), state)| WaitForEntry {
                 txn: start_ts.0,
                 wait_for_txn: holder.0,
                 key_hash: hash(&queue.plain),
                 key: queue.plain.clone(),
-                wait_time: bell.since.elapsed().as_millis() as u64,
-                since_us: bell.since_ms * 1_000,
+                wait_time: state.since.elapsed().as_millis() as u64,
+                since_us: state.since_ms * 1_000,
                 ..WaitForEntry::default()
             }));
         }
@@ -160,21 +161,21 @@ impl Waits {
     }
 
     /// Since when the longest of the waits lasts that may be in a deadlock.
-    pub fn suspect_since(&self) -> Option<Instant> {
+    pub fn oldest_wait_start(&self) -> Option<Instant> {
         let queues = self.queues.lock();
-        let bells = queues.values().flat_map(|queue| queue.waiters.values());
-        bells.filter(|bell| !bell.is_first).map(|bell| bell.since).min()
+        let states = queues.values().flat_map(|queue| queue.waiters.values());
+        states.filter(|state| !state.is_first).map(|state| state.since).min()
     }
 
     /// Ends the wait of an entry, if it still is one. Returns whether it was.
-    pub fn refuse(&self, entry: &WaitForEntry, deadlock: Deadlock) -> bool {
+    pub fn abort_wait(&self, entry: &WaitForEntry, deadlock: Deadlock) -> bool {
         let (queues, start_ts) = (self.queues.lock(), Timestamp(entry.txn));
         let queue = queues.get(&esker_model::memcomparable::encode(&entry.key));
         let queue = queue.filter(|queue| queue.holder == Some(Timestamp(entry.wait_for_txn)));
         let waiter = queue.and_then(|queue| {
             queue.waiters.range((start_ts, 0)..=(start_ts, u64::MAX)).next_back()
         });
-        waiter.map(|(_, bell)| bell.ring(Signal::Deadlock(Box::new(deadlock)))).is_some()
+        waiter.map(|(_, state)| state.wake(Signal::Deadlock(Box::new(deadlock)))).is_some()
     }
 }
 
@@ -202,16 +203,16 @@ impl Waiter {
             *at = Some(key.stored.clone());
             metrics::counter!("esker_txn_lock_waits_total").increment(1);
         }
-        *self.bell.signal.lock() = Signal::None;
+        *self.state.signal.lock() = Signal::None;
         let new = || Queue { plain: key.plain.clone(), holder, waiters: BTreeMap::new() };
         let queue = queues.entry(key.stored.clone()).or_insert_with(new);
-        queue.waiters.insert(self.age, self.bell.clone());
+        queue.waiters.insert(self.age, self.state.clone());
         queue.set_holder(holder);
         // Those that it was to wait for have left meanwhile.
         if holder.is_none() && queue.waiters.keys().next() == Some(&self.age) {
-            self.bell.ring(Signal::Released);
+            self.state.wake(Signal::Released);
         }
-        if !self.bell.is_first {
+        if !self.state.is_first {
             self.waits.joined.notify_one();
         }
         true
@@ -225,8 +226,8 @@ impl Waiter {
         if queue.waiters.is_empty() {
             queues.remove(key);
         } else if was_first && queue.holder.is_none() {
-            let was_released = matches!(*self.bell.signal.lock(), Signal::Released);
-            let pause = if was_released { COMES_BACK_WITHIN } else { Duration::ZERO };
+            let was_released = matches!(*self.state.signal.lock(), Signal::Released);
+            let pause = if was_released { WAKE_UP_DELAY } else { Duration::ZERO };
             queue.wake_first(Signal::Passed(Instant::now() + pause));
         }
     }
@@ -234,7 +235,7 @@ impl Waiter {
     /// Waits for its turn, until this time at most, and only for as long as the region has not moved.
     pub async fn wait(&self, until: Instant, has_moved: impl Fn() -> bool) -> Woken {
         loop {
-            let until = match &*self.bell.signal.lock() {
+            let until = match &*self.state.signal.lock() {
                 Signal::None => until,
                 Signal::Released => return Woken::Again,
                 Signal::Passed(from) => until.min(*from),
@@ -244,7 +245,9 @@ impl Waiter {
             if until <= now || has_moved() {
                 return Woken::Again;
             }
-            let _ = timeout_at(until.min(now + LOOK_AFTER), self.bell.rung.notified()).await;
+            let _ =
+                timeout_at(until.min(now + LEADER_CHECK_INTERVAL), self.state.wakeup.notified())
+                    .await;
         }
     }
 }

@@ -14,26 +14,26 @@ use crate::cluster::ClusterFuture;
 use crate::{Storage, StorageError};
 
 /// A term, and the version of a region's range.
-type Reign = (Term, u64);
+type LeaderEpoch = (Term, u64);
 
 #[derive(Default)]
 pub(super) struct Oracle {
     /// Regions for which `max_ts` covers the reads of other stores: in this reign, by this timestamp.
-    synced: RwLock<HashMap<RegionId, (Reign, Timestamp)>>,
+    synced: RwLock<HashMap<RegionId, (LeaderEpoch, Timestamp)>>,
     safe_point: AtomicU64,
     /// One more than the snapshots that had come when the safe point was asked for; 0 before it was.
     safe_point_covers: AtomicU64,
-    asking: tokio::sync::Mutex<()>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 /// Placement's answer, if it comes while a client can be let wait. Otherwise an error after which
 /// clients try again.
-pub(super) async fn in_time<T>(
+pub(super) async fn with_placement_timeout<T>(
     region: RegionId,
     asked: ClusterFuture<'_, T>,
 ) -> Result<T, StorageError> {
     match timeout(HOLD_PATIENCE, asked).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(_)) | Err(_) => {
             metrics::counter!("esker_txn_placement_failures_total").increment(1);
             Err(RequestError::ReadIndexNotReady(region).into())
@@ -41,7 +41,7 @@ pub(super) async fn in_time<T>(
     }
 }
 
-fn reign(region: &Region, term: Term) -> Reign {
+fn leader_epoch(region: &Region, term: Term) -> LeaderEpoch {
     (term, region.epoch.version)
 }
 
@@ -56,8 +56,8 @@ impl Storage {
     ) -> Result<(), StorageError> {
         let ts = self.fresh_timestamp(region.id).await;
         let ts = ts.map_err(|_| RequestError::MaxTimestampNotSynced(region.id))?;
-        self.txn().memory.raise(ts);
-        self.txn().oracle.synced.write().insert(region.id, (reign(region, term), ts));
+        self.txn().lock_table.raise(ts);
+        self.txn().oracle.synced.write().insert(region.id, (leader_epoch(region, term), ts));
         Ok(())
     }
 
@@ -66,7 +66,7 @@ impl Storage {
     pub(super) fn inherited(&self, region: &Region, term: Term) -> Option<Timestamp> {
         let (synced, ts) = *self.txn().oracle.synced.read().get(&region.id)?;
         let bound = Timestamp(ts.0.saturating_add(Timestamp::new(MAX_AHEAD_MS, 0).0));
-        (synced == reign(region, term)).then_some(bound)
+        (synced == leader_epoch(region, term)).then_some(bound)
     }
 
     /// Forgets the regions that are led here no longer.
@@ -77,12 +77,12 @@ impl Storage {
     }
 
     /// Asks placement for the safe point.
-    pub(super) async fn learn_safe_point(
+    pub(super) async fn fetch_safe_point(
         &self,
         region: RegionId,
     ) -> Result<Timestamp, StorageError> {
         let (oracle, snapshots) = (&self.txn().oracle, self.store().delegates().snapshots());
-        let safe_point = in_time(region, self.shared.cluster.safe_point()).await?;
+        let safe_point = with_placement_timeout(region, self.shared.cluster.safe_point()).await?;
         oracle.safe_point.fetch_max(safe_point.0, SeqCst);
         oracle.safe_point_covers.fetch_max(snapshots + 1, SeqCst);
         Ok(safe_point)
@@ -98,9 +98,9 @@ impl Storage {
         let is_known = || oracle.safe_point_covers.load(SeqCst) > snapshots;
         if !is_known() {
             let learn = async {
-                let _alone = oracle.asking.lock().await;
+                let _alone = oracle.fetch_lock.lock().await;
                 if !is_known() {
-                    self.learn_safe_point(region).await?;
+                    self.fetch_safe_point(region).await?;
                 }
                 Ok::<(), StorageError>(())
             };

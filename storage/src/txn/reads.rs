@@ -29,20 +29,20 @@ use crate::{Storage, StorageError};
 
 /// How one request reads.
 #[derive(Clone)]
-struct Reading {
+struct ReadContext {
     ts: Timestamp,
     level: IsolationLevel,
     /// Transactions whose locks its client has found to be no obstacle, and those that it has found
     /// committed at its timestamp or before. Both are in order.
     resolved: Vec<u64>,
     committed: Vec<u64>,
-    tells_commit_ts: bool,
-    place: Place,
+    returns_commit_ts: bool,
+    mode: ReadMode,
 }
 
 /// The replica that answers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ReadMode {
     Leader,
     /// Any, after the leader was asked.
     Replica,
@@ -51,7 +51,7 @@ enum Place {
 }
 
 /// What a lock means for a read.
-enum Met {
+enum LockCheck {
     /// Its transaction commits after the read, or not at all.
     Passed,
     /// Its transaction is committed, and the lock has the value.
@@ -59,34 +59,38 @@ enum Met {
     Blocks(Box<KeyError>),
 }
 
-impl Reading {
-    fn meet(&self, key: &Bytes, lock: &Lock) -> Result<Met, StorageError> {
+impl ReadContext {
+    fn check_lock(&self, key: &Bytes, lock: &Lock) -> Result<LockCheck, StorageError> {
         let is_among = |known: &[u64]| known.binary_search(&lock.start_ts.0).is_ok();
         if !lock.changes_data() || self.level == IsolationLevel::Rc || is_among(&self.resolved) {
-            return Ok(Met::Passed);
+            return Ok(LockCheck::Passed);
         }
         if self.level == IsolationLevel::RcCheckTs {
-            return Ok(Met::Blocks(Box::new(self.conflict(key, (lock.start_ts, Timestamp::ZERO)))));
+            return Ok(LockCheck::Blocks(Box::new(
+                self.conflict(key, (lock.start_ts, Timestamp::ZERO)),
+            )));
         }
         // A primary that is locked is not committed, so the newest version is the one before. That is not so for an
         // async commit (tikv#8589), and a follower may not have applied the commit yet (tidb#43583).
         let is_open_primary = self.ts == Timestamp::MAX
             && lock.primary == key
             && !lock.is_async
-            && self.place == Place::Leader;
+            && self.mode == ReadMode::Leader;
         if lock.start_ts.max(lock.min_commit_ts) > self.ts || is_open_primary {
-            return Ok(Met::Passed);
+            return Ok(LockCheck::Passed);
         }
-        match self.place {
-            _ if is_among(&self.committed) => Ok(Met::Committed),
+        match self.mode {
+            _ if is_among(&self.committed) => Ok(LockCheck::Committed),
             // The lock may be long gone at the leader.
-            Place::Closed(region, peer) => Err(RequestError::DataIsNotReady {
+            ReadMode::Closed(region, peer) => Err(RequestError::DataIsNotReady {
                 region,
                 peer,
                 safe_ts: lock.start_ts.previous(),
             }
             .into()),
-            Place::Leader | Place::Replica => Ok(Met::Blocks(Box::new(locked(key, lock)))),
+            ReadMode::Leader | ReadMode::Replica => {
+                Ok(LockCheck::Blocks(Box::new(locked(key, lock))))
+            }
         }
     }
 
@@ -96,7 +100,7 @@ impl Reading {
     }
 
     /// Why a version at [`first_seen`](Self::first_seen) or before it keeps the key from being read, if it does.
-    fn is_stale(&self, key: &Bytes, version: Version) -> Option<KeyError> {
+    fn check_newer_version(&self, key: &Bytes, version: Version) -> Option<KeyError> {
         (version.ts > self.ts && !version.write.is_rollback())
             .then(|| self.conflict(key, version.span()))
     }
@@ -106,8 +110,8 @@ impl Reading {
     }
 
     /// What a pair says of the commit of its value.
-    fn told(&self, commit_ts: Timestamp) -> u64 {
-        if self.tells_commit_ts { commit_ts.0 } else { 0 }
+    fn reported_commit_ts(&self, commit_ts: Timestamp) -> u64 {
+        if self.returns_commit_ts { commit_ts.0 } else { 0 }
     }
 }
 
@@ -116,40 +120,46 @@ impl Storage {
     async fn begin_read(
         &self,
         target: &mut Target,
-        (context, version, tells_commit_ts): (Option<&Context>, u64, bool),
+        (context, version, returns_commit_ts): (Option<&Context>, u64, bool),
         span: Span<'_>,
-    ) -> Result<Reading, StorageError> {
+    ) -> Result<ReadContext, StorageError> {
         let level = context.map(Context::isolation_level).unwrap_or_default();
         let known = |asked: &Context| (asked.resolved_locks.clone(), asked.committed_locks.clone());
         let (mut resolved, mut committed) = context.map(known).unwrap_or_default();
         resolved.sort_unstable();
         committed.sort_unstable();
         // A lock does not say when its transaction committed.
-        if tells_commit_ts {
+        if returns_commit_ts {
             committed.clear();
         }
         let (region, ts) = (target.region, Timestamp(version));
-        let mut reading =
-            Reading { ts, level, resolved, committed, tells_commit_ts, place: Place::Leader };
+        let mut reading = ReadContext {
+            ts,
+            level,
+            resolved,
+            committed,
+            returns_commit_ts,
+            mode: ReadMode::Leader,
+        };
         self.txn().set_used();
         // A leader serves it like any other, so that it does not fail for ever (tikv#14122).
         if context.is_some_and(|context| context.stale_read)
             && version != 0
-            && let Some(peer) = self.aim_at_closed(target, ts)?
+            && let Some(peer) = self.route_stale_read(target, ts)?
         {
-            reading.place = Place::Closed(region, peer);
+            reading.mode = ReadMode::Closed(region, peer);
             return Ok(reading);
         }
         if ts != Timestamp::MAX {
             self.checked(region, version).await?;
         }
         if target.context.replica_read {
-            reading.place = Place::Replica;
+            reading.mode = ReadMode::Replica;
         }
-        match reading.place {
+        match reading.mode {
             _ if level == IsolationLevel::Rc => {}
-            Place::Replica => Box::pin(self.announce_read(*target, ts, span)).await?,
-            _ => self.txn().memory.before_read(ts, span).await.map_err(StorageError::Key)?,
+            ReadMode::Replica => Box::pin(self.announce_read(*target, ts, span)).await?,
+            _ => self.txn().lock_table.before_read(ts, span).await.map_err(StorageError::Key)?,
         }
         Ok(reading)
     }

@@ -22,21 +22,21 @@ use crate::StorageError;
 /// A transaction during which its store wrote a thousand keys searches for six in a hundred of its own.
 const RECENT_HASHES: usize = 1 << 14;
 
-pub(super) struct Written(Box<[AtomicU64]>);
+pub(super) struct RecentWrites(Box<[AtomicU64]>);
 
-impl Default for Written {
+impl Default for RecentWrites {
     fn default() -> Self {
-        Written((0..RECENT_HASHES).map(|_| AtomicU64::new(0)).collect())
+        RecentWrites((0..RECENT_HASHES).map(|_| AtomicU64::new(0)).collect())
     }
 }
 
-impl Written {
+impl RecentWrites {
     fn newest(&self, stored: &[u8]) -> &AtomicU64 {
         &self.0[hash(stored) as usize % RECENT_HASHES]
     }
 
     /// Before these are proposed, whatever becomes of them.
-    pub fn note(&self, mutations: &[Mutation]) -> Result<(), StorageError> {
+    pub fn record(&self, mutations: &[Mutation]) -> Result<(), StorageError> {
         for mutation in mutations {
             if let Mutation::Put { cf: Cf::Write, key, .. } = mutation {
                 let (stored, ts) = key::parts(key)?;
@@ -50,7 +50,7 @@ impl Written {
 /// What a command knows without its view, of the keys whose latches it holds.
 #[derive(Clone, Copy)]
 pub(super) struct Recent<'a> {
-    pub written: &'a Written,
+    pub recent_writes: &'a RecentWrites,
     /// No record that the region had before this leader and this range is later.
     pub inherited: Timestamp,
 }
@@ -58,8 +58,8 @@ pub(super) struct Recent<'a> {
 impl Recent<'_> {
     /// Whether the key may have a record at this timestamp or after it.
     pub fn may_have(self, reader: Reader<'_>, key: &Key, since: Timestamp) -> bool {
-        let may_have =
-            since <= self.inherited || since.0 <= self.written.newest(&key.stored).load(SeqCst);
+        let may_have = since <= self.inherited
+            || since.0 <= self.recent_writes.newest(&key.stored).load(SeqCst);
         let newest = || reader.versions(key, Timestamp::MAX).here().ok().flatten();
         debug_assert!(
             may_have || newest().is_none_or(|newest| newest.ts < since),

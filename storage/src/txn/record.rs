@@ -163,12 +163,12 @@ impl Lock {
 
     /// The lock that is stored under `key`.
     pub fn decode(key: &[u8], stored: &[u8]) -> Result<Lock, StorageError> {
-        let damaged = || malformed("lock", key);
-        let message = stored.strip_prefix(&[FORMAT]).ok_or_else(damaged)?;
-        let stored = StoredLock::decode(Bytes::copy_from_slice(message)).map_err(|_| damaged())?;
+        let corrupt = || malformed("lock", key);
+        let message = stored.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
+        let stored = StoredLock::decode(Bytes::copy_from_slice(message)).map_err(|_| corrupt())?;
         let kinds = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
         Ok(Lock {
-            kind: kinds.into_iter().find(|kind| *kind as u32 == stored.kind).ok_or_else(damaged)?,
+            kind: kinds.into_iter().find(|kind| *kind as u32 == stored.kind).ok_or_else(corrupt)?,
             primary: stored.primary,
             start_ts: Timestamp(stored.start_ts),
             ttl_ms: stored.ttl_ms,
@@ -286,20 +286,22 @@ impl Write {
     }
 
     fn parse(stored: &[u8]) -> Option<(Write, Option<&[u8]>)> {
-        let [FORMAT, kind, flags, rest @ ..] = stored else { return None };
-        let (start_ts, rest) = rest.split_first_chunk()?;
+        let [FORMAT, kind, flags, remaining @ ..] = stored else { return None };
+        let (start_ts, remaining) = remaining.split_first_chunk()?;
         let kind = match kind {
             b'P' => WriteKind::Put,
             b'D' => WriteKind::Delete,
-            b'L' => {
-                WriteKind::Lock { last_change: Timestamp(u64::from_be_bytes(*rest.first_chunk()?)) }
-            }
+            b'L' => WriteKind::Lock {
+                last_change: Timestamp(u64::from_be_bytes(*remaining.first_chunk()?)),
+            },
             b'R' => {
-                let (collapsed, rest) = rest.split_first().unwrap_or((&0, &[]));
+                let (collapsed, remaining) = remaining.split_first().unwrap_or((&0, &[]));
                 WriteKind::Rollback {
                     is_protected: flags & IS_PROTECTED != 0,
                     collapsed: *collapsed,
-                    last_commit: rest.first_chunk().map(|ts| Timestamp(u64::from_be_bytes(*ts))),
+                    last_commit: remaining
+                        .first_chunk()
+                        .map(|ts| Timestamp(u64::from_be_bytes(*ts))),
                 }
             }
             _ => return None,
@@ -309,7 +311,7 @@ impl Write {
             start_ts: Timestamp(u64::from_be_bytes(*start_ts)),
             has_overlapped_rollback: flags & HAS_OVERLAPPED_ROLLBACK != 0,
         };
-        Some((write, (flags & HAS_SHORT_VALUE != 0).then_some(rest)))
+        Some((write, (flags & HAS_SHORT_VALUE != 0).then_some(remaining)))
     }
 }
 

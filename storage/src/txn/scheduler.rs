@@ -26,28 +26,28 @@ use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
 /// Bytes of the commands that are under way, and what each counts for at least.
-const MAX_UNDER_WAY_BYTES: usize = 128 << 20;
-const COMMAND_BYTES: usize = 4 << 10;
+const MAX_IN_FLIGHT_BYTES: usize = 128 << 20;
+const COMMAND_OVERHEAD_BYTES: usize = 4 << 10;
 
 /// What each key of a command counts for at least. So a command has at most 32,768 keys.
-const LEAST_KEY_BYTES: usize = 256;
+const MIN_KEY_BYTES: usize = 256;
 
 /// A command with more keys decides on a thread that may be blocked.
-pub(super) const FEW_KEYS: usize = 64;
+pub(super) const MAX_INLINE_KEYS: usize = 64;
 
 /// How often a command whose write is not answered looks whether this store still leads.
-const LOOK_AFTER: Duration = Duration::from_millis(250);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Scheduler {
     pub latches: Latches,
-    under_way: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
 }
 
 impl Default for Scheduler {
     fn default() -> Self {
         Scheduler {
             latches: Latches::default(),
-            under_way: Arc::new(Semaphore::new(MAX_UNDER_WAY_BYTES)),
+            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT_BYTES)),
         }
     }
 }
@@ -68,7 +68,7 @@ pub(super) struct Needs {
 }
 
 /// What a command decides with.
-pub(super) struct Work<'a> {
+pub(super) struct CommandContext<'a> {
     pub keys: &'a [Key],
     pub reader: Reader<'a>,
     pub recent: Recent<'a>,
@@ -82,11 +82,11 @@ pub(super) struct Work<'a> {
 
 /// The decision of a command. After an error nothing is written.
 pub(super) trait Decide<A>:
-    FnOnce(Work<'_>) -> Result<A, StorageError> + Send + 'static
+    FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static
 {
 }
 
-impl<A, F: FnOnce(Work<'_>) -> Result<A, StorageError> + Send + 'static> Decide<A> for F {}
+impl<A, F: FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static> Decide<A> for F {}
 
 impl Storage {
     /// Carries out a command on these keys, and returns what `decide` did when its changes are applied.
@@ -95,41 +95,42 @@ impl Storage {
         target: Target,
         keys: impl Into<Arc<[Key]>>,
         needs: Needs,
-        decide: impl FnOnce(Work<'_>) -> Result<A, StorageError> + Send + 'static,
+        decide: impl FnOnce(CommandContext<'_>) -> Result<A, StorageError> + Send + 'static,
     ) -> Result<A, StorageError> {
         let keys = keys.into();
-        let room = self.room_for_command(target, &keys, needs).await?;
+        let permit = self.reserve_command(target, &keys, needs).await?;
         let context = RequestContext { replica_read: false, tag: None, ..target.context };
         let (storage, target) = (self.clone(), Target { context, ..target });
         // The caller may go away, or cease to look, while the write is under way. Its latches must
         // neither go nor stay with it.
-        let (mut done, answer) = oneshot::channel();
+        let (mut done, output) = oneshot::channel();
         tokio::spawn(async move {
             let outcome = storage.under_latches(target, keys, needs, decide, &mut done).await;
-            drop((room, storage));
+            drop((permit, storage));
             let _ = done.send(outcome);
         });
-        answer.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
+        output.await.unwrap_or_else(|_| Err(RequestError::Undetermined(target.region).into()))
     }
 
-    pub(super) async fn room_for_command(
+    pub(super) async fn reserve_command(
         &self,
         target: Target,
         keys: &[Key],
         needs: Needs,
     ) -> Result<OwnedSemaphorePermit, RequestError> {
         let size = needs.bytes + keys.iter().map(|key| key.stored.len()).sum::<usize>();
-        let counted = size.max(keys.len() * LEAST_KEY_BYTES);
+        let counted = size.max(keys.len() * MIN_KEY_BYTES);
         if counted > MAX_COMMAND_BYTES {
             let (size, limit) = (counted as u64, MAX_COMMAND_BYTES as u64);
             return Err(RequestError::EntryTooLarge { region: target.region, size, limit });
         }
-        let bytes = (COMMAND_BYTES + size + size_of_val(keys)) as u32;
-        let room = &self.txn().scheduler.under_way;
-        if let Ok(taken) = room.clone().try_acquire_many_owned(bytes) {
+        let bytes = (COMMAND_OVERHEAD_BYTES + size + size_of_val(keys)) as u32;
+        let permit = &self.txn().scheduler.in_flight;
+        if let Ok(taken) = permit.clone().try_acquire_many_owned(bytes) {
             return Ok(taken);
         }
-        let taken = Box::pin(timeout(HOLD_PATIENCE, room.clone().acquire_many_owned(bytes))).await;
+        let taken =
+            Box::pin(timeout(HOLD_PATIENCE, permit.clone().acquire_many_owned(bytes))).await;
         taken.ok().and_then(Result::ok).ok_or_else(|| RequestError::ServerIsBusy {
             reason: "too many commands of transactions are under way".into(),
         })
@@ -158,13 +159,13 @@ impl Storage {
             return Err(RequestError::StaleCommand(region).into());
         }
         // A divided key is never locked. Its transaction must still be able to end, or its other locks would stay.
-        let mut divided = None;
+        let mut straddling = None;
         for key in keys.iter() {
             check_key(view.descriptor(), &key.stored)?;
             if needs.safe_point {
                 key.check_in(view.descriptor())?;
-            } else if key.is_divided_in(view.descriptor()) {
-                divided = Some(key.clone());
+            } else if key.straddles_end_of(view.descriptor()) {
+                straddling = Some(key.clone());
             }
         }
         let inherited = self.inherited(view.descriptor(), term);
@@ -174,31 +175,31 @@ impl Storage {
         let leader = view.delegate().clone();
         let safe_point =
             if needs.safe_point { self.safe_point(region).await? } else { Timestamp::ZERO };
-        let is_short = keys.len() <= FEW_KEYS && !needs.time;
+        let is_short = keys.len() <= MAX_INLINE_KEYS && !needs.time;
         let (shared, now_s) = (self.shared.transactions.clone(), self.now_s());
-        let work = move || {
+        let run = move || {
             let inherited = inherited.unwrap_or(Timestamp::MAX);
             let mut changes = Changes::default();
-            let answer = decide(Work {
+            let output = decide(CommandContext {
                 keys: &keys,
                 reader: Reader(view.uncounted()),
-                recent: Recent { written: &shared.written, inherited },
+                recent: Recent { recent_writes: &shared.recent_writes, inherited },
                 changes: &mut changes,
                 shared: &shared,
                 safe_point,
                 now_s,
             })?;
-            if let Some(key) = divided {
+            if let Some(key) = straddling {
                 fence_rollbacks(Reader(view.uncounted()), &key, &mut changes.mutations)?;
             }
-            shared.written.note(&changes.mutations)?;
-            Ok((answer, changes))
+            shared.recent_writes.record(&changes.mutations)?;
+            Ok((output, changes))
         };
-        let (answer, changes) =
-            if is_short { work()? } else { Box::pin(self.read_long(region, work)).await? };
+        let (output, changes) =
+            if is_short { run()? } else { Box::pin(self.read_long(region, run)).await? };
         let Changes { mutations, holders, published } = changes;
         if mutations.is_empty() {
-            return Ok(answer);
+            return Ok(output);
         }
         // In this order: the next command may publish the same keys.
         let held = (published, latches);
@@ -210,7 +211,7 @@ impl Storage {
             written = &mut write => {
                 written?;
                 self.txn().waits.holders_changed(&holders);
-                return Ok(answer);
+                return Ok(output);
             }
             () = self.deposed(&leader) => drop(held),
         }
@@ -218,7 +219,7 @@ impl Storage {
         // happens. So the commands and reads behind it can go, and hear that another store leads.
         tokio::select! {
             biased;
-            written = write => written.map(|_| answer).map_err(Into::into),
+            written = write => written.map(|_| output).map_err(Into::into),
             () = caller.closed() => Err(RequestError::Undetermined(region).into()),
         }
     }
@@ -226,7 +227,7 @@ impl Storage {
     /// Completes when this store has ceased to lead the region.
     async fn deposed(&self, region: &ReadDelegate) {
         loop {
-            sleep(LOOK_AFTER).await;
+            sleep(LEADER_CHECK_INTERVAL).await;
             if !region.leads() && !region.holds_lease(self.store().clock().now()) {
                 return;
             }

@@ -37,12 +37,12 @@ fn fence(reader: Reader<'_>, key: &Key) -> Result<Timestamp, StorageError> {
 /// Takes the changes of a divided key out of a command, and raises the key's fence to the rollbacks among them.
 pub(super) fn fence_rollbacks(
     reader: Reader<'_>,
-    divided: &Key,
+    straddling: &Key,
     mutations: &mut Vec<Mutation>,
 ) -> Result<(), StorageError> {
     let is_of_key = |mutation: &mut Mutation| match mutation {
         Mutation::Put { key, .. } | Mutation::Delete { key, .. } => {
-            key.starts_with(&divided.stored)
+            key.starts_with(&straddling.stored)
         }
         _ => false,
     };
@@ -53,9 +53,9 @@ pub(super) fn fence_rollbacks(
             latest = latest.max(key::parts(&rollback)?.1);
         }
     }
-    if latest > fence(reader, divided)? {
+    if latest > fence(reader, straddling)? {
         let value = Bytes::from([&[FORMAT][..], &latest.0.to_be_bytes()[..]].concat());
-        mutations.push(Mutation::Put { cf: Cf::Value, key: divided.stored.clone(), value });
+        mutations.push(Mutation::Put { cf: Cf::Value, key: straddling.stored.clone(), value });
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use crate::harness::*;
 
 /// No lock, latch or memory lock is left on the key "k", and its commit has an ordinary timestamp.
 #[track_caller]
-fn holds_nothing(c: &Stores, s: &At) {
+fn assert_holds_nothing(c: &Stores, s: &Endpoint) {
     assert_eq!((s.locked(), s.waits(), s.value("k", c.ts())), (String::new(), vec![], NONE.into()));
     s.ok(c.begin("k").one_phase(&[put("k", "1")]));
     assert_eq!(s.value("k", c.ts()), "1");
@@ -22,7 +22,7 @@ fn a_raw_key_is_refused_to_transactions_and_the_reverse() {
     s.aborts(c.begin("k").one_phase(&[put("k", "1"), put("raw", "1")]), "use a raw client");
     s.aborts(c.pessimistic("k").lock(&["k", "raw"]), "use a raw client");
     s.aborts(get("raw", c.ts()), "use a raw client");
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
     s.aborts(raw_put("k", 0), "use a transaction");
     s.aborts(RawGetRequest { key: bytes("k"), ..Default::default() }, "use a transaction");
     let swap = RawCasRequest { key: bytes("k"), previous_not_exist: true, ..Default::default() };
@@ -40,7 +40,7 @@ fn a_raw_key_is_refused_to_transactions_and_the_reverse() {
 #[test]
 fn a_transaction_waits_for_a_raw_write_in_flight_and_is_refused() {
     let (c, s) = Stores::three();
-    c.world.hold(1);
+    c.env.hold(1);
     let swap = RawCasRequest { key: bytes("b"), previous_not_exist: true, ..Default::default() };
     let (raw, swap) = (s.propose(raw_put("a", 0)), s.propose(swap));
     // Raw writes do not wait for each other.
@@ -49,7 +49,7 @@ fn a_transaction_waits_for_a_raw_write_in_flight_and_is_refused() {
     let lock = s.start(c.pessimistic("b").lock(&["b"]));
     // A transaction on another key does not wait.
     let other = s.propose(c.begin("c").one_phase(&[put("c", "1")]));
-    c.world.release();
+    c.env.release();
     assert!(swap.ok().succeed);
     other.ok();
     for put in [raw, first, second] {
@@ -63,11 +63,11 @@ fn a_transaction_waits_for_a_raw_write_in_flight_and_is_refused() {
 #[test]
 fn a_raw_write_waits_for_a_transaction_in_flight_and_is_refused() {
     let (c, s) = Stores::three();
-    c.world.hold(1);
+    c.env.hold(1);
     let commit = s.propose(c.begin("k").one_phase(&[put("k", "1")]));
     let raw = s.start(raw_put("k", 0));
     let other = s.propose(raw_put("other", 0));
-    c.world.release();
+    c.env.release();
     commit.ok();
     other.ok();
     assert!(raw.fails("abort").abort.contains("use a transaction"));
@@ -88,11 +88,11 @@ fn raw_writes_to_lock_and_write_are_refused_while_an_older_node_may_run() {
 #[test]
 fn a_cancelled_raw_write_keeps_transactions_off_its_key_until_it_is_applied() {
     let (c, s) = Stores::three();
-    c.world.hold(1);
+    c.env.hold(1);
     s.propose(raw_put("k", 0)).cancel();
     let commit = c.begin("k").one_phase(&[put("k", "1")]);
     assert!(s.refuses(commit.clone()).server_is_busy.is_some());
-    c.world.release();
+    c.env.release();
     c.until("it is applied", || c.stored(1, Cf::Default) == ["k"]);
     s.aborts(commit, "use a raw client");
 }
@@ -100,10 +100,10 @@ fn a_cancelled_raw_write_keeps_transactions_off_its_key_until_it_is_applied() {
 #[test]
 fn a_raw_write_stops_waiting_for_a_transaction_that_cannot_commit() {
     let (c, s) = Stores::three();
-    c.world.hold(1);
+    c.env.hold(1);
     let commit = s.propose(c.begin("k").one_phase(&[put("k", "1")]));
     assert!(s.refuses(raw_put("k", 0)).server_is_busy.is_some());
-    c.world.release();
+    c.env.release();
     commit.ok();
     c.put("k", "2");
     assert!(c.stored(1, Cf::Default).is_empty());
@@ -167,7 +167,7 @@ fn timestamps_of_zero_and_of_the_future_are_refused() {
         assert!(s.refuses(t.secondaries(&["k"])).message.contains(words));
         s.aborts(ResolveLockRequest { keys: keys(&["k"]), ..t.resolve(0) }, words);
         s.fails(t.commit(&["k"], c.ts()), "abort");
-        s.fails(t.beat(TTL), "txn_not_found");
+        s.fails(t.heart_beat(TTL), "txn_not_found");
     }
     s.aborts(good.commit(&["k"], future), "ahead");
     s.aborts(good.commit(&["k"], MAX), "ahead");
@@ -180,7 +180,7 @@ fn timestamps_of_zero_and_of_the_future_are_refused() {
     );
     s.aborts(PessimisticLockRequest { min_commit_ts: future, ..good.lock(&["k"]) }, "ahead");
     s.aborts(ScanLockRequest { max_version: future, ..Default::default() }, "ahead");
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_commit_is_after_its_start() {
     }
     s.aborts(t.commit(&["k"], 0), "cannot start at");
     s.ok(t.rollback(&["k"]));
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn a_request_that_contradicts_itself_is_refused() {
         PessimisticLockRequest { lock_only_if_exists: true, ..t.lock(&["k"]) },
         "return_values",
     );
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn what_is_too_large_is_refused_as_a_whole() {
     let key = "k".repeat(MAX_KEY_BYTES + 1);
     s.fails(t.prewrite(&[put("k", "1"), put(&key, "1")]), "abort");
     s.fails(get(&key, t.start), "abort");
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
     c.put(&key[1..], &"v".repeat(MAX_COMMAND_BYTES - (64 << 10)));
     assert_eq!(s.value(&key[1..], c.ts()).len(), MAX_COMMAND_BYTES - (64 << 10));
 }
@@ -251,7 +251,7 @@ fn a_wait_of_a_year_ends_after_a_second() {
     }
     assert!(began.elapsed() >= Duration::from_secs(1));
     s.ok(holder.unlock(&["k"]));
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn a_transaction_with_a_key_that_cannot_be_locked_leaves_no_lock() {
         s.ok(t.lock(&["k"]));
         s.ok(t.unlock(&["k", bad]));
     }
-    holds_nothing(&c, &s);
+    assert_holds_nothing(&c, &s);
 }
 
 #[test]

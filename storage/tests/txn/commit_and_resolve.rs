@@ -33,14 +33,14 @@ fn a_rollback_leaves_anothers_lock_alone() {
 }
 
 #[test]
-fn a_cleanup_heeds_the_time_to_live_and_tells_of_a_commit() {
+fn a_cleanup_respects_the_ttl_and_reports_a_commit() {
     let (c, s) = Stores::one();
     let t = c.begin("a");
     s.ok(t.prewrite(&[put("a", "1"), put("b", "1"), put("c", "1")]));
-    c.world.pass_ms(TTL);
+    c.env.pass_ms(TTL);
     s.fails(t.cleanup("a", c.ts()), "locked");
     s.ok(t.cleanup("b", 0));
-    c.world.pass_ms(1);
+    c.env.pass_ms(1);
     s.ok(t.cleanup("a", c.ts()));
     let commit_ts = s.ok(t.commit(&["c"], c.ts())).commit_version;
     assert_eq!(s.idle(t.cleanup("c", 0)).commit_version, commit_ts);
@@ -134,11 +134,11 @@ fn a_commit_succeeds_once_its_primary_is_committed_although_the_region_splits() 
         let t = c.begin(all[count - 1]);
         s.ok(t.prewrite(&all.iter().map(|key| put(key, "1")).collect::<Vec<_>>()));
         let commit_ts = c.ts();
-        c.world.hold(1);
+        c.env.hold(1);
         let commit = s.propose(t.commit(&all, commit_ts));
         let split =
             s.propose(SplitRegionRequest { split_keys: keys(&["z"]), ..Default::default() });
-        c.world.heal();
+        c.env.heal();
         split.ok();
         commit.ok();
         let left = c.at("k");
@@ -195,7 +195,7 @@ fn a_secondary_keeps_its_lock_while_its_primary_cannot_be_asked() {
     let (left, right, t) = (c.transfer("a", 1), c.transfer("z", 2), c.begin("a"));
     left.ok(t.prewrite(&[put("a", "1")]));
     right.ok(t.prewrite(&[put("z", "1")]));
-    c.world.cut(1);
+    c.env.partition(1);
     right.refuses(t.rollback(&["z"]));
     assert_eq!(right.locked(), "z");
 }

@@ -36,8 +36,8 @@ fn a_checksum_over_an_unreadable_value_is_a_final_region_error() {
         ranges: vec![KeyRange::default()],
         ..Default::default()
     };
-    let answered = c.run(async { c.storage(1).handle(request.into(), Caller::default()).await });
-    let response = RawChecksumRequest::response(answered.unwrap().reply).unwrap();
+    let handled = c.run(async { c.storage(1).handle(request.into(), Caller::default()).await });
+    let response = RawChecksumRequest::response(handled.unwrap().reply).unwrap();
     let error = response.region_error.expect("client-go reads nothing else");
     assert!(error.raft_entry_too_large.is_some() && error.message == response.error, "{error:?}");
 }

@@ -21,15 +21,15 @@ fn every_replica_follows_placements_safe_point_and_keeps_what_can_be_read() {
     c.commit(&many.iter().map(|one| op(Op::Del, &text(&one.key))).collect::<Vec<_>>());
     let safe_point = c.ts();
     c.put("a", "3");
-    c.world.set_safe_point(safe_point);
-    c.start_upkeep();
+    c.env.set_safe_point(safe_point);
+    c.start_background_tasks();
     let left = |store| (c.stored(store, Cf::Write).len(), c.stored(store, Cf::Value).len());
     c.until("it is collected", || (1..=3).all(|store| left(store) == (3, 2)));
     for key in ["a", "z"] {
         assert_eq!(c.at(key).value(key, safe_point), long("2"));
     }
     // Without a write, a later safe point lets more go.
-    c.world.set_safe_point(c.ts());
+    c.env.set_safe_point(c.ts());
     c.until("it is collected again", || (1..=3).all(|store| left(store) == (2, 1)));
 }
 
@@ -75,23 +75,23 @@ fn a_follower_that_has_not_heard_of_the_safe_point_refuses_what_its_log_has_coll
     c.kill(2);
     c.restart(2);
     c.await_followers(&s);
-    c.world.placement_is_away.store(true, SeqCst);
+    c.env.placement_is_down.store(true, SeqCst);
     s.replica(2).refuses(get("k", old));
-    c.world.placement_is_away.store(false, SeqCst);
+    c.env.placement_is_down.store(false, SeqCst);
     s.replica(2).aborts(get("k", old), "too old");
 }
 
 #[test]
-fn a_sweep_gives_up_a_region_without_a_majority() {
+fn gc_times_out_on_a_region_without_a_quorum() {
     let (c, s) = Stores::three();
     c.put("k", "old");
     let safe_point = c.put("k", "new");
-    c.world.set_safe_point(safe_point);
+    c.env.set_safe_point(safe_point);
     // It leads for longer than the test waits, so nothing else ends its write.
-    c.world.hold(1);
+    c.env.hold(1);
     let error = s.refuses(GcRequest { safe_point, context: None });
     assert!(error.undetermined_result.is_some(), "{error:?}");
-    c.world.heal();
+    c.env.heal();
     c.collect("k", safe_point);
     assert_eq!(s.records("k"), [(Op::Put, safe_point)]);
 }
@@ -105,8 +105,8 @@ fn raw_values_leave_every_replica_when_their_time_is_over() {
     for (key, ttl) in [("for ever", 0), ("later", 3_600), ("renewed", 2), ("renewed", 0)] {
         s.ok(raw_put(key, ttl));
     }
-    c.world.clock.skip(Duration::from_secs(3));
-    c.start_upkeep();
+    c.env.clock.skip(Duration::from_secs(3));
+    c.start_background_tasks();
     let left = ["for ever", "later", "renewed"];
     c.until("they are gone", || (1..=3).all(|store| c.stored(store, Cf::Default) == left));
 }

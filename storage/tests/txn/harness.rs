@@ -30,24 +30,24 @@ use futures_util::FutureExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
-pub use self::endpoint::{At, Told, kind};
-pub use self::environment::Fate;
-use self::environment::{Link, World};
+pub use self::endpoint::{Endpoint, HasErrors, kind};
+pub use self::environment::LinkFault;
+use self::environment::{Environment, Link};
 pub use self::requests::*;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What has not happened by then never will. No election comes by itself in this time.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 struct Machine {
     running: RunningStore,
     log: LogEngine,
-    run_background_tasks: Option<JoinHandle<()>>,
+    background_tasks: Option<JoinHandle<()>>,
 }
 
 pub struct Stores {
-    pub world: Arc<World>,
+    pub env: Arc<Environment>,
     config: StoreConfig,
     disks: BTreeMap<u64, MemoryEnv>,
     machines: RefCell<BTreeMap<u64, Machine>>,
@@ -59,23 +59,23 @@ pub struct Stores {
 fn until(runtime: &Runtime, what: &str, holds: &mut dyn FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < PATIENCE, "it never happens that {what}");
+        assert!(began.elapsed() < TIMEOUT, "it never happens that {what}");
         runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
     }
 }
 
 impl Stores {
     /// One store with one region, and where its requests go.
-    pub fn one() -> (Stores, At) {
+    pub fn one() -> (Stores, Endpoint) {
         Stores::with(1, |_| {})
     }
 
     /// Three stores with one region, which store 1 leads.
-    pub fn three() -> (Stores, At) {
+    pub fn three() -> (Stores, Endpoint) {
         Stores::with(3, |_| {})
     }
 
-    pub fn with(count: u64, adjust: fn(&mut StoreConfig)) -> (Stores, At) {
+    pub fn with(count: u64, adjust: fn(&mut StoreConfig)) -> (Stores, Endpoint) {
         let mut config = StoreConfig {
             workers: 1,
             apply_workers: 1,
@@ -90,7 +90,7 @@ impl Stores {
         };
         adjust(&mut config);
         let stores = Stores {
-            world: Arc::default(),
+            env: Arc::default(),
             config,
             disks: (1..=count).map(|store| (store, MemoryEnv::new())).collect(),
             machines: RefCell::default(),
@@ -116,7 +116,7 @@ impl Stores {
         if let Some(first) = first {
             bootstrap_region(&kv, &log, store, first).unwrap();
         }
-        let link = Arc::new(Link { world: self.world.clone(), store: id });
+        let link = Arc::new(Link { env: self.env.clone(), store: id });
         let opened = Store::open(Parts {
             store,
             kv,
@@ -124,20 +124,20 @@ impl Stores {
             snapshots: "/snap".into(),
             config: StoreConfig { seed: id, ..self.config.clone() },
             outbox: link.clone(),
-            clock: self.world.clock.clone(),
+            clock: self.env.clock.clone(),
         });
         let running = opened.unwrap().start().unwrap();
         let storage = Storage::new(running.handle().clone(), 1, link, ReadLimits::default());
-        self.world.storages.write().insert(id, storage);
-        self.machines.borrow_mut().insert(id, Machine { running, log, run_background_tasks: None });
+        self.env.storages.write().insert(id, storage);
+        self.machines.borrow_mut().insert(id, Machine { running, log, background_tasks: None });
     }
 
     /// Ends a store without a flush.
     pub fn kill(&self, store: u64) {
-        let Machine { running, log, run_background_tasks } =
+        let Machine { running, log, background_tasks } =
             self.machines.borrow_mut().remove(&store).unwrap();
-        run_background_tasks.inspect(JoinHandle::abort);
-        self.world.storages.write().remove(&store);
+        background_tasks.inspect(JoinHandle::abort);
+        self.env.storages.write().remove(&store);
         let kv = running.handle().engine().clone();
         drop(running);
         self.until("its engines are let go", || kv.holders() == 1 && log.holders() == 1);
@@ -149,7 +149,7 @@ impl Stores {
     }
 
     pub fn storage(&self, store: u64) -> Storage {
-        self.world.storage(store).expect("the store runs")
+        self.env.storage(store).expect("the store runs")
     }
 
     pub fn run<T>(&self, future: impl Future<Output = T>) -> T {
@@ -162,9 +162,9 @@ impl Stores {
     }
 
     /// From now on all stores do what they do without being asked.
-    pub fn start_upkeep(&self) {
+    pub fn start_background_tasks(&self) {
         for (store, machine) in self.machines.borrow_mut().iter_mut() {
-            machine.run_background_tasks =
+            machine.background_tasks =
                 Some(self.runtime.spawn(self.storage(*store).run_background_tasks()));
         }
     }
@@ -180,7 +180,7 @@ impl Stores {
 
     /// A timestamp of placement.
     pub fn ts(&self) -> u64 {
-        self.world.timestamp()
+        self.env.timestamp()
     }
 
     /// An optimistic transaction with this primary.
@@ -210,7 +210,7 @@ impl Stores {
 
     /// Moves the safe point, and collects the region of this key.
     pub fn collect(&self, key: &str, safe_point: u64) {
-        self.world.set_safe_point(safe_point);
+        self.env.set_safe_point(safe_point);
         self.at(key).ok(GcRequest { safe_point, context: None });
     }
 
@@ -239,7 +239,7 @@ impl Stores {
     }
 
     /// Stores a record as it is.
-    pub fn plant(&self, leader: &At, cf: Cf, key: Bytes, value: Bytes) {
+    pub fn plant(&self, leader: &Endpoint, cf: Cf, key: Bytes, value: Bytes) {
         let (storage, put) =
             (self.storage(leader.store), esker_raftstore::Mutation::Put { cf, key, value });
         let context = RequestContext { epoch: leader.region.epoch, ..RequestContext::default() };
@@ -247,29 +247,31 @@ impl Stores {
             .unwrap();
     }
 
-    fn replica(&self, store: u64, key: &str) -> Option<At> {
+    fn replica(&self, store: u64, key: &str) -> Option<Endpoint> {
         let (key, storage) = (memcomparable::encode(key.as_bytes()), self.storage(store));
         let regions = storage.store().delegates().descriptors();
         let region =
             regions.iter().find(|region| region.is_initialized() && region.contains(&key))?;
-        Some(At::new(self.runtime.clone(), self.world.clone(), store, region.clone()))
+        Some(Endpoint::new(self.runtime.clone(), self.env.clone(), store, region.clone()))
     }
 
     /// The replica on this store of the region that has this key.
     #[track_caller]
-    pub fn on(&self, store: u64, key: &str) -> At {
+    pub fn on(&self, store: u64, key: &str) -> Endpoint {
         self.until("the store has the key", || self.replica(store, key).is_some());
         self.replica(store, key).unwrap()
     }
 
     /// The leader of the region that has this key.
     #[track_caller]
-    pub fn at(&self, key: &str) -> At {
+    pub fn at(&self, key: &str) -> Endpoint {
         let mut leader = None;
         self.until("the key has a leader", || {
-            let stores = self.world.reachable();
-            leader =
-                stores.iter().filter_map(|store| self.replica(*store, key)).find(At::has_lease);
+            let stores = self.env.reachable();
+            leader = stores
+                .iter()
+                .filter_map(|store| self.replica(*store, key))
+                .find(Endpoint::has_lease);
             leader.is_some()
         });
         leader.unwrap()
@@ -277,7 +279,7 @@ impl Stores {
 
     /// Lets time pass until each region has a leader among the stores that run and are not cut off.
     pub fn elect(&self) {
-        let storages: Vec<_> = self.world.reachable().iter().map(|id| self.storage(*id)).collect();
+        let storages: Vec<_> = self.env.reachable().iter().map(|id| self.storage(*id)).collect();
         self.until("all regions have leaders", || {
             let mut are_led = true;
             for region in storages[0].store().delegates().descriptors() {
@@ -289,7 +291,7 @@ impl Stores {
                 are_led &= storages.iter().filter(|storage| leads(storage)).count() > 0;
             }
             if !are_led {
-                self.world.clock.skip(ELECTION_TIMEOUT / 20);
+                self.env.clock.skip(ELECTION_TIMEOUT / 20);
             }
             are_led
         });
@@ -297,7 +299,7 @@ impl Stores {
 
     /// Has this store lead the region of this key.
     #[track_caller]
-    pub fn transfer(&self, key: &str, to: u64) -> At {
+    pub fn transfer(&self, key: &str, to: u64) -> Endpoint {
         let leader = self.at(key);
         if leader.store != to {
             self.await_followers(&leader);
@@ -309,7 +311,7 @@ impl Stores {
     }
 
     /// Makes the follower on this store a learner of the region of this key, and returns the leader.
-    pub fn demote(&self, key: &str, store: u64) -> At {
+    pub fn demote(&self, key: &str, store: u64) -> Endpoint {
         let leader = self.at(key);
         let peer = *leader.region.peer_on(StoreId(store)).unwrap();
         self.admin(&leader, Admin::ChangePeers(vec![PeerChange::AddLearner(peer.into())]));
@@ -319,7 +321,7 @@ impl Stores {
 
     /// Cuts the region before this key, and returns both parts.
     #[track_caller]
-    pub fn split(&self, key: &str) -> (At, At) {
+    pub fn split(&self, key: &str) -> (Endpoint, Endpoint) {
         let leader = self.at(key);
         leader.ok(SplitRegionRequest { split_keys: keys(&[key]), ..Default::default() });
         self.await_regions(leader.store);
@@ -328,13 +330,13 @@ impl Stores {
     }
 
     /// Begins to merge two regions that one store leads.
-    pub fn begin_merge(&self, source: &At, target: &At) {
+    pub fn begin_merge(&self, source: &Endpoint, target: &Endpoint) {
         self.await_followers(source);
         self.admin(source, Admin::Merge { into: target.region.id });
     }
 
     /// The region of `source` goes into that of `target`.
-    pub fn merge(&self, source: &str, target: &str) -> At {
+    pub fn merge(&self, source: &str, target: &str) -> Endpoint {
         let into = self.at(target);
         self.begin_merge(&self.transfer(source, into.store), &into);
         self.until("they are merged", || self.at(target).region.range != into.region.range);
@@ -342,7 +344,7 @@ impl Stores {
     }
 
     #[track_caller]
-    fn admin(&self, leader: &At, admin: Admin) {
+    fn admin(&self, leader: &Endpoint, admin: Admin) {
         let (storage, region) = (self.storage(leader.store), &leader.region);
         self.run(async { storage.store().admin(region.id, region.epoch, admin).await }).unwrap();
     }
@@ -350,7 +352,7 @@ impl Stores {
     /// Until the stores that get messages have as many regions as this one.
     fn await_regions(&self, store: u64) {
         let count = |store: u64| self.storage(store).store().delegates().count();
-        let all = self.world.listening();
+        let all = self.env.listening();
         self.until("all know the regions", || {
             all.iter().all(|other| count(*other) == count(store))
         });
@@ -358,8 +360,8 @@ impl Stores {
 
     /// Until the followers that get messages know their leader and have applied what is committed, and it knows that.
     #[track_caller]
-    pub fn await_followers(&self, leader: &At) {
-        for store in self.world.listening() {
+    pub fn await_followers(&self, leader: &Endpoint) {
+        for store in self.env.listening() {
             let (follower, peer) =
                 (leader.on(store), leader.region.peer_on(StoreId(store)).unwrap());
             self.until("the follower is as far", || {
@@ -378,6 +380,6 @@ impl Stores {
 impl Drop for Stores {
     fn drop(&mut self) {
         // Each of them holds the world.
-        self.world.storages.write().clear();
+        self.env.storages.write().clear();
     }
 }

@@ -9,7 +9,7 @@ use crate::harness::*;
 #[track_caller]
 fn killed_twice<P>(c: &Stores, keys: &[&str], request: P) -> P::Response
 where
-    P: Procedure<Response: Told> + Clone,
+    P: Procedure<Response: HasErrors> + Clone,
 {
     let state = || keys.iter().map(|key| c.at(key).show(key)).collect::<Vec<_>>();
     let before = state();
@@ -18,17 +18,17 @@ where
         c.await_followers(&s);
         let others = || (1..=3).filter(|other| *other != s.store);
         match survives {
-            true => others().for_each(|other| c.world.set_fate(other, s.store, Fate::Lost)),
-            false => c.world.cut(s.store),
+            true => others().for_each(|other| c.env.set_fault(other, s.store, LinkFault::Lost)),
+            false => c.env.partition(s.store),
         }
-        let unanswered = s.propose(request.clone());
+        let in_flight = s.propose(request.clone());
         c.until("they have it", || {
             !survives || others().all(|other| s.on(other).last() == s.last())
         });
         c.kill(s.store);
-        let error = unanswered.refused();
+        let error = in_flight.refused();
         assert!(error.undetermined_result.is_some(), "{error:?}");
-        c.world.heal();
+        c.env.heal();
         c.elect();
         c.restart(s.store);
         for (before, after) in before.iter().zip(state()) {
@@ -52,45 +52,45 @@ fn both() -> [Mutation; 2] {
 }
 
 #[track_caller]
-fn is_committed(c: &Stores, commit_ts: u64) {
+fn assert_committed(c: &Stores, commit_ts: u64) {
     assert_eq!(shown(&c.at("a").ok(scan(commit_ts - 1)).pairs), "");
     assert_eq!(shown(&c.at("a").ok(scan(commit_ts)).pairs), format!("a=1 b={}", long("1")));
 }
 
 #[test]
-fn in_each_step_of_a_pessimistic_transaction() {
+fn each_step_of_a_pessimistic_transaction_survives_a_leader_crash() {
     let (c, _) = Stores::three();
     let t = c.pessimistic("a");
     killed_twice(&c, BOTH, t.lock(BOTH));
     killed_twice(&c, BOTH, t.unlock(BOTH));
     c.at("a").ok(t.lock(BOTH));
-    assert_eq!(killed_twice(&c, &["a"], t.beat(2 * TTL)).lock_ttl, 2 * TTL);
+    assert_eq!(killed_twice(&c, &["a"], t.heart_beat(2 * TTL)).lock_ttl, 2 * TTL);
     killed_twice(&c, BOTH, t.prewrite(&both()));
-    is_committed(&c, killed_twice(&c, BOTH, t.commit(BOTH, c.ts())).commit_version);
+    assert_committed(&c, killed_twice(&c, BOTH, t.commit(BOTH, c.ts())).commit_version);
 }
 
 #[test]
-fn in_a_commit_of_one_phase_and_in_the_removal_of_its_versions() {
+fn one_phase_commit_gc_and_range_deletion_survive_a_leader_crash() {
     let (c, _) = Stores::three();
-    is_committed(&c, killed_twice(&c, BOTH, c.begin("a").one_phase(&both())).one_pc_commit_ts);
+    assert_committed(&c, killed_twice(&c, BOTH, c.begin("a").one_phase(&both())).one_pc_commit_ts);
     let safe_point = c.commit(&both());
-    c.world.set_safe_point(safe_point);
+    c.env.set_safe_point(safe_point);
     killed_twice(&c, BOTH, GcRequest { safe_point, context: None });
     killed_twice(&c, BOTH, DeleteRangeRequest::default());
 }
 
 #[test]
-fn in_an_async_commit_and_its_resolution() {
+fn an_async_commit_and_its_resolution_survive_a_leader_crash() {
     let (c, _) = Stores::three();
     let t = c.begin("a");
     let commit_ts = killed_twice(&c, BOTH, t.prewrite_async(&both(), &["b"])).min_commit_ts;
     assert_eq!(c.at("b").ok(t.secondaries(&["b"])).locks[0].min_commit_ts, commit_ts);
     killed_twice(&c, BOTH, t.resolve(commit_ts));
-    is_committed(&c, commit_ts);
+    assert_committed(&c, commit_ts);
 }
 
 #[test]
-fn in_each_kind_of_rollback() {
+fn each_kind_of_rollback_survives_a_leader_crash() {
     let (c, s) = Stores::three();
     let t = c.begin("p");
     s.ok(t.prewrite(&[put("p", "1"), put("q", "1")]));

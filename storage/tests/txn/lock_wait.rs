@@ -13,7 +13,7 @@ fn contenders(c: &Stores) -> ([Txn; 3], Txn) {
 
 /// They come youngest first, and get the lock oldest first.
 #[track_caller]
-fn take_turns(s: &At, waiters: &[Txn], mut holder: Txn) {
+fn take_turns(s: &Endpoint, waiters: &[Txn], mut holder: Txn) {
     let mut queue: Vec<_> = waiters.iter().rev().map(|t| (t, s.queue(t.wait_for("k")))).collect();
     while let Some((t, request)) = queue.pop() {
         s.ok(holder.unlock(&["k"]));
@@ -95,7 +95,7 @@ fn a_deadlock_over_three_stores_has_one_victim() {
     let leaders = [0, 1, 2].map(|at| c.transfer(keys[at], at as u64 + 1));
     let txns = keys.map(|key| c.pessimistic(key));
     (0..3).for_each(|at| drop(leaders[at].ok(txns[at].lock(&[keys[at]]))));
-    c.start_upkeep();
+    c.start_background_tasks();
     let [first, second] = [0, 1].map(|at| leaders[at + 1].queue(txns[at].wait_for(keys[at + 1])));
     let deadlock = leaders[0].start(txns[2].wait_for("a")).fails("deadlock").deadlock.unwrap();
     assert_eq!((deadlock.lock_ts, text(&deadlock.lock_key)), (txns[0].start, "a".into()));
@@ -116,8 +116,8 @@ fn a_deadlock_that_nobody_can_see_ends_with_its_waits() {
     let (one, other) = (c.pessimistic("a"), c.pessimistic("z"));
     a.ok(one.lock(&["a"]));
     z.ok(other.lock(&["z"]));
-    c.world.cut(2);
-    c.start_upkeep();
+    c.env.partition(2);
+    c.start_background_tasks();
     for waiting in [z.queue(one.wait_for("z")), a.queue(other.wait_for("a"))] {
         waiting.fails("locked");
     }
@@ -143,6 +143,6 @@ fn a_read_for_update_of_tikv_client_keeps_its_place_when_the_holder_commits() {
     // A lock without a read may protect a value from the snapshot. And a late copy gets no lock.
     s.fails(holder.lock(&["k"]), "conflict");
     s.aborts(read(&first), "has ended");
-    c.world.pass_ms(TTL + 1);
+    c.env.pass_ms(TTL + 1);
     s.fails(read(&holder), "conflict");
 }

@@ -109,7 +109,7 @@ impl Model {
         format!("{}{}", self.prefix, KEYS.get(at).unwrap_or(&"~"))
     }
 
-    fn write(&mut self, c: &Stores, s: &At, at: usize, kind: Kind) {
+    fn write(&mut self, c: &Stores, s: &Endpoint, at: usize, kind: Kind) {
         let key = self.key(at);
         let t = c.begin(&key);
         let (mutation, value) = mutation(&key, kind, t.start);
@@ -124,7 +124,7 @@ impl Model {
         self.timestamps.extend([ts - 1, ts]);
     }
 
-    fn lock(&mut self, c: &Stores, s: &At, at: usize, (kind, is_pushed): (Kind, bool)) {
+    fn lock(&mut self, c: &Stores, s: &Endpoint, at: usize, (kind, is_pushed): (Kind, bool)) {
         let (key, t) = (self.key(at), c.begin("primary"));
         let (mutation, value) = mutation(&key, kind, t.start);
         let min_commit_ts = if is_pushed { c.ts() } else { 0 };
@@ -136,7 +136,7 @@ impl Model {
         self.timestamps.extend([t.start, c.ts()]);
     }
 
-    fn check(&self, s: &At, read: &Read, safe_point: u64) {
+    fn check(&self, s: &Endpoint, read: &Read, safe_point: u64) {
         let from = if read.at.1 { self.timestamps.len().saturating_sub(6) } else { 0 };
         let ts = *read.at.0.get(&self.timestamps[from..]);
         let known = || self.keys.iter().zip(&read.known);
@@ -193,7 +193,7 @@ impl Model {
     }
 
     /// Exactly what can still be read is left.
-    fn check_collected(&self, s: &At, safe_point: u64) {
+    fn check_collected(&self, s: &Endpoint, safe_point: u64) {
         for (key, history) in &self.keys {
             let kept = history.newest(safe_point).filter(|record| record.2.is_some());
             let later = history.records.iter().filter(|record| record.0 > safe_point);
@@ -271,7 +271,7 @@ fn gets_and_scans_return_what_the_model_has() {
 }
 
 #[test]
-fn a_scan_of_many_stretches_misses_no_pair_and_no_lock() {
+fn a_scan_of_many_chunks_misses_no_pair_and_no_lock() {
     const KEYS: usize = 5_000;
     let (c, s) = Stores::one();
     let key = |number: usize| format!("k{number:04}");
@@ -289,11 +289,12 @@ fn a_scan_of_many_stretches_misses_no_pair_and_no_lock() {
         for (limit, step) in [(u32::MAX, 1), (2_500, 1), (1_500, 7)] {
             let pairs =
                 s.ok(ScanRequest { reverse, limit, sample_step: step, ..scan(c.ts()) }).pairs;
-            let is_told = |(at, pair): &(u32, &String)| at % step == 0 || pair.ends_with("locked");
-            let told = (0..).zip(&expected).filter(is_told).take(limit as usize);
+            let is_returned =
+                |(at, pair): &(u32, &String)| at % step == 0 || pair.ends_with("locked");
+            let returned = (0..).zip(&expected).filter(is_returned).take(limit as usize);
             assert_eq!(
                 shown(&pairs),
-                told.map(|(_, pair)| &pair[..]).collect::<Vec<_>>().join(" ")
+                returned.map(|(_, pair)| &pair[..]).collect::<Vec<_>>().join(" ")
             );
         }
         expected.reverse();

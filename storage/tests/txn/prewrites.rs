@@ -30,7 +30,7 @@ fn a_prewrite_locks_its_keys_and_a_duplicate_changes_nothing() {
 }
 
 #[test]
-fn it_names_all_locks_in_its_way_and_takes_none() {
+fn a_blocked_prewrite_reports_all_locks_and_takes_none() {
     let (c, s) = Stores::one();
     s.ok(c.begin("a").prewrite(&[put("a", "1")]));
     s.ok(c.pessimistic("c").lock(&["c"]));
@@ -53,7 +53,7 @@ fn it_names_all_locks_in_its_way_and_takes_none() {
 }
 
 #[test]
-fn every_record_after_its_start_is_a_conflict() {
+fn a_prewrite_conflicts_with_every_record_after_its_start() {
     let (c, s) = Stores::one();
     let (t, other) = (c.begin("free"), c.begin("put"));
     s.ok(other.prewrite(&[put("put", "1"), op(Op::Del, "deleted"), op(Op::Lock, "locked")]));
@@ -106,7 +106,7 @@ fn a_key_without_a_check_conflicts_only_with_commits_after_its_statement() {
 }
 
 #[test]
-fn it_takes_the_place_of_its_pessimistic_lock_and_keeps_what_is_larger() {
+fn a_prewrite_replaces_its_pessimistic_lock_and_keeps_the_larger_fields() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("k");
     c.put("k", "1");
@@ -221,9 +221,9 @@ fn one_phase_leaves_versions_and_no_locks_unless_it_is_too_late() {
 }
 
 /// Has this leader lead for so long that it searches only keys which it has written itself.
-fn lead_for_long(c: &Stores, leader: &At) {
+fn lead_for_long(c: &Stores, leader: &Endpoint) {
     leader.ok(c.begin("first").one_phase(&[put("first", "1")]));
-    c.world.pass_ms(10_000);
+    c.env.pass_ms(10_000);
 }
 
 #[test]
@@ -257,9 +257,9 @@ fn a_new_leader_finds_the_records_of_the_one_before() {
     let loser = c.begin("a");
     c.put("a", "1");
     // A store takes a timestamp that its clock says has come, although placement's has stood still.
-    c.world.pass_ms(1);
+    c.env.pass_ms(1);
     c.close(&[2]);
-    c.world.clock.skip(std::time::Duration::from_secs(2));
+    c.env.clock.skip(std::time::Duration::from_secs(2));
     let ahead = Txn { start: c.ts() + (2_000 << 18), ..c.begin("b") };
     between.ok(ahead.rollback(&["b"]));
 
@@ -296,7 +296,7 @@ fn a_leader_finds_the_records_of_a_region_that_it_took_over_and_those_from_befor
 fn a_leader_commits_in_the_last_second_that_timestamps_have() {
     let (c, s) = Stores::one();
     let now = esker_model::Timestamp(c.ts()).physical();
-    c.world.pass_ms(esker_model::timestamp::MAX_PHYSICAL - now - 1_000);
+    c.env.pass_ms(esker_model::timestamp::MAX_PHYSICAL - now - 1_000);
     for value in ["1", "2"] {
         s.ok(c.begin("a").one_phase(&[put("a", value)]));
     }

@@ -1,12 +1,12 @@
 //! Regions' bounds, ranges that are deleted, and what operators are shown.
 
 use esker_model::{ClusterVersion, FeatureGate, memcomparable};
-use esker_storage::split::{check_key_mode, cuts};
+use esker_storage::split::{check_key_mode, split_keys};
 
 use crate::harness::*;
 
 #[test]
-fn a_region_answers_for_its_own_keys_alone() {
+fn a_region_serves_only_its_own_keys() {
     let (c, whole) = Stores::one();
     c.commit(&[put("a", "1"), put("m", "1"), put("z", "1")]);
     let (left, right) = c.split("m");
@@ -28,7 +28,7 @@ fn a_region_answers_for_its_own_keys_alone() {
 }
 
 #[test]
-fn no_cut_lies_among_the_versions_of_a_key() {
+fn no_split_key_lies_among_the_versions_of_a_key() {
     let (c, s) = Stores::one();
     for key in ["a", "a", "b", "b", "b", "exactly8"] {
         c.put(key, "1");
@@ -63,7 +63,7 @@ fn raw_keys_that_extend_an_encoded_key_are_split_unless_that_key_has_records() {
 }
 
 /// Splits the only region at a raw key that is the encoded `orders` and then `tail`. Returns the left part.
-fn divide_orders(c: &Stores, whole: &At, tail: &[u8]) -> At {
+fn divide_orders(c: &Stores, whole: &Endpoint, tail: &[u8]) -> Endpoint {
     let key = Bytes::from([&memcomparable::encode(b"orders")[..], tail].concat());
     whole.ok(RawPutRequest { key: key.clone(), ..raw_put("", 0) });
     c.run(c.storage(1).split_at(whole.region.id, whole.region.epoch, vec![key])).unwrap();
@@ -72,13 +72,13 @@ fn divide_orders(c: &Stores, whole: &At, tail: &[u8]) -> At {
 }
 
 #[test]
-fn raw_boundaries_are_fenced_until_the_cluster_version_allows_rounding() {
+fn raw_boundaries_get_guard_keys_until_the_cluster_version_allows_rounding() {
     let (c, s) = Stores::with(1, |config| config.features = FeatureGate::new(ClusterVersion::V0_1));
     let (storage, raw) = (c.storage(1), keys(&["chunks/1", "chunks/2"]));
     c.commit(&[put("a", "1"), put("z", "1")]);
-    let fenced = split_keys(storage.store(), &s.region, raw.clone());
-    assert_eq!(fenced[1..3], raw);
-    assert!([0, 3].iter().all(|at| memcomparable::is_encoded(&fenced[*at])), "{fenced:?}");
+    let guarded = split_keys(storage.store(), &s.region, raw.clone());
+    assert_eq!(guarded[1..3], raw);
+    assert!([0, 3].iter().all(|at| memcomparable::is_encoded(&guarded[*at])), "{guarded:?}");
     let extended = Bytes::from([&memcomparable::encode(b"orders")[..], b"2"].concat());
     s.ok(RawPutRequest { key: extended.clone(), ..raw_put("", 0) });
     let split = || c.run(storage.split_at(s.region.id, s.region.epoch, vec![extended.clone()]));
@@ -90,7 +90,7 @@ fn raw_boundaries_are_fenced_until_the_cluster_version_allows_rounding() {
 }
 
 #[test]
-fn a_transaction_ends_although_a_boundary_among_raw_keys_divides_its_primary() {
+fn a_transaction_ends_although_its_primary_straddles_a_raw_boundary() {
     let (c, s) = Stores::one();
     let (left, t) = (divide_orders(&c, &s, b"2"), c.begin("orders"));
     left.aborts(t.prewrite(&[put("orders", "1")]), "in the middle of key");
@@ -101,8 +101,8 @@ fn a_transaction_ends_although_a_boundary_among_raw_keys_divides_its_primary() {
 }
 
 #[test]
-fn a_rollback_on_a_divided_key_refuses_a_prewrite_that_arrives_after_a_merge() {
-    let endings: [fn(&At, &Txn); 3] = [
+fn a_rollback_on_a_straddling_key_refuses_a_prewrite_that_arrives_after_a_merge() {
+    let endings: [fn(&Endpoint, &Txn); 3] = [
         |left, t| drop(left.ok(t.status(MAX))),
         |left, t| drop(left.ok(t.secondaries(&["orders"]))),
         |left, t| drop(left.ok(t.rollback(&["orders"]))),
@@ -158,7 +158,7 @@ fn one_request_splits_at_more_keys_than_one_command_takes() {
 }
 
 #[test]
-fn a_raw_key_does_not_cut_a_region_that_holds_only_keys_of_transactions() {
+fn a_raw_key_does_not_split_a_region_that_holds_only_keys_of_transactions() {
     let (c, s) = Stores::one();
     let storage = c.storage(1);
     let check = |keys: &[Bytes]| check_key_mode(storage.store(), &s.region, keys);
@@ -168,8 +168,8 @@ fn a_raw_key_does_not_cut_a_region_that_holds_only_keys_of_transactions() {
     s.ok(t.prewrite(&[put("k", "1")]));
     assert!(check(&both).is_err(), "a lock is enough");
     s.ok(t.commit(&["k"], c.ts()));
-    let said = check(&both).unwrap_err().to_string();
-    assert!(said.contains("m is named as a raw key: add --txn"), "{said}");
+    let message = check(&both).unwrap_err().to_string();
+    assert!(message.contains("m is named as a raw key: add --txn"), "{message}");
     assert_eq!(check(&both[..1]), Ok(()));
     s.ok(raw_put("raw", 0));
     assert_eq!(check(&both), Ok(()), "it has both kinds");

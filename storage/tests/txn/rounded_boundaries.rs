@@ -9,7 +9,7 @@ use crate::harness::*;
 const KEYS: [&str; 3] = ["orders/1", "orders/2", "orders/2\0"];
 
 /// Two regions with a leader on store 1, a follower on store 2 and a learner on store 3. Returns the first.
-fn with_raw_boundary() -> (Stores, At) {
+fn with_raw_boundary() -> (Stores, Endpoint) {
     let (c, _) = Stores::three();
     let whole = c.demote("a", 3);
     for key in KEYS {
@@ -25,7 +25,7 @@ fn with_raw_boundary() -> (Stores, At) {
 }
 
 /// The replica on a store, addressed as a client does that was shown these peers.
-fn through(region: &At, peers: &[Peer], store: u64) -> At {
+fn through(region: &Endpoint, peers: &[Peer], store: u64) -> Endpoint {
     let peer = peers.iter().find(|peer| peer.store == StoreId(store)).unwrap();
     region.on(store).with(|context| context.peer = Some(peer.into()))
 }
@@ -34,7 +34,7 @@ fn scan_all() -> RawScanRequest {
     RawScanRequest { start_key: bytes("a"), limit: 10, ..Default::default() }
 }
 
-fn scanned(replica: &At) -> Vec<String> {
+fn scanned(replica: &Endpoint) -> Vec<String> {
     replica.ok(scan_all()).kvs.iter().map(|pair| text(&pair.key)).collect()
 }
 

@@ -9,15 +9,15 @@ use crate::harness::*;
 const MANY: usize = 30_000;
 
 /// The pairs of a scan, and whether they were there without another thread.
-fn scanned(c: &Stores, s: &At, request: ScanRequest) -> (String, bool) {
+fn scanned(c: &Stores, s: &Endpoint, request: ScanRequest) -> (String, bool) {
     let request = ScanRequest { context: Some(s.context.clone()), ..request };
     c.run(async {
-        let mut answer = c.storage(s.store).handle(request.into(), Caller::default());
-        let at_once = (&mut answer).now_or_never();
+        let mut pending = c.storage(s.store).handle(request.into(), Caller::default());
+        let at_once = (&mut pending).now_or_never();
         let is_short = at_once.is_some();
         let answered = match at_once {
             Some(answered) => answered,
-            None => answer.await,
+            None => pending.await,
         };
         let response = ScanRequest::response(answered.unwrap().reply).unwrap();
         assert!(response.is_ok(), "{response:?}");

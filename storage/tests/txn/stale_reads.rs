@@ -9,11 +9,11 @@ use crate::harness::*;
 
 /// The timestamp up to which the replica says that it is ready, when it is not for this one.
 #[track_caller]
-fn is_not_ready(replica: &At, key: &str, ts: u64) -> u64 {
+fn is_not_ready(replica: &Endpoint, key: &str, ts: u64) -> u64 {
     let error = replica.refuses(get(key, ts));
-    let told = error.data_is_not_ready.as_ref().unwrap_or_else(|| panic!("{error:?}"));
-    assert!(told.region_id == replica.region.id.0 && told.safe_ts < ts, "{error:?}");
-    told.safe_ts
+    let not_ready = error.data_is_not_ready.as_ref().unwrap_or_else(|| panic!("{error:?}"));
+    assert!(not_ready.region_id == replica.region.id.0 && not_ready.safe_ts < ts, "{error:?}");
+    not_ready.safe_ts
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn a_follower_serves_what_is_closed_without_its_leader_and_nothing_later() {
     c.await_followers(&s);
     assert_eq!(is_not_ready(&s.stale(2), "k", old), 0);
     c.close(&[1, 2]);
-    c.world.cut(1);
+    c.env.partition(1);
     let follower = s.stale(2);
     assert_eq!([follower.value("k", old), follower.value("k", new)], ["old", "new"]);
     let closed = is_not_ready(&follower, "k", c.ts());
@@ -45,10 +45,10 @@ fn nothing_commits_at_a_timestamp_that_is_closed() {
     assert!(s.ok(t.one_phase(&[put("k", "1")])).one_pc_commit_ts > closed);
 
     // And nothing is closed above a commit that is not applied.
-    c.world.hold(1);
+    c.env.hold(1);
     let proposed = s.propose(c.begin("l").one_phase(&[put("l", "1")]));
     c.close(&[1, 2]);
-    c.world.heal();
+    c.env.heal();
     assert!(proposed.ok().one_pc_commit_ts > s.on(2).safe_ts());
 }
 
@@ -58,14 +58,14 @@ fn a_follower_that_lags_stays_at_the_timestamp_that_it_has_the_entries_for() {
     let old = c.put("k", "old");
     c.await_followers(&s);
     c.close(&[1, 3]);
-    c.world.hold(3);
+    c.env.hold(3);
     let new = c.put("k", "new");
     for _ in 0..2 {
         c.close(&[1, 3]);
         is_not_ready(&s.stale(3), "k", new);
         assert_eq!(s.stale(3).value("k", old), "old");
     }
-    c.world.heal();
+    c.env.heal();
     c.await_followers(&s);
     assert_eq!(s.stale(3).value("k", new), "new");
 }
@@ -76,7 +76,7 @@ fn a_store_closes_nothing_more_for_a_region_that_it_has_ceased_to_lead() {
     c.put("k", "old");
     c.await_followers(&s);
     c.close(&[1, 3]);
-    c.world.hold(3);
+    c.env.hold(3);
     c.transfer("k", 2);
     let new = c.put("k", "new");
     c.close(&[1, 3]);
@@ -108,21 +108,21 @@ fn rests(c: &Stores) -> bool {
 }
 
 /// A region at rest in which `k` is 1.
-fn at_rest() -> (Stores, At) {
+fn at_rest() -> (Stores, Endpoint) {
     let (c, s) = Stores::with(3, |config| config.idle_regions_rest = true);
     c.put("k", "1");
     c.until("it rests", || {
-        c.world.clock.skip(Duration::from_millis(20));
+        c.env.clock.skip(Duration::from_millis(20));
         rests(&c)
     });
     (c, s)
 }
 
 #[test]
-fn timestamps_are_closed_for_a_region_that_rests_and_it_rests_on() {
+fn closing_timestamps_leaves_a_quiescent_region_quiescent() {
     let (c, s) = at_rest();
     let now = c.ts();
-    c.start_upkeep();
+    c.start_background_tasks();
     c.until("it is closed", || s.on(2).safe_ts() > now);
     assert_eq!(s.stale(2).value("k", now), "1");
     let later = c.ts();
@@ -135,28 +135,28 @@ fn timestamps_are_closed_for_a_region_that_rests_and_it_rests_on() {
 fn what_is_closed_for_a_region_that_woke_needs_its_new_entries() {
     let (c, s) = at_rest();
     c.close(&[1, 3]);
-    c.world.hold(3);
+    c.env.hold(3);
     let new = c.put("k", "2");
     c.close(&[1, 3]);
     is_not_ready(&s.stale(3), "k", new);
-    c.world.heal();
+    c.env.heal();
     c.await_followers(&s);
     assert_eq!(s.stale(3).value("k", new), "2");
 }
 
 #[test]
-fn a_leader_at_rest_closes_nothing_more_when_its_followers_fall_silent() {
+fn a_quiescent_leader_stops_closing_timestamps_when_its_followers_fall_silent() {
     let (c, s) = at_rest();
     c.close(&[1]);
     let closed = s.safe_ts();
     assert_ne!(closed, 0);
-    c.world.cut(1);
+    c.env.partition(1);
     // The lease ends before its worker takes the others for silent.
     while s.has_lease() {
-        c.world.clock.skip(Duration::from_millis(100));
+        c.env.clock.skip(Duration::from_millis(100));
     }
     // And so does one that an answer renews which was under way.
-    c.world.clock.skip(Duration::from_secs(1));
+    c.env.clock.skip(Duration::from_secs(1));
     c.close(&[1]);
     assert_eq!(s.safe_ts(), closed);
 }

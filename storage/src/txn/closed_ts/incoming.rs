@@ -6,38 +6,38 @@ use esker_model::{LogIndex, Region, RegionId, Timestamp};
 use esker_rpc::proto::kvrpcpb::ClosedTimestampsResponse;
 
 #[derive(Default)]
-pub(super) struct Heard {
+pub(super) struct Incoming {
     ts: Timestamp,
-    regions: HashMap<RegionId, Known>,
+    regions: HashMap<RegionId, RegionState>,
 }
 
 #[derive(Default)]
-struct Known {
+struct RegionState {
     /// What a replica needs for the store's latest timestamp; nothing once the store has ceased to close them.
-    latest: Option<Point>,
+    latest: Option<ReadState>,
     /// An earlier one, for a replica that is not so far yet.
-    earlier: Option<(Timestamp, Point)>,
+    earlier: Option<(Timestamp, ReadState)>,
 }
 
 #[derive(Clone, Copy)]
-struct Point {
+struct ReadState {
     version: u64,
     index: LogIndex,
 }
 
-impl Known {
+impl RegionState {
     /// The store's timestamp `ts` is the last one for which the latest point holds.
     fn end_latest(&mut self, ts: Timestamp, applied: Option<LogIndex>) {
-        let Some(point) = self.latest.take() else { return };
+        let Some(state) = self.latest.take() else { return };
         // A replica that lags keeps the point that it has.
-        let has_reached = |point: Point| applied.is_some_and(|applied| point.index <= applied);
-        if has_reached(point) || self.earlier.is_none() {
-            self.earlier = Some((ts, point));
+        let has_reached = |state: ReadState| applied.is_some_and(|applied| state.index <= applied);
+        if has_reached(state) || self.earlier.is_none() {
+            self.earlier = Some((ts, state));
         }
     }
 }
 
-impl Heard {
+impl Incoming {
     pub fn ts(&self) -> Timestamp {
         self.ts
     }
@@ -45,36 +45,36 @@ impl Heard {
     /// Takes the answer to a request that named [`ts`](Self::ts). `applied` says how far a replica here is.
     pub fn take(
         &mut self,
-        answer: ClosedTimestampsResponse,
+        response: ClosedTimestampsResponse,
         applied: impl Fn(RegionId) -> Option<LogIndex>,
     ) {
-        if answer.is_whole {
+        if response.is_whole {
             self.regions.iter_mut().for_each(|(id, known)| known.end_latest(self.ts, applied(*id)));
         }
-        for told in answer.regions {
-            let id = RegionId(told.region_id);
+        for update in response.regions {
+            let id = RegionId(update.region_id);
             let known = self.regions.entry(id).or_default();
 
             known.end_latest(self.ts, applied(id));
-            known.latest = (told.index != 0)
-                .then_some(Point { version: told.version, index: LogIndex(told.index) });
+            known.latest = (update.index != 0)
+                .then_some(ReadState { version: update.version, index: LogIndex(update.index) });
         }
-        self.ts = Timestamp(answer.closed_ts);
+        self.ts = Timestamp(response.closed_ts);
     }
 
     /// The latest timestamp that is closed for a replica, with the entry that it needs for that.
     pub fn reached(&self, region: &Region, applied: LogIndex) -> Option<(Timestamp, LogIndex)> {
         let known = self.regions.get(&region.id)?;
-        let mut points =
-            known.latest.map(|point| (self.ts, point)).into_iter().chain(known.earlier);
-        let is_reached = |point: &Point| point.index <= applied;
-        let (ts, point) =
-            points.find(|(_, point)| point.version == region.epoch.version && is_reached(point))?;
-        Some((ts, point.index.min(applied)))
+        let mut states =
+            known.latest.map(|state| (self.ts, state)).into_iter().chain(known.earlier);
+        let is_reached = |state: &ReadState| state.index <= applied;
+        let (ts, state) =
+            states.find(|(_, state)| state.version == region.epoch.version && is_reached(state))?;
+        Some((ts, state.index.min(applied)))
     }
 
     /// Forgets regions that are not here, unless the store still speaks of them. Returns whether any are left.
-    pub fn tidy(&mut self, is_here: impl Fn(RegionId) -> bool) -> bool {
+    pub fn prune(&mut self, is_here: impl Fn(RegionId) -> bool) -> bool {
         self.regions.retain(|id, known| known.latest.is_some() || is_here(*id));
         !self.regions.is_empty()
     }

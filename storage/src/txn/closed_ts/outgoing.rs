@@ -11,7 +11,7 @@ use esker_rpc::proto::kvrpcpb::{ClosedRegion, ClosedTimestampsResponse};
 const MAX_ROUNDS_KEPT: usize = 8;
 
 #[derive(Default)]
-pub(super) struct Announced {
+pub(super) struct Outgoing {
     ts: Timestamp,
     /// Those for which `ts` is closed, each with the entry that a replica must have.
     regions: HashMap<RegionId, LedUpTo>,
@@ -28,11 +28,11 @@ fn message((region, index): &LedUpTo) -> ClosedRegion {
     ClosedRegion { region_id: region.id.0, version: region.epoch.version, index: index.0 }
 }
 
-impl Announced {
+impl Outgoing {
     /// The timestamp is closed for the regions of the last round, with these differences.
-    pub fn close(&mut self, ts: Timestamp, looked_at: Vec<(RegionId, Option<LedUpTo>)>) {
+    pub fn close(&mut self, ts: Timestamp, updates: Vec<(RegionId, Option<LedUpTo>)>) {
         let mut changes = Vec::new();
-        for (region, after) in looked_at {
+        for (region, after) in updates {
             let before = match &after {
                 Some(led) => self.regions.insert(region, led.clone()),
                 None => self.regions.remove(&region),
@@ -50,16 +50,18 @@ impl Announced {
 
     /// The answer to a store that knows the round of this timestamp. No two rounds have the same, also across
     /// restarts.
-    pub fn since(&self, known: Timestamp, asker: StoreId) -> ClosedTimestampsResponse {
-        let is_asker = |region: &Region| region.peer_on(asker).is_some();
+    pub fn since(&self, known: Timestamp, requester: StoreId) -> ClosedTimestampsResponse {
+        let has_requester = |region: &Region| region.peer_on(requester).is_some();
         let first = self.rounds.iter().position(|(before, _)| *before == known);
         let first = first
             .or((known == self.ts).then_some(self.rounds.len()))
             .filter(|_| known != Timestamp::ZERO);
-        let told = |change: &Change| match (&change.before, &change.after) {
-            (_, Some(led)) if is_asker(&led.0) => Some(message(led)),
+        let update = |change: &Change| match (&change.before, &change.after) {
+            (_, Some(led)) if has_requester(&led.0) => Some(message(led)),
             // Also where the asker's replica was removed: it may not know that, and gets no more entries.
-            (Some(region), _) if is_asker(region) => Some(message(&(region.clone(), LogIndex(0)))),
+            (Some(region), _) if has_requester(region) => {
+                Some(message(&(region.clone(), LogIndex(0))))
+            }
             _ => None,
         };
         let regions = match first {
@@ -67,9 +69,11 @@ impl Announced {
                 .rounds
                 .range(first..)
                 .flat_map(|(_, changes)| changes)
-                .filter_map(told)
+                .filter_map(update)
                 .collect(),
-            None => self.regions.values().filter(|led| is_asker(&led.0)).map(message).collect(),
+            None => {
+                self.regions.values().filter(|led| has_requester(&led.0)).map(message).collect()
+            }
         };
         ClosedTimestampsResponse {
             closed_ts: self.ts.0,

@@ -14,7 +14,7 @@ use esker_rpc::proto::kvrpcpb::{StoreSafeTsRequest, StoreSafeTsResponse};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::ROUND;
+use super::CLOSE_INTERVAL;
 use crate::txn::key;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
@@ -23,14 +23,14 @@ use crate::{Storage, StorageError};
 const MAX_INLINE_ITEMS: usize = 256;
 
 /// A request waits for a new survey if the last one is older: nobody has polled for a while.
-const MAX_SURVEY_AGE: Duration = Duration::from_secs(10);
+const MAX_CACHE_AGE: Duration = Duration::from_secs(10);
 
 /// The last survey of the whole store.
 #[derive(Default)]
 pub(super) struct Cache {
     last: Mutex<Option<(Timestamp, Instant)>>,
     /// Held during a survey.
-    surveying: Arc<tokio::sync::Mutex<()>>,
+    refreshing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Cache {
@@ -51,7 +51,7 @@ pub(crate) async fn store_safe_ts(
     let safe_ts = match storage.safe_ts(&range, Some(MAX_INLINE_ITEMS)) {
         Ok(Some(exact)) => exact,
         Ok(None) | Err(StorageError::Engine(EngineError::TooManyDeleted)) => {
-            storage.surveyed_safe_ts().await?
+            storage.cached_safe_ts().await?
         }
         Err(error) => return Err(error),
     };
@@ -103,32 +103,32 @@ impl Storage {
     }
 
     /// The result of a recent survey. The next one begins in the background, at most once in a round.
-    async fn surveyed_safe_ts(&self) -> Result<Timestamp, StorageError> {
+    async fn cached_safe_ts(&self) -> Result<Timestamp, StorageError> {
         let cache = &self.txn().closed.safe_ts;
-        let Some(recent) = cache.younger_than(MAX_SURVEY_AGE) else {
-            let _surveying = cache.surveying.lock().await;
-            return match cache.younger_than(MAX_SURVEY_AGE) {
+        let Some(recent) = cache.younger_than(MAX_CACHE_AGE) else {
+            let _refreshing = cache.refreshing.lock().await;
+            return match cache.younger_than(MAX_CACHE_AGE) {
                 Some(recent) => Ok(recent),
-                None => self.survey_safe_ts().await,
+                None => self.refresh_safe_ts().await,
             };
         };
-        if cache.younger_than(ROUND).is_none()
-            && let Ok(surveying) = cache.surveying.clone().try_lock_owned()
+        if cache.younger_than(CLOSE_INTERVAL).is_none()
+            && let Ok(refreshing) = cache.refreshing.clone().try_lock_owned()
         {
             let storage = self.clone();
             tokio::spawn(async move {
                 // If it keeps failing, a request runs the survey itself and reports the error.
-                let _ = storage.survey_safe_ts().await;
-                drop(surveying);
+                let _ = storage.refresh_safe_ts().await;
+                drop(refreshing);
             });
         }
         Ok(recent)
     }
 
-    async fn survey_safe_ts(&self) -> Result<Timestamp, StorageError> {
+    async fn refresh_safe_ts(&self) -> Result<Timestamp, StorageError> {
         let storage = self.clone();
-        let survey = move || storage.safe_ts(&KeyRange::all(), None);
-        let safe_ts = self.survey(RegionId(0), survey).await?.unwrap_or_default();
+        let scan = move || storage.safe_ts(&KeyRange::all(), None);
+        let safe_ts = self.scan_region(RegionId(0), scan).await?.unwrap_or_default();
         *self.txn().closed.safe_ts.last.lock() = Some((safe_ts, Instant::now()));
         Ok(safe_ts)
     }

@@ -20,19 +20,19 @@ pub(crate) async fn check_secondary_locks(
 ) -> Result<CheckSecondaryLocksResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     let start_ts = storage.checked_for_rollback(target.region, request.start_version).await?;
-    storage.txn().memory.raise(start_ts);
+    storage.txn().lock_table.raise(start_ts);
     // A key that is listed twice stays so, because clients compare the numbers of keys and locks.
     let mut keys: Vec<Key> =
         request.keys.iter().filter_map(|key| Key::new(&target, key).ok()).collect();
     keys.sort_unstable();
     let are_lockable = keys.len() == request.keys.len();
-    let checked = storage.execute(target, keys, Needs::default(), move |mut work| {
+    let checked = storage.execute(target, keys, Needs::default(), move |mut cx| {
         let mut locks = Vec::new();
-        for key in work.keys {
-            match work.reader.own_lock(key, start_ts)? {
+        for key in cx.keys {
+            match cx.reader.own_lock(key, start_ts)? {
                 Some(lock) if !lock.is_pessimistic() => locks.push(lock.info(&key.plain)),
                 _ => {
-                    let commit_ts = roll_back(&mut work, key, start_ts, true)?.map_or(0, |ts| ts.0);
+                    let commit_ts = roll_back(&mut cx, key, start_ts, true)?.map_or(0, |ts| ts.0);
                     return Ok(CheckSecondaryLocksResponse { commit_ts, ..Default::default() });
                 }
             }

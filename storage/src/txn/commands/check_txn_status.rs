@@ -27,7 +27,7 @@ use crate::txn::key::Key;
 use crate::txn::key_error::txn_not_found;
 use crate::txn::reader::Outcome;
 use crate::txn::record::Lock;
-use crate::txn::scheduler::{Needs, Work};
+use crate::txn::scheduler::{CommandContext, Needs};
 use crate::{Storage, StorageError};
 
 #[derive(Clone, Copy)]
@@ -62,19 +62,19 @@ pub(crate) async fn check_txn_status(
         verifies_primary: request.verify_is_primary,
     };
     for ts in [check.start_ts, check.caller, check.now] {
-        storage.txn().memory.raise(ts);
+        storage.txn().lock_table.raise(ts);
     }
     let primary = Key::new(&target, &request.primary_key)?;
-    let ask = || {
-        storage.execute(target, [primary.clone()], Needs::default(), move |mut work| {
-            check.decide(&mut work)
+    let run_check = || {
+        storage.execute(target, [primary.clone()], Needs::default(), move |mut cx| {
+            check.decide(&mut cx)
         })
     };
-    let status = ask().await?;
+    let status = run_check().await?;
     match status.lock_info {
         Some(lock) if check.is_left_to_store(&lock, &caller) => {
             storage.end_async_commit(target, *lock).await?;
-            ask().await
+            run_check().await
         }
         _ => Ok(status),
     }
@@ -107,40 +107,44 @@ impl Check {
         lock.use_async_commit && has_expired && (is_version_0_4 || may_be_fork)
     }
 
-    fn decide(&self, work: &mut Work<'_>) -> Result<CheckTxnStatusResponse, StorageError> {
-        let key = &work.keys[0];
-        let Some(lock) = work.reader.own_lock(key, self.start_ts)? else {
-            return self.without_lock(work, key);
+    fn decide(&self, cx: &mut CommandContext<'_>) -> Result<CheckTxnStatusResponse, StorageError> {
+        let key = &cx.keys[0];
+        let Some(lock) = cx.reader.own_lock(key, self.start_ts)? else {
+            return self.without_lock(cx, key);
         };
         let is_other = self.verifies_primary && lock.primary != key.plain;
         if is_other && (!lock.is_pessimistic() || self.met_pessimistic) {
             let mismatch = PrimaryMismatch { lock_info: Some(Box::new(lock.info(&key.plain))) };
             return Err(KeyError { primary_mismatch: Some(mismatch), ..KeyError::default() }.into());
         }
-        if is_other
-            || lock.with_conflict && work.reader.outcome(key, self.start_ts)? != Outcome::Open
+        if is_other || lock.with_conflict && cx.reader.outcome(key, self.start_ts)? != Outcome::Open
         {
-            work.changes.unlock(key);
-            return self.without_lock(work, key);
+            cx.changes.unlock(key);
+            return self.without_lock(cx, key);
         }
         if lock.is_async && !self.forces_two_phases {
             return Ok(alive(key, &lock, Action::NoAction));
         }
         if !lock.has_expired(self.now) {
-            return Ok(self.push(work, key, lock));
+            return Ok(self.push(cx, key, lock));
         }
         // The transaction may go on with another primary.
         if lock.is_pessimistic() && self.met_pessimistic {
-            work.changes.unlock(key);
+            cx.changes.unlock(key);
             return Ok(ended(Action::TtlExpirePessimisticRollback));
         }
         metrics::counter!("esker_txn_expired_total").increment(1);
-        Ok(roll_back(work, key, self.start_ts, true)?
+        Ok(roll_back(cx, key, self.start_ts, true)?
             .map_or_else(|| ended(Action::TtlExpireRollback), committed))
     }
 
     /// Lets the caller read past the locks of a transaction that is alive, where that can commit later.
-    fn push(&self, work: &mut Work<'_>, key: &Key, mut lock: Lock) -> CheckTxnStatusResponse {
+    fn push(
+        &self,
+        cx: &mut CommandContext<'_>,
+        key: &Key,
+        mut lock: Lock,
+    ) -> CheckTxnStatusResponse {
         // The timestamp of an async commit follows from its locks, which others may have seen.
         let can_be_pushed = lock.min_commit_ts != Timestamp::ZERO && !lock.is_async;
         if self.caller == Timestamp::MAX && !lock.is_async {
@@ -151,17 +155,17 @@ impl Check {
         }
         if lock.min_commit_ts <= self.caller {
             lock.min_commit_ts = self.caller.next().max(self.now);
-            work.changes.lock(key, lock.clone());
+            cx.changes.lock(key, lock.clone());
         }
         alive(key, &lock, Action::MinCommitTsPushed)
     }
 
     fn without_lock(
         &self,
-        work: &mut Work<'_>,
+        cx: &mut CommandContext<'_>,
         key: &Key,
     ) -> Result<CheckTxnStatusResponse, StorageError> {
-        let action = match work.reader.outcome(key, self.start_ts)? {
+        let action = match cx.reader.outcome(key, self.start_ts)? {
             Outcome::Committed(commit_ts) => return Ok(committed(commit_ts)),
             Outcome::RolledBack => Action::NoAction,
             Outcome::Open if !self.rolls_back_missing => {
@@ -175,7 +179,7 @@ impl Check {
             Outcome::Open => Action::LockNotExistRollback,
         };
         // The caller rolls the other keys back, so the primary must never be locked again (tikv#7364).
-        work.changes.note_rollback((work.reader, work.shared), key, self.start_ts, true)?;
+        cx.changes.write_rollback((cx.reader, cx.shared), key, self.start_ts, true)?;
         Ok(ended(action))
     }
 }

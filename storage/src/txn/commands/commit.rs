@@ -20,7 +20,7 @@ use super::{move_to_front, parts};
 use crate::txn::key::Key;
 use crate::txn::key_error::{abort, aborted};
 use crate::txn::reader::Outcome;
-use crate::txn::scheduler::Work;
+use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
 pub(crate) async fn commit(
@@ -31,8 +31,9 @@ pub(crate) async fn commit(
     let start_ts = Timestamp(request.start_version);
     let commit_ts = checked(storage, target.region, start_ts, request.commit_version).await?;
     let mut keys = Key::sorted(&target, &request.keys)?;
-    let commit =
-        Arc::new(move |work: &mut Work<'_>, key: &Key| commit_key(work, key, start_ts, commit_ts));
+    let commit = Arc::new(move |cx: &mut CommandContext<'_>, key: &Key| {
+        commit_key(cx, key, start_ts, commit_ts)
+    });
     let first_part = |keys: &[Key]| parts(keys).next().map_or(0, <[Key]>::len);
     let mut has_primary = false;
     if first_part(&keys) < keys.len()
@@ -40,9 +41,9 @@ pub(crate) async fn commit(
     {
         has_primary = move_to_front(&mut keys, &primary);
     }
-    let (first, rest) = keys.split_at(first_part(&keys));
-    storage.settle(target, first, &commit).await?;
-    let finished = storage.settle(target, rest, &commit).await;
+    let (first, remaining) = keys.split_at(first_part(&keys));
+    storage.execute_in_parts(target, first, &commit).await?;
+    let finished = storage.execute_in_parts(target, remaining, &commit).await;
     // With its primary the transaction is committed, and an error would tell its client otherwise. Whoever meets
     // a lock that is left commits it.
     if !has_primary {
@@ -66,12 +67,12 @@ pub(super) async fn checked(
 }
 
 pub(super) fn commit_key(
-    work: &mut Work<'_>,
+    cx: &mut CommandContext<'_>,
     key: &Key,
     start_ts: Timestamp,
     commit_ts: Timestamp,
 ) -> Result<(), StorageError> {
-    match work.reader.own_lock(key, start_ts)? {
+    match cx.reader.own_lock(key, start_ts)? {
         // Nothing was checked for it: a version might take the place of another's.
         Some(lock) if lock.is_pessimistic() => {}
         Some(lock) if commit_ts < lock.min_commit_ts => {
@@ -83,9 +84,9 @@ pub(super) fn commit_key(
             };
             return Err(KeyError { commit_ts_expired: Some(expired), ..KeyError::default() }.into());
         }
-        Some(lock) => work.changes.commit((work.reader, work.recent), key, &lock, commit_ts)?,
+        Some(lock) => cx.changes.commit((cx.reader, cx.recent), key, &lock, commit_ts)?,
         None => {
-            return match work.reader.outcome(key, start_ts)? {
+            return match cx.reader.outcome(key, start_ts)? {
                 Outcome::Committed(_) => Ok(()),
                 Outcome::RolledBack | Outcome::Open => Err(KeyError {
                     retryable: format!(
@@ -99,6 +100,6 @@ pub(super) fn commit_key(
             };
         }
     }
-    work.changes.unlock(key);
+    cx.changes.unlock(key);
     Ok(())
 }

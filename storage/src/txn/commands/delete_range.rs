@@ -24,11 +24,11 @@ use crate::txn::key;
 use crate::{Storage, StorageError};
 
 /// How long the leader of one region is looked for, how long one attempt may take, and the pauses meanwhile.
-const PATIENCE: Duration = Duration::from_secs(10);
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const REGION_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-fn asked(start: &Bytes, end: &Bytes) -> Result<Option<KeyRange>, StorageError> {
+fn requested_range(start: &Bytes, end: &Bytes) -> Result<Option<KeyRange>, StorageError> {
     match !end.is_empty() && start > end {
         true => Err(StorageError::Refused("the start of the range is after its end".into())),
         false => Ok(key::range(start, end)),
@@ -40,7 +40,8 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let range = asked(&request.start_key, &request.end_key)?.filter(|_| !request.notify_only);
+    let range =
+        requested_range(&request.start_key, &request.end_key)?.filter(|_| !request.notify_only);
     let region = storage.view(target).await?.descriptor().clone();
     if let Some(range) = range.and_then(|range| range.intersection(&region.range)) {
         let mutations =
@@ -62,12 +63,12 @@ pub(crate) async fn unsafe_destroy_range(
             "a range that is destroyed needs both its bounds".into(),
         ));
     }
-    let Some(range) = asked(&start_key, &end_key)? else { return Ok(Default::default()) };
+    let Some(range) = requested_range(&start_key, &end_key)? else { return Ok(Default::default()) };
     let deletion = DeleteRangeRequest { start_key, end_key, ..Default::default() };
-    let (mut rest, mut pauses) = (Some(range), Backoff::new(PAUSES.0, PAUSES.1));
-    let mut until = Instant::now() + PATIENCE;
+    let (mut remaining, mut pauses) = (Some(range), Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1));
+    let mut until = Instant::now() + REGION_TIMEOUT;
     // The regions are looked up again after a failure, because they may have been split or merged.
-    'anew: while let Some(range) = rest.clone() {
+    'anew: while let Some(range) = remaining.clone() {
         let mut regions = storage.store().delegates().descriptors();
         regions.retain(|region| region.is_initialized() && region.range.overlaps(&range));
         regions.sort_unstable_by(|one, other| one.range.start().cmp(other.range.start()));
@@ -83,8 +84,8 @@ pub(crate) async fn unsafe_destroy_range(
                 sleep(pauses.step()).await;
                 continue 'anew;
             }
-            until = Instant::now() + PATIENCE;
-            rest =
+            until = Instant::now() + REGION_TIMEOUT;
+            remaining =
                 region.range.end().and_then(|end| range.intersection(&KeyRange::from(end.clone())));
         }
         break;
@@ -102,7 +103,7 @@ async fn delete_in(
     let leader: StoreId = known
         .ok_or_else(|| RequestError::NotLeader { region: region.id, leader: None }.to_string())?;
     request.context = Some(context_of(region.id, region.epoch));
-    let response = timeout(ANSWER_WITHIN, storage.ask(leader, request)).await;
+    let response = timeout(RESPONSE_TIMEOUT, storage.call_store(leader, request)).await;
     let response = response.map_err(|_| format!("store {leader} does not answer"))??;
     match response.region_error {
         Some(error) => Err(error.message),

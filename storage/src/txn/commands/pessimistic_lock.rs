@@ -31,7 +31,7 @@ use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::{Caller, ScanQuirk};
 use tokio::time::Instant;
 
-use crate::reads::check_answer_size;
+use crate::reads::check_response_size;
 use crate::target::Target;
 use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
@@ -39,7 +39,7 @@ use crate::txn::key_mode;
 use crate::txn::lock_wait::{Waiter, Woken};
 use crate::txn::reader::Outcome;
 use crate::txn::record::{Lock, LockKind};
-use crate::txn::scheduler::{Needs, Work};
+use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
@@ -58,7 +58,7 @@ struct Locking {
     /// For each key.
     must_be_new: Vec<bool>,
     returns_values: bool,
-    tells_existence: bool,
+    returns_existence: bool,
     only_if_exists: bool,
     forces: bool,
 }
@@ -87,7 +87,7 @@ pub(crate) async fn pessimistic_lock(
     storage.checked(target.region, request.for_update_ts.max(request.min_commit_ts)).await?;
     let (keys, locking) = Locking::of(&target, &request, &caller)?;
     let (locking, is_first) = (Arc::new(locking), request.is_first_lock);
-    let patience = match u64::try_from(request.wait_timeout) {
+    let max_wait = match u64::try_from(request.wait_timeout) {
         Ok(0) => MAX_WAIT,
         Ok(ms) => Duration::from_millis(ms).min(MAX_WAIT),
         Err(_) => Duration::ZERO,
@@ -103,7 +103,7 @@ pub(crate) async fn pessimistic_lock(
         target,
         keys.into(),
         &locking,
-        (waiter, patience),
+        (waiter, max_wait),
         caller.connection,
     )
     .await
@@ -127,10 +127,10 @@ async fn lock_or_wait(
     target: Target,
     keys: Arc<[Key]>,
     locking: &Arc<Locking>,
-    (waiter, patience): (Arc<Waiter>, Duration),
+    (waiter, max_wait): (Arc<Waiter>, Duration),
     connection: Option<Arc<ConnectionQuota>>,
 ) -> Result<(Vec<Got>, ResponsePermit), StorageError> {
-    let until = Instant::now() + patience;
+    let until = Instant::now() + max_wait;
     let bytes = keys.len() * locking.lock.primary.len();
     let needs = Needs { bytes, safe_point: true, space: true, ..Needs::default() };
     // The leader has changed, or the region has: the next attempt tells the client where to wait.
@@ -145,8 +145,8 @@ async fn lock_or_wait(
     loop {
         let (asked, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
         let claim = storage.claim(connection.clone());
-        let attempt = storage.execute(target, keys.clone(), needs, move |work| {
-            asked.decide(work, queued.as_deref(), claim)
+        let attempt = storage.execute(target, keys.clone(), needs, move |cx| {
+            asked.decide(cx, queued.as_deref(), claim)
         });
         match attempt.await {
             Ok(Attempt::Locked(got, room)) => return Ok((got, room)),
@@ -218,7 +218,7 @@ impl Locking {
                 .map(|one| one.assertion() == Assertion::NotExist)
                 .collect(),
             returns_values: request.return_values,
-            tells_existence: request.check_existence,
+            returns_existence: request.check_existence,
             only_if_exists: request.lock_only_if_exists,
             forces,
         };
@@ -229,17 +229,17 @@ impl Locking {
     /// release.
     fn decide(
         &self,
-        mut work: Work<'_>,
+        mut cx: CommandContext<'_>,
         waiter: Option<&Waiter>,
         mut claim: Reservation,
     ) -> Result<Attempt, StorageError> {
         let start_ts = self.lock.start_ts;
-        if start_ts <= work.safe_point {
-            return Err(too_old(start_ts, work.safe_point).into());
+        if start_ts <= cx.safe_point {
+            return Err(too_old(start_ts, cx.safe_point).into());
         }
-        let mut own = Vec::with_capacity(work.keys.len());
-        for key in work.keys {
-            match work.reader.lock(key)? {
+        let mut own = Vec::with_capacity(cx.keys.len());
+        for key in cx.keys {
+            match cx.reader.lock(key)? {
                 Some(lock) if lock.start_ts != start_ts => {
                     return match waiter.is_some_and(|waiter| waiter.join(key, Some(lock.start_ts)))
                     {
@@ -260,10 +260,10 @@ impl Locking {
             }
         }
         let (mut all, mut bytes) = (Vec::with_capacity(own.len()), 0);
-        for ((key, own), must_be_new) in work.keys.iter().zip(own).zip(&self.must_be_new) {
-            let got = self.lock_key(&mut work, key, own, *must_be_new)?;
+        for ((key, own), must_be_new) in cx.keys.iter().zip(own).zip(&self.must_be_new) {
+            let got = self.lock_key(&mut cx, key, own, *must_be_new)?;
             bytes += got.value.as_ref().map_or(0, Bytes::len);
-            check_answer_size(&claim, bytes)?;
+            check_response_size(&claim, bytes)?;
             if bytes > SMALL_VALUE_BYTES && !claim.try_reserve(bytes) {
                 return Err(StorageError::QuotaExceeded);
             }
@@ -277,32 +277,32 @@ impl Locking {
 
     fn lock_key(
         &self,
-        work: &mut Work<'_>,
+        cx: &mut CommandContext<'_>,
         key: &Key,
         own: Option<Lock>,
         must_be_new: bool,
     ) -> Result<Got, StorageError> {
         let Lock { start_ts, for_update_ts, ref primary, .. } = self.lock;
-        if own.is_none() && work.reader.is_rolled_back(key, start_ts)? {
+        if own.is_none() && cx.reader.is_rolled_back(key, start_ts)? {
             return Err(aborted(start_ts, key, "is rolled back").into());
         }
-        if own.is_none() && work.recent.may_have(work.reader, key, start_ts) {
-            check_fence(work.reader, key, start_ts)?;
+        if own.is_none() && cx.recent.may_have(cx.reader, key, start_ts) {
+            check_fence(cx.reader, key, start_ts)?;
         }
-        if self.read_ts > for_update_ts && work.reader.outcome(key, start_ts)? != Outcome::Open {
+        if self.read_ts > for_update_ts && cx.reader.outcome(key, start_ts)? != Outcome::Open {
             return Err(aborted(start_ts, key, "has ended").into());
         }
-        key_mode::check_not_raw(work.reader, key, work.now_s)?;
-        let mut versions = work.reader.versions(key, Timestamp::MAX);
+        key_mode::check_not_raw(cx.reader, key, cx.now_s)?;
+        let mut versions = cx.reader.versions(key, Timestamp::MAX);
         // Also under its own lock: the statement would go on with a stale value (tikv#10570).
         let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);
         let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
-        let reads = self.returns_values || self.tells_existence || must_be_new || newer.is_some();
+        let reads = self.returns_values || self.returns_existence || must_be_new || newer.is_some();
         let put = if reads { versions.next_put()? } else { None };
         if let Some(newer) = newer {
             let is_forced = self.forces
                 && !(must_be_new && put.is_some() || self.only_if_exists && put.is_none())
-                && work.reader.outcome(key, start_ts)? == Outcome::Open;
+                && cx.reader.outcome(key, start_ts)? == Outcome::Open;
             if !is_forced {
                 let loser = Loser { start_ts, primary };
                 return Err(loser
@@ -311,7 +311,7 @@ impl Locking {
             }
         }
         if reads {
-            work.shared.memory.raise(self.read_ts);
+            cx.shared.lock_table.raise(self.read_ts);
         }
         if let Some(put) = put {
             if must_be_new {
@@ -331,10 +331,10 @@ impl Locking {
             Some(own) => {
                 let (ttl_ms, min_commit_ts) =
                     (lock.ttl_ms.max(own.ttl_ms), lock.min_commit_ts.max(own.min_commit_ts));
-                work.changes.lock(key, Lock { ttl_ms, min_commit_ts, ..lock });
+                cx.changes.lock(key, Lock { ttl_ms, min_commit_ts, ..lock });
             }
             None if self.only_if_exists && put.is_none() => {}
-            None => work.changes.lock(key, lock),
+            None => cx.changes.lock(key, lock),
         }
         Ok(got)
     }
@@ -354,7 +354,7 @@ impl Locking {
                     locked_with_conflict_ts: conflict.map_or(0, |ts| ts.0),
                     skip_resolving_lock: false,
                 });
-            } else if self.returns_values || self.tells_existence {
+            } else if self.returns_values || self.returns_existence {
                 response.not_founds.push(value.is_none());
                 response.values.extend(self.returns_values.then(|| value.unwrap_or_default()));
             }

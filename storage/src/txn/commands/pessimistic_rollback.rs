@@ -12,7 +12,7 @@ use esker_rpc::proto::kvrpcpb::{PessimisticRollbackRequest, PessimisticRollbackR
 
 use crate::txn::key::Key;
 use crate::txn::record::Lock;
-use crate::txn::scheduler::Work;
+use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
 pub(crate) async fn pessimistic_rollback(
@@ -26,16 +26,18 @@ pub(crate) async fn pessimistic_rollback(
         let is_later = lock.for_update_ts > up_to;
         lock.start_ts == start_ts && lock.is_pessimistic() && !is_later
     };
-    let release = move |work: &mut Work<'_>, key: &Key| {
-        if work.reader.lock(key)?.as_ref().is_some_and(is_released) {
-            work.changes.unlock(key);
+    let release = move |cx: &mut CommandContext<'_>, key: &Key| {
+        if cx.reader.lock(key)?.as_ref().is_some_and(is_released) {
+            cx.changes.unlock(key);
         }
         Ok(())
     };
     if request.keys.is_empty() {
-        storage.settle_region(target, is_released, release).await?;
+        storage.execute_on_locks(target, is_released, release).await?;
     } else {
-        storage.settle(target, &Key::lockable(&target, &request.keys), &Arc::new(release)).await?;
+        storage
+            .execute_in_parts(target, &Key::lockable(&target, &request.keys), &Arc::new(release))
+            .await?;
     }
     Ok(PessimisticRollbackResponse::default())
 }

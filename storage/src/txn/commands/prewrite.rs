@@ -32,12 +32,12 @@ use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_o
 use crate::txn::key_mode;
 use crate::txn::reader::{Outcome, Versions};
 use crate::txn::record::{Lock, LockKind, MAX_SHORT_VALUE_BYTES, WriteKind};
-use crate::txn::scheduler::{Needs, Work};
+use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
 /// Locks of others that one answer names.
-const MAX_LOCKS_TOLD: usize = 256;
+const MAX_REPORTED_LOCKS: usize = 256;
 
 /// What is to be done to one key.
 struct Change {
@@ -106,8 +106,8 @@ pub(crate) async fn prewrite(
     };
     // The commit wait overlaps with the write, and holds no latch.
     let (computed, commit_ts) = oneshot::channel();
-    let write = storage.execute(target, keys, needs, move |work| {
-        let response = prewrite.decide(work)?;
+    let write = storage.execute(target, keys, needs, move |cx| {
+        let response = prewrite.decide(cx)?;
         let _ = computed.send(Timestamp(response.min_commit_ts.max(response.one_pc_commit_ts)));
         Ok(response)
     });
@@ -235,10 +235,10 @@ impl Prewrite {
         move |key| locks_all || needed.contains(key)
     }
 
-    fn decide(self, work: Work<'_>) -> Result<PrewriteResponse, StorageError> {
+    fn decide(self, cx: CommandContext<'_>) -> Result<PrewriteResponse, StorageError> {
         let (mut found, mut errors, mut failed_assertion) = (Vec::new(), Vec::new(), None);
-        for (key, change) in work.keys.iter().zip(&self.changes) {
-            let error = match self.check(&work, key, change) {
+        for (key, change) in cx.keys.iter().zip(&self.changes) {
+            let error = match self.check(&cx, key, change) {
                 Ok(state) => {
                     found.push(state);
                     continue;
@@ -247,8 +247,8 @@ impl Prewrite {
                 Err(error) => return Err(error),
             };
             // A key that is only checked has no record of the transaction.
-            let telling = if change.kind.is_some() { std::slice::from_ref(key) } else { work.keys };
-            if let Some(response) = self.as_committed(&work, telling)? {
+            let evidence = if change.kind.is_some() { std::slice::from_ref(key) } else { cx.keys };
+            if let Some(response) = self.as_committed(&cx, evidence)? {
                 return Ok(response);
             }
             if error.assertion_failed.is_some() {
@@ -256,14 +256,14 @@ impl Prewrite {
                 failed_assertion.get_or_insert(error);
             } else if error.locked.is_none() {
                 return Err(error.into());
-            } else if errors.len() < MAX_LOCKS_TOLD {
+            } else if errors.len() < MAX_REPORTED_LOCKS {
                 errors.push(error);
             }
         }
         match failed_assertion {
             _ if !errors.is_empty() => Ok(PrewriteResponse { errors, ..Default::default() }),
             Some(error) => Err(error.into()),
-            None => self.write(work, found),
+            None => self.write(cx, found),
         }
     }
 
@@ -271,11 +271,11 @@ impl Prewrite {
     /// would tell the client that its transaction has failed (tikv#10600, tikv#12369).
     fn as_committed(
         &self,
-        work: &Work<'_>,
+        cx: &CommandContext<'_>,
         keys: &[Key],
     ) -> Result<Option<PrewriteResponse>, StorageError> {
         for key in keys {
-            if let Outcome::Committed(commit_ts) = work.reader.outcome(key, self.lock.start_ts)? {
+            if let Outcome::Committed(commit_ts) = cx.reader.outcome(key, self.lock.start_ts)? {
                 let one_pc_commit_ts = if self.tries_one_phase { commit_ts.0 } else { 0 };
                 return Ok(Some(PrewriteResponse {
                     min_commit_ts: commit_ts.0,
@@ -287,10 +287,15 @@ impl Prewrite {
         Ok(None)
     }
 
-    fn check(&self, work: &Work<'_>, key: &Key, change: &Change) -> Result<Found, StorageError> {
+    fn check(
+        &self,
+        cx: &CommandContext<'_>,
+        key: &Key,
+        change: &Change,
+    ) -> Result<Found, StorageError> {
         let start_ts = self.lock.start_ts;
         let is_pessimistic = self.lock.for_update_ts != Timestamp::ZERO;
-        let own = match work.reader.lock(key)? {
+        let own = match cx.reader.lock(key)? {
             Some(lock) if lock.start_ts == start_ts && !lock.is_pessimistic() => {
                 return Ok(Found::Prewritten(lock));
             }
@@ -313,14 +318,12 @@ impl Prewrite {
             None => None,
         };
         // Its rollback, or what it conflicts with, may be gone.
-        if start_ts <= work.safe_point {
-            return Err(too_old(start_ts, work.safe_point).into());
+        if start_ts <= cx.safe_point {
+            return Err(too_old(start_ts, cx.safe_point).into());
         }
         match change.kind {
-            Some(LockKind::Put) => key_mode::check_not_raw(work.reader, key, work.now_s)?,
-            Some(LockKind::Delete) => {
-                key_mode::check_delete(work.reader, key, start_ts, work.now_s)?
-            }
+            Some(LockKind::Put) => key_mode::check_not_raw(cx.reader, key, cx.now_s)?,
+            Some(LockKind::Delete) => key_mode::check_delete(cx.reader, key, start_ts, cx.now_s)?,
             _ => {}
         }
         // The lock was lost, and a stale request has taken it again.
@@ -332,20 +335,20 @@ impl Prewrite {
         let is_asserted = change.assertion != Assertion::None
             && (self.assertions == AssertionLevel::Strict
                 || self.assertions == AssertionLevel::Fast && !is_safe);
-        let may_conflict = !is_safe && work.recent.may_have(work.reader, key, start_ts);
+        let may_conflict = !is_safe && cx.recent.may_have(cx.reader, key, start_ts);
         if may_conflict {
-            check_fence(work.reader, key, start_ts)?;
+            check_fence(cx.reader, key, start_ts)?;
         }
         if !may_conflict && !change.must_be_new && !is_asserted {
             return Ok(Found::Ready(own));
         }
-        let mut versions = work.reader.versions(key, Timestamp::MAX);
+        let mut versions = cx.reader.versions(key, Timestamp::MAX);
         if may_conflict {
-            self.check_conflicts(work, key, change.check, &mut versions)?;
+            self.check_conflicts(cx, key, change.check, &mut versions)?;
         }
         if change.must_be_new {
             // It is a read, which a later commit at an earlier timestamp would make wrong.
-            work.shared.memory.raise(start_ts);
+            cx.shared.lock_table.raise(start_ts);
             if versions.next_put()?.is_some() {
                 return Err(already_exists(key).into());
             }
@@ -358,7 +361,7 @@ impl Prewrite {
 
     fn check_conflicts(
         &self,
-        work: &Work<'_>,
+        cx: &CommandContext<'_>,
         key: &Key,
         check: Check,
         versions: &mut Versions<'_>,
@@ -368,7 +371,7 @@ impl Prewrite {
         let Some(newest) = versions.here()?.filter(|newest| newest.ts >= start_ts) else {
             return Ok(());
         };
-        let is_rolled_back = work.reader.is_rolled_back(key, start_ts)?;
+        let is_rolled_back = cx.reader.is_rolled_back(key, start_ts)?;
         match check {
             Check::Locked => Ok(()),
             _ if is_rolled_back => {
@@ -416,11 +419,11 @@ impl Prewrite {
     }
 
     /// The timestamp at which the keys can commit without an oracle; `None` where they get ordinary locks.
-    fn compute_commit_ts(&self, work: &mut Work<'_>, found: &[Found]) -> Option<Timestamp> {
+    fn compute_commit_ts(&self, cx: &mut CommandContext<'_>, found: &[Found]) -> Option<Timestamp> {
         let (mut least, mut stored, mut keys) =
             (self.lock.min_commit_ts, Timestamp::ZERO, Vec::new());
         least = least.max(self.lock.start_ts.max(self.lock.for_update_ts).next());
-        for (key, found) in work.keys.iter().zip(found) {
+        for (key, found) in cx.keys.iter().zip(found) {
             match found {
                 // An earlier attempt has fallen back, and others may have seen that (tikv#9884).
                 Found::Prewritten(lock) if !lock.is_async => {
@@ -447,26 +450,26 @@ impl Prewrite {
             });
         }
         let published =
-            work.shared.memory.publish(keys, Lock { min_commit_ts: least, ..self.lock.clone() });
+            cx.shared.lock_table.publish(keys, Lock { min_commit_ts: least, ..self.lock.clone() });
         let commit_ts = published.min_commit_ts().max(stored);
         if commit_ts > self.max_commit_ts {
             return None;
         }
-        work.changes.published = Some(published);
+        cx.changes.published = Some(published);
         Some(commit_ts)
     }
 
     fn write(
         mut self,
-        mut work: Work<'_>,
+        mut cx: CommandContext<'_>,
         found: Vec<Found>,
     ) -> Result<PrewriteResponse, StorageError> {
         let is_new = found.iter().all(|found| matches!(found, Found::Ready(_)));
         let is_one_phase = self.tries_one_phase && is_new;
         let computed = (is_one_phase || self.is_async)
-            .then(|| self.compute_commit_ts(&mut work, &found))
+            .then(|| self.compute_commit_ts(&mut cx, &found))
             .flatten();
-        for ((key, change), found) in work.keys.iter().zip(self.changes).zip(found) {
+        for ((key, change), found) in cx.keys.iter().zip(self.changes).zip(found) {
             let (Some(kind), Found::Ready(own)) = (change.kind, found) else { continue };
             let mut lock = Lock { kind, ..self.lock.clone() };
             if let Some(own) = &own {
@@ -476,16 +479,16 @@ impl Prewrite {
             }
             match kind {
                 LockKind::Put if change.value.len() > MAX_SHORT_VALUE_BYTES => {
-                    work.changes.put_long_value(key, lock.start_ts, change.value);
+                    cx.changes.put_long_value(key, lock.start_ts, change.value);
                 }
                 LockKind::Put => lock.short_value = Some(change.value),
                 _ => {}
             }
             match computed {
                 Some(commit_ts) if is_one_phase => {
-                    work.changes.commit((work.reader, work.recent), key, &lock, commit_ts)?;
+                    cx.changes.commit((cx.reader, cx.recent), key, &lock, commit_ts)?;
                     if own.is_some() {
-                        work.changes.unlock(key);
+                        cx.changes.unlock(key);
                     }
                     continue;
                 }
@@ -497,7 +500,7 @@ impl Prewrite {
                 }
                 None => {}
             }
-            work.changes.lock(key, lock);
+            cx.changes.lock(key, lock);
         }
         let computed = computed.map_or(0, |ts| ts.0);
         Ok(match is_one_phase {

@@ -20,7 +20,7 @@ use super::commit::{self, commit_key};
 use super::rollback::{must_roll_back, roll_back};
 use crate::txn::key::Key;
 use crate::txn::record::Lock;
-use crate::txn::scheduler::Work;
+use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
 /// By start timestamp: the commit timestamp, or nothing for a rollback.
@@ -31,17 +31,17 @@ pub(crate) async fn resolve_lock(
     request: ResolveLockRequest,
 ) -> Result<ResolveLockResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let mut told = request.txn_infos;
+    let mut infos = request.txn_infos;
     let names_one = request.start_version != 0
-        || told.is_empty() && (request.commit_version != 0 || !request.keys.is_empty());
+        || infos.is_empty() && (request.commit_version != 0 || !request.keys.is_empty());
     if names_one {
-        told.push(TxnInfo { txn: request.start_version, status: request.commit_version });
+        infos.push(TxnInfo { txn: request.start_version, status: request.commit_version });
     }
-    if told.is_empty() {
+    if infos.is_empty() {
         return storage.view(target).await.map(|_| ResolveLockResponse::default());
     }
     let mut outcomes = Outcomes::new();
-    for TxnInfo { txn, status } in told {
+    for TxnInfo { txn, status } in infos {
         let start_ts = if status == 0 {
             storage.checked_for_rollback(target.region, txn).await?
         } else {
@@ -55,27 +55,37 @@ pub(crate) async fn resolve_lock(
     }
     let outcomes = Arc::new(outcomes);
     let known = outcomes.clone();
-    let settle = move |work: &mut Work<'_>, key: &Key| resolve(work, key, &outcomes);
+    let per_key = move |cx: &mut CommandContext<'_>, key: &Key| resolve(cx, key, &outcomes);
     if request.keys.is_empty() {
         storage
-            .settle_region(target, move |lock: &Lock| known.contains_key(&lock.start_ts), settle)
+            .execute_on_locks(
+                target,
+                move |lock: &Lock| known.contains_key(&lock.start_ts),
+                per_key,
+            )
             .await?;
     } else {
-        storage.settle(target, &Key::lockable(&target, &request.keys), &Arc::new(settle)).await?;
+        storage
+            .execute_in_parts(target, &Key::lockable(&target, &request.keys), &Arc::new(per_key))
+            .await?;
     }
     Ok(ResolveLockResponse::default())
 }
 
-fn resolve(work: &mut Work<'_>, key: &Key, outcomes: &Outcomes) -> Result<(), StorageError> {
-    let Some(lock) = work.reader.lock(key)? else { return Ok(()) };
+fn resolve(
+    cx: &mut CommandContext<'_>,
+    key: &Key,
+    outcomes: &Outcomes,
+) -> Result<(), StorageError> {
+    let Some(lock) = cx.reader.lock(key)? else { return Ok(()) };
     match outcomes.get(&lock.start_ts) {
         // The primary was committed below what this lock allows. To refuse would keep the lock for ever.
         Some(Some(commit_ts)) if lock.primary != key.plain => {
-            commit_key(work, key, lock.start_ts, lock.min_commit_ts.max(*commit_ts))
+            commit_key(cx, key, lock.start_ts, lock.min_commit_ts.max(*commit_ts))
         }
-        Some(Some(commit_ts)) => commit_key(work, key, lock.start_ts, *commit_ts),
-        Some(None) if lock.is_pessimistic() => roll_back(work, key, lock.start_ts, false).map(drop),
-        Some(None) => must_roll_back(work, key, lock.start_ts),
+        Some(Some(commit_ts)) => commit_key(cx, key, lock.start_ts, *commit_ts),
+        Some(None) if lock.is_pessimistic() => roll_back(cx, key, lock.start_ts, false).map(drop),
+        Some(None) => must_roll_back(cx, key, lock.start_ts),
         None => Ok(()),
     }
 }

@@ -23,7 +23,7 @@ use crate::target::Target;
 use crate::txn::key::Key;
 use crate::txn::key_error::{aborted, locked};
 use crate::txn::reader::Outcome;
-use crate::txn::scheduler::{Needs, Work};
+use crate::txn::scheduler::{CommandContext, Needs};
 use crate::{Storage, StorageError};
 
 pub(crate) async fn batch_rollback(
@@ -37,10 +37,10 @@ pub(crate) async fn batch_rollback(
         && !move_to_front(&mut keys, &primary)
         && let Some(commit_ts) = roll_back_primary(storage, target, start_ts, primary).await?
     {
-        return Err(is_committed(start_ts, &keys[0], commit_ts));
+        return Err(committed_error(start_ts, &keys[0], commit_ts));
     }
-    let roll_back = move |work: &mut Work<'_>, key: &Key| must_roll_back(work, key, start_ts);
-    storage.settle(target, &keys, &Arc::new(roll_back)).await?;
+    let roll_back = move |cx: &mut CommandContext<'_>, key: &Key| must_roll_back(cx, key, start_ts);
+    storage.execute_in_parts(target, &keys, &Arc::new(roll_back)).await?;
     Ok(BatchRollbackResponse::default())
 }
 
@@ -73,7 +73,7 @@ async fn roll_back_primary(
     }
 }
 
-fn is_committed(start_ts: Timestamp, key: &Key, commit_ts: Timestamp) -> StorageError {
+fn committed_error(start_ts: Timestamp, key: &Key, commit_ts: Timestamp) -> StorageError {
     aborted(start_ts, key, &format!("is committed at {}", commit_ts.0)).into()
 }
 
@@ -86,14 +86,14 @@ pub(crate) async fn cleanup(
     let now = storage.checked_bound(target.region, request.current_ts).await?;
     let key = Key::new(&target, &request.key)?;
     let clean = || {
-        storage.execute(target, [key.clone()], Needs::default(), move |mut work| {
-            let key = &work.keys[0];
-            match work.reader.own_lock(key, start_ts)? {
+        storage.execute(target, [key.clone()], Needs::default(), move |mut cx| {
+            let key = &cx.keys[0];
+            match cx.reader.own_lock(key, start_ts)? {
                 Some(lock) if now != Timestamp::ZERO && !lock.has_expired(now) => {
                     Err(locked(&key.plain, &lock).into())
                 }
                 Some(lock) if lock.is_async => Ok(Err(lock.info(&key.plain))),
-                _ => roll_back(&mut work, key, start_ts, true).map(Ok),
+                _ => roll_back(&mut cx, key, start_ts, true).map(Ok),
             }
         })
     };
@@ -110,12 +110,12 @@ pub(crate) async fn cleanup(
 
 /// Rolls a key back. It is an error if the key is committed.
 pub(super) fn must_roll_back(
-    work: &mut Work<'_>,
+    cx: &mut CommandContext<'_>,
     key: &Key,
     start_ts: Timestamp,
 ) -> Result<(), StorageError> {
-    match roll_back(work, key, start_ts, false)? {
-        Some(commit_ts) => Err(is_committed(start_ts, key, commit_ts)),
+    match roll_back(cx, key, start_ts, false)? {
+        Some(commit_ts) => Err(committed_error(start_ts, key, commit_ts)),
         None => Ok(()),
     }
 }
@@ -123,22 +123,22 @@ pub(super) fn must_roll_back(
 /// Rolls a key back, unless it is committed: then this returns when. `decides` says whether the caller
 /// concludes from the rollback that the whole transaction has failed.
 pub(super) fn roll_back(
-    work: &mut Work<'_>,
+    cx: &mut CommandContext<'_>,
     key: &Key,
     start_ts: Timestamp,
     decides: bool,
 ) -> Result<Option<Timestamp>, StorageError> {
-    let lock = work.reader.own_lock(key, start_ts)?;
+    let lock = cx.reader.own_lock(key, start_ts)?;
     // Also beside a lock: its value would be that of the version (tikv#19891).
-    if let Outcome::Committed(commit_ts) = work.reader.outcome(key, start_ts)? {
+    if let Outcome::Committed(commit_ts) = cx.reader.outcome(key, start_ts)? {
         if lock.is_some_and(|lock| lock.is_pessimistic()) {
-            work.changes.unlock(key);
+            cx.changes.unlock(key);
         }
         return Ok(Some(commit_ts));
     }
     match lock {
-        Some(lock) => work.changes.roll_back((work.reader, work.shared), key, &lock, decides)?,
-        None => work.changes.note_rollback((work.reader, work.shared), key, start_ts, decides)?,
+        Some(lock) => cx.changes.roll_back((cx.reader, cx.shared), key, &lock, decides)?,
+        None => cx.changes.write_rollback((cx.reader, cx.shared), key, start_ts, decides)?,
     }
     Ok(None)
 }

@@ -21,13 +21,13 @@ pub(crate) async fn heart_beat(
     let target = storage.target(request.context.as_ref())?;
     let (start_ts, ttl_ms) = (Timestamp(request.start_version), request.advise_lock_ttl);
     let primary = Key::new(&target, &request.primary_lock)?;
-    let extended = storage.execute(target, [primary], Needs::default(), move |work| {
-        let key = &work.keys[0];
+    let extended = storage.execute(target, [primary], Needs::default(), move |cx| {
+        let key = &cx.keys[0];
         let lock =
-            work.reader.own_lock(key, start_ts)?.ok_or_else(|| txn_not_found(start_ts, key))?;
+            cx.reader.own_lock(key, start_ts)?.ok_or_else(|| txn_not_found(start_ts, key))?;
         let lock_ttl = lock.ttl_ms.max(ttl_ms);
         if lock.ttl_ms < ttl_ms {
-            work.changes.lock(key, Lock { ttl_ms, ..lock });
+            cx.changes.lock(key, Lock { ttl_ms, ..lock });
         }
         Ok(TxnHeartBeatResponse { lock_ttl, ..Default::default() })
     });

@@ -12,9 +12,9 @@ use esker_rpc::admission::responses::{ResponsePermit, SMALL_VALUE_BYTES};
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 
-use super::{Met, Reading};
+use super::{LockCheck, ReadContext};
 use crate::pairs::Pairs;
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::txn::key::Key;
 use crate::txn::key_mode;
@@ -26,7 +26,7 @@ use crate::{Storage, StorageError};
 /// Lends the value of a key, and its commit timestamp, to `visit`.
 fn find<T>(
     view: &RegionSnapshot,
-    reading: &Reading,
+    reading: &ReadContext,
     key: &Key,
     visit: impl FnOnce(&[u8], Timestamp) -> T,
 ) -> Result<Option<T>, StorageError> {
@@ -36,11 +36,11 @@ fn find<T>(
     let lock =
         view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
     if let Some(lock) = lock.transpose()? {
-        match reading.meet(&key.plain, &lock)? {
-            Met::Passed => {}
-            Met::Blocks(error) => return Err(StorageError::Key(error)),
-            Met::Committed if lock.kind == LockKind::Delete => return Ok(None),
-            Met::Committed => {
+        match reading.check_lock(&key.plain, &lock)? {
+            LockCheck::Passed => {}
+            LockCheck::Blocks(error) => return Err(StorageError::Key(error)),
+            LockCheck::Committed if lock.kind == LockKind::Delete => return Ok(None),
+            LockCheck::Committed => {
                 let visit = |value: &[u8]| Some(visit(value, Timestamp::ZERO));
                 return reader.with_value(
                     &key.stored,
@@ -53,7 +53,7 @@ fn find<T>(
     }
     let mut versions = reader.versions(key, reading.first_seen());
     let Some(newest) = versions.next_commit()? else { return Ok(None) };
-    if let Some(error) = reading.is_stale(&key.plain, newest) {
+    if let Some(error) = reading.check_newer_version(&key.plain, newest) {
         return Err(error.into());
     }
     let put =
@@ -76,7 +76,7 @@ pub(crate) async fn get(
     let found = {
         let view = storage.view(target).await?;
         let found = find(&view, &reading, &keys[0], |value, ts| {
-            (Bytes::copy_from_slice(value), reading.told(ts))
+            (Bytes::copy_from_slice(value), reading.reported_commit_ts(ts))
         })?;
         if found.is_none() {
             key_mode::check_not_raw(Reader(view.uncounted()), &keys[0], storage.now_s())?;
@@ -111,7 +111,7 @@ pub(crate) async fn get(
 /// Gets that are under way.
 struct Gets {
     view: RegionSnapshot,
-    reading: Arc<Reading>,
+    reading: Arc<ReadContext>,
     keys: Arc<[Key]>,
     /// The key that is next.
     next: usize,
@@ -119,24 +119,24 @@ struct Gets {
 }
 
 impl Read for Gets {
-    type Answer = Vec<KvPair>;
+    type Output = Vec<KvPair>;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Vec<KvPair>>, StorageError> {
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
         let Gets { view, reading, keys, next, found } = self;
         let mut bytes = 0;
         while let Some(key) = keys.get(*next) {
-            if turn.is_over(bytes) {
+            if slice.charge(bytes) {
                 return Ok(None);
             }
             *next += 1;
             let added = find(view, reading, key, |value, commit_ts| {
                 bytes = value.len();
-                turn.add_pair(key.plain.len(), value.len())?;
-                found.push(&key.plain, value).commit_ts = reading.told(commit_ts);
+                slice.add_pair(key.plain.len(), value.len())?;
+                found.push(&key.plain, value).commit_ts = reading.reported_commit_ts(commit_ts);
                 Ok::<(), StorageError>(())
             });
             match added {
-                Err(StorageError::Key(error)) => found.push_error(turn, &key.plain, error)?,
+                Err(StorageError::Key(error)) => found.push_error(slice, &key.plain, error)?,
                 added => drop(added?.transpose()?),
             }
         }
@@ -148,7 +148,7 @@ async fn read_all(
     storage: &Storage,
     target: Target,
     caller: Caller,
-    reading: Reading,
+    reading: ReadContext,
     keys: Arc<[Key]>,
 ) -> Result<(Vec<KvPair>, ResponsePermit), StorageError> {
     let reading = Arc::new(reading);

@@ -9,7 +9,7 @@ use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::txn::key::{self, Key};
 use crate::txn::reader::{Reader, Version};
@@ -21,14 +21,14 @@ const MAX_RECORDS_SHOWN: usize = 10_000;
 const MAX_VALUE_BYTES_SHOWN: usize = 16 << 20;
 
 /// A look at one key. It is bounded, and takes one turn.
-struct Look(RegionSnapshot, Key);
+struct KeyInfoRead(RegionSnapshot, Key);
 
-impl Read for Look {
-    type Answer = MvccInfo;
+impl Read for KeyInfoRead {
+    type Output = MvccInfo;
     const MAY_BE_SHORT: bool = false;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<MvccInfo>, StorageError> {
-        let Look(view, key) = self;
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<MvccInfo>, StorageError> {
+        let KeyInfoRead(view, key) = self;
         key.check_in(view.descriptor())?;
         let reader = Reader(view.uncounted());
         let mut info = MvccInfo { lock: reader.lock(key)?.map(shown), ..MvccInfo::default() };
@@ -37,7 +37,7 @@ impl Read for Look {
             versions.here()?.filter(|_| info.writes.len() < MAX_RECORDS_SHOWN)
         {
             let short_value = Bytes::copy_from_slice(versions.short_value()?.unwrap_or_default());
-            turn.add_pair(0, short_value.len())?;
+            slice.add_pair(0, short_value.len())?;
             info.writes.push(MvccWrite {
                 r#type: write.op().into(),
                 start_ts: write.start_ts.0,
@@ -58,7 +58,7 @@ impl Read for Look {
         values.seek_to_first();
         while bytes < MAX_VALUE_BYTES_SHOWN && values.valid()? {
             let value = Bytes::copy_from_slice(values.value());
-            turn.add_pair(0, value.len())?;
+            slice.add_pair(0, value.len())?;
             bytes += value.len();
             info.values.push(MvccValue { start_ts: key::parts(values.key())?.1.0, value });
             values.next();
@@ -82,13 +82,13 @@ fn shown(lock: Lock) -> MvccLock {
     }
 }
 
-async fn look(
+async fn read_info(
     storage: &Storage,
     target: Target,
     caller: Caller,
     key: &Key,
 ) -> Result<(MvccInfo, ResponsePermit), StorageError> {
-    storage.read(target, caller.connection, |view, _| Look(view, key.clone())).await
+    storage.read(target, caller.connection, |view, _| KeyInfoRead(view, key.clone())).await
 }
 
 pub(crate) async fn by_key(
@@ -97,7 +97,8 @@ pub(crate) async fn by_key(
     caller: Caller,
 ) -> Result<(MvccGetByKeyResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let (info, room) = look(storage, target, caller, &Key::new(&target, &request.key)?).await?;
+    let (info, room) =
+        read_info(storage, target, caller, &Key::new(&target, &request.key)?).await?;
     Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, room))
 }
 
@@ -130,9 +131,9 @@ pub(crate) async fn by_start_ts(
     let target = storage.target(request.context.as_ref())?;
     let view = storage.view(target).await?;
     let found = storage
-        .survey(target.region, move || first_key(&view, Timestamp(request.start_ts)))
+        .scan_region(target.region, move || first_key(&view, Timestamp(request.start_ts)))
         .await?;
     let Some(key) = found else { return Ok(Default::default()) };
-    let (info, room) = look(storage, target, caller, &key).await?;
+    let (info, room) = read_info(storage, target, caller, &key).await?;
     Ok((MvccGetByStartTsResponse { key: key.plain, info: Some(info), ..Default::default() }, room))
 }

@@ -26,7 +26,7 @@ pub(crate) async fn read_index(
         .iter()
         .filter_map(|range| key::range(&range.start_key, &range.end_key))
         .collect();
-    let locked = storage.txn().memory.before_read(ts, Span::Ranges(&ranges)).await.err();
+    let locked = storage.txn().lock_table.before_read(ts, Span::Ranges(&ranges)).await.err();
     let context = RequestContext { replica_read: false, ..target.context };
     let view = storage.view(Target { context, ..target }).await?;
     let read_index = storage.store().status(view.descriptor().id).await?.commit.0;
@@ -51,7 +51,7 @@ impl Storage {
         let context = Some(context_of(region, target.context.epoch));
         let request = ReadIndexRequest { context, start_ts: ts.0, ranges: span.to_ranges() };
         let response = match replica.leader() {
-            Some(leader) => timeout(2 * HOLD_PATIENCE, self.ask(leader, request))
+            Some(leader) => timeout(2 * HOLD_PATIENCE, self.call_store(leader, request))
                 .await
                 .ok()
                 .and_then(Result::ok),

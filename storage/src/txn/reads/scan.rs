@@ -16,9 +16,9 @@ use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::{KvPair, ScanRequest, ScanResponse};
 use esker_rpc::service::Caller;
 
-use super::{Met, Reading};
+use super::{LockCheck, ReadContext};
 use crate::pairs::Pairs;
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::txn::key::{self, Key};
 use crate::txn::lock_table::Span;
 use crate::txn::reader::{Reader, Version};
@@ -29,12 +29,12 @@ use crate::{Storage, StorageError};
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// Pairs of one stretch. Where only samples are wanted, that bounds what is read and dropped.
-const MAX_STRETCH: usize = 1 << 10;
+const MAX_CHUNK_PAIRS: usize = 1 << 10;
 
-struct Shape {
+struct ScanOptions {
     /// What was asked for; `None` for a range without keys.
     range: Option<KeyRange>,
-    reading: Reading,
+    reading: ReadContext,
     limit: usize,
     key_only: bool,
     is_reverse: bool,
@@ -45,40 +45,40 @@ struct Shape {
 /// A scan that is under way.
 struct Scan {
     view: RegionSnapshot,
-    shape: Arc<Shape>,
+    options: Arc<ScanOptions>,
     /// What is not read yet.
-    rest: Option<KeyRange>,
+    remaining: Option<KeyRange>,
     found: Vec<KvPair>,
     /// Pairs that were seen, also those that are no samples.
     seen: usize,
     /// The pairs of the present stretch.
-    stretch: Pairs,
+    chunk: Pairs,
     /// The present key, as it is stored and as its client knows it.
     stored: Vec<u8>,
     plain: Vec<u8>,
 }
 
 impl Read for Scan {
-    type Answer = Vec<KvPair>;
+    type Output = Vec<KvPair>;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Vec<KvPair>>, StorageError> {
-        if let Some(range) = self.shape.range.as_ref().filter(|_| self.shape.is_reverse) {
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
+        if let Some(range) = self.options.range.as_ref().filter(|_| self.options.is_reverse) {
             check_reverse_start(range, self.view.descriptor())?;
         }
-        while self.found.len() < self.shape.limit
-            && let Some(range) = self.rest.take()
+        while self.found.len() < self.options.limit
+            && let Some(range) = self.remaining.take()
         {
-            let (stretch, mut is_over) = self.read_versions(turn, &range)?;
-            let pairs = self.stretch.take();
-            let (mut pairs, stopped_at) = self.with_locks(turn, &stretch, pairs)?;
+            let (chunk, mut is_over) = self.read_versions(slice, &range)?;
+            let pairs = self.chunk.take();
+            let (mut pairs, stopped_at) = self.with_locks(slice, &chunk, pairs)?;
             if let Some(key) = stopped_at {
-                (self.rest, is_over) =
-                    (cut_behind(&range, &key.stored, self.shape.is_reverse).1, true);
+                (self.remaining, is_over) =
+                    (split_after(&range, &key.stored, self.options.is_reverse).1, true);
             }
-            if self.shape.step > 1 {
-                self.keep_samples(turn, &mut pairs);
+            if self.options.step > 1 {
+                self.keep_samples(slice, &mut pairs);
             }
-            pairs.truncate(self.shape.limit - self.found.len());
+            pairs.truncate(self.options.limit - self.found.len());
             match self.found.is_empty() {
                 true => self.found = pairs,
                 false => self.found.append(&mut pairs),
@@ -108,15 +108,15 @@ fn check_reverse_start(range: &KeyRange, region: &Region) -> Result<(), StorageE
 }
 
 /// The part of a range that is read when a key is done, and the rest.
-fn cut_behind(
+fn split_after(
     range: &KeyRange,
     stored: &[u8],
     is_reverse: bool,
 ) -> (Option<KeyRange>, Option<KeyRange>) {
-    let cut =
+    let boundary =
         Bytes::from(if is_reverse { stored.to_vec() } else { key::at(stored, Timestamp::ZERO) });
-    let below = KeyRange::new(range.start().clone(), Some(cut.clone())).ok();
-    let above = KeyRange::new(cut, range.end().cloned()).ok();
+    let below = KeyRange::new(range.start().clone(), Some(boundary.clone())).ok();
+    let above = KeyRange::new(boundary, range.end().cloned()).ok();
     if is_reverse { (above, below) } else { (below, above) }
 }
 
@@ -124,13 +124,14 @@ impl Scan {
     /// Reads the versions of the next keys. Returns the range that it has covered, and whether the turn is over.
     fn read_versions(
         &mut self,
-        turn: &mut Turn,
+        slice: &mut TimeSlice,
         range: &KeyRange,
     ) -> Result<(KeyRange, bool), StorageError> {
-        let is_reverse = self.shape.is_reverse;
-        let wanted =
-            (self.shape.limit - self.found.len()).saturating_mul(self.shape.step).min(MAX_STRETCH);
-        let Some(mut records) = self.view.iter(Cf::Write, range, turn.manner()) else {
+        let is_reverse = self.options.is_reverse;
+        let wanted = (self.options.limit - self.found.len())
+            .saturating_mul(self.options.step)
+            .min(MAX_CHUNK_PAIRS);
+        let Some(mut records) = self.view.iter(Cf::Write, range, slice.manner()) else {
             return Ok((range.clone(), false));
         };
         if is_reverse {
@@ -142,13 +143,13 @@ impl Scan {
             self.stored.clear();
             self.stored.extend_from_slice(key::parts(records.key())?.0);
             let bytes = match is_reverse {
-                true => self.read_downwards(turn, &mut records)?,
-                false => self.read_upwards(turn, &mut records)?,
+                true => self.read_backward(slice, &mut records)?,
+                false => self.read_forward(slice, &mut records)?,
             };
-            let is_over = turn.is_over(bytes);
-            if is_over || self.stretch.len() >= wanted {
+            let is_over = slice.charge(bytes);
+            if is_over || self.chunk.len() >= wanted {
                 let read;
-                (read, self.rest) = cut_behind(range, &self.stored, is_reverse);
+                (read, self.remaining) = split_after(range, &self.stored, is_reverse);
                 return Ok((read.ok_or_else(|| key::no_key(&self.stored))?, is_over));
             }
             if !is_reverse {
@@ -168,16 +169,16 @@ impl Scan {
     }
 
     /// Goes from newer records to older ones, until one says what the key has. Returns the bytes that it read.
-    fn read_upwards(
+    fn read_forward(
         &mut self,
-        turn: &mut Turn,
+        slice: &mut TimeSlice,
         records: &mut RegionIter,
     ) -> Result<usize, StorageError> {
-        let (mut from, mut steps) = (self.shape.reading.first_seen(), 0);
+        let (mut from, mut steps) = (self.options.reading.first_seen(), 0);
         while let Some(ts) = self.here(records)? {
             if ts <= from {
                 let (write, short) = Write::decode(&self.stored, records.value())?;
-                if self.take(turn, Version { ts, write }, short)? {
+                if self.take(slice, Version { ts, write }, short)? {
                     return Ok(records.value().len());
                 }
                 from = match write.kind {
@@ -212,40 +213,40 @@ impl Scan {
     }
 
     /// The same from the oldest record of the key. Afterwards it is at the oldest record of the key before.
-    fn read_downwards(
+    fn read_backward(
         &mut self,
-        turn: &mut Turn,
+        slice: &mut TimeSlice,
         records: &mut RegionIter,
     ) -> Result<usize, StorageError> {
-        let (reading, mut newest) = (&self.shape.reading, None);
+        let (reading, mut newest) = (&self.options.reading, None);
         for _ in 0..STEPS_BEFORE_SEEK {
             let Some(ts) = self.here(records)? else { break };
             let (write, short) = Write::decode(&self.stored, records.value())?;
-            let tells = write.changes_data() || ts > reading.ts && !write.is_rollback();
-            if ts <= reading.first_seen() && tells {
+            let decides = write.changes_data() || ts > reading.ts && !write.is_rollback();
+            if ts <= reading.first_seen() && decides {
                 newest = Some((Version { ts, write }, short.map(<[u8]>::to_vec)));
             }
             records.prev();
         }
         if self.here(records)?.is_some() {
             records.seek(&key::at(&self.stored, reading.first_seen()));
-            let bytes = self.read_upwards(turn, records)?;
+            let bytes = self.read_forward(slice, records)?;
             records.seek_for_prev(&self.stored);
             return Ok(bytes);
         }
         let Some((version, short)) = newest else { return Ok(0) };
-        self.take(turn, version, short.as_deref())?;
+        self.take(slice, version, short.as_deref())?;
         Ok(short.map_or(0, |short| short.len()))
     }
 
     /// Adds the pair that a record of the present key stands for. Returns whether no older record matters.
     fn take(
         &mut self,
-        turn: &mut Turn,
+        slice: &mut TimeSlice,
         version: Version,
         short: Option<&[u8]>,
     ) -> Result<bool, StorageError> {
-        let Shape { reading, key_only, .. } = &*self.shape;
+        let ScanOptions { reading, key_only, .. } = &*self.options;
         let is_newer = version.ts > reading.ts;
         if version.write.is_rollback() || !is_newer && version.write.kind != WriteKind::Put {
             return Ok(version.write.kind == WriteKind::Delete);
@@ -253,9 +254,12 @@ impl Scan {
         if !memcomparable::decode_into(&self.stored, &mut self.plain) {
             return Err(key::no_key(&self.stored));
         }
-        let (plain, stretch) = (&self.plain, &mut self.stretch);
-        if is_newer && let Some(error) = reading.is_stale(&Bytes::copy_from_slice(plain), version) {
-            return stretch.push_error(turn, plain, Box::new(error)).map(|()| true);
+        let (plain, chunk) = (&self.plain, &mut self.chunk);
+        if is_newer
+            && let Some(error) =
+                reading.check_newer_version(&Bytes::copy_from_slice(plain), version)
+        {
+            return chunk.push_error(slice, plain, Box::new(error)).map(|()| true);
         }
         let short = if *key_only { Some(&[][..]) } else { short };
         Reader(self.view.uncounted()).with_value(
@@ -263,8 +267,8 @@ impl Scan {
             version.write.start_ts,
             short,
             |value| {
-                turn.add_pair(plain.len(), value.len())?;
-                stretch.push(plain, value).commit_ts = reading.told(version.ts);
+                slice.add_pair(plain.len(), value.len())?;
+                chunk.push(plain, value).commit_ts = reading.reported_commit_ts(version.ts);
                 Ok(true)
             },
         )?
@@ -274,16 +278,16 @@ impl Scan {
     /// are the pairs up to the key that is returned.
     fn with_locks(
         &mut self,
-        turn: &mut Turn,
-        stretch: &KeyRange,
+        slice: &mut TimeSlice,
+        chunk: &KeyRange,
         pairs: Vec<KvPair>,
     ) -> Result<(Vec<KvPair>, Option<Key>), StorageError> {
-        let ((start, end), view) = (bounds(stretch), self.view.uncounted());
-        let mut locks = match turn.manner() {
+        let ((start, end), view) = (bounds(chunk), self.view.uncounted());
+        let mut locks = match slice.manner() {
             Manner::Briefly => view.iter_skip_limited(Cf::Lock, start, end),
             Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
         };
-        let Shape { reading, key_only, is_reverse, limit, step, .. } = &*self.shape;
+        let ScanOptions { reading, key_only, is_reverse, limit, step, .. } = &*self.options;
         if *is_reverse {
             locks.seek_to_last()
         } else {
@@ -294,7 +298,7 @@ impl Scan {
         }
         // With as many the scan is done, whatever else the stretch has.
         let enough = (limit - self.found.len()).saturating_mul(*step);
-        let (mut pairs, merged) = (pairs.into_iter().peekable(), &mut self.stretch);
+        let (mut pairs, merged) = (pairs.into_iter().peekable(), &mut self.chunk);
         while merged.len() < enough && locks.valid()? {
             let (key, lock) =
                 (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
@@ -302,25 +306,26 @@ impl Scan {
                 if *is_reverse { pair.key > key.plain } else { pair.key < key.plain }
             };
             merged.extend(std::iter::from_fn(|| pairs.next_if(is_before)));
-            let met = reading.meet(&key.plain, &lock)?;
-            if !matches!(met, Met::Passed) {
+            let check = reading.check_lock(&key.plain, &lock)?;
+            if !matches!(check, LockCheck::Passed) {
                 pairs.next_if(|pair| pair.key == key.plain);
             }
-            match met {
-                Met::Blocks(error) => merged.push_error(turn, &key.plain, error)?,
-                Met::Committed if lock.kind == LockKind::Put => {
+            match check {
+                LockCheck::Blocks(error) => merged.push_error(slice, &key.plain, error)?,
+                LockCheck::Committed if lock.kind == LockKind::Put => {
                     let short = if *key_only { Some(&[][..]) } else { lock.short_value.as_deref() };
                     Reader(view).with_value(&key.stored, lock.start_ts, short, |value| {
-                        turn.add_pair(key.plain.len(), value.len())
+                        slice
+                            .add_pair(key.plain.len(), value.len())
                             .map(|()| merged.push(&key.plain, value))
                             .map(drop)
                     })??;
                 }
-                Met::Committed | Met::Passed => {}
+                LockCheck::Committed | LockCheck::Passed => {}
             }
-            if turn.is_over(locks.value().len()) {
+            if slice.charge(locks.value().len()) {
                 merged.extend(pairs.next_if(|pair| pair.key == key.plain).into_iter());
-                pairs.for_each(|pair| turn.remove_pair(pair.key.len(), pair.value.len()));
+                pairs.for_each(|pair| slice.remove_pair(pair.key.len(), pair.value.len()));
                 return Ok((merged.take(), Some(key)));
             }
             if *is_reverse { locks.prev() } else { locks.next() }
@@ -330,16 +335,16 @@ impl Scan {
     }
 
     /// Drops the pairs between two samples, so that they take no memory. An error is never dropped.
-    fn keep_samples(&mut self, turn: &mut Turn, pairs: &mut Vec<KvPair>) {
+    fn keep_samples(&mut self, slice: &mut TimeSlice, pairs: &mut Vec<KvPair>) {
         pairs.retain_mut(|pair| {
-            let is_sample = self.seen.is_multiple_of(self.shape.step) || pair.error.is_some();
+            let is_sample = self.seen.is_multiple_of(self.options.step) || pair.error.is_some();
             self.seen += 1;
             match is_sample {
                 true => {
                     (pair.key, pair.value) =
                         (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value))
                 }
-                false => turn.remove_pair(pair.key.len(), pair.value.len()),
+                false => slice.remove_pair(pair.key.len(), pair.value.len()),
             }
             is_sample
         });
@@ -364,7 +369,7 @@ pub(crate) async fn scan(
     };
     let asked = (request.context.as_ref(), request.version, false);
     let reading = storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await?;
-    let shape = Arc::new(Shape {
+    let options = Arc::new(ScanOptions {
         range: range.clone(),
         reading,
         limit: request.limit as usize,
@@ -373,16 +378,16 @@ pub(crate) async fn scan(
         step: request.sample_step.max(1) as usize,
     });
     let begin = |view: RegionSnapshot, _| Scan {
-        rest: range.as_ref().and_then(|range| range.intersection(&view.descriptor().range)),
+        remaining: range.as_ref().and_then(|range| range.intersection(&view.descriptor().range)),
         view,
-        shape: shape.clone(),
+        options: options.clone(),
         found: Vec::new(),
         seen: 0,
-        stretch: Pairs::default(),
+        chunk: Pairs::default(),
         stored: Vec::new(),
         plain: Vec::new(),
     };
     let (pairs, room) = storage.read(target, caller.connection, begin).await?;
-    storage.end_read(target.region, shape.reading.ts).await?;
+    storage.end_read(target.region, options.reading.ts).await?;
     Ok((ScanResponse { pairs, ..Default::default() }, room))
 }

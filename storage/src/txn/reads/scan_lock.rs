@@ -13,7 +13,7 @@ use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::proto::kvrpcpb::{LockInfo, ScanLockRequest, ScanLockResponse};
 use esker_rpc::service::Caller;
 
-use crate::reads::{Read, Turn};
+use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::txn::key::{self, Key};
 use crate::txn::lock_table::Span;
@@ -24,21 +24,21 @@ use crate::{Storage, StorageError};
 struct Locks<F> {
     view: RegionSnapshot,
     /// What is not read yet.
-    rest: Option<KeyRange>,
+    remaining: Option<KeyRange>,
     limit: usize,
     wanted: F,
     found: Vec<(Key, LockInfo)>,
 }
 
 impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
-    type Answer = Vec<(Key, LockInfo)>;
+    type Output = Vec<(Key, LockInfo)>;
 
-    fn go_on(&mut self, turn: &mut Turn) -> Result<Option<Self::Answer>, StorageError> {
-        let Some(range) = self.rest.take() else {
+    fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Self::Output>, StorageError> {
+        let Some(range) = self.remaining.take() else {
             return Ok(Some(std::mem::take(&mut self.found)));
         };
         let ((start, end), view) = (bounds(&range), self.view.uncounted());
-        let mut locks = match turn.manner() {
+        let mut locks = match slice.manner() {
             Manner::Briefly => view.iter_skip_limited(Cf::Lock, start, end),
             Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
         };
@@ -46,17 +46,17 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
         while self.found.len() < self.limit && locks.valid()? {
             let (key, lock) =
                 (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
-            let behind = turn.is_over(locks.value().len()).then(|| key.at(Timestamp::ZERO));
+            let behind = slice.charge(locks.value().len()).then(|| key.at(Timestamp::ZERO));
             if (self.wanted)(&lock) {
                 let info = lock.info(&key.plain);
-                turn.add_pair(
+                slice.add_pair(
                     2 * key.stored.len(),
                     size_of::<LockInfo>() + prost::Message::encoded_len(&info),
                 )?;
                 self.found.push((key, info));
             }
             if let Some(behind) = behind {
-                self.rest = range.intersection(&KeyRange::from(bytes::Bytes::from(behind)));
+                self.remaining = range.intersection(&KeyRange::from(bytes::Bytes::from(behind)));
                 return Ok(None);
             }
             locks.next();
@@ -76,8 +76,8 @@ impl Storage {
         connection: Option<Arc<ConnectionQuota>>,
     ) -> Result<(Vec<(Key, LockInfo)>, ResponsePermit), StorageError> {
         let begin = |view: RegionSnapshot, _| {
-            let rest = range.intersection(&view.descriptor().range);
-            Locks { view, rest, limit, wanted: wanted.clone(), found: Vec::new() }
+            let remaining = range.intersection(&view.descriptor().range);
+            Locks { view, remaining, limit, wanted: wanted.clone(), found: Vec::new() }
         };
         let context = RequestContext { replica_read: false, ..target.context };
         self.read(Target { context, ..target }, connection, begin).await
@@ -95,7 +95,7 @@ pub(crate) async fn scan_lock(
         return Ok(Default::default());
     };
     let span = Span::Ranges(std::slice::from_ref(&range));
-    storage.txn().memory.before_read(up_to, span).await.map_err(StorageError::Key)?;
+    storage.txn().lock_table.before_read(up_to, span).await.map_err(StorageError::Key)?;
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
     let wanted = move |lock: &Lock| lock.start_ts <= up_to;
     let (locks, room) = storage.locks(target, range, limit, wanted, caller.connection).await?;

@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::harness::*;
 
 #[test]
-fn c1_tidb_42937_a_primary_that_was_given_up_decides_nothing() {
+fn tidb_42937_an_abandoned_primary_decides_nothing() {
     let (c, s) = Stores::one();
     let before = c.pessimistic("old");
     s.ok(before.lock(&["left"]));
@@ -24,7 +24,7 @@ fn c1_tidb_42937_a_primary_that_was_given_up_decides_nothing() {
 }
 
 #[test]
-fn c2_tidb_43243_nor_when_all_locks_are_resolved_for_a_collection() {
+fn tidb_43243_an_abandoned_primary_decides_nothing_when_gc_resolves_locks() {
     let (c, s) = Stores::one();
     let before = c.pessimistic("old");
     s.ok(before.lock(&["left"]));
@@ -46,7 +46,7 @@ fn c2_tidb_43243_nor_when_all_locks_are_resolved_for_a_collection() {
 }
 
 #[test]
-fn c3_tidb_43540_a_forced_lock_that_comes_after_its_commit_is_refused() {
+fn tidb_43540_a_forced_lock_that_comes_after_its_commit_is_refused() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("k");
     s.ok(t.force("k"));
@@ -57,7 +57,7 @@ fn c3_tidb_43540_a_forced_lock_that_comes_after_its_commit_is_refused() {
 }
 
 #[test]
-fn c3_tikv_14557_a_pessimistic_lock_is_not_committed_over_anothers_version() {
+fn tikv_14557_a_pessimistic_lock_is_not_committed_over_anothers_version() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("p");
     // Computed commit timestamps are not unique: both transactions have this one.
@@ -68,7 +68,7 @@ fn c3_tikv_14557_a_pessimistic_lock_is_not_committed_over_anothers_version() {
 }
 
 #[test]
-fn c4_tidb_40114_a_lock_that_is_left_over_does_not_stand_for_a_check_of_uniqueness() {
+fn tidb_40114_a_lock_that_is_left_over_does_not_stand_for_a_check_of_uniqueness() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("unique");
     c.put("unique", "other");
@@ -79,7 +79,7 @@ fn c4_tidb_40114_a_lock_that_is_left_over_does_not_stand_for_a_check_of_uniquene
 }
 
 #[test]
-fn c5_tikv_7980_a_transaction_whose_lock_was_lost_aborts() {
+fn tikv_7980_a_transaction_whose_lock_was_lost_aborts() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("a");
     s.ok(t.lock(&["a", "b"]));
@@ -93,7 +93,7 @@ fn c5_tikv_7980_a_transaction_whose_lock_was_lost_aborts() {
 }
 
 #[test]
-fn c5_rfcs_77_no_lock_is_lost_by_a_transfer_a_split_a_merge_or_a_restart() {
+fn rfcs_77_no_lock_is_lost_by_a_transfer_a_split_a_merge_or_a_restart() {
     let (c, s) = Stores::three();
     let (t, other) = (c.pessimistic("a"), c.pessimistic("a"));
     s.ok(t.lock(&["a", "z"]));
@@ -116,7 +116,7 @@ fn c5_rfcs_77_no_lock_is_lost_by_a_transfer_a_split_a_merge_or_a_restart() {
 }
 
 #[test]
-fn c6_tikv_19864_an_older_request_does_not_take_the_place_of_a_newer_lock() {
+fn tikv_19864_an_older_request_does_not_take_the_place_of_a_newer_lock() {
     let (c, s) = Stores::one();
     let old = c.pessimistic("k");
     let new = old.at(c.ts());
@@ -127,10 +127,10 @@ fn c6_tikv_19864_an_older_request_does_not_take_the_place_of_a_newer_lock() {
 }
 
 #[test]
-fn c7_tikv_6126_deadlocks_are_found_wherever_the_first_region_has_gone() {
+fn tikv_6126_deadlocks_are_found_wherever_the_first_region_has_gone() {
     let (c, _) = Stores::three();
     c.split("m");
-    c.start_upkeep();
+    c.start_background_tasks();
     let is_found = || {
         let (one, other, a, z) = (c.pessimistic("a"), c.pessimistic("z"), c.at("a"), c.at("z"));
         a.ok(one.lock(&["a"]));
@@ -153,11 +153,11 @@ fn c7_tikv_6126_deadlocks_are_found_wherever_the_first_region_has_gone() {
 }
 
 #[test]
-fn c8_tikv_19846_the_messages_about_waits_do_not_grow_with_the_waiters() {
+fn tikv_19846_the_messages_about_waits_do_not_grow_with_the_waiters() {
     const WAITERS: usize = 2_000;
     let (c, s) = Stores::three();
     s.ok(c.pessimistic("k").lock(&["k"]));
-    c.start_upkeep();
+    c.start_background_tasks();
     let began = Instant::now();
     let brief = |_| {
         s.start(PessimisticLockRequest { wait_timeout: 300, ..c.pessimistic("k").wait_for("k") })
@@ -166,7 +166,7 @@ fn c8_tikv_19846_the_messages_about_waits_do_not_grow_with_the_waiters() {
         waiter.fails("locked");
     }
     // Two stores are asked every 20 ms, and two ask for closed timestamps once a second.
-    let (asked, ms) = (c.world.asked.load(SeqCst), began.elapsed().as_millis() as u64);
+    let (asked, ms) = (c.env.asked.load(SeqCst), began.elapsed().as_millis() as u64);
     assert!(asked <= 2 * (ms / 20 + 1) + 2 * (ms / 1_000 + 1), "{asked} in {ms} ms");
     assert_eq!(s.waits(), []);
 }

@@ -4,26 +4,26 @@ use crate::harness::*;
 
 /// A read that is answered at all has this value.
 #[track_caller]
-fn is_refused_or(response: GetResponse, value: &str) {
+fn assert_refused_or(response: GetResponse, value: &str) {
     assert!(response.region_error.is_some() || response.value == value, "{response:?}");
 }
 
 #[test]
-fn e1_tikv_16069_a_follower_that_lags_shows_all_that_was_committed() {
+fn tikv_16069_a_follower_that_lags_shows_all_that_was_committed() {
     let (c, s) = Stores::three();
     c.put("k", "old");
     c.await_followers(&s);
-    c.world.hold(3);
+    c.env.hold(3);
     c.put("k", "new");
     let read = s.replica(3).start(get("k", c.ts()));
     assert_eq!(s.replica(2).value("k", c.ts()), "new");
-    assert!(!read.is_over());
-    c.world.heal();
+    assert!(!read.is_finished());
+    c.env.heal();
     assert_eq!(read.ok().value, "new");
 }
 
 #[test]
-fn e2_tikv_8034_the_leader_of_a_region_that_is_merged_serves_nothing_old() {
+fn tikv_8034_the_leader_of_a_region_that_is_merged_serves_nothing_old() {
     let (c, _) = Stores::three();
     c.put("z", "old");
     let (left, _) = c.split("m");
@@ -31,7 +31,7 @@ fn e2_tikv_8034_the_leader_of_a_region_that_is_merged_serves_nothing_old() {
     c.begin_merge(&right, &left);
     let during = right.start(get("z", c.ts()));
     c.until("they are merged", || c.at("a").region.range.end().is_none());
-    is_refused_or(during.answer(), "old");
+    assert_refused_or(during.response(), "old");
     c.transfer("z", left.store % 3 + 1);
     c.put("z", "new");
     right.refuses(get("z", c.ts()));
@@ -39,31 +39,31 @@ fn e2_tikv_8034_the_leader_of_a_region_that_is_merged_serves_nothing_old() {
 }
 
 #[test]
-fn e3_tikv_9208_a_new_leader_answers_no_read_before_it_knows_what_is_committed() {
+fn tikv_9208_a_new_leader_serves_no_read_before_it_knows_what_is_committed() {
     let (c, s) = Stores::three();
     c.put("k", "old");
     c.await_followers(&s);
     // Store 2 gets the entry, and nobody hears that it is committed.
-    c.world.set_fate(1, 3, Fate::Lost);
-    c.world.set_fate(2, 1, Fate::Held);
+    c.env.set_fault(1, 3, LinkFault::Lost);
+    c.env.set_fault(2, 1, LinkFault::Held);
     let write = s.propose(c.begin("k").one_phase(&[put("k", "new")]));
     c.until("store 2 has it", || s.on(2).last() == s.last());
-    c.world.set_fate(1, 2, Fate::Lost);
-    c.world.release();
+    c.env.set_fault(1, 2, LinkFault::Lost);
+    c.env.release();
     write.ok();
     let committed = s.last();
-    c.world.cut(1);
+    c.env.partition(1);
     let early = [s.on(2), s.replica(2), s.replica(3)].map(|at| at.start(get("k", c.ts())));
     c.elect();
     let (index, read) =
         (s.on(2).start(ReadIndexRequest::default()), s.on(2).start(get("k", c.ts())));
     assert!(index.ok().read_index > committed.0);
     assert_eq!(read.ok().value, "new");
-    early.into_iter().for_each(|read| is_refused_or(read.answer(), "new"));
+    early.into_iter().for_each(|read| assert_refused_or(read.response(), "new"));
 }
 
 #[test]
-fn e4_tikv_10570_a_statement_that_locks_gets_no_stale_value() {
+fn tikv_10570_a_statement_that_locks_gets_no_stale_value() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("k");
     let reading = |t: &Txn| PessimisticLockRequest { return_values: true, ..t.lock(&["k"]) };
@@ -75,24 +75,24 @@ fn e4_tikv_10570_a_statement_that_locks_gets_no_stale_value() {
 }
 
 #[test]
-fn e5_tidb_32800_a_follower_that_has_missed_a_merge_serves_nothing_old() {
+fn tidb_32800_a_follower_that_has_missed_a_merge_serves_nothing_old() {
     let (c, _) = Stores::three();
     c.put("z", "old");
     let (left, right) = c.split("m");
     c.transfer("a", 1);
     let merged = c.merge("z", "a");
-    c.world.hold(3);
+    c.env.hold(3);
     c.put("z", "new");
     let reads = [&left, &right, &merged].map(|known| known.replica(3).start(get("z", c.ts())));
     assert_eq!(merged.value("z", c.ts()), "new");
-    c.world.heal();
-    reads.into_iter().for_each(|read| is_refused_or(read.answer(), "new"));
+    c.env.heal();
+    reads.into_iter().for_each(|read| assert_refused_or(read.response(), "new"));
     c.await_followers(&merged);
     assert_eq!(merged.replica(3).value("z", c.ts()), "new");
 }
 
 #[test]
-fn e6_tikv_14122_a_stale_read_that_no_follower_can_serve_is_served_by_the_leader() {
+fn tikv_14122_a_stale_read_that_no_follower_can_serve_is_served_by_the_leader() {
     let (c, s) = Stores::three();
     c.put("k", "1");
     let now = c.ts();
@@ -108,7 +108,7 @@ fn e6_tikv_14122_a_stale_read_that_no_follower_can_serve_is_served_by_the_leader
 }
 
 #[test]
-fn e7_tidb_43583_a_read_of_the_newest_version_on_a_follower_passes_no_primary() {
+fn tidb_43583_a_read_of_the_newest_version_on_a_follower_passes_no_primary() {
     let (c, s) = Stores::three();
     s.ok(c.begin("k").prewrite(&[put("k", "1")]));
     assert_eq!(s.value("k", MAX), NONE);

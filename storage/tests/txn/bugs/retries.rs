@@ -3,7 +3,7 @@
 use crate::harness::*;
 
 #[test]
-fn a1_tikv_10600_a_retried_prewrite_does_not_commit_twice() {
+fn tikv_10600_a_retried_prewrite_does_not_commit_twice() {
     let (c, s) = Stores::one();
     let t = c.begin("a");
     let prewrite = t.prewrite_async(&[put("a", "1"), put("b", "1")], &["b"]);
@@ -21,7 +21,7 @@ fn a1_tikv_10600_a_retried_prewrite_does_not_commit_twice() {
 }
 
 #[test]
-fn a1_tikv_11187_nor_on_a_key_without_a_pessimistic_lock() {
+fn tikv_11187_a_retried_prewrite_without_a_pessimistic_lock_does_not_commit_twice() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("row");
     let index = t.prewrite_by(PessimisticAction::SkipPessimisticCheck, &[put("index", "old")]);
@@ -35,7 +35,7 @@ fn a1_tikv_11187_nor_on_a_key_without_a_pessimistic_lock() {
 }
 
 #[test]
-fn a2_tikv_12615_a_retry_that_is_too_late_for_async_commit_does_not_fall_back_after_the_commit() {
+fn tikv_12615_a_retry_that_is_too_late_for_async_commit_does_not_fall_back_after_the_commit() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("row");
     s.ok(c.begin("other").one_phase(&[put("other", "")]));
@@ -44,7 +44,7 @@ fn a2_tikv_12615_a_retry_that_is_too_late_for_async_commit_does_not_fall_back_af
     let index = PrewriteRequest { use_async_commit: true, max_commit_ts, ..index };
     let commit_ts = s.ok(index.clone()).min_commit_ts;
     assert_ne!(commit_ts, 0);
-    c.world.pass_ms(1);
+    c.env.pass_ms(1);
     s.value("other", c.ts());
     assert_eq!(s.idle(index.clone()).min_commit_ts, commit_ts, "while it is locked");
     s.ok(t.resolve(commit_ts));
@@ -53,7 +53,7 @@ fn a2_tikv_12615_a_retry_that_is_too_late_for_async_commit_does_not_fall_back_af
 }
 
 #[test]
-fn a3_tikv_9884_a_duplicate_of_a_prewrite_that_fell_back_says_so_too() {
+fn tikv_9884_a_duplicate_of_a_prewrite_that_fell_back_says_so_too() {
     let (c, s) = Stores::one();
     let t = c.begin("a");
     let prewrite = PrewriteRequest {
@@ -72,7 +72,7 @@ fn a3_tikv_9884_a_duplicate_of_a_prewrite_that_fell_back_says_so_too() {
 }
 
 #[test]
-fn a4_tikv_12369_newer_locks_and_commits_do_not_hide_its_own_commit_from_a_retry() {
+fn tikv_12369_newer_locks_and_commits_do_not_hide_its_own_commit_from_a_retry() {
     let (c, s) = Stores::one();
     for (key, t) in [("o", c.begin("o")), ("p", c.pessimistic("p"))] {
         if t.for_update != 0 {
@@ -89,7 +89,7 @@ fn a4_tikv_12369_newer_locks_and_commits_do_not_hide_its_own_commit_from_a_retry
 }
 
 #[test]
-fn a5_tidb_34875_an_increment_that_is_retried_on_the_next_leader_counts_once_and_is_told_so() {
+fn tidb_34875_an_increment_retried_on_the_next_leader_succeeds_and_counts_once() {
     let (c, mut s) = Stores::three();
     c.put("n", "0");
     let (mut sent, mut last) = (Vec::new(), 0);

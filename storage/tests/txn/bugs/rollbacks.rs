@@ -3,7 +3,7 @@
 use crate::harness::*;
 
 #[test]
-fn b1_tikv_7364_the_rollback_that_decided_a_transaction_is_not_collapsed() {
+fn tikv_7364_the_rollback_that_decided_a_transaction_is_not_collapsed() {
     let (c, s) = Stores::one();
     let t = c.pessimistic("p");
     assert_eq!(s.ok(t.status(c.ts())).action(), Action::LockNotExistRollback);
@@ -20,7 +20,7 @@ fn b1_tikv_7364_the_rollback_that_decided_a_transaction_is_not_collapsed() {
 }
 
 #[test]
-fn b2_tikv_5575_the_rollback_of_a_primary_is_not_collapsed_and_that_of_a_secondary_is() {
+fn tikv_5575_the_rollback_of_a_primary_is_not_collapsed_and_that_of_a_secondary_is() {
     let (c, s) = Stores::one();
     let (t, later) = (c.pessimistic("p"), c.begin("x"));
     s.ok(t.lock(&["p", "s"]));
@@ -31,7 +31,7 @@ fn b2_tikv_5575_the_rollback_of_a_primary_is_not_collapsed_and_that_of_a_seconda
 }
 
 #[test]
-fn b3_tikv_8349_a_commit_keeps_the_rollback_that_has_its_timestamp() {
+fn tikv_8349_a_commit_keeps_the_rollback_that_has_its_timestamp() {
     let (c, s) = Stores::one();
     let (t, failed) = (c.begin("k"), c.pessimistic("k"));
     s.ok(t.prewrite(&[put("k", "1")]));
@@ -45,7 +45,7 @@ fn b3_tikv_8349_a_commit_keeps_the_rollback_that_has_its_timestamp() {
 }
 
 #[test]
-fn b4_tikv_16634_a_rollback_keeps_the_commit_that_has_its_timestamp_and_time_goes_on() {
+fn tikv_16634_a_rollback_keeps_the_commit_that_has_its_timestamp_and_time_goes_on() {
     let (c, s) = Stores::three();
     for (key, value) in [("short", "1".to_owned()), ("long", long("1"))] {
         let failed = Txn { start: c.put(key, &value), ..c.begin(key) };
@@ -61,17 +61,17 @@ fn b4_tikv_16634_a_rollback_keeps_the_commit_that_has_its_timestamp_and_time_goe
 }
 
 #[test]
-fn b5_gc_fence_a_rollback_at_a_collected_commit_revives_no_value() {
+fn gc_fence_a_rollback_at_a_collected_commit_revives_no_value() {
     let (c, s) = Stores::three();
     let failed = Txn { start: c.put("k", "deleted"), ..c.begin("k") };
     let deleted = c.commit(&[op(Op::Del, "k")]);
     // The rollback has read the put, and is not applied, when collection comes.
-    c.world.hold(1);
+    c.env.hold(1);
     let rollback = s.propose(failed.status(c.ts()));
-    c.world.set_safe_point(deleted);
+    c.env.set_safe_point(deleted);
     let collection = s.start(GcRequest { safe_point: deleted, context: None });
     s.value("k", c.ts());
-    c.world.heal();
+    c.env.heal();
     rollback.ok();
     collection.ok();
     // And one comes afterwards.
@@ -144,6 +144,6 @@ fn no_rollback_hides_a_version_that_is_committed_later() {
     s.ok(t.lock(&["k"]));
     s.ok(t.prewrite(&[put("k", "below")]));
     s.ok(t.commit(&["k"], c.ts()));
-    c.world.pass_ms(1);
+    c.env.pass_ms(1);
     all_read("below");
 }

@@ -15,12 +15,12 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::environment::World;
+use super::environment::Environment;
 use super::requests::*;
-use super::{PATIENCE, until};
+use super::{TIMEOUT, until};
 
 /// A response, and what it says of failures. A text counts as `abort`.
-pub trait Told: Debug {
+pub trait HasErrors: Debug {
     fn region_error(&self) -> Option<&errorpb::Error>;
     fn errors(&self) -> Vec<KeyError>;
 
@@ -30,9 +30,9 @@ pub trait Told: Debug {
     }
 }
 
-macro_rules! told {
+macro_rules! has_errors {
     ($($($response:ident)+ => |$it:ident| $errors:expr;)+) => {
-        $($(impl Told for $response {
+        $($(impl HasErrors for $response {
             fn region_error(&self) -> Option<&errorpb::Error> {
                 self.region_error.as_deref()
             }
@@ -45,7 +45,7 @@ macro_rules! told {
     };
 }
 
-told! {
+has_errors! {
     GetResponse BatchGetResponse ScanResponse CommitResponse CleanupResponse BatchRollbackResponse
     ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
     CheckSecondaryLocksResponse => |it| it.error.as_deref().cloned().into_iter().collect();
@@ -53,11 +53,11 @@ told! {
         => |it| it.errors.clone();
     RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
     RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
-    MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| said(&it.error);
+    MvccGetByKeyResponse MvccGetByStartTsResponse GetLockWaitInfoResponse => |it| message(&it.error);
     ReadIndexResponse StoreSafeTsResponse RawScanResponse => |_it| Vec::new();
 }
 
-fn said(text: &str) -> Vec<KeyError> {
+fn message(text: &str) -> Vec<KeyError> {
     let error = KeyError { abort: text.into(), ..KeyError::default() };
     Some(error).filter(|_| !text.is_empty()).into_iter().collect()
 }
@@ -83,13 +83,13 @@ pub fn kind(error: &KeyError) -> &'static str {
 
 /// One replica, as a client knows it at one time.
 #[derive(Clone)]
-pub struct At {
+pub struct Endpoint {
     runtime: Rc<Runtime>,
-    world: Arc<World>,
+    env: Arc<Environment>,
     pub store: u64,
     pub region: Arc<Region>,
     pub context: Context,
-    habit: ScanQuirk,
+    quirk: ScanQuirk,
 }
 
 /// A request that is under way.
@@ -97,22 +97,22 @@ pub struct Pending<P>(Rc<Runtime>, JoinHandle<Reply>, PhantomData<P>);
 
 #[track_caller]
 fn reply(runtime: &Runtime, task: JoinHandle<Reply>) -> Reply {
-    runtime.block_on(async { timeout(PATIENCE, task).await }).expect("an answer").unwrap()
+    runtime.block_on(async { timeout(TIMEOUT, task).await }).expect("an answer").unwrap()
 }
 
-impl<P: Procedure<Response: Told>> Pending<P> {
+impl<P: Procedure<Response: HasErrors>> Pending<P> {
     /// Drops the request, as a store does when the client goes away.
     pub fn cancel(self) {
         self.1.abort();
         assert!(self.0.block_on(self.1).is_err_and(|error| error.is_cancelled()));
     }
 
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.1.is_finished()
     }
 
     #[track_caller]
-    pub fn answer(self) -> P::Response {
+    pub fn response(self) -> P::Response {
         let response = P::response(reply(&self.0, self.1)).expect("the answer to its request");
         assert!(response.region_error().is_none() || response.errors().is_empty(), "{response:?}");
         response
@@ -120,7 +120,7 @@ impl<P: Procedure<Response: Told>> Pending<P> {
 
     #[track_caller]
     pub fn ok(self) -> P::Response {
-        let response = self.answer();
+        let response = self.response();
         assert!(response.is_ok(), "{response:?}");
         response
     }
@@ -128,7 +128,7 @@ impl<P: Procedure<Response: Told>> Pending<P> {
     /// Its first error, which is of this [`kind`].
     #[track_caller]
     pub fn fails(self, expected: &str) -> KeyError {
-        let response = self.answer();
+        let response = self.response();
         let error = response.errors().into_iter().next();
         assert_eq!(error.as_ref().map(kind), Some(expected), "{response:?}");
         error.unwrap()
@@ -137,52 +137,52 @@ impl<P: Procedure<Response: Told>> Pending<P> {
     /// Its region error.
     #[track_caller]
     pub fn refused(self) -> errorpb::Error {
-        let response = self.answer();
+        let response = self.response();
         assert!(response.region_error().is_some(), "{response:?}");
         response.region_error().cloned().unwrap()
     }
 }
 
-impl At {
+impl Endpoint {
     pub(super) fn new(
         runtime: Rc<Runtime>,
-        world: Arc<World>,
+        env: Arc<Environment>,
         store: u64,
         region: Arc<Region>,
-    ) -> At {
+    ) -> Endpoint {
         let region_epoch = Some(region.epoch.into());
         let context = Context { region_id: region.id.0, region_epoch, ..Context::default() };
-        At { runtime, world, store, region, context, habit: ScanQuirk::default() }
+        Endpoint { runtime, env, store, region, context, quirk: ScanQuirk::default() }
     }
 
     /// The same region on another store.
-    pub fn on(&self, store: u64) -> At {
-        At { store, ..self.clone() }
+    pub fn on(&self, store: u64) -> Endpoint {
+        Endpoint { store, ..self.clone() }
     }
 
-    pub fn with(&self, adjust: impl FnOnce(&mut Context)) -> At {
+    pub fn with(&self, adjust: impl FnOnce(&mut Context)) -> Endpoint {
         let mut other = self.clone();
         adjust(&mut other.context);
         other
     }
 
     /// For reads on this store that ask the leader.
-    pub fn replica(&self, store: u64) -> At {
+    pub fn replica(&self, store: u64) -> Endpoint {
         self.on(store).with(|context| context.replica_read = true)
     }
 
     /// For reads on this store that do not.
-    pub fn stale(&self, store: u64) -> At {
+    pub fn stale(&self, store: u64) -> Endpoint {
         self.on(store).with(|context| context.stale_read = true)
     }
 
     /// For the requests of `tikv-client` 0.4, which a store knows by their headers.
-    pub fn of_version_0_4(&self) -> At {
-        At { habit: ScanQuirk::StopsOrWraps, ..self.clone() }
+    pub fn of_version_0_4(&self) -> Endpoint {
+        Endpoint { quirk: ScanQuirk::StopsOrWraps, ..self.clone() }
     }
 
     fn storage(&self) -> Storage {
-        self.world.storage(self.store).expect("the store runs")
+        self.env.storage(self.store).expect("the store runs")
     }
 
     pub fn has_lease(&self) -> bool {
@@ -200,8 +200,9 @@ impl At {
     }
 
     fn spawn(&self, request: Request) -> JoinHandle<Reply> {
-        let answer = self.storage().handle(request, Caller { scans: self.habit, connection: None });
-        self.runtime.spawn(async { answer.await.expect("a response").reply })
+        let pending =
+            self.storage().handle(request, Caller { scans: self.quirk, connection: None });
+        self.runtime.spawn(async { pending.await.expect("a response").reply })
     }
 
     pub fn start<P: Procedure>(&self, mut request: P) -> Pending<P> {
@@ -232,18 +233,18 @@ impl At {
     }
 
     #[track_caller]
-    pub fn send<P: Procedure<Response: Told>>(&self, request: P) -> P::Response {
-        self.start(request).answer()
+    pub fn send<P: Procedure<Response: HasErrors>>(&self, request: P) -> P::Response {
+        self.start(request).response()
     }
 
     #[track_caller]
-    pub fn ok<P: Procedure<Response: Told>>(&self, request: P) -> P::Response {
+    pub fn ok<P: Procedure<Response: HasErrors>>(&self, request: P) -> P::Response {
         self.start(request).ok()
     }
 
     /// It succeeds, and writes nothing.
     #[track_caller]
-    pub fn idle<P: Procedure<Response: Told>>(&self, request: P) -> P::Response {
+    pub fn idle<P: Procedure<Response: HasErrors>>(&self, request: P) -> P::Response {
         let (before, response) = (self.last(), self.ok(request));
         assert_eq!(self.last(), before, "it has written");
         response
@@ -251,7 +252,7 @@ impl At {
 
     /// It gets an error of this [`kind`], and writes nothing.
     #[track_caller]
-    pub fn fails<P: Procedure<Response: Told>>(&self, request: P, kind: &str) -> KeyError {
+    pub fn fails<P: Procedure<Response: HasErrors>>(&self, request: P, kind: &str) -> KeyError {
         let (before, error) = (self.last(), self.start(request).fails(kind));
         assert_eq!(self.last(), before, "it has written");
         error
@@ -259,20 +260,24 @@ impl At {
 
     /// It is aborted with these words, and writes nothing.
     #[track_caller]
-    pub fn aborts<P: Procedure<Response: Told>>(&self, request: P, words: &str) {
-        let said = self.fails(request, "abort").abort;
-        assert!(said.contains(words), "{said}");
+    pub fn aborts<P: Procedure<Response: HasErrors>>(&self, request: P, words: &str) {
+        let message = self.fails(request, "abort").abort;
+        assert!(message.contains(words), "{message}");
     }
 
     /// It meets a conflict for this reason, and writes nothing.
     #[track_caller]
-    pub fn conflicts<P: Procedure<Response: Told>>(&self, request: P, why: write_conflict::Reason) {
+    pub fn conflicts<P: Procedure<Response: HasErrors>>(
+        &self,
+        request: P,
+        why: write_conflict::Reason,
+    ) {
         assert_eq!(self.fails(request, "conflict").conflict.unwrap().reason(), why);
     }
 
     /// Its region error.
     #[track_caller]
-    pub fn refuses<P: Procedure<Response: Told>>(&self, request: P) -> errorpb::Error {
+    pub fn refuses<P: Procedure<Response: HasErrors>>(&self, request: P) -> errorpb::Error {
         self.start(request).refused()
     }
 

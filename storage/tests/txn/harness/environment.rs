@@ -50,7 +50,7 @@ impl Clock for SkippingClock {
 
 /// What becomes of the messages of Raft from one store to another.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum LinkFault {
     /// They arrive when the network heals. Requests between stores pass.
     Held,
     /// Requests are lost, too.
@@ -59,12 +59,12 @@ pub enum Fate {
 
 #[derive(Default)]
 struct Network {
-    fates: BTreeMap<(u64, u64), Fate>,
+    faults: BTreeMap<(u64, u64), LinkFault>,
     held: Vec<Envelope>,
 }
 
 #[derive(Default)]
-pub struct World {
+pub struct Environment {
     pub clock: Arc<SkippingClock>,
     pub(super) storages: RwLock<BTreeMap<u64, Storage>>,
     network: Mutex<Network>,
@@ -72,7 +72,7 @@ pub struct World {
     passed: AtomicU64,
     safe_point: AtomicU64,
     ids: AtomicU64,
-    pub placement_is_away: AtomicBool,
+    pub placement_is_down: AtomicBool,
     /// What the answer to the next store that asks for a timestamp waits for.
     pub delay: Mutex<Option<oneshot::Receiver<()>>>,
     /// The lock of an async commit that a store wants to have ended, and how it hears that it is.
@@ -82,7 +82,7 @@ pub struct World {
     pub snapshots: AtomicU64,
 }
 
-impl World {
+impl Environment {
     pub(super) fn storage(&self, store: u64) -> Option<Storage> {
         self.storages.read().get(&store).cloned()
     }
@@ -100,34 +100,34 @@ impl World {
         self.safe_point.store(ts, SeqCst);
     }
 
-    pub fn set_fate(&self, from: u64, to: u64, fate: Fate) {
-        self.network.lock().fates.insert((from, to), fate);
+    pub fn set_fault(&self, from: u64, to: u64, fault: LinkFault) {
+        self.network.lock().faults.insert((from, to), fault);
     }
 
     /// Holds the messages from and to this store. What a leader proposes is not applied, and a follower lags.
     pub fn hold(&self, store: u64) {
-        self.isolate(store, Fate::Held);
+        self.isolate(store, LinkFault::Held);
     }
 
-    pub fn cut(&self, store: u64) {
-        self.isolate(store, Fate::Lost);
+    pub fn partition(&self, store: u64) {
+        self.isolate(store, LinkFault::Lost);
     }
 
-    fn isolate(&self, store: u64, fate: Fate) {
+    fn isolate(&self, store: u64, fault: LinkFault) {
         let others = (1..=3).filter(|other| *other != store);
-        let links = others.flat_map(|other| [((store, other), fate), ((other, store), fate)]);
-        self.network.lock().fates.extend(links);
+        let links = others.flat_map(|other| [((store, other), fault), ((other, store), fault)]);
+        self.network.lock().faults.extend(links);
     }
 
     pub fn heal(&self) {
-        self.network.lock().fates.retain(|_, fate| *fate == Fate::Held);
+        self.network.lock().faults.retain(|_, fault| *fault == LinkFault::Held);
         self.release();
     }
 
     /// Lets the messages pass that are held, and none that are lost.
     pub fn release(&self) {
         let mut network = self.network.lock();
-        network.fates.retain(|_, fate| *fate == Fate::Lost);
+        network.faults.retain(|_, fault| *fault == LinkFault::Lost);
         let held = std::mem::take(&mut network.held);
         drop(network);
         held.into_iter().for_each(|message| self.deliver(message));
@@ -135,7 +135,7 @@ impl World {
 
     /// The stores that run and are not cut off.
     pub(super) fn reachable(&self) -> Vec<u64> {
-        self.stores_but(|fate| fate == Fate::Lost)
+        self.stores_but(|fault| fault == LinkFault::Lost)
     }
 
     /// The stores that run and get messages.
@@ -143,10 +143,10 @@ impl World {
         self.stores_but(|_| true)
     }
 
-    fn stores_but(&self, is_meant: fn(Fate) -> bool) -> Vec<u64> {
-        let fates = self.network.lock().fates.clone();
+    fn stores_but(&self, is_meant: fn(LinkFault) -> bool) -> Vec<u64> {
+        let faults = self.network.lock().faults.clone();
         let is_alone = |store: u64| {
-            fates.iter().filter(|((_, to), fate)| *to == store && is_meant(**fate)).count() == 2
+            faults.iter().filter(|((_, to), fault)| *to == store && is_meant(**fault)).count() == 2
         };
         self.storages.read().keys().copied().filter(|store| !is_alone(*store)).collect()
     }
@@ -161,8 +161,8 @@ impl World {
         })
     }
 
-    fn fate(&self, from: u64, to: u64) -> Option<Fate> {
-        self.network.lock().fates.get(&(from, to)).copied()
+    fn fault(&self, from: u64, to: u64) -> Option<LinkFault> {
+        self.network.lock().faults.get(&(from, to)).copied()
     }
 
     fn deliver(&self, message: Envelope) {
@@ -173,7 +173,7 @@ impl World {
 
     fn carry(&self, message: Envelope, mut source: RegionSnapshotSource) -> Option<()> {
         let (from, to) = (message.address.from.store.0, message.address.to.store.0);
-        let storage = self.storage(to).filter(|_| self.fate(from, to).is_none())?;
+        let storage = self.storage(to).filter(|_| self.fault(from, to).is_none())?;
         let (kv, stem) = (storage.store().engine().clone(), self.id().to_string());
         let mut receiver = SnapshotReceiver::new(kv, Path::new("/snap"), stem);
         while let Some(block) = source.next_block().ok()? {
@@ -189,7 +189,7 @@ impl World {
     }
 
     fn placement(&self) -> Result<(), String> {
-        match self.placement_is_away.load(SeqCst) {
+        match self.placement_is_down.load(SeqCst) {
             true => Err("placement is away".into()),
             false => Ok(()),
         }
@@ -198,29 +198,29 @@ impl World {
 
 /// The world as one store sees it.
 pub(super) struct Link {
-    pub world: Arc<World>,
+    pub env: Arc<Environment>,
     pub store: u64,
 }
 
 impl Outbox for Link {
     fn send(&self, message: Envelope) {
-        let mut network = self.world.network.lock();
-        match network.fates.get(&(self.store, message.address.to.store.0)) {
+        let mut network = self.env.network.lock();
+        match network.faults.get(&(self.store, message.address.to.store.0)) {
             None => {
                 // The receiver may answer on this thread.
                 drop(network);
-                self.world.deliver(message);
+                self.env.deliver(message);
             }
-            Some(Fate::Held) => network.held.push(message),
-            Some(Fate::Lost) => {}
+            Some(LinkFault::Held) => network.held.push(message),
+            Some(LinkFault::Lost) => {}
         }
     }
 
     fn send_snapshot(&self, message: Envelope, source: RegionSnapshotSource) {
-        let (world, store, address) = (self.world.clone(), self.store, message.address);
+        let (env, store, address) = (self.env.clone(), self.store, message.address);
         std::thread::spawn(move || {
-            let is_delivered = world.carry(message, source).is_some();
-            if let Some(sender) = world.storage(store) {
+            let is_delivered = env.carry(message, source).is_some();
+            if let Some(sender) = env.storage(store) {
                 sender.store().snapshot_sent(address.region, address.to.id, is_delivered);
             }
         });
@@ -234,14 +234,14 @@ impl Outbox for Link {
 impl Cluster for Link {
     fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         let new = |_| NewRegion {
-            id: RegionId(self.world.id()),
-            peers: region.peers.iter().map(|_| PeerId(self.world.id())).collect(),
+            id: RegionId(self.env.id()),
+            peers: region.peers.iter().map(|_| PeerId(self.env.id())).collect(),
         };
         Box::pin(ready(Ok((0..count).map(new).collect())))
     }
 
     fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)> {
-        let leader = self.world.leader(|region| {
+        let leader = self.env.leader(|region| {
             if below { region.range.contains_below(Some(&key)) } else { region.contains(&key) }
         });
         let found = leader.map(|(store, region)| (Region::clone(&region), store));
@@ -253,13 +253,13 @@ impl Cluster for Link {
         request: CheckTxnStatusRequest,
     ) -> ClusterFuture<'_, CheckTxnStatusResponse> {
         let key = memcomparable::encode(&request.primary_key);
-        let leader = self.world.leader(|region| region.contains(&key));
+        let leader = self.env.leader(|region| region.contains(&key));
         Box::pin(async move {
             let (store, region) = leader.ok_or("the primary has no leader")?;
             let (region_id, region_epoch) = (region.id.0, Some(region.epoch.into()));
             let context = Some(Context { region_id, region_epoch, ..Context::default() });
             let reply =
-                self.ask(store, CheckTxnStatusRequest { context, ..request }.into()).await?;
+                self.call_store(store, CheckTxnStatusRequest { context, ..request }.into()).await?;
             let response = CheckTxnStatusRequest::response(reply);
             Ok(response
                 .filter(|response| response.region_error.is_none())
@@ -268,9 +268,9 @@ impl Cluster for Link {
     }
 
     fn timestamps(&self, count: u32) -> ClusterFuture<'_, Timestamp> {
-        self.world.passed.fetch_add(u64::from(count - 1), SeqCst);
-        let ts = self.world.placement().map(|()| Timestamp(self.world.timestamp()));
-        let delay = self.world.delay.lock().take();
+        self.env.passed.fetch_add(u64::from(count - 1), SeqCst);
+        let ts = self.env.placement().map(|()| Timestamp(self.env.timestamp()));
+        let delay = self.env.delay.lock().take();
         Box::pin(async move {
             if let Some(delay) = delay {
                 let _ = delay.await;
@@ -280,28 +280,28 @@ impl Cluster for Link {
     }
 
     fn safe_point(&self) -> ClusterFuture<'_, Timestamp> {
-        let safe_point = Timestamp(self.world.safe_point.load(SeqCst));
-        Box::pin(ready(self.world.placement().map(|()| safe_point)))
+        let safe_point = Timestamp(self.env.safe_point.load(SeqCst));
+        Box::pin(ready(self.env.placement().map(|()| safe_point)))
     }
 
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
-        Box::pin(ready(Ok(self.world.storages.read().keys().copied().map(StoreId).collect())))
+        Box::pin(ready(Ok(self.env.storages.read().keys().copied().map(StoreId).collect())))
     }
 
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()> {
         let (done, ended) = oneshot::channel();
-        *self.world.to_end.lock() = Some((lock, done));
+        *self.env.to_end.lock() = Some((lock, done));
         Box::pin(async { ended.await.map_err(|_| "nobody has ended it".into()) })
     }
 
-    fn ask(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
-        self.world.asked.fetch_add(1, SeqCst);
-        let is_lost = self.world.fate(self.store, store.0) == Some(Fate::Lost);
-        let storage = self.world.storage(store.0).filter(|_| !is_lost);
+    fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
+        self.env.asked.fetch_add(1, SeqCst);
+        let is_lost = self.env.fault(self.store, store.0) == Some(LinkFault::Lost);
+        let storage = self.env.storage(store.0).filter(|_| !is_lost);
         Box::pin(async move {
             let Some(storage) = storage else { return std::future::pending().await };
-            let answered = storage.handle(request, Caller::default()).await;
-            answered.map(|answered| answered.reply).map_err(|status| status.to_string())
+            let response = storage.handle(request, Caller::default()).await;
+            response.map(|response| response.reply).map_err(|status| status.to_string())
         })
     }
 }

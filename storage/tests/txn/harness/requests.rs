@@ -161,7 +161,7 @@ impl Txn {
         CleanupRequest { start_version: self.start, key: bytes(key), current_ts, context: None }
     }
 
-    pub fn beat(&self, advise_lock_ttl: u64) -> TxnHeartBeatRequest {
+    pub fn heart_beat(&self, advise_lock_ttl: u64) -> TxnHeartBeatRequest {
         let (primary_lock, start_version) = (self.primary.clone(), self.start);
         TxnHeartBeatRequest { primary_lock, start_version, advise_lock_ttl, ..Default::default() }
     }
