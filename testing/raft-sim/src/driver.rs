@@ -3,8 +3,8 @@
 //! simulated worlds both use it. `node` is the only file here that calls the
 //! core.
 
-mod beats;
 mod disk;
+mod liveness;
 mod node;
 
 pub use disk::{Borrowed, Disk, EntryLog, Machine};

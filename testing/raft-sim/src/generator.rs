@@ -17,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::action::{Action, BeatStep};
 use super::setup::{Setup, TRUE_RATE};
-use super::story::padded;
+use super::trace::padded;
 use super::world::{Kind, Posted, World};
 
 use profile::{MICROSECOND, Profile};

@@ -2,10 +2,10 @@
 
 use super::action::Action;
 use super::generator::{self, MILLISECOND, Theme};
-use super::settle;
+use super::recovery;
 use super::setup::Setup;
-use super::story::{Story, tell_setup};
 use super::summary::Summary;
+use super::trace::{Story, tell_setup};
 use super::violation::{Checked, Promise, Violation, catching};
 use super::world::World;
 
@@ -97,7 +97,7 @@ impl Run {
         }
         faults_end(());
         let virtual_ms = world.now() / MILLISECOND;
-        let took = settle::recover(&mut world, &setup, self.seed, record)?;
+        let took = recovery::recover(&mut world, &setup, self.seed, record)?;
         let mut summary = world.checks.summary;
         summary.runs = 1;
         summary.steps = steps;

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use esker_raft::{AppendOutcome, Message, MessageBody};
 
 use super::action::Action;
+use super::recovery;
 use super::run::Recording;
-use super::settle;
-use super::story::{tell_action, tell_setup};
+use super::trace::{tell_action, tell_setup};
 use super::violation::{Promise, Violation, catching};
 use super::world::{Effect, World};
 
@@ -125,7 +125,7 @@ fn replay(recording: &Recording, steps: &[Step]) -> (Option<Violation>, usize, V
             origins.note(&mut world, step.number);
         }
         if recording.violation.promise == Promise::Recovers {
-            settle::recover(&mut world, &recording.setup, recording.seed, |_| {})?;
+            recovery::recover(&mut world, &recording.setup, recording.seed, |_| {})?;
         }
         Ok(())
     });

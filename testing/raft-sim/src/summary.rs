@@ -35,7 +35,7 @@ pub struct Summary {
     /// Recoveries in spite of a link that stays cut.
     pub around: u64,
     /// Runs with a group that no protocol could have helped: see
-    /// `settle::is_hopeless`.
+    /// `recovery::is_hopeless`.
     pub hopeless: u64,
     /// The longest recovery, in virtual milliseconds, and its seed.
     pub worst_recovery_ms: u64,

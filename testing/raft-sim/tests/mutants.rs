@@ -35,7 +35,7 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
         Bug::SendVoteBeforeSync => (By(Theme::Elections, 4), &["VotesAreDurable"]),
         Bug::CampaignBeforeSync => (By(Theme::Elections, 4), &["VotesAreDurable"]),
         Bug::VoteForStaleLog => (By(Theme::Elections, 20), &["LeaderIsComplete"]),
-        Bug::SplitCrossingPreVotes => (Trace("candidates_meet"), &[]),
+        Bug::SplitCrossingPreVotes => (Trace("crossed_pre_votes"), &[]),
         Bug::CommitOlderTermByCount => (By(Theme::Elections, 20), &["CommitsOwnTermOnly"]),
         Bug::SkipLogMatchCheck => (By(Theme::Partitions, 20), &["LogsMatch", "NoPanic"]),
         Bug::TruncateOnEveryAppend => {
@@ -74,7 +74,7 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
         Bug::KeepLeaseAfterTransfer => (By(Theme::Transfers, 200), &["LeaseExcludesOthers"]),
         Bug::LearnCommitFromLaterTerm => (Trace("commit_of_a_later_term"), &[]),
         Bug::KeepLeaseDuringConfChange => (Trace("lone_voter_restarts"), &[]),
-        Bug::RespondBeforeFirstSync => (Trace("newcomer_keeps_its_promise"), &[]),
+        Bug::RespondBeforeFirstSync => (Trace("first_reply_waits_for_sync"), &[]),
         Bug::ForgetLeaseOnRestart => (By(Theme::Leases, 20), &["LeaseExcludesOthers"]),
         Bug::AssumeSoleVoterBeforeApply => (Trace("lone_voter_that_has_not_applied"), &[]),
         Bug::RenewLeaseOnUnstampedAck => (Trace("snapshot_acknowledged_late"), &[]),
@@ -87,7 +87,7 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
         Bug::EndSupportOnOldMessage => {
             (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }
-        Bug::KeepSupportEpochAfterSilence => (Trace("rest"), &[]),
+        Bug::KeepSupportEpochAfterSilence => (Trace("quiesce"), &[]),
         Bug::ReuseSupportEpochAfterRestart => {
             (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }

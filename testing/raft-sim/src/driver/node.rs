@@ -13,8 +13,8 @@ use esker_raft::{
     RoleKind, SnapshotMeta, SnapshotOutcome, StepError, Term, Time, TransferError,
 };
 
-use super::beats::Beats;
 use super::disk::{Borrowed, Disk, EntryLog, Machine, Reading};
+use super::liveness::Beats;
 
 /// The group of every peer here.
 pub const GROUP: GroupId = GroupId(1);

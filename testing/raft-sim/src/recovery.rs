@@ -9,7 +9,7 @@ use super::action::Action;
 use super::checks::is_majority;
 use super::generator::{Generator, MILLISECOND};
 use super::setup::Setup;
-use super::story::{members, padded};
+use super::trace::{members, padded};
 use super::violation::{Checked, Promise, Violation};
 use super::world::{Effect, World};
 

@@ -10,7 +10,7 @@ use goldenscript::Command;
 
 use super::super::action::{Action, BeatStep};
 use super::super::setup::{PeerSetup, Setup, TRUE_RATE};
-use super::words;
+use super::format;
 
 /// The character that pads a command to its size.
 pub const PADDING: char = '.';
@@ -261,7 +261,7 @@ pub fn tell_action(action: &Action) -> String {
         Action::Hold(peer) => format!("hold {peer}"),
         Action::Release(peer) => format!("release {peer}"),
         Action::Propose { peer, command } => {
-            let text = words::text(command);
+            let text = format::text(command);
             let size = command.len();
             let size = if size > text.len() { format!(" size={size}") } else { String::new() };
             format!("propose {peer} {text}{size}")

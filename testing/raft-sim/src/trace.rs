@@ -1,7 +1,7 @@
 //! A cluster that a script drives, and that records what happens.
 
+mod format;
 mod script;
-mod words;
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -13,14 +13,14 @@ use goldenscript::{Block, Command, Context, Runner};
 
 use super::action::Action;
 use super::driver::Node;
-use super::settle;
+use super::recovery;
 use super::setup::Setup;
 use super::violation::Violation;
 use super::world::{Effect, World};
 
+pub use format::members;
 use script::{duration, peer};
 pub use script::{padded, tell_action, tell_setup};
-pub use words::members;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -172,7 +172,7 @@ impl Story {
             "recover" => {
                 let seed = word()?.parse()?;
                 let mut world = self.world.take().ok_or("there is no cluster")?;
-                let recovery = settle::recover(&mut world, &self.setup, seed, |_| {});
+                let recovery = recovery::recover(&mut world, &self.setup, seed, |_| {});
                 self.world = Some(world);
                 let time = recovery.inspect_err(|broken| self.violation = Some(broken.clone()))?;
                 self.tell(format!("the group has recovered after {} ms", time / 1_000_000));
@@ -193,13 +193,13 @@ impl Story {
             "log" => {
                 let id = peer(word()?)?;
                 let node = self.world()?.node(id).ok_or("there is no such peer")?;
-                let entries: Vec<_> = node.mirror.iter().map(words::entry).collect();
+                let entries: Vec<_> = node.mirror.iter().map(format::entry).collect();
                 self.tell(format!("{id}: {}", entries.join(" ")));
             }
             "progress" => {
                 let group = self.running(peer(word()?)?)?.group.as_ref();
                 let lines = group.into_iter().flat_map(|group| group.progress());
-                let lines: Vec<_> = lines.map(|(id, it)| words::progress(id, &it)).collect();
+                let lines: Vec<_> = lines.map(|(id, it)| format::progress(id, &it)).collect();
                 lines.into_iter().for_each(|line| self.tell(line));
             }
             "beat" => {
@@ -215,7 +215,7 @@ impl Story {
             "members" => {
                 let id = peer(word()?)?;
                 let group = self.running(id)?.group.as_ref();
-                let members = group.map(|group| words::members(group.configuration()));
+                let members = group.map(|group| format::members(group.configuration()));
                 self.tell(format!("{id}: {}", members.unwrap_or_default()));
             }
             name => {
@@ -320,7 +320,7 @@ impl Story {
     fn tell_status(&mut self, id: PeerId) {
         let node = self.world.as_ref().and_then(|world| world.node(id));
         let line = match node.and_then(|node| node.group.as_ref()) {
-            Some(group) => words::status(group),
+            Some(group) => format::status(group),
             None => format!("{id}: down"),
         };
         self.tell(line);
@@ -355,19 +355,19 @@ impl Story {
         };
         world.posted.clear();
         let heard = world.heard.as_mut().map(std::mem::take).unwrap_or_default();
-        if let Some(line) = words::effect(action, &effect) {
+        if let Some(line) = format::effect(action, &effect) {
             self.tell(line);
         }
         if let Effect::Delivered(message, taken) = &effect {
             if !self.quiet {
-                self.tell(words::message(message));
+                self.tell(format::message(message));
             }
             if let Err(error) = taken {
                 self.tell(format!("{} refuses: {error}", message.to));
             }
         }
         for (id, event) in heard {
-            if let Some(line) = words::event(id, &event) {
+            if let Some(line) = format::event(id, &event) {
                 self.tell(line);
             }
         }
@@ -436,7 +436,7 @@ impl Story {
                 _ => Action::Again { from, to, at },
             })?;
             if let Effect::Lost(message) = effect {
-                self.tell(format!("{} (lost)", words::message(&message)));
+                self.tell(format!("{} (lost)", format::message(&message)));
             }
             return Ok(());
         }
@@ -486,7 +486,7 @@ impl Story {
         if let Effect::Lost(message) = self.act(&Action::Drop { from, to, at })?
             && tell
         {
-            self.tell(format!("{} (lost)", words::message(&message)));
+            self.tell(format!("{} (lost)", format::message(&message)));
         }
         Ok(())
     }
