@@ -150,9 +150,9 @@ impl Storage {
         macro_rules! large_reply {
             ($variant:ident, $result:expr) => {{
                 Box::pin(async move {
-                    let (result, room) = split_permit($result.await);
+                    let (result, permit) = split_permit($result.await);
                     let response = error::into_response(&self, result)?;
-                    Ok(StoreResponse { reply: Reply::$variant(response), permit: room })
+                    Ok(StoreResponse { reply: Reply::$variant(response), permit })
                 })
             }};
         }
@@ -176,9 +176,9 @@ impl Storage {
             }
             Request::RawScan(request) => Box::pin(async move {
                 let quirk = caller.scans;
-                let (result, room) = split_permit(raw::scan::scan(&self, request, caller).await);
+                let (result, permit) = split_permit(raw::scan::scan(&self, request, caller).await);
                 let response = error::apply_scan_quirk(error::into_response(&self, result), quirk)?;
-                Ok(StoreResponse { reply: Reply::RawScan(response), permit: room })
+                Ok(StoreResponse { reply: Reply::RawScan(response), permit })
             }),
             Request::RawBatchScan(request) => {
                 large_reply!(RawBatchScan, raw::scan::batch_scan(&self, request, caller))
@@ -270,7 +270,7 @@ fn split_permit<T>(
     result: Result<(T, ResponsePermit), StorageError>,
 ) -> (Result<T, StorageError>, ResponsePermit) {
     match result {
-        Ok((response, room)) => (Ok(response), room),
+        Ok((response, permit)) => (Ok(response), permit),
         Err(error) => (Err(error), ResponsePermit::default()),
     }
 }

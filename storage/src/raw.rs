@@ -126,7 +126,7 @@ pub(crate) async fn get(
     caller: Caller,
 ) -> Result<(RawGetResponse, ResponsePermit), StorageError> {
     let RawGetRequest { context, key, cf } = request;
-    let mut claim = None;
+    let mut reservation = None;
     loop {
         let Some((found, _)) = found(storage, context.as_ref(), &cf, &key).await? else {
             let not_found = RawGetResponse { not_found: true, ..Default::default() };
@@ -137,7 +137,8 @@ pub(crate) async fn get(
         if size == 0 {
             return Ok((response, ResponsePermit::default()));
         }
-        let mut larger = claim.take().unwrap_or_else(|| storage.claim(caller.connection.clone()));
+        let mut larger =
+            claim.take().unwrap_or_else(|| storage.reserve_response(caller.connection.clone()));
         if larger.try_reserve(size) {
             return Ok((response, larger.finish(size)));
         }
@@ -293,7 +294,7 @@ pub(crate) async fn compare_and_swap(
     let expected = (!request.previous_not_exist).then_some(request.previous_value);
     // The answer to a swap that takes place has the expected value. A write cannot be taken back, so
     // there is room for that before.
-    let mut claim = storage.claim(caller.connection);
+    let mut reservation = storage.reserve_response(caller.connection);
     let size = expected.as_ref().map_or(0, quota_bytes);
     if !claim.try_reserve(size) {
         claim.wait_for(size, size).await?;

@@ -234,7 +234,7 @@ type Outcome<A> = Result<Option<A>, StorageError>;
 
 impl Storage {
     /// A claim for one answer that leaves by this connection.
-    pub(crate) fn claim(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
+    pub(crate) fn reserve_response(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
         self.shared.reads.quota.claim(connection)
     }
 
@@ -247,7 +247,7 @@ impl Storage {
         connection: Option<Arc<ConnectionQuota>>,
         begin: impl Fn(RegionSnapshot, u64) -> R + Send,
     ) -> Result<(R::Output, ResponsePermit), StorageError> {
-        let mut slice = TimeSlice::new(self.claim(connection));
+        let mut slice = TimeSlice::new(self.reserve_response(connection));
         let mut permit = match R::MAY_BE_SHORT || !self.shared.has_other_threads {
             true => None,
             false => Some(self.shared.reads.admit_long_read().await?),

@@ -147,32 +147,32 @@ impl Relay {
 
     /// Answers a request for which [`Relay::is_needed`].
     pub async fn run(mut self, request: Request) -> Result<StoreResponse, Status> {
-        let (reply, room) = match request {
+        let (reply, permit) = match request {
             Request::RawScan(scan) => {
                 let range = kvrpcpb::KeyRange {
                     start_key: scan.start_key.clone(),
                     end_key: scan.end_key.clone(),
                 };
-                let (kvs, room) = crate::split_permit(self.scan(&scan, &[range]).await);
+                let (kvs, permit) = crate::split_permit(self.scan(&scan, &[range]).await);
                 let response = self
                     .respond(kvs.map(|kvs| kvrpcpb::RawScanResponse { kvs, region_error: None }));
-                (Reply::RawScan(apply_scan_quirk(response, self.caller.scans)?), room)
+                (Reply::RawScan(apply_scan_quirk(response, self.caller.scans)?), permit)
             }
             Request::RawBatchScan(batch) => {
                 let kvrpcpb::RawBatchScanRequest { each_limit, key_only, cf, reverse, .. } = batch;
                 let limit = each_limit;
                 let scan =
                     kvrpcpb::RawScanRequest { limit, key_only, cf, reverse, ..Default::default() };
-                let (kvs, room) = crate::split_permit(self.scan(&scan, &batch.ranges).await);
+                let (kvs, permit) = crate::split_permit(self.scan(&scan, &batch.ranges).await);
                 let response =
                     kvs.map(|kvs| kvrpcpb::RawBatchScanResponse { kvs, region_error: None });
-                (Reply::RawBatchScan(self.respond(response)?), room)
+                (Reply::RawBatchScan(self.respond(response)?), permit)
             }
             Request::RawBatchGet(get) => {
-                let (pairs, room) = crate::split_permit(self.batch_get(get).await);
+                let (pairs, permit) = crate::split_permit(self.batch_get(get).await);
                 let response =
                     pairs.map(|pairs| kvrpcpb::RawBatchGetResponse { pairs, region_error: None });
-                (Reply::RawBatchGet(self.respond(response)?), room)
+                (Reply::RawBatchGet(self.respond(response)?), permit)
             }
             Request::RawChecksum(sum) => {
                 let response = self.checksum(sum).await;
@@ -192,7 +192,7 @@ impl Relay {
             }
             other => unreachable!("{} is never relayed", other.name()),
         };
-        Ok(StoreResponse { reply, permit: room })
+        Ok(StoreResponse { reply, permit })
     }
 
     fn respond<R: Refusable>(&self, response: Result<R, StorageError>) -> Result<R, Status> {
@@ -210,7 +210,7 @@ impl Relay {
     }
 
     fn gather(&self) -> Gathered {
-        let claim = self.storage.claim(self.caller.connection.clone());
+        let claim = self.storage.reserve_response(self.caller.connection.clone());
         Gathered { pairs: Vec::new(), bytes: 0, claim }
     }
 

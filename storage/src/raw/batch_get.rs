@@ -81,6 +81,6 @@ pub(crate) async fn batch_get(
         next: 0,
         found: Pairs::default(),
     };
-    let (pairs, room) = storage.read(target, caller.connection, begin).await?;
-    Ok((RawBatchGetResponse { pairs, ..Default::default() }, room))
+    let (pairs, permit) = storage.read(target, caller.connection, begin).await?;
+    Ok((RawBatchGetResponse { pairs, ..Default::default() }, permit))
 }

@@ -163,9 +163,9 @@ pub(crate) async fn scan(
     let upper = if request.reverse { &request.start_key } else { &request.end_key };
     let has_upper_bound = !upper.is_empty();
     let range = KeyRange { start_key: request.start_key, end_key: request.end_key };
-    let (found, room) = run(storage, target, caller.connection, options, vec![range]).await?;
+    let (found, permit) = run(storage, target, caller.connection, options, vec![range]).await?;
     check_scan_quirk(caller.scans, &found.region, has_upper_bound, options, found.pairs.len())?;
-    Ok((RawScanResponse { kvs: found.pairs, ..Default::default() }, room))
+    Ok((RawScanResponse { kvs: found.pairs, ..Default::default() }, permit))
 }
 
 /// Scans several ranges of one region.
@@ -182,8 +182,8 @@ pub(crate) async fn batch_scan(
         key_only: request.key_only,
         direction: direction(request.reverse),
     };
-    let (found, room) = run(storage, target, caller.connection, options, request.ranges).await?;
-    Ok((RawBatchScanResponse { kvs: found.pairs, ..Default::default() }, room))
+    let (found, permit) = run(storage, target, caller.connection, options, request.ranges).await?;
+    Ok((RawBatchScanResponse { kvs: found.pairs, ..Default::default() }, permit))
 }
 
 /// Checks that a client with this habit comes to the right result with an answer of so many pairs.

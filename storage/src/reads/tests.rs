@@ -169,7 +169,7 @@ impl Fixture {
         let caller = Caller { connection: connection.cloned(), ..Caller::default() };
         let result = self.storage.handle(request.into(), caller);
         let scanned = |result| match result {
-            Ok(StoreResponse { reply: Reply::RawScan(response), permit: room }) => (response, room),
+            Ok(StoreResponse { reply: Reply::RawScan(response), permit }) => (response, permit),
             other => panic!("{other:?}"),
         };
         result.map(scanned).boxed()
@@ -195,9 +195,9 @@ async fn a_short_scan_completes_on_its_callers_thread() {
         // The lease may have run out, or others have the core for the whole of its turn.
         let mut attempts =
             (0..100).map(|_| fixture.scan(100, reverse, Some(&connection)).now_or_never());
-        let (response, room) = attempts.find_map(|result| result).expect("it goes nowhere else");
+        let (response, permit) = attempts.find_map(|result| result).expect("it goes nowhere else");
         assert_eq!(response.kvs.len(), 100, "{:?}", response.region_error);
-        assert!(room.bytes() > 100 * 1_000);
+        assert!(permit.bytes() > 100 * 1_000);
     }
     fixture.running.stop();
 }

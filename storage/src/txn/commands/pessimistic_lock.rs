@@ -108,7 +108,7 @@ pub(crate) async fn pessimistic_lock(
     )
     .await
     {
-        Ok((got, room)) => Ok((locking.response(got), room)),
+        Ok((got, permit)) => Ok((locking.response(got), permit)),
         // Clients in this mode expect a result for their key.
         Err(StorageError::Key(error)) if locking.forces => {
             let failed = PessimisticLockKeyResultType::LockResultFailed.into();
@@ -144,12 +144,12 @@ async fn lock_or_wait(
     let mut locking = locking.clone();
     loop {
         let (asked, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
-        let claim = storage.claim(connection.clone());
+        let claim = storage.reserve_response(connection.clone());
         let attempt = storage.execute(target, keys.clone(), needs, move |cx| {
             asked.decide(cx, queued.as_deref(), claim)
         });
         match attempt.await {
-            Ok(Attempt::Locked(got, room)) => return Ok((got, room)),
+            Ok(Attempt::Locked(got, permit)) => return Ok((got, permit)),
             Ok(Attempt::Waits) => {}
             Err(StorageError::Key(error))
                 if error.conflict.is_some() && locking.retries_conflicts =>

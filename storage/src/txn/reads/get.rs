@@ -83,18 +83,18 @@ pub(crate) async fn get(
         }
         found
     };
-    let (mut found, mut room) = (found, ResponsePermit::default());
+    let (mut found, mut permit) = (found, ResponsePermit::default());
     if let Some(size) =
         found.as_ref().map(|(value, _)| value.len()).filter(|size| *size > SMALL_VALUE_BYTES)
     {
-        let mut claim = storage.claim(caller.connection.clone());
+        let mut reservation = storage.reserve_response(caller.connection.clone());
         if claim.try_reserve(size) {
-            room = claim.finish(size);
+            permit = claim.finish(size);
         } else {
             // The value takes no room while its request waits for some.
             drop(found.take());
             let mut pairs;
-            (pairs, room) =
+            (pairs, permit) =
                 Box::pin(read_all(storage, target, caller, reading.clone(), keys.into())).await?;
             found = match pairs.pop() {
                 Some(KvPair { error: Some(error), .. }) => return Err(StorageError::Key(error)),
@@ -105,7 +105,7 @@ pub(crate) async fn get(
     storage.end_read(target.region, reading.ts).await?;
     let not_found = found.is_none();
     let (value, commit_ts) = found.unwrap_or_default();
-    Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, room))
+    Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, permit))
 }
 
 /// Gets that are under way.
@@ -173,7 +173,7 @@ pub(crate) async fn batch_get(
     let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
     let ts = reading.ts;
-    let (pairs, room) = read_all(storage, target, caller, reading, keys).await?;
+    let (pairs, permit) = read_all(storage, target, caller, reading, keys).await?;
     storage.end_read(target.region, ts).await?;
-    Ok((BatchGetResponse { pairs, ..Default::default() }, room))
+    Ok((BatchGetResponse { pairs, ..Default::default() }, permit))
 }

@@ -97,9 +97,9 @@ pub(crate) async fn by_key(
     caller: Caller,
 ) -> Result<(MvccGetByKeyResponse, ResponsePermit), StorageError> {
     let target = storage.target(request.context.as_ref())?;
-    let (info, room) =
+    let (info, permit) =
         read_info(storage, target, caller, &Key::new(&target, &request.key)?).await?;
-    Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, room))
+    Ok((MvccGetByKeyResponse { info: Some(info), ..Default::default() }, permit))
 }
 
 /// The first key of the region that a transaction has locked, or else the first that it has written.
@@ -134,6 +134,9 @@ pub(crate) async fn by_start_ts(
         .scan_region(target.region, move || first_key(&view, Timestamp(request.start_ts)))
         .await?;
     let Some(key) = found else { return Ok(Default::default()) };
-    let (info, room) = read_info(storage, target, caller, &key).await?;
-    Ok((MvccGetByStartTsResponse { key: key.plain, info: Some(info), ..Default::default() }, room))
+    let (info, permit) = read_info(storage, target, caller, &key).await?;
+    Ok((
+        MvccGetByStartTsResponse { key: key.plain, info: Some(info), ..Default::default() },
+        permit,
+    ))
 }

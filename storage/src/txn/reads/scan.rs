@@ -387,7 +387,7 @@ pub(crate) async fn scan(
         stored: Vec::new(),
         plain: Vec::new(),
     };
-    let (pairs, room) = storage.read(target, caller.connection, begin).await?;
+    let (pairs, permit) = storage.read(target, caller.connection, begin).await?;
     storage.end_read(target.region, options.reading.ts).await?;
-    Ok((ScanResponse { pairs, ..Default::default() }, room))
+    Ok((ScanResponse { pairs, ..Default::default() }, permit))
 }

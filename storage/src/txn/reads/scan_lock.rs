@@ -98,7 +98,7 @@ pub(crate) async fn scan_lock(
     storage.txn().lock_table.before_read(up_to, span).await.map_err(StorageError::Key)?;
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
     let wanted = move |lock: &Lock| lock.start_ts <= up_to;
-    let (locks, room) = storage.locks(target, range, limit, wanted, caller.connection).await?;
+    let (locks, permit) = storage.locks(target, range, limit, wanted, caller.connection).await?;
     let locks = locks.into_iter().map(|(_, info)| info).collect();
-    Ok((ScanLockResponse { locks, ..Default::default() }, room))
+    Ok((ScanLockResponse { locks, ..Default::default() }, permit))
 }
