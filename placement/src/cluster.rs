@@ -201,9 +201,9 @@ impl Cluster {
             self.log_end(id);
         }
         if self.operators.get(id).is_some() {
-            let order = self.proceed(&report, now);
+            let command = self.proceed(&report, now);
             if self.operators.get(id).is_some() {
-                return order;
+                return command;
             }
         }
         // Another region may be about to be merged into this one.
@@ -259,7 +259,7 @@ impl Cluster {
     /// replicas from now on as a person has asked for.
     fn proceed(&mut self, report: &RegionReport, now: Time) -> Option<SchedulingCommand> {
         let id = report.region.id;
-        let order = self.operators.on_report(report, now);
+        let command = self.operators.on_report(report, now);
         if self.operators.get(id).is_none() {
             self.log_end(id);
             if let Some(Finished { operator, status: Status::Success, .. }) =
@@ -269,7 +269,7 @@ impl Cluster {
                 self.config.choose(operator.range(), wanted);
             }
         }
-        order
+        command
     }
 
     fn log_end(&self, id: RegionId) {
@@ -319,23 +319,23 @@ impl Cluster {
         // An order may have been lost, and of a region that rests the next report comes minutes later.
         let mut regions: Vec<_> = self.operators.iter().map(|operator| operator.region).collect();
         regions.extend(part.iter().map(|report| report.region.id));
-        let mut orders: Vec<_> =
+        let mut commands: Vec<_> =
             regions.into_iter().filter_map(|id| self.check_region(id, now, &mut *fresh)).collect();
         if !self.is_paused(Scheduler::Place, now) {
             let may_move = self.operators.may_schedule(OperatorKind::Place);
             let mut fresh = || if may_move { fresh() } else { None };
             for proposed in rule_placement::improve(&self.view(now), &part, &mut fresh) {
-                orders.extend(self.start(proposed, now));
+                commands.extend(self.start(proposed, now));
             }
         }
-        orders.extend(rule_placement::split_commands(&self.view(now), &part));
+        commands.extend(rule_placement::split_commands(&self.view(now), &part));
         if !self.is_paused(Scheduler::Merge, now)
             && let Some(proposed) = merges::small_neighbours(&self.view(now), &part, &mut *fresh)
         {
-            orders.extend(self.start(proposed, now));
+            commands.extend(self.start(proposed, now));
         }
-        orders.extend(self.balance(now, fresh));
-        orders
+        commands.extend(self.balance(now, fresh));
+        commands
     }
 
     /// Merges a region into its neighbour on request. Does nothing if that is under way.
@@ -408,8 +408,8 @@ mod tests {
     use crate::testing::{report, stores};
     use esker_model::{Action, PeerChange, PeerLocation, Role};
 
-    fn adds_learner_on(order: Option<SchedulingCommand>, store: u64) -> bool {
-        let Some(SchedulingCommand { action: Action::ChangePeers(changes), .. }) = order else {
+    fn adds_learner_on(command: Option<SchedulingCommand>, store: u64) -> bool {
+        let Some(SchedulingCommand { action: Action::ChangePeers(changes), .. }) = command else {
             return false;
         };
         matches!(&changes[..], [PeerChange::AddLearner(location)] if location.store == StoreId(store))
@@ -432,14 +432,14 @@ mod tests {
             Some(PeerId(next))
         };
         let alone = report(1, "", "").build();
-        let order = cluster.heartbeat(alone, Time::from_millis(1), &mut fresh).unwrap();
-        assert!(adds_learner_on(order, 2));
+        let command = cluster.heartbeat(alone, Time::from_millis(1), &mut fresh).unwrap();
+        assert!(adds_learner_on(command, 2));
         // The region has two voters of three. The heartbeat that shows the first operator done also
         // starts the next one, for store 3.
         let mut two = report(1, "", "").with(2, Role::Voter).conf_ver(3).build();
         two.region.peers[1].id = PeerId(901);
-        let order = cluster.heartbeat(two, Time::from_millis(2), &mut fresh).unwrap();
-        assert!(adds_learner_on(order, 3));
+        let command = cluster.heartbeat(two, Time::from_millis(2), &mut fresh).unwrap();
+        assert!(adds_learner_on(command, 3));
     }
 
     #[test]
@@ -452,8 +452,8 @@ mod tests {
         };
         let now = Time::from_millis(1);
         let two = || report(1, "", "").voters(&[1, 2]);
-        let order = cluster.heartbeat(two().build(), now, &mut fresh).unwrap();
-        assert!(adds_learner_on(order, 3));
+        let command = cluster.heartbeat(two().build(), now, &mut fresh).unwrap();
+        assert!(adds_learner_on(command, 3));
         let mut pending = two().with(3, Role::Learner).conf_ver(4).pending(3).build();
         let learner = PeerId(901);
         pending.region.peers[2].id = learner;
@@ -465,9 +465,9 @@ mod tests {
         );
         let known = cluster.stores.get(StoreId(3)).unwrap().descriptor.clone();
         cluster.stores.put(StoreDescriptor { state: StoreState::Tombstone, ..known }, now);
-        let order = cluster.heartbeat(pending, now, &mut fresh).unwrap().expect("it goes on");
+        let command = cluster.heartbeat(pending, now, &mut fresh).unwrap().expect("it goes on");
         let remove = PeerChange::Remove(PeerLocation { peer: learner, store: StoreId(3) });
-        assert_eq!(order.action, Action::ChangePeers(vec![remove]));
+        assert_eq!(command.action, Action::ChangePeers(vec![remove]));
     }
 
     #[test]
@@ -502,8 +502,8 @@ mod tests {
         let last = report(count, &key(count), "").voters(&[1, 2]).leader(1).conf_ver(2).build();
         let mut fresh = || Some(PeerId(900_000));
         let lost = cluster.heartbeat(last, now, &mut fresh).unwrap().expect("it lacks a replica");
-        let orders = cluster.tick(now.plus_millis(RESEND_AFTER_MS), &mut || None);
-        assert!(orders.contains(&lost), "{orders:?}");
+        let commands = cluster.tick(now.plus_millis(RESEND_AFTER_MS), &mut || None);
+        assert!(commands.contains(&lost), "{commands:?}");
     }
 
     #[test]
@@ -532,8 +532,8 @@ mod tests {
             assert_eq!(cluster.heartbeat(region, now, &mut || None), Ok(None));
         }
         let mut merge = || cluster.merge(RegionId(1), RegionId(2), now, &mut || None).unwrap();
-        let order = merge().expect("all is ready");
-        assert_eq!((order.region, order.action), (RegionId(1), Action::Merge(RegionId(2))));
+        let command = merge().expect("all is ready");
+        assert_eq!((command.region, command.action), (RegionId(1), Action::Merge(RegionId(2))));
         assert_eq!(merge(), None, "it is under way");
         cluster
     }
@@ -560,8 +560,8 @@ mod tests {
         cluster.stores.put(StoreDescriptor { state: StoreState::Tombstone, ..known }, now);
         for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
             let region = report(id, start, end).voters(&[1, 2, 3]).build();
-            let order = cluster.heartbeat(region, now, &mut || Some(PeerId(900 + id))).unwrap();
-            assert!(adds_learner_on(order, 4), "region {id}");
+            let command = cluster.heartbeat(region, now, &mut || Some(PeerId(900 + id))).unwrap();
+            assert!(adds_learner_on(command, 4), "region {id}");
         }
         let status = &cluster.operators.last_finished(RegionId(1)).unwrap().status;
         assert!(matches!(status, Status::Cancelled(why) if why.contains("region 2")), "{status:?}");
@@ -570,9 +570,9 @@ mod tests {
     #[test]
     fn without_a_fresh_id_nothing_is_planned_and_nothing_breaks() {
         let mut cluster = cluster(3);
-        let order =
+        let command =
             cluster.heartbeat(report(1, "", "").build(), Time::from_millis(1), &mut || None);
-        assert_eq!(order, Ok(None));
+        assert_eq!(command, Ok(None));
         assert_eq!(cluster.operators.iter().count(), 0);
     }
 
@@ -591,9 +591,9 @@ mod tests {
         let last = report(id, start, end).voters(&[1, 2, 3]).build();
         cluster.heartbeat(last, Time::from_millis(3), &mut none).unwrap();
         assert!(cluster.regions.covers_all_keys());
-        let orders = cluster.tick(Time::from_millis(4), &mut none);
-        assert_eq!(orders.len(), 2);
-        assert!(orders.iter().all(|order| matches!(order.action, Action::TransferLeader(_))));
+        let commands = cluster.tick(Time::from_millis(4), &mut none);
+        assert_eq!(commands.len(), 2);
+        assert!(commands.iter().all(|command| matches!(command.action, Action::TransferLeader(_))));
     }
 
     #[test]

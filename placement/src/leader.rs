@@ -380,16 +380,16 @@ impl LeaderState {
 
     /// Sends orders to the leaders they are for. An order that cannot be sent is dropped. The next
     /// report of its region causes it again.
-    pub fn send_commands(&self, orders: impl IntoIterator<Item = SchedulingCommand>) {
+    pub fn send_commands(&self, commands: impl IntoIterator<Item = SchedulingCommand>) {
         let streams = self.streams.lock();
-        for order in orders {
-            let Some(stream) = streams.get(&order.leader.store) else {
-                debug!(region = %order.region, store = %order.leader.store, "no stream to its store");
+        for command in commands {
+            let Some(stream) = streams.get(&command.leader.store) else {
+                debug!(region = %command.region, store = %command.leader.store, "no stream to its store");
                 continue;
             };
-            let response = convert::order(self.cluster_id, &order);
+            let response = convert::command(self.cluster_id, &command);
             if stream.try_send(Ok(response)).is_err() {
-                debug!(region = %order.region, store = %order.leader.store, "its stream is full or closed");
+                debug!(region = %command.region, store = %command.leader.store, "its stream is full or closed");
             }
         }
     }
@@ -588,8 +588,8 @@ mod tests {
         let rule = rule("eu", "a", "", &[(ReplicaKind::Voter, 3, vec![])]);
         let rule = Some(convert::rules::rule_message(&rule));
         let request = wire::SetRuleRequest { rule, ..Default::default() };
-        let answer = rules::set_rule(leader_state.clone(), request).await.expect("it leads");
-        assert_eq!(answer.refusal, "");
+        let response = rules::set_rule(leader_state.clone(), request).await.expect("it leads");
+        assert_eq!(response.refusal, "");
         let durable = DurableState::decode(state.take_written()).expect("it was written just now");
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         let mut next = Cluster::new(StoreMap::default(), config, limits);

@@ -143,8 +143,8 @@ impl Scene {
             for message in messages {
                 let message = RegionHeartbeatRequest::decode(message).expect("it is a message");
                 let report = RegionReport::try_from(message).expect("it makes sense");
-                let order = self.cluster.heartbeat(report, self.now, &mut || None);
-                assert_eq!(order, Ok(None), "all is as it should be");
+                let command = self.cluster.heartbeat(report, self.now, &mut || None);
+                assert_eq!(command, Ok(None), "all is as it should be");
             }
             took += begin.elapsed();
         }
@@ -153,14 +153,14 @@ impl Scene {
 
     /// The longest of some scheduling rounds, and the orders that came of all.
     fn rounds(&mut self, count: u32) -> (Duration, usize) {
-        let (mut longest, mut orders) = (Duration::ZERO, 0);
+        let (mut longest, mut commands) = (Duration::ZERO, 0);
         for _ in 0..count {
             self.pass(500);
             let begin = Instant::now();
-            orders += self.cluster.tick(self.now, &mut || None).len();
+            commands += self.cluster.tick(self.now, &mut || None).len();
             longest = longest.max(begin.elapsed());
         }
-        (longest, orders)
+        (longest, commands)
     }
 }
 
@@ -172,11 +172,11 @@ fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
     assert!(scene.cluster.regions.covers_all_keys());
     let again = scene.hear_all(false);
     let bytes = (IN_USE.load(Ordering::Relaxed) - before) / scene.regions as usize;
-    let (converged, orders) = scene.rounds(20);
-    assert_eq!(orders, 0, "every store leads as many regions");
+    let (converged, commands) = scene.rounds(20);
+    assert_eq!(commands, 0, "every store leads as many regions");
     scene.hear_all(true);
-    let (busy, orders) = scene.rounds(4);
-    assert!(orders > 0, "half of the stores lead nothing");
+    let (busy, commands) = scene.rounds(4);
+    assert!(commands > 0, "half of the stores lead nothing");
 
     let a_second = |took: Duration| scene.regions as f64 / took.as_secs_f64();
     println!("{} regions on {} stores", scene.regions, scene.stores);

@@ -22,10 +22,10 @@ impl Cluster {
         for scheduler in self.config.tuning.end_pauses(now) {
             info!(%scheduler, "the scheduler's pause is over");
         }
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         let had_time = self.began.is_some_and(|began| now.millis_since(began) >= WARM_UP_MS);
         if !had_time && !self.regions.covers_all_keys() {
-            return orders;
+            return commands;
         }
         for scheduler in Scheduler::ALL {
             if self.is_paused(scheduler, now) {
@@ -49,10 +49,10 @@ impl Cluster {
                 Scheduler::Place | Scheduler::Merge => Vec::new(),
             };
             for operator in proposed {
-                orders.extend(self.start(operator, now));
+                commands.extend(self.start(operator, now));
             }
         }
-        orders
+        commands
     }
 
     /// Whether a person wants a scheduler to do nothing now.
@@ -112,7 +112,7 @@ impl Cluster {
         fresh: FreshPeer<'_>,
     ) -> (Vec<SchedulingCommand>, Vec<ScatterError>) {
         let (changes, mut refused) = scatter::plan_each(&self.view(now), regions);
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         for (region, changes) in changes {
             let Some(report) = self.regions.get(region).cloned() else { continue };
             let plan = moves::plan(&self.view(now), region, &changes, None, &mut *fresh);
@@ -125,13 +125,13 @@ impl Cluster {
                 Ok(self.admit(Operator::plan(&report, kind, reason, plan.steps, now), now)?)
             });
             match begun {
-                Ok(order) => orders.extend(order),
+                Ok(command) => commands.extend(command),
                 // It stays as it is.
                 Err(why) if why.is_misplaced() => {}
                 Err(why) => refused.push(ScatterError::Refused { region, why }),
             }
         }
-        (orders, refused)
+        (commands, refused)
     }
 }
 
@@ -200,23 +200,23 @@ mod tests {
         let plan = moves::plan(&cluster.view(NOW), RegionId(1), &changes, None, &mut fresh);
         let (kind, why) = (OperatorKind::Region, "for the test".to_owned());
         let operator = Operator::plan(&region, kind, why, plan.unwrap().steps, NOW);
-        let order = cluster.start(operator, NOW).expect("a new replica");
-        obey(&mut region, &order.action);
+        let command = cluster.start(operator, NOW).expect("a new replica");
+        obey(&mut region, &command.action);
         let next = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
         assert!(next.is_some(), "it is filled, and could vote");
 
         let lost = cluster.stores.get(StoreId(3)).unwrap().descriptor.clone();
         let lost = StoreDescriptor { state: StoreState::Tombstone, ..lost };
         cluster.put_store(lost, NOW);
-        let order = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap().unwrap();
+        let command = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap().unwrap();
         let ended = cluster.operators.last_finished(RegionId(1)).unwrap();
         let said = "the replica on store 3 is to be replaced first";
         assert_eq!(ended.status, Status::Cancelled(said.to_owned()));
         // The new replica takes the place of the lost one, and store 2 keeps its own.
-        let mut order = Some(order);
-        while let Some(SchedulingCommand { action, .. }) = order {
+        let mut command = Some(command);
+        while let Some(SchedulingCommand { action, .. }) = command {
             obey(&mut region, &action);
-            order = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
+            command = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
         }
         let mut at: Vec<_> = region.region.peers.iter().map(|peer| peer.store.0).collect();
         at.sort_unstable();
@@ -308,11 +308,12 @@ mod tests {
             cluster.heartbeat(region, NOW, &mut fresh).unwrap();
         }
         let named: Vec<_> = (1..=5).map(RegionId).collect();
-        let (orders, refused) = cluster.scatter(&named, NOW, &mut fresh);
+        let (commands, refused) = cluster.scatter(&named, NOW, &mut fresh);
         assert_eq!(refused, [ScatterError::Unknown { region: RegionId(5) }]);
-        let copies = orders.iter().filter(|order| matches!(order.action, Action::ChangePeers(_)));
-        assert!(copies.count() >= 2, "two stores have nothing: {orders:?}");
-        let region = orders[0].region;
+        let copies =
+            commands.iter().filter(|command| matches!(command.action, Action::ChangePeers(_)));
+        assert!(copies.count() >= 2, "two stores have nothing: {commands:?}");
+        let region = commands[0].region;
         // Clients ask again.
         assert_eq!(cluster.scatter(&[region], NOW, &mut fresh), (vec![], vec![]));
         cluster.operators.cancel(region, "for the test", NOW);

@@ -29,7 +29,7 @@ pub struct MoveRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begun {
     /// The order for the region's leader, if there is one at once.
-    pub order: Option<SchedulingCommand>,
+    pub command: Option<SchedulingCommand>,
     /// How many replicas the region is to have afterwards.
     pub wanted: ReplicaCounts,
     /// Whether nothing was left to do.
@@ -71,7 +71,7 @@ impl Cluster {
         let MoveRequest { region, ticket, .. } = *request;
         let known = self.asked_for(region, ticket).and_then(|(operator, _)| operator.asked);
         if let Some(Asked { wanted, .. }) = known {
-            return Ok(Begun { order: None, wanted, is_done: false });
+            return Ok(Begun { command: None, wanted, is_done: false });
         }
         let view = self.view(now);
         let planned = moves::plan(&view, region, &request.changes, request.begun, fresh);
@@ -87,12 +87,12 @@ impl Cluster {
             if let Some(known) = self.regions.get(region) {
                 self.config.choose(&known.region.range, wanted);
             }
-            return Ok(Begun { order: None, wanted, is_done: true });
+            return Ok(Begun { command: None, wanted, is_done: true });
         };
         let reason = format!("region {region}: replicas changed on request");
         let mut operator = Operator::plan(&report, OperatorKind::Admin, reason, plan.steps, now);
         operator.asked = Some(Asked { ticket, wanted });
-        Ok(Begun { order: self.admit(operator, now)?, wanted, is_done: false })
+        Ok(Begun { command: self.admit(operator, now)?, wanted, is_done: false })
     }
 
     /// Ends a region's operator on request, and returns it.
@@ -156,14 +156,14 @@ mod tests {
         };
         let begun = cluster.change_replicas(&request, now, &mut fresh).unwrap();
         let again = cluster.change_replicas(&request, now, &mut fresh).unwrap();
-        assert_eq!(again, Begun { order: None, ..begun.clone() });
-        let mut order = begun.order;
+        assert_eq!(again, Begun { command: None, ..begun.clone() });
+        let mut command = begun.command;
         let learner = PeerLocation { peer: PeerId(901), store: StoreId(4) };
-        let first = order.as_ref().map(|order| &order.action);
+        let first = command.as_ref().map(|command| &command.action);
         assert_eq!(first, Some(&Action::ChangePeers(vec![PeerChange::AddLearner(learner)])));
-        while let Some(SchedulingCommand { action, .. }) = order {
+        while let Some(SchedulingCommand { action, .. }) = command {
             obey(&mut region, &action);
-            order = cluster.heartbeat(region.clone(), now, &mut fresh).unwrap();
+            command = cluster.heartbeat(region.clone(), now, &mut fresh).unwrap();
         }
         let (_, status) = cluster.asked_for(RegionId(1), 77).unwrap();
         assert_eq!((status, region.region.peers.len()), (&Status::Success, 4));
@@ -191,8 +191,8 @@ mod tests {
         let mut cluster = self::cluster(4);
         assert_eq!(cluster.heartbeat(begun.clone(), now, &mut || None), Ok(None));
         let later = now.plus_millis(REMOVAL_GRACE_MS);
-        let order = cluster.heartbeat(begun, later, &mut || None).unwrap().unwrap();
-        assert_eq!(order.action, Action::ChangePeers(vec![PeerChange::Remove(learner)]));
+        let command = cluster.heartbeat(begun, later, &mut || None).unwrap().unwrap();
+        assert_eq!(command.action, Action::ChangePeers(vec![PeerChange::Remove(learner)]));
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
         let (mut cluster, mut region, request) = asked();
         let now = Time::from_millis(1);
         let begun = cluster.change_replicas(&request, now, &mut || Some(PeerId(901))).unwrap();
-        obey(&mut region, &begun.order.unwrap().action);
+        obey(&mut region, &begun.command.unwrap().action);
         region.pending.push(PeerId(901));
         let later = now.plus_millis(cluster.config.stores.disconnected_after_ms);
         for store in 1..=3 {

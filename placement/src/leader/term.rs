@@ -399,9 +399,9 @@ async fn schedule(shared: &Shared, leader_state: &LeaderState) {
             continue;
         }
         let (now, began) = (leader_state.clock.awake(), Instant::now());
-        let orders = leader_state.cluster.write().tick(now, &mut || leader_state.fresh_peer());
+        let commands = leader_state.cluster.write().tick(now, &mut || leader_state.fresh_peer());
         metrics::histogram!("esker_placement_round_seconds").record(began.elapsed());
-        leader_state.send_commands(orders);
+        leader_state.send_commands(commands);
         let saved = async {
             leader_state.save_chosen().await?;
             leader_state.save_tuning().await?;

@@ -320,8 +320,8 @@ mod tests {
         )
     }
 
-    fn action_of(order: Option<SchedulingCommand>) -> Option<Action> {
-        order.map(|order| order.action)
+    fn action_of(command: Option<SchedulingCommand>) -> Option<Action> {
+        command.map(|command| command.action)
     }
 
     fn one(change: PeerChange) -> Action {
@@ -346,9 +346,9 @@ mod tests {
         let catching_up = report(1, "", "").with(2, Role::Learner).conf_ver(2).pending(2);
         assert_eq!(set.on_report(&catching_up.build(), Time::from_millis(3_000)), None);
         let caught_up = report(1, "", "").with(2, Role::Learner).conf_ver(2).build();
-        let order = set.on_report(&caught_up, Time::from_millis(4_000)).unwrap();
-        assert_eq!(order.action, one(PeerChange::AddVoter(location(1, 2))));
-        assert_eq!(order.epoch.conf_ver, 2);
+        let command = set.on_report(&caught_up, Time::from_millis(4_000)).unwrap();
+        assert_eq!(command.action, one(PeerChange::AddVoter(location(1, 2))));
+        assert_eq!(command.epoch.conf_ver, 2);
         let done = report(1, "", "").voters(&[1, 2]).conf_ver(3).build();
         assert_eq!(set.on_report(&done, Time::from_millis(5_000)), None);
         assert!(set.get(RegionId(1)).is_none());
@@ -436,8 +436,8 @@ mod tests {
         let begun = || {
             let mut set = set();
             set.admit(merge(1, 2)).unwrap();
-            let order = set.on_report(&at(1), Time::from_millis(1));
-            assert_eq!(action_of(order), Some(Action::Merge(RegionId(2))));
+            let command = set.on_report(&at(1), Time::from_millis(1));
+            assert_eq!(action_of(command), Some(Action::Merge(RegionId(2))));
             assert_eq!(set.on_report(&at(2), Time::from_millis(2)), None);
             assert!(set.get(RegionId(1)).is_some(), "it is waited for");
             set
@@ -520,8 +520,8 @@ mod tests {
         set.admit(add_replica(1, 2)).unwrap();
         let empty = report(1, "", "").build();
         for second in (0..60).step_by(5) {
-            let order = set.on_report(&empty, Time::from_millis(second * 1_000));
-            assert!(order.is_some(), "it is ordered again after {second} s");
+            let command = set.on_report(&empty, Time::from_millis(second * 1_000));
+            assert!(command.is_some(), "it is ordered again after {second} s");
         }
         assert_eq!(set.on_report(&empty, Time::from_millis(COMMAND_TIMEOUT_MS)), None);
         let Status::Cancelled(why) = &set.last_finished(RegionId(1)).unwrap().status else {

@@ -295,12 +295,12 @@ fn can_decide(
         let votes = matches!(peer.role, Role::Voter | Role::IncomingVoter);
         (votes || is_in(promote, peer)) && !is_in(demote, peer)
     });
-    let (mut answer, mut all) = (0, unheard);
+    let (mut responsive, mut all) = (0, unheard);
     for voter in voters {
         all += 1;
-        answer += usize::from(!report.down.iter().any(|down| down.peer == voter.id));
+        responsive += usize::from(!report.down.iter().any(|down| down.peer == voter.id));
     }
-    answer * 2 > all
+    responsive * 2 > all
 }
 
 /// Has a voter lead as soon as it has caught up.
@@ -406,8 +406,8 @@ mod tests {
         assert_eq!(step.progress(&region), Progress::Wait, "a learner is not filled yet");
         region.pending.clear();
         // Store 2 is to lose its vote, too.
-        let order = Progress::Send(Action::TransferLeader(location(3)));
-        assert_eq!(step.progress(&region), order);
+        let command = Progress::Send(Action::TransferLeader(location(3)));
+        assert_eq!(step.progress(&region), command);
         region.leader = *region.region.peer(peer_id(1, 3)).unwrap();
         let Progress::Send(action) = step.progress(&region) else { panic!("all is ready") };
         obey(&mut region, &action);
@@ -452,9 +452,9 @@ mod tests {
     #[test]
     fn a_witness_is_added_only_where_the_others_do_not_need_it() {
         let add = Step::AddWitness(location(4));
-        let order = Action::ChangePeers(vec![PeerChange::AddWitness(location(4))]);
+        let command = Action::ChangePeers(vec![PeerChange::AddWitness(location(4))]);
         let three = || report(1, "", "").voters(&[1, 2, 3]);
-        assert_eq!(add.progress(&three().build()), Progress::Send(order));
+        assert_eq!(add.progress(&three().build()), Progress::Send(command));
         assert_eq!(add.progress(&three().down(3, 30).build()), Progress::Wait);
         assert_eq!(add.progress(&report(1, "", "").build()), Progress::Wait);
         let added = || report(1, "", "").voters(&[1, 2, 3, 4]);

@@ -288,14 +288,15 @@ pub fn small_neighbours(
 /// Whether a region has had its range for long, was not in use lately, and was neither to be merged in
 /// vain nor changed by a person lately. A leader of placement knows that only of its own time.
 fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
-    let (region, rest) = (report.region.id, view.config.merge_cooldown_ms);
+    let (region, cooldown_ms) = (report.region.id, view.config.merge_cooldown_ms);
     let is_past = |time, for_ms| view.now.millis_since(time) >= for_ms;
     let is_quiet = view.regions.history(region).is_some_and(|history| {
-        is_past(history.range_changed_at, rest) && is_past(history.used, rest / IDLE_PERIOD_DIVISOR)
+        is_past(history.range_changed_at, cooldown_ms)
+            && is_past(history.used, cooldown_ms / IDLE_PERIOD_DIVISOR)
     });
     // Its leader may have moved since.
     let last = view.operators.last_settled(region);
-    is_quiet && last.is_none_or(|last| is_past(last.at, rest))
+    is_quiet && last.is_none_or(|last| is_past(last.at, cooldown_ms))
 }
 
 #[cfg(test)]
@@ -520,8 +521,8 @@ mod tests {
         scene.operators.admit(operator).unwrap();
         let mut region = (**scene.regions.get(RegionId(1)).unwrap()).clone();
         loop {
-            let order = scene.operators.on_report(&region, scene.now);
-            let action = order.unwrap_or_else(|| panic!("{described}: it ended early")).action;
+            let command = scene.operators.on_report(&region, scene.now);
+            let action = command.unwrap_or_else(|| panic!("{described}: it ended early")).action;
             if action == Action::Merge(RegionId(2)) {
                 return region;
             }
@@ -538,9 +539,9 @@ mod tests {
         // The first two of three stores have data, and the first one leads.
         let region =
             |id, start, end, on: [u64; 3]| report(id, start, end).voters(&on).witness(on[2]);
-        let orders = |[a, b, c]: [u64; 3]| [[a, b, c], [a, c, b], [b, c, a], [c, b, a]];
-        for ours in threes().into_iter().flat_map(orders) {
-            for theirs in threes().into_iter().flat_map(orders) {
+        let permutations = |[a, b, c]: [u64; 3]| [[a, b, c], [a, c, b], [b, c, a], [c, b, a]];
+        for ours in threes().into_iter().flat_map(permutations) {
+            for theirs in threes().into_iter().flat_map(permutations) {
                 let layout = format!("from {ours:?} to {theirs:?}");
                 let parts = [region(1, "", "m", ours), region(2, "m", "", theirs)];
                 let mut scene = Scene::new(parts);

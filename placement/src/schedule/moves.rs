@@ -65,10 +65,10 @@ pub enum MoveError {
     #[error("it would have several witnesses, and may have one: add a voter with data instead")]
     SecondWitness,
     #[error(
-        "only {answering} of {voters} voters would answer, and it needs a majority: start the stores \
+        "only {responsive} of {voters} voters would answer, and it needs a majority: start the stores \
          that are down, or replace their replicas first"
     )]
-    TooFewResponsive { answering: usize, voters: usize },
+    TooFewResponsive { responsive: usize, voters: usize },
     #[error(
         "only {left} of the {wanted} voters that the rules want would be left: if that is meant, add --force to \
          `esker region remove-replica`"
@@ -257,15 +257,15 @@ struct Vote {
 fn check_votes(votes: &[Vote]) -> Result<(), MoveError> {
     let voters = votes.len();
     let witnesses = votes.iter().filter(|vote| !vote.has_data).count();
-    let answering = votes.iter().filter(|vote| vote.is_responsive).count();
+    let responsive = votes.iter().filter(|vote| vote.is_responsive).count();
     if witnesses == voters {
         return Err(MoveError::NoVoter);
     }
     if witnesses * 2 > voters {
         return Err(MoveError::WitnessMajority { witnesses, voters });
     }
-    if answering * 2 <= voters {
-        return Err(MoveError::TooFewResponsive { answering, voters });
+    if responsive * 2 <= voters {
+        return Err(MoveError::TooFewResponsive { responsive, voters });
     }
     Ok(())
 }

@@ -176,8 +176,8 @@ mod tests {
             let operator = self.proposed().pop().expect("something is to be done");
             let mut region = (**self.regions.get(RegionId(1)).unwrap()).clone();
             self.operators.admit(operator).unwrap();
-            while let Some(order) = self.operators.on_report(&region, self.now) {
-                obey(&mut region, &order.action);
+            while let Some(command) = self.operators.on_report(&region, self.now) {
+                obey(&mut region, &command.action);
                 let votes = |role| matches!(role, Role::Voter | Role::IncomingVoter);
                 let voters = region.region.peers.iter().filter(|peer| votes(peer.role)).count();
                 assert!(voters >= 3, "{region:?}");
@@ -249,10 +249,10 @@ mod tests {
         let mut scene = Scene::new(&["", "", "", ""]);
         let voters = [(ReplicaKind::Voter, 3, vec![])];
         scene.config.rules.set(rule("some", "g", "p", &voters)).unwrap();
-        let orders = split_commands(&scene.view(), &scene.part());
+        let commands = split_commands(&scene.view(), &scene.part());
         let keys = vec!["g".into(), "p".into()];
-        assert_eq!(orders.len(), 1);
-        assert_eq!((orders[0].region, &orders[0].action), (RegionId(1), &Action::Split(keys)));
+        assert_eq!(commands.len(), 1);
+        assert_eq!((commands[0].region, &commands[0].action), (RegionId(1), &Action::Split(keys)));
         let region = scene.regions.get(RegionId(1)).unwrap().clone();
         let (why, steps) = ("for the test".to_owned(), vec![crate::operator::Step::LeaveJoint]);
         let busy = Operator::plan(&region, OperatorKind::Admin, why, steps, scene.now);

@@ -112,7 +112,7 @@ pub async fn change_replicas(
         .cluster
         .write()
         .change_replicas(&request, now, &mut || leader_state.fresh_peer())?;
-    leader_state.send_commands(begun.order);
+    leader_state.send_commands(begun.command);
     if begun.is_done {
         leader_state.save_chosen().await?;
     }
@@ -122,9 +122,9 @@ pub async fn change_replicas(
 /// Begins to merge a region into a neighbour.
 pub fn merge(leader_state: &LeaderState, region: RegionId, into: RegionId) -> Result<(), Refusal> {
     let now = leader_state.clock.awake();
-    let order =
+    let command =
         leader_state.cluster.write().merge(region, into, now, &mut || leader_state.fresh_peer())?;
-    leader_state.send_commands(order);
+    leader_state.send_commands(command);
     Ok(())
 }
 

@@ -323,10 +323,10 @@ pub fn limits(message: wire::CopyLimits) -> StoreLimits {
 }
 
 /// An order for a region's leader, as a message.
-pub fn order(cluster_id: u64, order: &SchedulingCommand) -> pdpb::RegionHeartbeatResponse {
+pub fn command(cluster_id: u64, command: &SchedulingCommand) -> pdpb::RegionHeartbeatResponse {
     pdpb::RegionHeartbeatResponse {
         header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
-        ..order.into()
+        ..command.into()
     }
 }
 

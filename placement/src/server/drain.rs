@@ -33,7 +33,7 @@ enum SettingError {
 }
 
 /// Has a store leave, or stay after all.
-pub async fn retire_store(
+pub async fn decommission_store(
     leader_state: Arc<LeaderState>,
     request: wire::RetireStoreRequest,
 ) -> Result<wire::RetireStoreResponse, Refusal> {

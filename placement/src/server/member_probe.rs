@@ -164,7 +164,7 @@ impl MemberProbe {
         }
         self.record_silent(&accounted, &present);
         let leader = leader.map(|(id, _)| id);
-        (as_of, self.order(members, leader, present, me))
+        (as_of, self.sorted_result(members, leader, present, me))
     }
 
     /// The members that a roll call waits for: those that were not silent when last asked.
@@ -242,7 +242,7 @@ impl MemberProbe {
         }
     }
 
-    fn order(
+    fn sorted_result(
         &self,
         mut members: Vec<MemberInfo>,
         leader: Option<MemberId>,

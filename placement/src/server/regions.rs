@@ -337,9 +337,9 @@ pub(super) fn scatter(leader_state: &LeaderState, regions: &[RegionId]) -> Scatt
     let now = leader_state.clock.awake();
     let mut failed = Vec::new();
     for group in regions.chunks(SCATTER_BATCH_REGIONS) {
-        let (orders, refused) =
+        let (commands, refused) =
             leader_state.cluster.write().scatter(group, now, &mut || leader_state.fresh_peer());
-        leader_state.send_commands(orders);
+        leader_state.send_commands(commands);
         failed.extend(refused.into_iter().map(|why| (why.region(), why.to_string())));
     }
     let done = regions.len().saturating_sub(failed.len()) * 100;

@@ -106,13 +106,13 @@ pub async fn rules(
         true => audit(&leader_state).await,
         false => Default::default(),
     };
-    let (rules, mut answer) = {
+    let (rules, mut response) = {
         let cluster = leader_state.cluster.read();
         let unchanged_ms = leader_state.clock.awake().millis_since(cluster.stores.changed());
         let rules = cluster.config.rules.iter().cloned();
         let rules: Vec<Rule> = rules.chain([default_rule(&cluster)]).collect();
         let isolation = cluster.config.isolation.as_ref();
-        let answer = wire::RulesResponse {
+        let response = wire::RulesResponse {
             site: Some(convert::rules::site_message(cluster.stores.site(), isolation)),
             chosen: convert::chosen_message(&cluster.config.chosen).ranges,
             unsettled_regions: audit.changing,
@@ -122,7 +122,7 @@ pub async fn rules(
             moves_begin_in_ms: cluster.config.place_cooldown_ms.saturating_sub(unchanged_ms),
             ..Default::default()
         };
-        (rules, answer)
+        (rules, response)
     };
     // Each of a thousand rules is compared with all stores, so heartbeats get the map in between.
     for rule in rules {
@@ -130,13 +130,13 @@ pub async fn rules(
             &leader_state.cluster.read().view(leader_state.clock.awake()),
             &rule.parts,
         );
-        answer.rules.push(wire::RuleState {
+        response.rules.push(wire::RuleState {
             rule: Some(convert::rules::rule_message(&rule)),
             missing: missing.iter().map(Shortage::to_string).collect(),
         });
         tokio::task::yield_now().await;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// What is to be so when a request was carried out.

@@ -22,14 +22,14 @@ fn reading(key: &'static str, end: &'static str) -> RangeRequest {
 
 /// Returns the put's revision.
 async fn put(pd: &mut Served, key: &str, value: &str) -> Result<i64, Status> {
-    let answer = pd.etcd.put(writing(key, value)).await?.into_inner();
-    Ok(answer.header.expect("a header").revision)
+    let response = pd.etcd.put(writing(key, value)).await?.into_inner();
+    Ok(response.header.expect("a header").revision)
 }
 
 /// The pair of the safe point, and the revision of all pairs.
 async fn safe_point(pd: &mut Served) -> Result<(Option<KeyValue>, i64), Status> {
-    let mut answer = pd.etcd.range(reading(SAFE_POINT, "")).await?.into_inner();
-    Ok((answer.kvs.pop(), answer.header.expect("a header").revision))
+    let mut response = pd.etcd.range(reading(SAFE_POINT, "")).await?.into_inner();
+    Ok((response.kvs.pop(), response.header.expect("a header").revision))
 }
 
 #[tokio::test]
@@ -74,11 +74,15 @@ async fn a_range_has_its_keys_in_order_and_as_much_of_them_as_is_asked_for() {
         (RangeRequest { keys_only: true, ..prefix() }, "b/1= b/2=", 2, false),
         (RangeRequest { count_only: true, ..prefix() }, "", 2, false),
     ] {
-        let answer = pd.etcd.range(request.clone()).await.unwrap().into_inner();
+        let response = pd.etcd.range(request.clone()).await.unwrap().into_inner();
         let shown =
             |pair: &KeyValue| format!("{}={}", pair.key.escape_ascii(), pair.value.escape_ascii());
-        let found = answer.kvs.iter().map(shown).collect::<Vec<_>>().join(" ");
-        assert_eq!((&found[..], answer.count, answer.more), (pairs, count, more), "{request:?}");
+        let found = response.kvs.iter().map(shown).collect::<Vec<_>>().join(" ");
+        assert_eq!(
+            (&found[..], response.count, response.more),
+            (pairs, count, more),
+            "{request:?}"
+        );
     }
 }
 
@@ -126,9 +130,9 @@ async fn every_member_lists_all_members_as_endpoints() {
     let cluster_id = first.server.cluster_id();
     for pd in [&mut first, &mut second] {
         let request = MemberListRequest { linearizable: true };
-        let answer = pd.etcd_members.member_list(request).await.unwrap().into_inner();
-        assert_eq!(answer.header.map(|header| header.cluster_id), cluster_id);
-        let members = answer.members.into_iter();
+        let response = pd.etcd_members.member_list(request).await.unwrap().into_inner();
+        assert_eq!(response.header.map(|header| header.cluster_id), cluster_id);
+        let members = response.members.into_iter();
         let listed: Vec<_> =
             members.map(|member| (member.name, member.client_ur_ls, member.is_learner)).collect();
         assert_eq!(listed, expected);

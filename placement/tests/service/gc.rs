@@ -114,8 +114,8 @@ async fn every_call_refuses_a_safe_point_in_the_future() {
                 ttl: i64::MAX,
                 safe_point: future,
             };
-            let answer = pd.client.update_service_gc_safe_point(request).await.unwrap();
-            headers.push(answer.into_inner().header);
+            let response = pd.client.update_service_gc_safe_point(request).await.unwrap();
+            headers.push(response.into_inner().header);
         }
         for header in headers {
             assert!(error_of(&header).is_some_and(|(_, why)| why.contains("future")), "{header:?}");

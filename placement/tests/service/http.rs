@@ -6,7 +6,7 @@ use esker_rpc::proto::esker as wire;
 use serde_json::{Value, json};
 
 use crate::server::{Served, error_of, region_message, store_message};
-use crate::{bootstrapped, heartbeat, next_order, pair, report, split_at_keys};
+use crate::{bootstrapped, heartbeat, next_command, pair, report, split_at_keys};
 
 #[tokio::test]
 async fn any_member_can_be_asked_for_a_page_and_for_a_change() {
@@ -32,12 +32,12 @@ async fn any_member_can_be_asked_for_a_page_and_for_a_change() {
 #[tokio::test]
 async fn no_page_goes_out_when_the_lease_is_gone_under_which_it_was_made() {
     let (group, _, mut pd) = bootstrapped().await;
-    let (_reports, mut orders) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
+    let (_reports, mut commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
     // Nobody cuts, so the page takes its time.
     let asked = pd.send("POST", "/pd/api/v1/regions/split", json!({ "split_keys": ["6D"] }));
     let lost = async {
-        next_order(&mut orders).await.expect("an order to cut");
+        next_command(&mut commands).await.expect("an order to cut");
         group.set_lease(false);
     };
     let ((status, body), ()) = tokio::join!(asked, lost);
@@ -55,7 +55,7 @@ async fn a_long_list_of_regions_comes_whole() {
     }
     let keys: Vec<_> = (0..2_500).map(|key| Bytes::from(format!("{key:04}"))).collect();
     let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &keys, 10);
-    let (reports, _orders) = report(&mut pd, &parts[0]).await;
+    let (reports, _commands) = report(&mut pd, &parts[0]).await;
     for part in &parts[1..] {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }

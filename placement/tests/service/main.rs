@@ -82,23 +82,23 @@ async fn report(
 ) -> (mpsc::Sender<pdpb::RegionHeartbeatRequest>, tonic::Streaming<pdpb::RegionHeartbeatResponse>) {
     let (reports, outgoing) = mpsc::channel(8);
     reports.send(heartbeat(pd, region, 0)).await.unwrap();
-    let orders = pd
+    let commands = pd
         .client
         .region_heartbeat(ReceiverStream::new(outgoing))
         .await
         .expect("a stream")
         .into_inner();
-    (reports, orders)
+    (reports, commands)
 }
 
 /// The next order, or the end of the stream. Skips the signs of life.
-async fn next_order(
-    orders: &mut tonic::Streaming<pdpb::RegionHeartbeatResponse>,
+async fn next_command(
+    commands: &mut tonic::Streaming<pdpb::RegionHeartbeatResponse>,
 ) -> Result<pdpb::RegionHeartbeatResponse, tonic::Status> {
     loop {
-        let order = orders.message().await?.expect("an order");
-        if order.region_id != 0 {
-            return Ok(order);
+        let command = commands.message().await?.expect("an order");
+        if command.region_id != 0 {
+            return Ok(command);
         }
     }
 }
@@ -110,8 +110,8 @@ async fn the_first_bootstrap_wins_and_a_second_is_told_so() {
     let (kind, _) = error_of(&again.header).expect("an error");
     assert_eq!(kind, pdpb::ErrorType::AlreadyBootstrapped);
     let request = pdpb::IsBootstrappedRequest { header: pd.header() };
-    let answer = pd.client.is_bootstrapped(request).await.unwrap();
-    assert!(answer.into_inner().bootstrapped);
+    let response = pd.client.is_bootstrapped(request).await.unwrap();
+    assert!(response.into_inner().bootstrapped);
 }
 
 #[tokio::test]
@@ -128,8 +128,8 @@ async fn before_the_bootstrap_lookups_and_stores_are_refused_with_the_reason() {
         store: Some(store_message(id)),
         region: Some(region_message(7, &[(8, 99)], 1)),
     };
-    let answer = pd.client.bootstrap(request).await.unwrap().into_inner();
-    let (kind, _) = error_of(&answer.header).expect("an error");
+    let response = pd.client.bootstrap(request).await.unwrap().into_inner();
+    let (kind, _) = error_of(&response.header).expect("an error");
     assert_eq!(kind, pdpb::ErrorType::InvalidValue);
 }
 
@@ -260,8 +260,8 @@ async fn writes_without_a_known_outcome_neither_lose_nor_repeat_anything() {
         group.inject(&faults);
         while !group.has_met_all_faults() {
             let request = pdpb::AllocIdRequest { header: pd.header(), count: 900 };
-            if let Ok(answer) = pd.client.alloc_id(request).await {
-                let id = answer.into_inner().id;
+            if let Ok(response) = pd.client.alloc_id(request).await {
+                let id = response.into_inner().id;
                 assert!(id >= last + 900, "{id} after {last}");
                 last = id;
             }
@@ -314,8 +314,8 @@ async fn gc_safe_points_only_move_forward_and_outlive_the_leader() {
     let header = first.header();
     for (asked, holds) in [(10, 10), (5, 10), (12, 12)] {
         let request = update(header.clone(), asked);
-        let answer = first.client.update_gc_safe_point(request).await.unwrap();
-        assert_eq!(answer.into_inner().new_safe_point, holds);
+        let response = first.client.update_gc_safe_point(request).await.unwrap();
+        assert_eq!(response.into_inner().new_safe_point, holds);
     }
     let service = |id: &'static str, ttl, safe_point| pdpb::UpdateServiceGcSafePointRequest {
         header: header.clone(),
@@ -330,15 +330,15 @@ async fn gc_safe_points_only_move_forward_and_outlive_the_leader() {
         (service("late", 100, 15), 20),
         (service("backup", 0, 0), 30),
     ] {
-        let answer = first.client.update_service_gc_safe_point(request).await.unwrap();
-        let answer = answer.into_inner();
-        assert_eq!(answer.min_safe_point, smallest);
+        let response = first.client.update_service_gc_safe_point(request).await.unwrap();
+        let response = response.into_inner();
+        assert_eq!(response.min_safe_point, smallest);
     }
     group.elect(2);
     second.server.serving().await;
     let request = pdpb::GetGcSafePointRequest { header: header.clone() };
-    let answer = second.client.get_gc_safe_point(request).await.unwrap();
-    assert_eq!(answer.into_inner().safe_point, 12);
+    let response = second.client.get_gc_safe_point(request).await.unwrap();
+    assert_eq!(response.into_inner().safe_point, 12);
 }
 
 fn load_key_space(pd: &Served, name: &str) -> keyspacepb::LoadKeyspaceRequest {
@@ -370,7 +370,7 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
     // The parts below have ids that were given.
     pd.alloc(100).await;
     let whole = region_message(2, &[(3, 1)], 1);
-    let (reports, mut orders) = report(&mut pd, &whole).await;
+    let (reports, mut commands) = report(&mut pd, &whole).await;
 
     // No leader cuts. The client gets an error after which it asks again, and the regions stay
     // whole.
@@ -380,10 +380,10 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
     let mut keyspaces = pd.keyspaces.clone();
     let request = load_key_space(&pd, "DEFAULT");
     let loading = tokio::spawn(async move { keyspaces.load_keyspace(request).await });
-    let order = next_order(&mut orders).await.unwrap();
-    assert_eq!((order.region_id, order.region_epoch), (2, whole.region_epoch));
-    assert_eq!(order.target_peer.unwrap().id, 3);
-    let split = order.split_region.expect("a split");
+    let command = next_command(&mut commands).await.unwrap();
+    assert_eq!((command.region_id, command.region_epoch), (2, whole.region_epoch));
+    assert_eq!(command.target_peer.unwrap().id, 3);
+    let split = command.split_region.expect("a split");
     assert_eq!(split.policy(), pdpb::CheckPolicy::Usekey);
     assert_eq!(split.keys.len(), 4, "the bounds of raw and of transactional keys: {split:?}");
     assert!(split.keys.is_sorted(), "{split:?}");
@@ -394,9 +394,9 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
     let rest = loop {
-        let order = next_order(&mut orders).await.unwrap();
-        let keys = order.split_region.expect("a split").keys;
-        if order.region_epoch == parts[2].region_epoch {
+        let command = next_command(&mut commands).await.unwrap();
+        let keys = command.split_region.expect("a split").keys;
+        if command.region_epoch == parts[2].region_epoch {
             break keys;
         }
     };
@@ -417,7 +417,7 @@ async fn the_default_key_space_exists_and_no_other() {
     let bounds = [&b"r\0\0\0"[..], b"r\0\0\x01", b"x\0\0\0", b"x\0\0\x01"]
         .map(|bound| Bytes::from([bound, b"\0\0\0\0\xfb"].concat()));
     let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &bounds, 10);
-    let (reports, _orders) = report(&mut pd, &parts[0]).await;
+    let (reports, _commands) = report(&mut pd, &parts[0]).await;
     for part in &parts[1..] {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
@@ -485,11 +485,11 @@ async fn the_pages_show_regions_stores_members_and_health() {
             ..Default::default()
         }),
     };
-    let answer = pd.client.store_heartbeat(request).await.unwrap().into_inner();
-    assert_eq!(answer.state(), metapb::NodeState::Serving);
+    let response = pd.client.store_heartbeat(request).await.unwrap().into_inner();
+    assert_eq!(response.state(), metapb::NodeState::Serving);
     let mut region = region_message(2, &[(3, 1)], 1);
     region.start_key = "\u{1}k".into();
-    let (_reports, _orders) = report(&mut pd, &region).await;
+    let (_reports, _commands) = report(&mut pd, &region).await;
     assert_eq!(error_of(&pd.region_of(b"z").await.header), None);
 
     let regions = pd.json("/pd/api/v1/regions").await;

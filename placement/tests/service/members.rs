@@ -19,19 +19,19 @@ async fn every_member_names_the_cluster_and_its_leader() {
         let mut cluster_ids = Vec::new();
         for pd in [&mut first, &mut second] {
             // The follower learns the cluster's id from what it applied.
-            let answer = loop {
+            let response = loop {
                 match pd.client.get_members(pdpb::GetMembersRequest::default()).await {
-                    Ok(answer) => break answer.into_inner(),
+                    Ok(response) => break response.into_inner(),
                     Err(status) => assert_eq!(status.code(), Code::Unavailable),
                 }
             };
-            assert_eq!(error_of(&answer.header), None);
-            cluster_ids.push(answer.header.unwrap().cluster_id);
-            let leader = answer.leader.expect("a leader");
+            assert_eq!(error_of(&response.header), None);
+            cluster_ids.push(response.header.unwrap().cluster_id);
+            let leader = response.leader.expect("a leader");
             assert_eq!(leader.name, name);
             assert!(leader.client_urls[0].starts_with("http://127.0.0.1:"));
-            assert_eq!(answer.members.len(), 2);
-            assert!(answer.members.contains(&leader));
+            assert_eq!(response.members.len(), 2);
+            assert!(response.members.contains(&leader));
         }
         assert_ne!(cluster_ids[0], 0);
         assert_eq!(cluster_ids[0], cluster_ids[1]);
@@ -66,15 +66,15 @@ async fn a_member_that_stops_keeps_nobody_waiting_for_its_refusal() {
 async fn get_members(pd: &mut Served) -> pdpb::GetMembersResponse {
     loop {
         match pd.client.get_members(pdpb::GetMembersRequest::default()).await {
-            Ok(answer) => return answer.into_inner(),
+            Ok(response) => return response.into_inner(),
             // The cluster's id is learned in a moment.
             Err(status) => assert_eq!(status.code(), Code::Unavailable),
         }
     }
 }
 
-fn names(answer: &pdpb::GetMembersResponse) -> Vec<&str> {
-    answer.members.iter().map(|member| member.name.as_str()).collect()
+fn names(response: &pdpb::GetMembersResponse) -> Vec<&str> {
+    response.members.iter().map(|member| member.name.as_str()).collect()
 }
 
 /// Three members, of which the second is frozen. The system accepts connections for it, but there
@@ -98,9 +98,9 @@ async fn the_leader_is_listed_first_and_a_frozen_member_last() {
     group.elect(3);
     third.server.serving().await;
     for pd in [&mut first, &mut third] {
-        let answer = get_members(pd).await;
-        assert_eq!(names(&answer), ["pd-3", "pd-1", "pd-2"]);
-        assert_eq!(answer.leader.expect("a leader").name, "pd-3");
+        let response = get_members(pd).await;
+        assert_eq!(names(&response), ["pd-3", "pd-1", "pd-2"]);
+        assert_eq!(response.leader.expect("a leader").name, "pd-3");
     }
     let health = first.json("/pd/api/v1/health").await;
     let healths = health.as_array().expect("a list").iter();
@@ -125,13 +125,13 @@ async fn a_leader_that_is_silent_is_not_named_and_the_next_one_is_waited_for() {
     group.elect(2);
     let asked = tokio::select! {
         biased;
-        answer = get_members(&mut first) => panic!("pd-2 says nothing: {answer:?}"),
+        response = get_members(&mut first) => panic!("pd-2 says nothing: {response:?}"),
         asked = frozen.accept() => asked,
     };
     assert!(asked.is_ok(), "the silent leader was asked");
     group.elect(3);
-    let answer = get_members(&mut first).await;
-    assert_eq!(names(&answer), ["pd-3", "pd-1", "pd-2"]);
+    let response = get_members(&mut first).await;
+    assert_eq!(names(&response), ["pd-3", "pd-1", "pd-2"]);
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn a_leader_that_has_slept_does_not_name_itself_before_its_lease_is_back()
     group.set_lease(false);
     let asked = tokio::select! {
         biased;
-        answer = get_members(&mut first) => panic!("who knows who leads by now: {answer:?}"),
+        response = get_members(&mut first) => panic!("who knows who leads by now: {response:?}"),
         asked = frozen.accept() => asked,
     };
     assert!(asked.is_ok(), "the others were asked");
@@ -156,7 +156,7 @@ async fn without_a_leader_that_answers_none_is_named() {
     group.elect(1);
     first.server.serving().await;
     group.elect(2);
-    let answer = get_members(&mut first).await;
-    assert_eq!(answer.leader, None);
-    assert_eq!(answer.members.last().expect("three members").name, "pd-2");
+    let response = get_members(&mut first).await;
+    assert_eq!(response.leader, None);
+    assert_eq!(response.members.last().expect("three members").name, "pd-2");
 }

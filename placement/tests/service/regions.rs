@@ -7,7 +7,7 @@ use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use tonic::Code;
 
 use crate::server::{error_of, region_message, store_message};
-use crate::{bootstrapped, heartbeat, next_order, pair, report, split_at_keys};
+use crate::{bootstrapped, heartbeat, next_command, pair, report, split_at_keys};
 
 #[tokio::test]
 async fn a_lookup_in_a_gap_waits_for_the_heartbeat_and_without_one_is_a_retryable_error() {
@@ -19,11 +19,11 @@ async fn a_lookup_in_a_gap_waits_for_the_heartbeat_and_without_one_is_a_retryabl
     let mut client = pd.client.clone();
     let request = pdpb::GetRegionRequest { header: pd.header(), ..Default::default() };
     let waiting = tokio::spawn(async move { client.get_region(request).await });
-    let (_reports, _orders) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
-    let answer = waiting.await.unwrap().unwrap().into_inner();
-    assert_eq!(error_of(&answer.header), None);
-    assert_eq!(answer.region.unwrap().id, 2);
-    assert_eq!(answer.leader.unwrap().store_id, 1);
+    let (_reports, _commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
+    let response = waiting.await.unwrap().unwrap().into_inner();
+    assert_eq!(error_of(&response.header), None);
+    assert_eq!(response.region.unwrap().id, 2);
+    assert_eq!(response.leader.unwrap().store_id, 1);
 }
 
 #[tokio::test]
@@ -34,13 +34,13 @@ async fn a_region_grows_to_three_voters_by_the_orders_on_its_leaders_stream() {
         assert_eq!(pd.put_store(store_message(id)).await, None);
     }
     let mut region = region_message(2, &[(3, 1)], 1);
-    let (reports, mut orders) = report(&mut pd, &region).await;
+    let (reports, mut commands) = report(&mut pd, &region).await;
     while region.peers.iter().filter(|peer| peer.role == 0).count() < 3 {
-        let order = next_order(&mut orders).await.unwrap();
-        assert_eq!(error_of(&order.header), None);
-        assert_eq!((order.region_id, order.region_epoch), (2, region.region_epoch));
-        assert_eq!(order.target_peer.unwrap().id, 3);
-        let changes = order.change_peer_v2.expect("a change of peers").changes;
+        let command = next_command(&mut commands).await.unwrap();
+        assert_eq!(error_of(&command.header), None);
+        assert_eq!((command.region_id, command.region_epoch), (2, region.region_epoch));
+        assert_eq!(command.target_peer.unwrap().id, 3);
+        let changes = command.change_peer_v2.expect("a change of peers").changes;
         assert_eq!(changes.len(), 1, "growing needs no joint change");
         let peer = changes[0].peer.unwrap();
         match changes[0].change_type() {
@@ -83,10 +83,10 @@ async fn leaders_are_spread_and_a_scatter_that_cannot_be_done_is_refused() {
     left.end_key = "m".into();
     let mut right = region_message(10, &[(11, 1), (12, 4), (13, 5)], 3);
     right.start_key = "m".into();
-    let (reports, mut orders) = report(&mut pd, &left).await;
+    let (reports, mut commands) = report(&mut pd, &left).await;
     reports.send(heartbeat(&pd, &right, 0)).await.unwrap();
-    let order = next_order(&mut orders).await.unwrap();
-    let to = order.transfer_leader.expect("a transfer").peer.unwrap();
+    let command = next_command(&mut commands).await.unwrap();
+    let to = command.transfer_leader.expect("a transfer").peer.unwrap();
     assert_eq!(to.store_id, 4);
     let header = pd.header();
     let request = |region_id| pdpb::ScatterRegionRequest {
@@ -94,7 +94,7 @@ async fn leaders_are_spread_and_a_scatter_that_cannot_be_done_is_refused() {
         region_id,
         ..Default::default()
     };
-    let busy = pd.client.scatter_region(request(order.region_id)).await.unwrap();
+    let busy = pd.client.scatter_region(request(command.region_id)).await.unwrap();
     assert!(error_of(&busy.into_inner().header).is_some());
     let unknown = pd.client.scatter_region(request(99)).await.unwrap();
     let (_, why) = error_of(&unknown.into_inner().header).expect("an error");
@@ -112,10 +112,10 @@ async fn a_replica_that_an_operator_has_added_is_remembered_by_the_next_leader()
         header: first.header(),
         cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
     };
-    let answer = first.client.put_cluster_config(request).await.unwrap().into_inner();
-    assert_eq!(error_of(&answer.header), None);
+    let response = first.client.put_cluster_config(request).await.unwrap().into_inner();
+    assert_eq!(error_of(&response.header), None);
     let mut region = region_message(2, &[(3, 1)], 1);
-    let (reports, mut orders) = report(&mut first, &region).await;
+    let (reports, mut commands) = report(&mut first, &region).await;
     assert_eq!(error_of(&first.region_of(b"a").await.header), None);
 
     let header = first.header();
@@ -137,8 +137,8 @@ async fn a_replica_that_an_operator_has_added_is_remembered_by_the_next_leader()
         assert_eq!((begun.refusal.as_str(), begun.wanted), ("", two));
     }
     while region.peers.iter().filter(|peer| peer.role == 0).count() < 2 {
-        let order = next_order(&mut orders).await.unwrap();
-        let changes = order.change_peer_v2.expect("a change of peers").changes;
+        let command = next_command(&mut commands).await.unwrap();
+        let changes = command.change_peer_v2.expect("a change of peers").changes;
         let peer = changes[0].peer.unwrap();
         region.peers.retain(|known| known.id != peer.id);
         region.peers.push(peer);
@@ -158,10 +158,10 @@ async fn a_replica_that_an_operator_has_added_is_remembered_by_the_next_leader()
 
     group.elect(2);
     second.server.serving().await;
-    let (_reports, _orders) = report(&mut second, &region).await;
+    let (_reports, _commands) = report(&mut second, &region).await;
     assert_eq!(error_of(&second.region_of(b"a").await.header), None);
-    let answer = second.admin.operators(asked(0)).await.unwrap().into_inner();
-    assert_eq!((answer.operators, answer.chosen), (Vec::new(), two));
+    let response = second.admin.operators(asked(0)).await.unwrap().into_inner();
+    assert_eq!((response.operators, response.chosen), (Vec::new(), two));
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn a_new_leader_tells_clients_what_the_last_one_knew_of_a_region_that_nobo
     first.alloc(100).await;
     assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
     let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &["m".into()], 10);
-    let (reports, _orders) = report(&mut first, &parts[0]).await;
+    let (reports, _commands) = report(&mut first, &parts[0]).await;
     reports.send(heartbeat(&first, &parts[1], 0)).await.unwrap();
     while group.count(b"regions/") < parts.len() {
         tokio::task::yield_now().await;
@@ -179,7 +179,7 @@ async fn a_new_leader_tells_clients_what_the_last_one_knew_of_a_region_that_nobo
 
     group.elect(2);
     second.server.serving().await;
-    let (_reports, _orders) = report(&mut second, &parts[1]).await;
+    let (_reports, _commands) = report(&mut second, &parts[1]).await;
     let found = second.region_of(b"a").await;
     assert_eq!((error_of(&found.header), found.region.as_ref()), (None, Some(&parts[0])));
     assert_eq!(found.leader.unwrap().store_id, 1);
@@ -198,14 +198,14 @@ async fn a_region_is_merged_when_an_operator_asks_and_its_leader_obeys() {
         header: pd.header(),
         cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
     };
-    let answer = pd.client.put_cluster_config(request).await.unwrap().into_inner();
-    assert_eq!(error_of(&answer.header), None);
+    let response = pd.client.put_cluster_config(request).await.unwrap().into_inner();
+    assert_eq!(error_of(&response.header), None);
     assert_eq!(pd.alloc(2).await, 5);
     let mut left = region_message(2, &[(3, 1)], 1);
     left.end_key = "m".into();
     let mut right = region_message(4, &[(5, 1)], 1);
     right.start_key = "m".into();
-    let (reports, mut orders) = report(&mut pd, &left).await;
+    let (reports, mut commands) = report(&mut pd, &left).await;
     reports.send(heartbeat(&pd, &right, 0)).await.unwrap();
     assert_eq!(error_of(&pd.region_of(b"z").await.header), None);
 
@@ -218,18 +218,18 @@ async fn a_region_is_merged_when_an_operator_asks_and_its_leader_obeys() {
     let progress = wire::MergeProgressRequest { header: header.clone(), region_id: 2 };
     let refused = pd.admin.merge_region(into(77)).await.unwrap().into_inner();
     assert!(refused.refusal.contains("region 77") && !refused.is_passing, "{refused:?}");
-    let answer = pd.admin.merge_progress(progress.clone()).await.unwrap().into_inner();
-    assert_eq!(answer.state(), wire::MergeState::Unknown);
+    let response = pd.admin.merge_progress(progress.clone()).await.unwrap().into_inner();
+    assert_eq!(response.state(), wire::MergeState::Unknown);
 
     for _ in 0..2 {
         let begun = pd.admin.merge_region(into(4)).await.unwrap().into_inner();
         assert_eq!((error_of(&begun.header), begun.refusal.as_str()), (None, ""));
     }
-    let order = next_order(&mut orders).await.unwrap();
-    let target = order.merge.and_then(|merge| merge.target).expect("an order to merge");
-    assert_eq!((order.region_id, order.region_epoch, target.id), (2, left.region_epoch, 4));
-    let answer = pd.admin.merge_progress(progress.clone()).await.unwrap().into_inner();
-    assert_eq!(answer.state(), wire::MergeState::Running);
+    let command = next_command(&mut commands).await.unwrap();
+    let target = command.merge.and_then(|merge| merge.target).expect("an order to merge");
+    assert_eq!((command.region_id, command.region_epoch, target.id), (2, left.region_epoch, 4));
+    let response = pd.admin.merge_progress(progress.clone()).await.unwrap().into_inner();
+    assert_eq!(response.state(), wire::MergeState::Running);
 
     right.start_key = Bytes::new();
     right.region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 3 });
@@ -237,8 +237,8 @@ async fn a_region_is_merged_when_an_operator_asks_and_its_leader_obeys() {
     let whole = pdpb::RegionHeartbeatRequest { esker_absorbed: vec![2], ..whole };
     reports.send(whole).await.unwrap();
     while pd.region_of(b"a").await.region.as_ref() != Some(&right) {}
-    let answer = pd.admin.merge_progress(progress).await.unwrap().into_inner();
-    assert_eq!(answer.state(), wire::MergeState::Done);
+    let response = pd.admin.merge_progress(progress).await.unwrap().into_inner();
+    assert_eq!(response.state(), wire::MergeState::Done);
 }
 
 #[tokio::test]
@@ -246,7 +246,7 @@ async fn a_split_gets_fresh_ids_and_a_stale_one_is_refused() {
     let (_, _, mut pd) = bootstrapped().await;
     let mut region = region_message(2, &[(3, 1)], 1);
     region.region_epoch.as_mut().unwrap().version = 4;
-    let (_reports, _orders) = report(&mut pd, &region).await;
+    let (_reports, _commands) = report(&mut pd, &region).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
     let header = pd.header();
     let request = |region: &metapb::Region| pdpb::AskBatchSplitRequest {
@@ -255,8 +255,8 @@ async fn a_split_gets_fresh_ids_and_a_stale_one_is_refused() {
         split_count: 3,
         ..Default::default()
     };
-    let answer = pd.client.ask_batch_split(request(&region)).await.unwrap();
-    let mut ids: Vec<_> = answer
+    let response = pd.client.ask_batch_split(request(&region)).await.unwrap();
+    let mut ids: Vec<_> = response
         .into_inner()
         .ids
         .into_iter()
@@ -276,9 +276,9 @@ async fn a_split_gets_fresh_ids_and_a_stale_one_is_refused() {
 #[tokio::test]
 async fn a_leader_says_on_every_stream_that_it_leads_while_its_lease_holds() {
     let (group, _, mut pd) = bootstrapped().await;
-    let (_reports, mut orders) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
+    let (_reports, mut commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     for _ in 0..3 {
-        let keepalive = orders.message().await.unwrap().expect("a beat");
+        let keepalive = commands.message().await.unwrap().expect("a beat");
         assert_eq!(error_of(&keepalive.header), None);
         assert_eq!(keepalive.region_id, 0);
     }
@@ -286,13 +286,13 @@ async fn a_leader_says_on_every_stream_that_it_leads_while_its_lease_holds() {
     // One beat may be under way.
     let mut late = 0;
     while let Ok(Ok(Some(_))) =
-        tokio::time::timeout(3 * STREAM_KEEPALIVE_INTERVAL, orders.message()).await
+        tokio::time::timeout(3 * STREAM_KEEPALIVE_INTERVAL, commands.message()).await
     {
         late += 1;
     }
     assert!(late <= 1, "{late} beats without a lease");
     group.set_lease(true);
-    assert_eq!(orders.message().await.unwrap().expect("a beat").region_id, 0);
+    assert_eq!(commands.message().await.unwrap().expect("a beat").region_id, 0);
 }
 
 #[tokio::test]
@@ -300,10 +300,10 @@ async fn the_end_of_an_office_ends_its_streams() {
     let (group, _, mut first, _second) = pair().await;
     assert_eq!(first.alloc(3).await, 3);
     first.bootstrap(1, 2, 3).await;
-    let (_reports, mut orders) = report(&mut first, &region_message(2, &[(3, 1)], 1)).await;
+    let (_reports, mut commands) = report(&mut first, &region_message(2, &[(3, 1)], 1)).await;
     assert_eq!(error_of(&first.region_of(b"a").await.header), None);
     group.elect(2);
-    let ended = next_order(&mut orders).await.unwrap_err();
+    let ended = next_command(&mut commands).await.unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
 }
 
@@ -315,7 +315,7 @@ async fn more_regions_than_one_answer_holds_are_refused_and_not_cut_short() {
     let keys: Vec<Bytes> =
         (0..MAX_SCAN_REGIONS).map(|number| format!("{number:05}").into()).collect();
     let parts = split_at_keys(&region_message(2, &[(3, 1)], 1), &keys, 10);
-    let (reports, _orders) = report(&mut pd, &parts[0]).await;
+    let (reports, _commands) = report(&mut pd, &parts[0]).await;
     for part in &parts[1..] {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
@@ -331,9 +331,9 @@ async fn more_regions_than_one_answer_holds_are_refused_and_not_cut_short() {
     ] {
         let (header, start_key) = (pd.header(), start.into());
         let request = pdpb::ScanRegionsRequest { header, start_key, limit, ..Default::default() };
-        let answer = client.scan_regions(request).await.unwrap().into_inner();
-        let refusal = error_of(&answer.header).map(|(kind, _)| kind);
+        let response = client.scan_regions(request).await.unwrap().into_inner();
+        let refusal = error_of(&response.header).map(|(kind, _)| kind);
         let expected = found.map_or((0, Some(pdpb::ErrorType::InvalidValue)), |all| (all, None));
-        assert_eq!((answer.regions.len(), refusal), expected, "{limit} from `{start}`");
+        assert_eq!((response.regions.len(), refusal), expected, "{limit} from `{start}`");
     }
 }

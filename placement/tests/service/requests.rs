@@ -7,7 +7,7 @@ use serde_json::json;
 use tonic::{Code, Streaming};
 
 use crate::server::{Served, error_of, region_message};
-use crate::{NOON, alone, bootstrapped, heartbeat, next_order, pair, report, split_at_keys};
+use crate::{NOON, alone, bootstrapped, heartbeat, next_command, pair, report, split_at_keys};
 
 /// Where the settings of these tests are.
 const PATH: &str = "/shared";
@@ -101,8 +101,8 @@ async fn key_spaces_are_made_and_disabled_and_the_next_leader_knows_them() {
         id: Some(1),
         state: keyspacepb::KeyspaceState::Disabled.into(),
     };
-    let answer = first.keyspaces.update_keyspace_state(disable).await.unwrap().into_inner();
-    assert_eq!(error_of(&answer.header), None);
+    let response = first.keyspaces.update_keyspace_state(disable).await.unwrap().into_inner();
+    assert_eq!(error_of(&response.header), None);
     let news = changes.message().await.unwrap().expect("a change").keyspaces;
     assert_eq!(states(&news), [(1, "shop", "DISABLED")]);
 
@@ -121,7 +121,7 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
     // The parts below have ids that were given.
     pd.alloc(100).await;
     let whole = region_message(2, &[(3, 1)], 1);
-    let (reports, mut orders) = report(&mut pd, &whole).await;
+    let (reports, mut commands) = report(&mut pd, &whole).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
     let header = pd.header();
     let at = |split_keys: Vec<Bytes>| pdpb::SplitRegionsRequest {
@@ -137,8 +137,8 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
     let mut client = pd.client.clone();
     let request = at(["m", "c", "m"].map(Bytes::from).to_vec());
     let asked = tokio::spawn(async move { client.split_regions(request).await });
-    let order = next_order(&mut orders).await.unwrap();
-    let keys = order.split_region.expect("a split").keys;
+    let command = next_command(&mut commands).await.unwrap();
+    let keys = command.split_region.expect("a split").keys;
     assert_eq!(keys, ["c", "m"]);
     for part in &split_at_keys(&whole, &keys, 10) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
@@ -156,7 +156,7 @@ async fn regions_are_cut_and_scattered_in_one_request() {
     let (status, body) = pd.send("POST", "/pd/api/v1/config", json!({ "max-replicas": 1 })).await;
     assert_eq!(status, 200, "{body}");
     let whole = region_message(2, &[(3, 1)], 1);
-    let (reports, mut orders) = report(&mut pd, &whole).await;
+    let (reports, mut commands) = report(&mut pd, &whole).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
     let mut client = pd.client.clone();
     let request = pdpb::SplitAndScatterRegionsRequest {
@@ -165,7 +165,7 @@ async fn regions_are_cut_and_scattered_in_one_request() {
         ..Default::default()
     };
     let asked = tokio::spawn(async move { client.split_and_scatter_regions(request).await });
-    let keys = next_order(&mut orders).await.unwrap().split_region.expect("a split").keys;
+    let keys = next_command(&mut commands).await.unwrap().split_region.expect("a split").keys;
     assert_eq!(keys, ["m"]);
     for part in &split_at_keys(&whole, &keys, 10) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
@@ -186,8 +186,8 @@ async fn nothing_is_collected_that_a_barrier_keeps() {
         ttl_seconds: 100,
         ..Default::default()
     };
-    let answer = first.client.set_gc_barrier(barrier).await.unwrap().into_inner();
-    assert_eq!(error_of(&answer.header), None);
+    let response = first.client.set_gc_barrier(barrier).await.unwrap().into_inner();
+    assert_eq!(error_of(&response.header), None);
     let to_30 = pdpb::AdvanceTxnSafePointRequest {
         header: header.clone(),
         target: 30,
@@ -205,9 +205,10 @@ async fn nothing_is_collected_that_a_barrier_keeps() {
             ttl,
             safe_point,
         };
-        let answer = first.client.update_service_gc_safe_point(request).await.unwrap().into_inner();
-        assert_eq!(error_of(&answer.header).is_some(), is_refused, "{answer:?}");
-        assert!(is_refused || answer.min_safe_point == 20, "{answer:?}");
+        let response =
+            first.client.update_service_gc_safe_point(request).await.unwrap().into_inner();
+        assert_eq!(error_of(&response.header).is_some(), is_refused, "{response:?}");
+        assert!(is_refused || response.min_safe_point == 20, "{response:?}");
     }
     for (target, is_refused) in [(20, false), (21, true)] {
         let request = pdpb::AdvanceGcSafePointRequest {
@@ -215,8 +216,8 @@ async fn nothing_is_collected_that_a_barrier_keeps() {
             target,
             ..Default::default()
         };
-        let answer = first.client.advance_gc_safe_point(request).await.unwrap().into_inner();
-        assert_eq!(error_of(&answer.header).is_some(), is_refused, "{answer:?}");
+        let response = first.client.advance_gc_safe_point(request).await.unwrap().into_inner();
+        assert_eq!(error_of(&response.header).is_some(), is_refused, "{response:?}");
     }
 
     group.elect(2);
@@ -284,8 +285,8 @@ async fn a_clock_that_leaps_ends_no_barrier() {
         ttl_seconds: 100,
         ..Default::default()
     };
-    let answer = pd.client.set_gc_barrier(barrier).await.unwrap().into_inner();
-    assert_eq!(error_of(&answer.header), None);
+    let response = pd.client.set_gc_barrier(barrier).await.unwrap().into_inner();
+    assert_eq!(error_of(&response.header), None);
     clock.set_wall_ms(NOON + YEAR);
     let request = pdpb::AdvanceTxnSafePointRequest { header, target: 30, ..Default::default() };
     let moved = pd.client.advance_txn_safe_point(request).await.unwrap().into_inner();
@@ -301,8 +302,8 @@ async fn the_external_timestamp_moves_forward_up_to_the_present() {
         [(past, false), (past, false), (past - 1, true), ((NOON + 60_000) << 18, true)]
     {
         let request = pdpb::SetExternalTimestampRequest { header: header.clone(), timestamp };
-        let answer = first.client.set_external_timestamp(request).await.unwrap().into_inner();
-        assert_eq!(error_of(&answer.header).is_some(), is_refused, "{timestamp}: {answer:?}");
+        let response = first.client.set_external_timestamp(request).await.unwrap().into_inner();
+        assert_eq!(error_of(&response.header).is_some(), is_refused, "{timestamp}: {response:?}");
     }
     group.elect(2);
     second.server.serving().await;

@@ -137,13 +137,13 @@ impl Served {
     pub async fn timestamp(&mut self, count: u32) -> Result<u64, tonic::Status> {
         let request = pdpb::TsoRequest { header: self.header(), count, ..Default::default() };
         let mut responses = self.client.tso(tokio_stream::once(request)).await?.into_inner();
-        let answer = responses
+        let response = responses
             .message()
             .await?
             .ok_or_else(|| tonic::Status::unavailable("the stream ended"))?;
-        assert_eq!(error_of(&answer.header), None);
-        assert_eq!(answer.count, count);
-        let timestamp = answer.timestamp.expect("a timestamp");
+        assert_eq!(error_of(&response.header), None);
+        assert_eq!(response.count, count);
+        let timestamp = response.timestamp.expect("a timestamp");
         Ok((timestamp.physical as u64) << 18 | timestamp.logical as u64)
     }
 

@@ -32,7 +32,7 @@ async fn a_store_that_was_emptied_is_told_to_go_and_its_address_is_free() {
         cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
     };
     pd.client.put_cluster_config(request).await.unwrap();
-    let (_reports, _orders) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
+    let (_reports, _commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
     let refused = drain(&mut pd, 1).await;
     assert!(refused.starts_with("no other store works"), "{refused}");

@@ -53,9 +53,9 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
     let mut responses = pd.client.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut last = 0;
     for count in counts {
-        let answer = responses.message().await.unwrap().expect("one answer for each");
-        let refused = error_of(&answer.header).map(|(_, why)| why);
-        let Some(given) = answer.timestamp else {
+        let response = responses.message().await.unwrap().expect("one answer for each");
+        let refused = error_of(&response.header).map(|(_, why)| why);
+        let Some(given) = response.timestamp else {
             let why = refused.expect("a reason");
             let expected = match count {
                 0 => "no timestamps",
@@ -65,7 +65,7 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
             assert!(why.contains(expected), "{count}: {why}");
             continue;
         };
-        assert_eq!((refused, answer.count), (None, count));
+        assert_eq!((refused, response.count), (None, count));
         let given = (given.physical as u64) << 18 | given.logical as u64;
         assert!(given >= last + u64::from(count), "{given} after {last}, for {count}");
         last = given;
@@ -135,8 +135,8 @@ async fn a_lone_member_follows_its_clock_when_most_stores_have_the_same_time() {
         let interval = pdpb::TimeInterval { start_timestamp: 0, end_timestamp: clock_ms / 1_000 };
         let stats = pdpb::StoreStats { store_id, interval: Some(interval), ..Default::default() };
         let request = pdpb::StoreHeartbeatRequest { header: pd.header(), stats: Some(stats) };
-        let answer = pd.client.store_heartbeat(request).await.unwrap().into_inner();
-        assert_eq!(error_of(&answer.header), None);
+        let response = pd.client.store_heartbeat(request).await.unwrap().into_inner();
+        assert_eq!(error_of(&response.header), None);
     }
     // It is looked at from when the leap was seen, so the time has to pass after that.
     while pd.timestamp(1).await.unwrap() >> 18 < NOON + YEAR {

@@ -13,7 +13,7 @@ use crate::{bootstrapped, heartbeat, report};
 const CLAIM_MS: u64 = esker_placement::map::CLAIM_MS;
 
 type Reports = mpsc::Sender<pdpb::RegionHeartbeatRequest>;
-type Orders = Streaming<pdpb::RegionHeartbeatResponse>;
+type Commands = Streaming<pdpb::RegionHeartbeatResponse>;
 
 /// Regions 2, up to `m`, and 10. Store 1 leads and reports both. Stores 4 and 5 hold nothing.
 struct Scene {
@@ -22,15 +22,15 @@ struct Scene {
     left: metapb::Region,
     right: metapb::Region,
     reports: Reports,
-    orders: Orders,
+    commands: Commands,
     _group: Group,
 }
 
 /// The message of the next error on a stream, past the signs of life.
-async fn refusal(orders: &mut Orders) -> String {
+async fn refusal(commands: &mut Commands) -> String {
     loop {
-        let answer = orders.message().await.unwrap().expect("an answer");
-        if let Some((_, message)) = error_of(&answer.header) {
+        let response = commands.message().await.unwrap().expect("an answer");
+        if let Some((_, message)) = error_of(&response.header) {
             return message;
         }
     }
@@ -44,8 +44,8 @@ impl Scene {
             header: pd.header(),
             cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
         };
-        let answer = pd.client.put_cluster_config(request).await.unwrap().into_inner();
-        assert_eq!(error_of(&answer.header), None);
+        let response = pd.client.put_cluster_config(request).await.unwrap().into_inner();
+        assert_eq!(error_of(&response.header), None);
         assert_eq!(pd.alloc(8).await, 11);
         for id in [4, 5] {
             assert_eq!(pd.put_store(store_message(id)).await, None);
@@ -54,9 +54,9 @@ impl Scene {
         left.end_key = "m".into();
         let mut right = region_message(10, &[(11, 1)], 3);
         right.start_key = "m".into();
-        let (reports, orders) = report(&mut pd, &left).await;
+        let (reports, commands) = report(&mut pd, &left).await;
         reports.send(heartbeat(&pd, &right, 0)).await.unwrap();
-        let mut scene = Scene { pd, clock, left, right, reports, orders, _group };
+        let mut scene = Scene { pd, clock, left, right, reports, commands, _group };
         scene.is_as_it_was().await;
         scene
     }
@@ -74,7 +74,7 @@ impl Scene {
     /// Sends a report on the store's own stream. The answer must be an error.
     async fn is_refused(&mut self, report: pdpb::RegionHeartbeatRequest, why: &str) {
         self.reports.send(report).await.unwrap();
-        let message = refusal(&mut self.orders).await;
+        let message = refusal(&mut self.commands).await;
         assert!(message.contains(why), "`{why}` is not in: {message}");
     }
 }
@@ -203,8 +203,8 @@ async fn a_store_reports_what_it_leads_with_ids_and_stores_of_this_cluster() {
     let of_no_region = heartbeat(&scene.pd, &region, 0);
     scene.is_refused(of_no_region, "an id that this cluster never gave").await;
     // A stream of a store that the cluster does not know.
-    let (_reports, mut orders) = report(&mut scene.pd, &with(&[(3, 77)])).await;
-    let why = refusal(&mut orders).await;
+    let (_reports, mut commands) = report(&mut scene.pd, &with(&[(3, 77)])).await;
+    let why = refusal(&mut commands).await;
     assert!(why.contains("a store that is not in the cluster"), "{why}");
     scene.is_as_it_was().await;
 }
@@ -232,8 +232,8 @@ async fn stores_describe_themselves_within_bounds() {
         header: scene.pd.header(),
         stats: Some(pdpb::StoreStats { store_id: 4, capacity: u64::MAX, ..Default::default() }),
     };
-    let answer = scene.pd.client.store_heartbeat(request).await.unwrap().into_inner();
-    assert!(error_of(&answer.header).is_some());
+    let response = scene.pd.client.store_heartbeat(request).await.unwrap().into_inner();
+    assert!(error_of(&response.header).is_some());
     scene.is_as_it_was().await;
 }
 
@@ -248,8 +248,8 @@ async fn a_store_gets_in_neither_by_a_heartbeat_nor_with_labels_that_contradict(
 
     let stats = Some(pdpb::StoreStats { store_id: id, ..Default::default() });
     let request = pdpb::StoreHeartbeatRequest { header: pd.header(), stats };
-    let answer = pd.client.store_heartbeat(request).await.unwrap().into_inner();
-    let (kind, why) = error_of(&answer.header).expect("an error");
+    let response = pd.client.store_heartbeat(request).await.unwrap().into_inner();
+    let (kind, why) = error_of(&response.header).expect("an error");
     assert_eq!(kind, pdpb::ErrorType::EntryNotFound, "{why}");
     assert_eq!(pd.json("/pd/api/v1/stores").await["count"], 1);
 }
@@ -259,8 +259,8 @@ async fn a_safe_point_of_the_far_future_is_refused() {
     let mut scene = Scene::new().await;
     for safe_point in [u64::MAX, 1 << 62] {
         let request = pdpb::UpdateGcSafePointRequest { header: scene.pd.header(), safe_point };
-        let answer = scene.pd.client.update_gc_safe_point(request).await.unwrap().into_inner();
-        let (_, why) = error_of(&answer.header).expect("an error");
+        let response = scene.pd.client.update_gc_safe_point(request).await.unwrap().into_inner();
+        let (_, why) = error_of(&response.header).expect("an error");
         assert!(why.contains("lies in the future"), "{why}");
         let request = pdpb::UpdateServiceGcSafePointRequest {
             header: scene.pd.header(),
@@ -268,11 +268,11 @@ async fn a_safe_point_of_the_far_future_is_refused() {
             ttl: 100,
             safe_point,
         };
-        let answer =
+        let response =
             scene.pd.client.update_service_gc_safe_point(request).await.unwrap().into_inner();
-        assert!(error_of(&answer.header).is_some());
+        assert!(error_of(&response.header).is_some());
     }
     let request = pdpb::GetGcSafePointRequest { header: scene.pd.header() };
-    let answer = scene.pd.client.get_gc_safe_point(request).await.unwrap().into_inner();
-    assert_eq!(answer.safe_point, 0);
+    let response = scene.pd.client.get_gc_safe_point(request).await.unwrap().into_inner();
+    assert_eq!(response.safe_point, 0);
 }

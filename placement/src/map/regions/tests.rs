@@ -389,8 +389,8 @@ proptest! {
                         inside.iter().any(|known| known.1 <= letter && letter < known.2)
                     });
                     let ranges = [asked];
-                    let answer = in_ranges(&map, &ranges, usize::MAX, true);
-                    prop_assert_eq!(answer.is_ok(), whole);
+                    let result = in_ranges(&map, &ranges, usize::MAX, true);
+                    prop_assert_eq!(result.is_ok(), whole);
                 }
             }
             for store in 1..4 {

@@ -73,8 +73,8 @@ impl Scene {
         let operator = Operator::plan(&region, OperatorKind::Admin, reason, steps, NOW);
         let described = operator.to_string();
         self.operators.admit(operator).unwrap();
-        while let Some(order) = self.operators.on_report(&region, NOW) {
-            obey(&mut region, &order.action);
+        while let Some(command) = self.operators.on_report(&region, NOW) {
+            obey(&mut region, &command.action);
             watch(&region, &described);
         }
         let ended = self.operators.last_finished(REGION).expect(&described);

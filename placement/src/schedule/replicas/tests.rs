@@ -241,8 +241,8 @@ fn repair_reaches_three_voters_and_never_has_fewer_live_ones_on_the_way() {
                 None => break,
             }
         }
-        if let Some(order) = operators.on_report(&region, now) {
-            obey(&mut region, &order.action);
+        if let Some(command) = operators.on_report(&region, now) {
+            obey(&mut region, &command.action);
         }
         let live = region
             .region
@@ -425,8 +425,8 @@ fn converged(
         };
         let least = votes(&region).min(config.wanted(&region.region.range).votes());
         operators.admit(operator).unwrap();
-        while let Some(order) = operators.on_report(&region, NOW) {
-            obey(&mut region, &order.action);
+        while let Some(command) = operators.on_report(&region, NOW) {
+            obey(&mut region, &command.action);
             if votes(&region) < least {
                 return Err(format!("{} of {least} live voters: {described:#?}", votes(&region)));
             }

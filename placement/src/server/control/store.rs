@@ -42,12 +42,12 @@ async fn decommission(
     is_known(leader_state, id)?;
     let (store_id, how) = (id.0, how.into());
     let request = wire::RetireStoreRequest { store_id, how, ..Default::default() };
-    let answer = drain::retire_store(Arc::clone(leader_state), request).await?;
-    match answer.refusal.is_empty() {
+    let response = drain::decommission_store(Arc::clone(leader_state), request).await?;
+    match response.refusal.is_empty() {
         true => Ok(()),
         false => {
-            let why = format!("store {id} stays as it is: {}", answer.refusal);
-            Err(unchanged(answer.is_passing, true, why))
+            let why = format!("store {id} stays as it is: {}", response.refusal);
+            Err(unchanged(response.is_passing, true, why))
         }
     }
 }

@@ -125,7 +125,7 @@ impl PlacementAdmin for AdminService {
         &self,
         request: Request<wire::RetireStoreRequest>,
     ) -> Result<Response<wire::RetireStoreResponse>, Status> {
-        pd::unary(&self.shared, request, drain::retire_store).await
+        pd::unary(&self.shared, request, drain::decommission_store).await
     }
 
     async fn set_store(
@@ -208,8 +208,8 @@ async fn merge_region(
     let begun =
         leader_state.cluster.write().merge(region, into, now, &mut || leader_state.fresh_peer());
     Ok(match begun {
-        Ok(order) => {
-            leader_state.send_commands(order);
+        Ok(command) => {
+            leader_state.send_commands(command);
             wire::MergeRegionResponse::default()
         }
         Err(refused) => wire::MergeRegionResponse {
@@ -279,7 +279,7 @@ async fn change_replicas(
             });
         }
     };
-    leader_state.send_commands(begun.order);
+    leader_state.send_commands(begun.command);
     if begun.is_done {
         leader_state.save_chosen().await?;
     }

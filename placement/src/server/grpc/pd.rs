@@ -180,8 +180,8 @@ impl Pd for PdService {
     ) -> Result<Response<BoxStream<pdpb::RegionHeartbeatResponse>>, Status> {
         let leader_state = self.shared.leader_state().await?;
         let reports = request.into_inner();
-        let orders = streams::region_heartbeats(Arc::clone(&self.shared), leader_state, reports);
-        Ok(Response::new(orders))
+        let commands = streams::region_heartbeats(Arc::clone(&self.shared), leader_state, reports);
+        Ok(Response::new(commands))
     }
 
     async fn query_region(

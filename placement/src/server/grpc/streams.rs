@@ -218,8 +218,8 @@ pub fn region_heartbeats(
     leader_state: Arc<LeaderState>,
     reports: Streaming<pdpb::RegionHeartbeatRequest>,
 ) -> BoxStream<pdpb::RegionHeartbeatResponse> {
-    let (orders, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
-    tokio::spawn(take_reports(shared, leader_state, reports, orders));
+    let (commands, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
+    tokio::spawn(take_reports(shared, leader_state, reports, commands));
     Box::pin(ReceiverStream::new(waiting))
 }
 
@@ -227,7 +227,7 @@ async fn take_reports(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
     mut reports: Streaming<pdpb::RegionHeartbeatRequest>,
-    orders: CommandStream,
+    commands: CommandStream,
 ) {
     let mut connected: Option<StoreId> = None;
     let mut keepalives = tokio::time::interval(STREAM_KEEPALIVE_INTERVAL);
@@ -238,21 +238,21 @@ async fn take_reports(
                 if leader_state.is_current() {
                     let keepalive = reply(&shared, Ok(pdpb::RegionHeartbeatResponse::default()));
                     // If the queue is full, its orders are sign of life enough.
-                    let _ = orders.try_send(keepalive);
+                    let _ = commands.try_send(keepalive);
                 }
                 continue;
             }
             report = next(&shared, &leader_state, &mut reports) => report,
-            () = orders.closed() => break,
+            () = commands.closed() => break,
         };
         match report {
             Ok(Some(report)) => {
                 if let Err(refusal) =
-                    take_report(&shared, &leader_state, report, &orders, &mut connected)
+                    take_report(&shared, &leader_state, report, &commands, &mut connected)
                 {
                     let refused = reply::<pdpb::RegionHeartbeatResponse>(&shared, Err(refusal));
                     let is_over = refused.is_err();
-                    if orders.send(refused).await.is_err() || is_over {
+                    if commands.send(refused).await.is_err() || is_over {
                         break;
                     }
                 }
@@ -260,13 +260,13 @@ async fn take_reports(
             Ok(None) => break,
             Err(status) => {
                 // The client may not be reading any more.
-                let _ = orders.try_send(Err(status));
+                let _ = commands.try_send(Err(status));
                 break;
             }
         }
     }
     if let Some(store) = connected {
-        leader_state.disconnect(store, &orders);
+        leader_state.disconnect(store, &commands);
     }
 }
 
@@ -274,7 +274,7 @@ fn take_report(
     shared: &Shared,
     leader_state: &LeaderState,
     message: pdpb::RegionHeartbeatRequest,
-    orders: &CommandStream,
+    commands: &CommandStream,
     connected: &mut Option<StoreId>,
 ) -> Result<(), Refusal> {
     shared.check_cluster(leader_state, message.header.as_ref())?;
@@ -287,19 +287,19 @@ fn take_report(
     let store = report.leader.store;
     if connected.is_none() {
         *connected = Some(store);
-        leader_state.connect(store, orders.clone());
+        leader_state.connect(store, commands.clone());
     } else {
-        leader_state.stay_connected(store, orders);
+        leader_state.stay_connected(store, commands);
     }
     let now = leader_state.clock.awake();
     let heard =
         leader_state.cluster.write().heartbeat(report, now, &mut || leader_state.fresh_peer());
     match heard {
-        Ok(order) => {
+        Ok(command) => {
             leader_state.map_changed();
             // Without a lease the map may learn, but no order is sent.
             if leader_state.is_current() {
-                leader_state.send_commands(order);
+                leader_state.send_commands(command);
             }
         }
         // Late reports are common, and the sender finds out by itself.

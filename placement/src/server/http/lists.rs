@@ -30,7 +30,7 @@ const DEFAULT_HISTOGRAM_STEP_KEYS: u64 = 1_000;
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/pd/api/v1/regions", get(all))
-        .route("/pd/api/v1/regions/{order}", get(top))
+        .route("/pd/api/v1/regions/{sort_by}", get(top))
         .route("/pd/api/v1/regions/count", get(count))
         .route("/pd/api/v1/regions/store/{id}", get(of_store))
         .route("/pd/api/v1/regions/keyspace/id/{id}", get(of_keyspace))
@@ -233,10 +233,10 @@ async fn greatest(
 
 async fn top(
     Extension(leader_state): LeaderExtension,
-    InPath(order): InPath,
+    InPath(sort_by): InPath,
     query: Query,
 ) -> JsonResult {
-    let measure: fn(&RegionReport) -> u64 = match order.as_str() {
+    let measure: fn(&RegionReport) -> u64 = match sort_by.as_str() {
         "writeflow" => |report| report.traffic.bytes_written,
         "readflow" => |report| report.traffic.bytes_read,
         "writequery" => |report| queries(report, true),
@@ -248,7 +248,7 @@ async fn top(
         "cpu" => {
             return Err(ApiError::unsupported("stores do not report what a region costs them"));
         }
-        _ => return Err(ApiError::unknown(format!("there is no list of regions by `{order}`"))),
+        _ => return Err(ApiError::unknown(format!("there is no list of regions by `{sort_by}`"))),
     };
     let reports = greatest(&leader_state, query.limit()?, measure).await;
     Ok(Json(regions_json(&reports)))
