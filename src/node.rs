@@ -268,7 +268,7 @@ impl Node {
         let member = self.member.lock().as_ref().map(|member| member.store.handle().clone());
         let leave = async |store: Option<StoreHandle>| {
             if let Some(store) = store {
-                store.leave().await;
+                store.prepare_shutdown().await;
             }
         };
         tokio::join!(leave(store), leave(member));

@@ -14,7 +14,7 @@ mod writes;
 
 pub use inline::SharedApplier;
 
-pub use dedup::records as remembered_records;
+pub use dedup::records as dedup_records;
 pub(crate) use dedup::{bounds as remembered_bounds, decode_snapshot, empty_snapshot};
 
 use std::collections::HashMap;
@@ -73,7 +73,7 @@ pub(crate) struct Progress {
 }
 
 /// Answers that wait for the batch to be written.
-pub(crate) enum Answer {
+pub(crate) enum PendingResponse {
     Write(Reply<WriteResult>, Result<WriteResult, RequestError>),
     Admin(Reply<AdminResult>, Result<AdminResult, RequestError>),
 }
@@ -106,13 +106,13 @@ pub struct Applier {
     /// What the journal is told before the answers and notices leave. It is in the engine, or in
     /// the batch.
     pub(crate) notes: Vec<Note>,
-    pub(crate) answers: Vec<Answer>,
+    pub(crate) answers: Vec<PendingResponse>,
     /// Regions with entries in the batch whose workers have not been told.
     pub(crate) touched: Vec<AppliedNotice>,
     /// See [`crate::config::MAX_REMEMBERED_WRITES`].
-    pub(crate) remembered_writes: usize,
+    pub(crate) dedup_capacity: usize,
     /// See [`crate::config::MAX_REMEMBERED_IN_MEMORY`].
-    pub(crate) remembered_in_memory: usize,
+    pub(crate) dedup_cache_capacity: usize,
     /// Tagged commands that all regions together hold in memory.
     pub(crate) in_memory: usize,
     pub(crate) turns: u64,
@@ -125,7 +125,7 @@ impl Applier {
         tasks: Receiver<Vec<ApplyTask>>,
         backlog: Arc<Backlog>,
     ) -> Self {
-        let StoreConfig { remembered_writes, remembered_in_memory, .. } = shared.config;
+        let StoreConfig { dedup_capacity, dedup_cache_capacity, .. } = shared.config;
         Applier {
             store: shared.store,
             number,
@@ -148,8 +148,8 @@ impl Applier {
             notes: Vec::new(),
             answers: Vec::new(),
             touched: Vec::new(),
-            remembered_writes,
-            remembered_in_memory,
+            dedup_capacity,
+            dedup_cache_capacity,
             in_memory: 0,
             turns: 0,
         }
@@ -277,7 +277,7 @@ impl Applier {
             self.journal.write(&notes)?;
         }
         self.finish();
-        if self.in_memory > self.remembered_in_memory {
+        if self.in_memory > self.dedup_cache_capacity {
             self.unload();
         }
         Ok(())
@@ -297,7 +297,7 @@ impl Applier {
             self.batch.clear();
         }
         self.finish();
-        self.in_memory <= self.remembered_in_memory
+        self.in_memory <= self.dedup_cache_capacity
     }
 
     /// What follows when all is written.
@@ -305,10 +305,10 @@ impl Applier {
         for answer in self.answers.drain(..) {
             // A caller who has gone needs no answer.
             match answer {
-                Answer::Write(reply, result) => {
+                PendingResponse::Write(reply, result) => {
                     let _ = reply.send(result);
                 }
-                Answer::Admin(reply, result) => {
+                PendingResponse::Admin(reply, result) => {
                     let _ = reply.send(result);
                 }
             }
@@ -337,7 +337,7 @@ impl Applier {
         loaded.sort_unstable_by_key(|progress| progress.remembered_in);
         for progress in loaded {
             // Some more than needed, so that the next turns need not do the same.
-            if self.in_memory <= self.remembered_in_memory / 4 * 3 {
+            if self.in_memory <= self.dedup_cache_capacity / 4 * 3 {
                 break;
             }
             self.in_memory -= progress.remembered.take().map_or(0, |known| known.len());

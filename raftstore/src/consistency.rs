@@ -58,7 +58,7 @@ pub enum Finding {
     /// Replicas differ, and no majority says which is right.
     Differs,
     /// It differs from a majority.
-    Damaged,
+    Corrupt,
 }
 
 impl Finding {
@@ -67,7 +67,7 @@ impl Finding {
             Finding::Same => "same",
             Finding::Missing => "missing",
             Finding::Differs => "differs",
-            Finding::Damaged => "damaged",
+            Finding::Corrupt => "damaged",
         }
     }
 }
@@ -174,7 +174,7 @@ impl Check {
             let checksum = self.of(peer.id);
             let finding = match (checksum, right) {
                 (None, _) => Finding::Missing,
-                (Some(sum), Some(right)) if sum != right => Finding::Damaged,
+                (Some(sum), Some(right)) if sum != right => Finding::Corrupt,
                 (Some(_), None) if !are_equal => Finding::Differs,
                 (Some(_), _) => Finding::Same,
             };
@@ -223,17 +223,17 @@ mod tests {
 
     #[test]
     fn what_a_majority_of_the_voters_has_is_right_and_without_one_nobody_is_called_damaged() {
-        use Finding::{Damaged, Differs, Missing, Same};
+        use Finding::{Corrupt, Differs, Missing, Same};
         assert_eq!(found("aaa", ""), [Same, Same, Same]);
-        assert_eq!(found("aba", ""), [Same, Damaged, Same]);
-        assert_eq!(found("baa", ""), [Damaged, Same, Same]);
+        assert_eq!(found("aba", ""), [Same, Corrupt, Same]);
+        assert_eq!(found("baa", ""), [Corrupt, Same, Same]);
         assert_eq!(found("aa-", ""), [Same, Same, Missing]);
         assert_eq!(found("ab-", ""), [Differs, Differs, Missing]);
         assert_eq!(found("abc", ""), [Differs, Differs, Differs]);
         assert_eq!(found("a--", ""), [Same, Missing, Missing]);
-        assert_eq!(found("aabab", ""), [Same, Same, Damaged, Same, Damaged]);
+        assert_eq!(found("aabab", ""), [Same, Same, Corrupt, Same, Corrupt]);
         assert_eq!(found("aab--", ""), [Differs, Differs, Differs, Missing, Missing]);
-        assert_eq!(found("aa", "b"), [Same, Same, Damaged]);
+        assert_eq!(found("aa", "b"), [Same, Same, Corrupt]);
         // The learner got its data from the voter, and may be the one that still has it.
         assert_eq!(found("a", "b"), [Differs, Differs]);
         assert_eq!(found("ab", ""), [Differs, Differs]);

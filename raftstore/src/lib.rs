@@ -47,8 +47,8 @@ pub mod store;
 mod unsafe_recovery;
 mod worker;
 
+pub use apply::dedup_records;
 pub use apply::raw_value;
-pub use apply::remembered_records;
 pub use command::{CompareAndSwap, Mutation, Swap};
 pub use consistency::{CheckedReplica, Checker, Finding, RegionCheck};
 pub use error::{RequestError, StoreError};
@@ -56,12 +56,13 @@ pub use health::disk_full::DiskSpace;
 pub use log::fetcher::Fetcher;
 pub use log::reclaimer::Reclaimer;
 pub use message::{
-    Admin, AdminResult, Answer, PeerProgress, RegionStatus, ReplicaRole, RequestContext,
+    Admin, AdminResult, PeerProgress, RegionStatus, ReplicaRole, RequestContext, ResponseReceiver,
     SwapResult, WriteResult, WriteTag,
 };
-pub use quiesce::count::RestCounts;
+pub use quiesce::count::QuiesceCounts;
 pub use read::{
-    LeaderWatch, LedUpTo, Manner, Position, ReadDelegate, ReadDelegates, RegionIter, RegionSnapshot,
+    LeaderPosition, LeaderWatch, Position, ReadDelegate, ReadDelegates, RegionIter, RegionSnapshot,
+    ScanMode,
 };
 pub use region::configuration;
 pub use router::envelope::Envelope;
@@ -75,7 +76,7 @@ pub use snapshot::{
     ReceivedSnapshot, RegionSnapshotSource, SnapshotBlock, SnapshotReceiver, SourceError,
 };
 pub use split::load::HotRegion;
-pub use split::size_scan::{MAX_PARTS, RegionChecksum, SurveyError, Surveyor};
+pub use split::size_scan::{MAX_PARTS, RegionChecksum, SizeScanError, SizeScanner};
 pub use store::config::{LoadLimits, RegionSizes, StoreConfig};
 pub use store::threads::RunningStore;
 pub use store::usage::UsageChecker;

@@ -97,7 +97,7 @@ pub struct Reply<T> {
 }
 
 /// Where it comes out: to be awaited, or looked at from time to time.
-pub type Answer<T> = oneshot::Receiver<Result<T, RequestError>>;
+pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, RequestError>>;
 
 impl<T> Reply<T> {
     pub(crate) fn new(

@@ -190,7 +190,7 @@ impl Peer {
             what: format!("the state of region {id}"),
             why: e.to_string(),
         })?;
-        if shared.config.idle_regions_rest {
+        if shared.config.quiesce_idle_regions {
             group.enable_quiescence(shared.liveness.clone());
         }
         // Only what is found at the start of a store has entries.

@@ -7,6 +7,6 @@ pub(crate) mod read_index;
 mod watch;
 
 pub use self::delegates::{Led, ReadDelegates};
-pub use self::lease::{Manner, ReadDelegate, RegionIter, RegionSnapshot};
+pub use self::lease::{ReadDelegate, RegionIter, RegionSnapshot, ScanMode};
 pub use self::position::Position;
-pub use self::watch::{LeaderWatch, LedUpTo};
+pub use self::watch::{LeaderPosition, LeaderWatch};

@@ -33,11 +33,11 @@ use crate::error::RequestError;
 use crate::health::disk_full::{Change, DiskSpace, Space};
 use crate::health::slow_disk::DiskWatch;
 use crate::message::{Admin, Input, Notice, RequestContext};
-use crate::quiesce::count::RestCounts;
+use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::liveness::{Beat, Beats};
 use crate::read::ReadDelegates;
 use crate::router::budget::{Budget, Taken};
-use crate::router::validation::{Arrived, Checked, Claimed, Fault, Reach, complain};
+use crate::router::validation::{Arrived, Checked, Claimed, Reach, ValidationError, complain};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
 use crate::worker::range_index::Ranges;
 use crate::worker::routing::Places;
@@ -72,7 +72,7 @@ pub struct StoreHandle {
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) space: Arc<Space>,
     pub(crate) beats: Arc<Beats>,
-    pub(crate) rests: Arc<RestCounts>,
+    pub(crate) rests: Arc<QuiesceCounts>,
     pub(crate) region_sizes: RegionSizes,
     pub(crate) features: FeatureGate,
 }
@@ -104,12 +104,12 @@ impl StoreHandle {
 
     /// What of the store's data was found damaged, by file or entry. Such a store hands its
     /// regions over and serves nobody; whoever runs it stops it soon.
-    pub fn damage(&self) -> Option<&str> {
+    pub fn corruption(&self) -> Option<&str> {
         self.damage.get().map(String::as_str)
     }
 
     /// Completes when something is found damaged. Whoever waits does not keep the store's directory in use.
-    pub fn damaged(&self) -> impl Future<Output = String> + Send + use<> {
+    pub fn wait_for_corruption(&self) -> impl Future<Output = String> + Send + use<> {
         let damage = self.damage.clone();
         async move { damage.wait().await.clone() }
     }
@@ -134,7 +134,7 @@ impl StoreHandle {
 
     /// Has a region that this store leads cut where its requests divide, if they do. It takes some seconds
     /// to see that. Nothing is done where the region is not here, or has changed.
-    pub fn divide(&self, region: RegionId, epoch: Epoch) {
+    pub fn request_load_split(&self, region: RegionId, epoch: Epoch) {
         let known = self.delegates.get(region);
         if let Some(known) = known.filter(|known| known.descriptor().epoch == epoch) {
             known.load().ask_to_divide();
@@ -143,7 +143,7 @@ impl StoreHandle {
 
     /// Hands over what this store leads, and seeks to lead nothing from now on. Returns when there is
     /// nothing left that another store would take and all writes are answered, or after two seconds.
-    pub async fn leave(&self) {
+    pub async fn prepare_shutdown(&self) {
         /// How long that may take at most, and how long without any progress: a disk may be slow.
         const WITHIN: Duration = Duration::from_secs(2);
         const WITHOUT_PROGRESS: Duration = Duration::from_secs(1);
@@ -197,7 +197,7 @@ impl StoreHandle {
 
     /// Asks the other stores for their beats, when this one has started and can be reached. So they know at once
     /// that it is back. They may have ceased to try it often, and the next store that stops needs it for a majority.
-    pub fn greet(&self) {
+    pub fn announce_start(&self) {
         self.tell_others(Beat::Missed);
     }
 
@@ -232,7 +232,7 @@ impl StoreHandle {
     }
 
     /// How many of the store's regions rest, with which nobody does anything.
-    pub fn rests(&self) -> &RestCounts {
+    pub fn quiesce_counts(&self) -> &QuiesceCounts {
         &self.rests
     }
 
@@ -370,7 +370,7 @@ impl StoreHandle {
     }
 
     /// The same for messages of a store in this process, which need neither be encoded nor read.
-    pub fn raft_messages_beside(&self, messages: Vec<Envelope>) {
+    pub fn local_raft_messages(&self, messages: Vec<Envelope>) {
         for Envelope { address, content } in messages {
             let (content, bytes) = match content {
                 Content::Gone => (Checked::Gone, 0),
@@ -412,7 +412,11 @@ impl StoreHandle {
     fn check(&self, from: StoreId, message: RaftMessage) -> Option<(RegionId, Input)> {
         let said = StoreId(message.from.map_or(0, |from| from.store_id));
         if said != from {
-            complain(self.store, Claimed::of(&message), &Fault::OtherSender { said, from });
+            complain(
+                self.store,
+                Claimed::of(&message),
+                &ValidationError::OtherSender { said, from },
+            );
             return None;
         }
         let (sender, bytes) = (Claimed::of(&message), message.encoded_len());
@@ -445,17 +449,18 @@ impl StoreHandle {
         message: &RaftMessage,
         directory: &Path,
         stem: String,
-    ) -> Result<SnapshotReceiver, Fault> {
+    ) -> Result<SnapshotReceiver, ValidationError> {
         let said = StoreId(message.from.map_or(0, |from| from.store_id));
         if said != from {
-            return Err(Fault::OtherSender { said, from });
+            return Err(ValidationError::OtherSender { said, from });
         }
         let arrived = Arrived::check_snapshot(self.store, message.clone())?;
         let Checked::Snapshot(_, region) = arrived.content else {
-            return Err(Fault::Missing("snapshot"));
+            return Err(ValidationError::Missing("snapshot"));
         };
         let (store, limit) = (self.store, MAX_RECEIVED_SNAPSHOTS);
-        let place = self.receiving.take(1).ok_or(Fault::TooManySnapshots { store, limit })?;
+        let place =
+            self.receiving.take(1).ok_or(ValidationError::TooManySnapshots { store, limit })?;
         let receiver = SnapshotReceiver::new(self.kv.clone(), directory, stem);
         Ok(receiver.within(region.range).holding(place))
     }
@@ -482,7 +487,7 @@ impl StoreHandle {
 
     /// Whether a snapshot of this range could not be taken over at present, because
     /// another region of the store has part of it.
-    pub fn is_taken(&self, region: RegionId, range: &KeyRange) -> bool {
+    pub fn overlaps_other_region(&self, region: RegionId, range: &KeyRange) -> bool {
         self.ranges.overlaps(range, region)
     }
 
@@ -501,7 +506,7 @@ impl StoreHandle {
     }
 
     /// Has the replica of a region ask these peers whether it still is a member: the answer to
-    /// [`Outbox::replica_strays`](crate::Outbox::replica_strays). Any peers will do no harm.
+    /// [`Outbox::replica_may_be_stale`](crate::Outbox::replica_may_be_stale). Any peers will do no harm.
     pub fn ask_for_membership(&self, region: RegionId, strangers: Vec<Peer>) {
         let _ =
             self.notices[self.places.of(region)].send(Notice::AskStrangers { region, strangers });

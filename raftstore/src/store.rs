@@ -24,7 +24,7 @@ use tokio::sync::SetOnce;
 
 use crate::apply::{Applier, SharedApplier};
 use crate::config::{
-    MAX_RECEIVED_SNAPSHOTS, MAX_SURVEYS, MAX_WAITING_CHECKSUMS, StoreConfig, WORKER_INBOX,
+    MAX_INBOX_MESSAGES, MAX_RECEIVED_SNAPSHOTS, MAX_SURVEYS, MAX_WAITING_CHECKSUMS, StoreConfig,
 };
 use crate::consistency::Checker;
 use crate::error::StoreError;
@@ -43,7 +43,7 @@ use crate::router::budget::Budget;
 use crate::router::outbox::Outbox;
 use crate::snapshot::installer::Installer;
 use crate::split::load::LoadWatch;
-use crate::split::size_scan::Surveyor;
+use crate::split::size_scan::SizeScanner;
 use crate::store::journal::Journal;
 use crate::store::recovery::restore;
 use crate::store::threads::RunningStore;
@@ -73,7 +73,7 @@ pub struct Store {
     pub installer: Installer,
     pub flusher: Flusher,
     pub reclaimer: Reclaimer,
-    pub surveyor: Surveyor,
+    pub size_scanner: SizeScanner,
     pub usage_checker: UsageChecker,
     pub fetcher: Fetcher,
     pub checker: Checker,
@@ -93,7 +93,7 @@ impl Store {
             (0..workers).map(|_| bounded::<Input>(config.inbox)).unzip();
         // Of their own: however many requests come, the heartbeats find room.
         let (raft_senders, raft_inboxes): (Vec<_>, Vec<_>) =
-            (0..workers).map(|_| bounded::<Input>(WORKER_INBOX)).unzip();
+            (0..workers).map(|_| bounded::<Input>(MAX_INBOX_MESSAGES)).unzip();
         bug!(ShareInboxWithClients, raft_senders = inbox_senders.clone());
         bug!(ShareInboxWithClients, raft_inboxes = inboxes.clone());
         // At most one for each task: see `message`.
@@ -219,8 +219,8 @@ impl Store {
             stopped: Arc::new(AtomicBool::new(false)),
             damage: Arc::new(SetOnce::new()),
             held: Default::default(),
-            writes: Budget::new(shared.config.write_budget),
-            messages: Budget::new(shared.config.message_budget),
+            writes: Budget::new(shared.config.write_quota),
+            messages: Budget::new(shared.config.message_quota),
             receiving: Budget::new(MAX_RECEIVED_SNAPSHOTS),
             disk,
             space: space.clone(),
@@ -241,7 +241,7 @@ impl Store {
                 }
             });
         }
-        let surveyor = Surveyor {
+        let size_scanner = SizeScanner {
             kv: kv.clone(),
             asked,
             outbox: shared.outbox.clone(),
@@ -266,7 +266,7 @@ impl Store {
             installer,
             flusher,
             reclaimer,
-            surveyor,
+            size_scanner,
             usage_checker,
             fetcher,
             checker,

@@ -261,7 +261,7 @@ impl StoreHandle {
                     "an operator has the region go on without the majority of its replicas"
                 );
                 told = next_term(&status);
-                self.raft_messages_beside(vec![message]);
+                self.local_raft_messages(vec![message]);
             }
             tokio::time::sleep(LOOK).await;
         }
@@ -281,7 +281,7 @@ impl StoreHandle {
             let reason = format!("it has no peer on store {store}");
             RequestError::Malformed { region: id, reason }
         })?;
-        if self.delegates().get(id).is_some() || self.is_taken(id, &region.range) {
+        if self.delegates().get(id).is_some() || self.overlaps_other_region(id, &region.range) {
             return Err(RecoverError::Taken { region: id, store });
         }
         let (index, term) = (LogIndex(INITIAL_INDEX), Term(INITIAL_TERM));
@@ -324,7 +324,7 @@ impl StoreHandle {
             if let (Some(to), Some(from)) = (me, other) {
                 let epoch = Epoch { conf_ver: region.epoch.conf_ver + 1, ..region.epoch };
                 let address = Address { region: *id, from: *from, to: *to, epoch };
-                self.raft_messages_beside(vec![Envelope { address, content: Content::Gone }]);
+                self.local_raft_messages(vec![Envelope { address, content: Content::Gone }]);
                 removed.push(*id);
             }
         }

@@ -40,7 +40,7 @@ use crate::log::flusher::Points;
 use crate::log::quota::LogSpace;
 use crate::message::{Adopted, AppliedNotice, ApplyTask, Durable, Effect, Input, LogTask, Notice};
 use crate::peer::{Held, Outputs, Peer};
-use crate::quiesce::count::RestCounts;
+use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::elections;
 use crate::quiesce::liveness::Beats;
 use crate::read::{ReadDelegate, ReadDelegates};
@@ -95,7 +95,7 @@ pub(crate) struct Shared {
     pub beats: Arc<Beats>,
     /// The same for the regions' groups.
     pub liveness: SharedLiveness,
-    pub rests: Arc<RestCounts>,
+    pub rests: Arc<QuiesceCounts>,
     pub leaders: Arc<LeaderCount>,
     /// Of the disk.
     pub log_space: Arc<LogSpace>,
@@ -569,7 +569,7 @@ impl Worker {
                 }
                 Effect::Changed { change, descriptor } => {
                     peer.say_farewell(descriptor, notice.applied.index, &mut self.out);
-                    if self.shared.config.idle_regions_rest {
+                    if self.shared.config.quiesce_idle_regions {
                         self.removal_notices.schedule(
                             now,
                             peer.me(),

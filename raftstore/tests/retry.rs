@@ -11,7 +11,7 @@ use esker_engine::{Cf, EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use esker_model::{
     Epoch, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, StoreId, SystemClock, Term,
 };
-use esker_raftstore::config::{HOLD_PATIENCE, MAX_HELD_BYTES, WORKER_INBOX};
+use esker_raftstore::config::{MAX_BUSY_RETRY_BYTES, MAX_INBOX_MESSAGES, RETRY_TIMEOUT};
 use esker_raftstore::state::bootstrap_region;
 use esker_raftstore::{
     Envelope, Mutation, Outbox, Parts, RegionSnapshotSource, RequestContext, RequestError, Store,
@@ -58,8 +58,8 @@ fn store_with(peers: u64, limits: StoreConfig) -> Store {
         config: StoreConfig {
             workers: 1,
             apply_workers: 1,
-            election_timeout: HOLD_PATIENCE / 5,
-            heartbeat_interval: HOLD_PATIENCE / 50,
+            election_timeout: RETRY_TIMEOUT / 5,
+            heartbeat_interval: RETRY_TIMEOUT / 50,
             ..limits
         },
         outbox: Arc::new(Nowhere),
@@ -71,7 +71,7 @@ fn store_with(peers: u64, limits: StoreConfig) -> Store {
 /// A store without regions, none of whose parts runs yet, and whose worker's inbox is full.
 fn full() -> Store {
     let store = store(0);
-    for _ in 0..WORKER_INBOX {
+    for _ in 0..MAX_INBOX_MESSAGES {
         // Whatever becomes of it, it takes a place.
         drop(store.handle.status(REGION).start().expect("there is room"));
     }
@@ -103,7 +103,7 @@ async fn a_request_is_not_held_for_ever() {
     let answer = ask(&store).await;
     assert!(matches!(answer, Err(RequestError::ServerIsBusy { .. })), "{answer:?}");
     let waited = began.elapsed();
-    assert!(waited > HOLD_PATIENCE / 2, "it was told after {waited:?}");
+    assert!(waited > RETRY_TIMEOUT / 2, "it was told after {waited:?}");
     let error = answer.expect_err("checked").to_proto();
     assert!(error.server_is_busy.is_some(), "{error:?}");
 }
@@ -149,7 +149,7 @@ async fn a_write_is_let_go_when_it_is_answered_although_nobody_looks_at_the_answ
 #[tokio::test]
 async fn large_writes_wait_for_room_within_a_bound_and_the_others_are_told_at_once() {
     const VALUE: usize = 7 << 20;
-    let limits = StoreConfig { write_budget: 4 * (VALUE + 100), ..StoreConfig::default() };
+    let limits = StoreConfig { write_quota: 4 * (VALUE + 100), ..StoreConfig::default() };
     let store = store_with(1, limits);
     let value = Bytes::from(vec![7; VALUE]);
     let (mut waiting, mut refused) = (Vec::new(), 0);
@@ -161,7 +161,7 @@ async fn large_writes_wait_for_room_within_a_bound_and_the_others_are_told_at_on
             Poll::Ready(other) => panic!("{other:?}"),
         }
     }
-    let held = MAX_HELD_BYTES / VALUE;
+    let held = MAX_BUSY_RETRY_BYTES / VALUE;
     assert_eq!((waiting.len(), refused), (4 + held, 96 - held));
     let running = store.start().expect("threads");
     let written = futures_util::future::join_all(waiting).await;
@@ -189,7 +189,7 @@ async fn a_region_that_finds_no_leader_says_so() {
     let began = Instant::now();
     let read = running.handle().snapshot(REGION, to_the_region()).await;
     let written = running.handle().write(REGION, to_the_region(), Vec::new()).await;
-    assert!(began.elapsed() > HOLD_PATIENCE, "after {:?}", began.elapsed());
+    assert!(began.elapsed() > RETRY_TIMEOUT, "after {:?}", began.elapsed());
     for error in [read.err(), written.err()] {
         assert_eq!(error, Some(RequestError::NotLeader { region: REGION, leader: None }));
     }

@@ -384,7 +384,7 @@ impl NodeConfig {
             apply_workers: in_memory(all.apply_workers),
             election_timeout: Duration::from_millis(all.election_timeout_ms),
             heartbeat_interval: Duration::from_millis(all.heartbeat_interval_ms),
-            idle_regions_rest: all.idle_regions_rest == 1,
+            quiesce_idle_regions: all.idle_regions_rest == 1,
             region_sizes: RegionSizes {
                 target: all.region_mib << 20,
                 max: all.region_max_mib << 20,
@@ -400,8 +400,8 @@ impl NodeConfig {
             reserve_space: all.reserve_space_mib << 20,
             log_gc_interval: Duration::from_millis(all.log_gc_interval_ms),
             flush_after: Duration::from_millis(all.flush_after_ms),
-            write_budget: memory.writes,
-            message_budget: memory.messages,
+            write_quota: memory.writes,
+            message_quota: memory.messages,
             log_backlog: memory.log_backlog,
             region_log_backlog: memory.log_backlog / 4,
             apply_backlog: memory.apply_backlog / in_memory(all.apply_workers),
@@ -569,8 +569,8 @@ mod tests {
         assert_eq!(ours.log_gc_max_lag, theirs.log_gc_max_lag);
         assert_eq!(ours.log_gc_interval, theirs.log_gc_interval);
         assert_eq!(ours.flush_after, theirs.flush_after);
-        assert_eq!(ours.write_budget, theirs.write_budget);
-        assert_eq!(ours.message_budget, theirs.message_budget);
+        assert_eq!(ours.write_quota, theirs.write_quota);
+        assert_eq!(ours.message_quota, theirs.message_quota);
         assert_eq!(ours.log_backlog, theirs.log_backlog);
         assert_eq!(ours.region_log_backlog, theirs.region_log_backlog);
         assert_eq!(ours.apply_backlog, theirs.apply_backlog);
@@ -587,7 +587,7 @@ mod tests {
         let quarter = parse("memory-mib = 512\nwrite-buffer-mib = 8").expect("enough");
         assert_eq!(quarter.engine().block_cache_bytes, 64 << 20);
         assert_eq!(quarter.engine().write_buffer_bytes, 8 << 20);
-        assert_eq!(quarter.store().write_budget, 64 << 20);
+        assert_eq!(quarter.store().write_quota, 64 << 20);
         // Without a whole, the parts are what they are set to.
         assert!(parse("block-cache-mib = 100000").is_ok());
         let defaults = "memory-mib = 2048\nblock-cache-mib = 256\nwrite-buffer-mib = 64\n\
@@ -601,7 +601,7 @@ mod tests {
         // A large part takes from the others, and all together are no more than the whole.
         let large = with(4_096).expect("there is enough");
         assert_eq!(large.engine().block_cache_bytes, 2_048 << 20);
-        assert_eq!(large.store().write_budget, (2_048 << 20) / 56 * 8);
+        assert_eq!(large.store().write_quota, (2_048 << 20) / 56 * 8);
     }
 
     #[test]

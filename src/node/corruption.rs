@@ -24,7 +24,7 @@ pub(super) async fn watch(
     (health, part): (Health, Part),
     stop: impl FnOnce() + Send + 'static,
 ) {
-    let (name, damaged) = (store.store_id(), store.damaged());
+    let (name, damaged) = (store.store_id(), store.wait_for_corruption());
     // The store may leave the cluster, and its directory is to be free then.
     drop(store);
     let what = damaged.await;

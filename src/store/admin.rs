@@ -140,8 +140,8 @@ impl Admin for AdminService {
             capacity: space.total,
             available: space.available,
             used_size: store.engine().statistics().map_or(0, |engine| engine.sst_bytes),
-            resting_count: count(store.rests().resting()),
-            woken_total: store.rests().woken(),
+            resting_count: count(store.quiesce_counts().quiescent()),
+            woken_total: store.quiesce_counts().woken(),
         }))
     }
 
@@ -255,7 +255,7 @@ fn checked_replica(replica: esker_raftstore::CheckedReplica) -> CheckedReplica {
         esker_raftstore::Finding::Same => Finding::Same,
         esker_raftstore::Finding::Missing => Finding::Missing,
         esker_raftstore::Finding::Differs => Finding::Differs,
-        esker_raftstore::Finding::Damaged => Finding::Damaged,
+        esker_raftstore::Finding::Corrupt => Finding::Damaged,
     };
     CheckedReplica {
         peer: Some(replica.peer.into()),

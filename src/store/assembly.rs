@@ -85,7 +85,7 @@ impl OpenStore {
         events.connect(handle.clone());
         ingress.add(cluster, handle.clone(), transport, data.snap());
         let attachment = local_transport.add(cluster, handle.clone());
-        handle.greet();
+        handle.announce_start();
         Ok(OpenStore { attachment, events, running })
     }
 

@@ -69,7 +69,7 @@ pub async fn run(
     let (mut reporting, mut damaged) = (true, false);
     loop {
         tokio::select! {
-            _ = store.damaged(), if !damaged => {
+            _ = store.wait_for_corruption(), if !damaged => {
                 damaged = true;
                 alive.reset_immediately();
             }
@@ -98,7 +98,7 @@ pub async fn run(
                     }
                 }
                 Some(Report::Stray(region)) => _ = strays.try_send(region),
-                None if store.damage().is_some() => reporting = false,
+                None if store.corruption().is_some() => reporting = false,
                 None => return Ended::Stopped,
             },
             order = orders.recv() => match order {
@@ -180,7 +180,7 @@ fn statistics(store: &StoreHandle, space: DiskSpace, started: u64) -> StoreStats
         esker_log_sequence: store.log_sequence(),
         // It is to get no leaders.
         is_busy: store.wants_no_leaders(),
-        esker_damage: store.damage().unwrap_or_default().to_owned(),
+        esker_damage: store.corruption().unwrap_or_default().to_owned(),
         esker_log_write_us: store.log_latency().map_or(0, micros),
         interval: Some(TimeInterval {
             start_timestamp: now_s.saturating_sub(STORE_HEARTBEAT.as_secs()),
@@ -222,7 +222,7 @@ fn carry_out(
     };
     let admin = match action {
         // The store looks where to cut it, and then has it cut like any region with much load.
-        Action::Divide => return store.divide(region, epoch),
+        Action::Divide => return store.request_load_split(region, epoch),
         // The region has to be read for that, which the cutter does.
         Action::Halve => return,
         Action::Split(keys) => {

@@ -73,7 +73,7 @@ impl KnownStores {
     }
 
     /// Whether placement was asked for this store since it spoke, and did not know it. Never blocks.
-    pub fn is_stranger(&self, store: StoreId) -> bool {
+    pub fn is_confirmed_unknown(&self, store: StoreId) -> bool {
         self.inner.lock().strangers.contains(&store.0)
     }
 
@@ -174,8 +174,8 @@ mod tests {
         let (list, store) = (List::default(), StoreId(7));
         let known = KnownStores::of(list.clone());
         list.answered.notified().await;
-        assert!(!known.knows(store) && !known.is_stranger(store), "it may be new");
-        while !known.is_stranger(store) {
+        assert!(!known.knows(store) && !known.is_confirmed_unknown(store), "it may be new");
+        while !known.is_confirmed_unknown(store) {
             assert!(!known.knows(store));
             tokio::task::yield_now().await;
         }
@@ -183,6 +183,6 @@ mod tests {
         while !known.knows(store) {
             tokio::task::yield_now().await;
         }
-        assert!(!known.is_stranger(store));
+        assert!(!known.is_confirmed_unknown(store));
     }
 }

@@ -57,7 +57,7 @@ impl LocalTransport {
         match found {
             Some(handle) => {
                 // Without the lock: it may answer at once, by the same way.
-                handle.raft_messages_beside(messages);
+                handle.local_raft_messages(messages);
                 Ok(())
             }
             None => Err(messages),

@@ -60,7 +60,7 @@ impl ReportSink {
         }
     }
 
-    pub fn region_outgrown(&self, region: RegionId) {
+    pub fn region_oversized(&self, region: RegionId) {
         self.to_be_cut(Cause::Size(region));
     }
 
@@ -75,7 +75,7 @@ impl ReportSink {
         }
     }
 
-    pub fn replica_strays(&self, region: RegionId) {
+    pub fn replica_may_be_stale(&self, region: RegionId) {
         if let ReportSink::Placement(reports, _) = self {
             let _ = reports.try_send(Report::Stray(region));
         }
@@ -95,9 +95,9 @@ impl ReportSink {
     }
 
     /// Whether it is certain that a store is none of these.
-    pub fn is_stranger(&self, store: StoreId) -> bool {
+    pub fn is_confirmed_unknown(&self, store: StoreId) -> bool {
         match self {
-            ReportSink::Placement(_, stores) => stores.is_stranger(store),
+            ReportSink::Placement(_, stores) => stores.is_confirmed_unknown(store),
             ReportSink::Member(_) => !crate::placement_member::state::is_member_store(store),
         }
     }
@@ -152,16 +152,16 @@ impl Outbox for NodeOutbox {
         self.report_sink.report_split(regions);
     }
 
-    fn region_outgrown(&self, region: RegionId) {
-        self.report_sink.region_outgrown(region);
+    fn region_oversized(&self, region: RegionId) {
+        self.report_sink.region_oversized(region);
     }
 
     fn region_hot(&self, hot: HotRegion) {
         self.report_sink.region_hot(hot);
     }
 
-    fn replica_strays(&self, region: RegionId) {
-        self.report_sink.replica_strays(region);
+    fn replica_may_be_stale(&self, region: RegionId) {
+        self.report_sink.replica_may_be_stale(region);
     }
 
     fn leadership(&self, _region: RegionId, term: Term, leader: Option<Peer>, here: bool) {
@@ -173,8 +173,8 @@ impl Outbox for NodeOutbox {
         self.local_transport.has(self.cluster, store) || self.report_sink.knows_store(store)
     }
 
-    fn is_stranger(&self, store: StoreId) -> bool {
-        self.report_sink.is_stranger(store)
+    fn is_confirmed_unknown(&self, store: StoreId) -> bool {
+        self.report_sink.is_confirmed_unknown(store)
     }
 }
 

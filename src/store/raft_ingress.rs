@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{RegionId, StoreId};
-use esker_raftstore::door::{Fault, announced_range};
+use esker_raftstore::validation::{ValidationError, announced_range};
 use esker_raftstore::{SnapshotReceiver, StoreHandle};
 use esker_rpc::proto::esker::{RaftMessage, SnapshotHead, SnapshotTail};
 use esker_rpc::transport::{RaftHandler, RaftTransport, SnapshotBusy, SnapshotError, SnapshotSink};
@@ -84,7 +84,7 @@ impl RaftHandler for RaftIngress {
             .ok_or_else(|| format!("store {} is not on this node", head.to_store))?;
         let message = head.message.ok_or("the snapshot names no region")?;
         let region = RegionId(message.region_id);
-        if local.handle.is_taken(region, &announced_range(&message)?) {
+        if local.handle.overlaps_other_region(region, &announced_range(&message)?) {
             // Refused before the data is sent, not after.
             return Err(
                 format!("another region of store {} has part of its range", head.to_store).into()
@@ -95,7 +95,9 @@ impl RaftHandler for RaftIngress {
         let from = StoreId(head.from_store);
         let receiver = local.handle.receive_snapshot(from, &message, &local.snapshots, stem);
         let receiver = receiver.map_err(|fault| match fault {
-            Fault::TooManySnapshots { .. } => SnapshotError::from(SnapshotBusy(fault.to_string())),
+            ValidationError::TooManySnapshots { .. } => {
+                SnapshotError::from(SnapshotBusy(fault.to_string()))
+            }
             fault => fault.into(),
         })?;
         Ok(Box::new(Incoming { local, message, receiver }))

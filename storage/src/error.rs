@@ -19,7 +19,7 @@
 
 use esker_engine::EngineError;
 use esker_model::RegionId;
-use esker_raftstore::{RequestError, StoreError, SurveyError};
+use esker_raftstore::{RequestError, SizeScanError, StoreError};
 use esker_rpc::admission::responses::QuotaExhausted;
 use esker_rpc::convert::Malformed;
 use esker_rpc::proto::errorpb;
@@ -73,11 +73,11 @@ impl From<Malformed> for StorageError {
     }
 }
 
-impl From<SurveyError> for StorageError {
-    fn from(error: SurveyError) -> Self {
+impl From<SizeScanError> for StorageError {
+    fn from(error: SizeScanError) -> Self {
         match error {
-            SurveyError::Refused(error) => error.into(),
-            SurveyError::Engine(error) => error.into(),
+            SizeScanError::Refused(error) => error.into(),
+            SizeScanError::Engine(error) => error.into(),
         }
     }
 }

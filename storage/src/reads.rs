@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use esker_engine::{EngineError, counting_deleted};
 use esker_model::RegionId;
-use esker_raftstore::config::HOLD_PATIENCE;
-use esker_raftstore::{Manner, RegionSnapshot, RequestError};
+use esker_raftstore::config::RETRY_TIMEOUT;
+use esker_raftstore::{RegionSnapshot, RequestError, ScanMode};
 use esker_rpc::admission::responses::{
     ConnectionQuota, DEFAULT_RESPONSE_QUOTA_BYTES, Reservation, ResponsePermit, ResponseQuota,
 };
@@ -96,7 +96,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub fn new(limits: ReadLimits) -> Arc<Self> {
         Arc::new(Reads {
-            quota: ResponseQuota::new(limits.response_bytes, HOLD_PATIENCE),
+            quota: ResponseQuota::new(limits.response_bytes, RETRY_TIMEOUT),
             in_flight: Arc::new(Semaphore::new(MAX_LONG_READS)),
             waiting: Semaphore::new(MAX_WAITING_READS),
             first: Semaphore::new(limits.threads),
@@ -114,7 +114,7 @@ impl Reads {
         let permit = async {
             let _waiting = self.waiting.try_acquire().ok()?;
             let permit = Arc::clone(&self.in_flight).acquire_owned();
-            timeout(HOLD_PATIENCE, permit).await.ok()?.ok()
+            timeout(RETRY_TIMEOUT, permit).await.ok()?.ok()
         };
         permit.await.ok_or_else(|| {
             metrics::counter!("esker_reads_refused_total", "reason" => "threads").increment(1);
@@ -144,25 +144,25 @@ pub(crate) struct TimeSlice {
     until: Option<Instant>,
     /// Bytes since the last look at the clock.
     unchecked_bytes: usize,
-    manner: Manner,
+    manner: ScanMode,
     /// Pairs that were passed over because their time to live was over.
     expired: u64,
 }
 
 impl TimeSlice {
     fn new(claim: Reservation) -> Self {
-        let (until, manner) = (None, Manner::Patiently);
+        let (until, manner) = (None, ScanMode::Unlimited);
         TimeSlice { claim, response_bytes: 0, until, unchecked_bytes: 0, manner, expired: 0 }
     }
 
-    fn begin(&mut self, length: Duration, manner: Manner) {
+    fn begin(&mut self, length: Duration, manner: ScanMode) {
         self.until = Some(Instant::now() + length);
         self.unchecked_bytes = 0;
         self.manner = manner;
     }
 
     /// How ranges are to be read in this turn.
-    pub fn manner(&self) -> Manner {
+    pub fn manner(&self) -> ScanMode {
         self.manner
     }
 
@@ -288,7 +288,7 @@ impl Storage {
             Some(permit) => permit,
             None => {
                 if self.shared.has_other_threads {
-                    slice.begin(FIRST_TIME_SLICE, Manner::Briefly);
+                    slice.begin(FIRST_TIME_SLICE, ScanMode::SkipLimited);
                 }
                 let outcome = read.run_slice(&mut slice);
                 slice.count(0);
@@ -325,7 +325,7 @@ impl Storage {
                 return;
             }
             let mut running = spawn_blocking(move || {
-                slice.begin(TIME_SLICE, Manner::Patiently);
+                slice.begin(TIME_SLICE, ScanMode::Unlimited);
                 let (outcome, deleted) = counting_deleted(|| read.run_slice(&mut slice));
                 slice.count(deleted);
                 (read, slice, outcome)

@@ -7,7 +7,7 @@ use esker_mutants::bug;
 use esker_raft::{ConfChange, PeerId, SnapshotMeta};
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 
-use super::{Answer, Applier, Progress};
+use super::{Applier, PendingResponse, Progress};
 use crate::command::{Body, Command, Split};
 use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
@@ -26,7 +26,7 @@ impl Applier {
         result: Result<AdminResult, RequestError>,
     ) {
         if let Some(Waiters::Admin(reply)) = waiters {
-            self.answers.push(Answer::Admin(reply, result));
+            self.answers.push(PendingResponse::Admin(reply, result));
         }
     }
 

@@ -118,7 +118,7 @@ impl Applier {
                 || progress
                     .remembered
                     .as_ref()
-                    .is_some_and(|known| known.forgets_little(write.now_s, self.remembered_writes));
+                    .is_some_and(|known| known.forgets_little(write.now_s, self.dedup_capacity));
             let is_plain = |mutation: &Mutation| {
                 matches!(mutation, Mutation::Put { .. } | Mutation::Delete { .. })
             };

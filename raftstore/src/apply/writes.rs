@@ -5,7 +5,7 @@ use esker_mutants::bug;
 use esker_rpc::display_key;
 
 use super::remembered::Verdict;
-use super::{Answer, Applier, Progress};
+use super::{Applier, PendingResponse, Progress};
 use crate::command::{CompareAndSwap, Mutation, Swap, TaggedCommand, Write};
 use crate::error::{RequestError, StoreError};
 use crate::message::{AppliedNotice, SwapResult, Waiter, Waiters, WriteResult};
@@ -67,7 +67,7 @@ impl Applier {
             verdicts.push(verdict);
         }
         self.apply_mutations(progress, &command.mutations[next..], notice)?;
-        known.finish(&mut self.batch, id, at.index, self.remembered_writes);
+        known.finish(&mut self.batch, id, at.index, self.dedup_capacity);
         self.put_remembered(progress, known);
         let is_swap = |tagged: &TaggedCommand| command.mutations[tagged.first as usize].is_swap();
         let index = at.index;
@@ -95,7 +95,7 @@ impl Applier {
         let Some(Waiters::Write(waiters)) = waiters else { return };
         self.answers.extend(waiters.into_iter().map(|waiter| {
             let result = result(&waiter);
-            Answer::Write(waiter.reply, result)
+            PendingResponse::Write(waiter.reply, result)
         }));
     }
 

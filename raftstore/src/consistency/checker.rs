@@ -18,7 +18,7 @@ use super::RegionCheck;
 use crate::apply::remembered_bounds;
 use crate::config::{CHECK_LOOK, CHECKED_BYTES_PER_SECOND, ROUND_LOOK};
 use crate::error::StoreError;
-use crate::message::{Answer, Notice};
+use crate::message::{Notice, ResponseReceiver};
 use crate::router::StoreHandle;
 use crate::split::size_scan::{RegionChecksum, Summing};
 use crate::state::bounds;
@@ -166,7 +166,7 @@ struct Rounds {
     find_at: Time,
     due: VecDeque<RegionId>,
     /// The check that was begun last.
-    under_way: Option<Answer<RegionCheck>>,
+    under_way: Option<ResponseReceiver<RegionCheck>>,
 }
 
 impl Rounds {

@@ -184,7 +184,7 @@ impl Peer {
     pub fn is_in_the_way(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
         if self.group.is_quiescent() && !self.is_leader() && self.members.must_ask(now, false) {
             self.ask_for_membership(out);
-            outbox.replica_strays(self.id);
+            outbox.replica_may_be_stale(self.id);
         }
     }
 

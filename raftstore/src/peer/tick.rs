@@ -139,7 +139,7 @@ impl Peer {
         if self.leads() || self.is_patient() || !self.is_initialized() {
             self.members.is_led();
         } else if self.members.is_stray(now) {
-            shared.outbox.replica_strays(self.id);
+            shared.outbox.replica_may_be_stale(self.id);
         }
         if !self.leads() {
             return None;

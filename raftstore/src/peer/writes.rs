@@ -290,7 +290,7 @@ mod tests {
 
     use super::*;
     use crate::command::{CompareAndSwap, Swap};
-    use crate::message::{Answer, RequestContext, WriteResult};
+    use crate::message::{RequestContext, ResponseReceiver, WriteResult};
     use crate::router::budget::Taken;
 
     const REGION: RegionId = RegionId(7);
@@ -356,7 +356,7 @@ mod tests {
     }
 
     /// Somebody waits for an entry of this index and term.
-    fn propose(writes: &mut Writes, index: u64, term: u64) -> Answer<WriteResult> {
+    fn propose(writes: &mut Writes, index: u64, term: u64) -> ResponseReceiver<WriteResult> {
         let (reply, answer) = oneshot::channel();
         let (reply, taken) = (reply.into(), Taken::nothing());
         let waiters = Waiters::Write(vec![Waiter { reply, tagged: None, taken }]);

@@ -10,14 +10,14 @@ static WOKEN: LazyLock<Counter> = LazyLock::new(|| metrics::counter!("esker_regi
 
 /// The counts of one store.
 #[derive(Debug, Default)]
-pub struct RestCounts {
+pub struct QuiesceCounts {
     resting: AtomicUsize,
     woken: AtomicU64,
 }
 
-impl RestCounts {
+impl QuiesceCounts {
     /// Replicas that rest now, leaders and followers.
-    pub fn resting(&self) -> usize {
+    pub fn quiescent(&self) -> usize {
         self.resting.load(Relaxed)
     }
 
@@ -29,10 +29,10 @@ impl RestCounts {
 
 /// A replica that rests, until this is dropped.
 #[derive(Debug)]
-pub struct Resting(Arc<RestCounts>);
+pub struct Resting(Arc<QuiesceCounts>);
 
 impl Resting {
-    pub fn begin(counts: &Arc<RestCounts>) -> Resting {
+    pub fn begin(counts: &Arc<QuiesceCounts>) -> Resting {
         counts.resting.fetch_add(1, Relaxed);
         AT_REST.increment(1.0);
         Resting(counts.clone())

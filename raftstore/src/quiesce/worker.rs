@@ -15,7 +15,7 @@ use crate::worker::Worker;
 
 impl Worker {
     pub(crate) fn begins_beats(&self) -> bool {
-        self.number == 0 && self.shared.config.idle_regions_rest
+        self.number == 0 && self.shared.config.quiesce_idle_regions
     }
 
     /// Begins a beat when it is time, and tells all workers of stores that fell silent or are back.

@@ -83,12 +83,12 @@ pub struct RegionSnapshot {
 
 /// How the pairs of a range are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Manner {
+pub enum ScanMode {
     /// On a thread that must not be held up: fails with [`EngineError::TooManyDeleted`] where a
     /// step would take long.
-    Briefly,
+    SkipLimited,
     /// For as long as it takes.
-    Patiently,
+    Unlimited,
     /// So much that the blocks would push everything else out of the engine's cache.
     Uncached,
 }
@@ -388,13 +388,13 @@ impl RegionSnapshot {
 
     /// The part of a range that lies in the region; `None` where none does. The iterator is not
     /// positioned yet.
-    pub fn iter(&self, cf: Cf, range: &KeyRange, manner: Manner) -> Option<RegionIter> {
+    pub fn iter(&self, cf: Cf, range: &KeyRange, manner: ScanMode) -> Option<RegionIter> {
         let part = range.intersection(&self.descriptor.range)?;
         let (start, end) = bounds(&part);
         let iter = match manner {
-            Manner::Briefly => self.kv.iter_skip_limited(cf, start, end),
-            Manner::Patiently => self.kv.iter(cf, start, end),
-            Manner::Uncached => self.kv.iter_uncached(cf, start, end),
+            ScanMode::SkipLimited => self.kv.iter_skip_limited(cf, start, end),
+            ScanMode::Unlimited => self.kv.iter(cf, start, end),
+            ScanMode::Uncached => self.kv.iter_uncached(cf, start, end),
         };
         let delegate = self.delegate.clone();
         Some(RegionIter { iter, range: part, is_reverse: false, delegate, keys: 0, bytes: 0 })

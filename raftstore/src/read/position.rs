@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use esker_engine::KvEngine;
 use esker_model::{LogIndex, Time};
 
-use super::{LedUpTo, ReadDelegate, RegionSnapshot};
+use super::{LeaderPosition, ReadDelegate, RegionSnapshot};
 
 /// Only the region's worker changes it.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ impl ReadDelegate {
 
     /// The region, and an entry up to which it has every write that was answered before `now`, if it
     /// is led here under a lease at that time.
-    pub(super) fn led_up_to(&self, now: Time) -> Option<LedUpTo> {
+    pub(super) fn led_up_to(&self, now: Time) -> Option<LeaderPosition> {
         self.led(now, None, |region| (region.clone(), self.position.committed()))
     }
 

@@ -63,7 +63,7 @@ impl Teller {
 }
 
 /// A region, and an entry up to which it has every write that was answered before a look.
-pub type LedUpTo = (Arc<Region>, LogIndex);
+pub type LeaderPosition = (Arc<Region>, LogIndex);
 
 /// Follows the leaders of one store's regions. Every call must be given that store's delegates.
 #[derive(Debug, Default)]
@@ -96,12 +96,12 @@ impl LeaderWatch {
     /// For each region that may have changed since the last look: how far it is, if it is led here under
     /// a lease at `now` and holds none of the sorted keys `except`. For all others, what the last look
     /// at them said holds at `now`, too.
-    pub fn look(
+    pub fn poll(
         &mut self,
         delegates: &ReadDelegates,
         now: Time,
         except: &[Bytes],
-    ) -> Vec<(RegionId, Option<LedUpTo>)> {
+    ) -> Vec<(RegionId, Option<LeaderPosition>)> {
         let is_excepted = |region: &Region| {
             let first = except.partition_point(|key| key < region.range.start());
             except.get(first).is_some_and(|key| region.contains(key))
@@ -222,7 +222,7 @@ mod tests {
         let (delegates, mut watch) = (ReadDelegates::default(), LeaderWatch::default());
         let replicas: Vec<_> = (0..4).map(|id| resting(&delegates, id)).collect();
         let mut look = |except: &[Bytes]| -> Vec<(u64, Option<u64>)> {
-            let found = watch.look(&delegates, NOW, except).into_iter();
+            let found = watch.poll(&delegates, NOW, except).into_iter();
             found.map(|(region, led)| (region.0, led.map(|(_, index)| index.0))).collect()
         };
         assert_eq!(look(&[]).len(), 4);

@@ -13,7 +13,7 @@ use esker_rpc::proto::esker::{self as wire, RaftMessage, raft_message};
 use esker_rpc::proto::metapb;
 
 use crate::quiesce::liveness::Beat;
-use crate::router::validation::Fault;
+use crate::router::validation::ValidationError;
 use crate::split::size_scan::RegionChecksum;
 
 /// One message from a peer of a region to another, or from a store.
@@ -135,12 +135,12 @@ impl Envelope {
 
     /// # Errors
     /// What is absent in it, cannot be, or contradicts itself.
-    pub fn from_wire(message: RaftMessage) -> Result<Envelope, Fault> {
+    pub fn from_wire(message: RaftMessage) -> Result<Envelope, ValidationError> {
         if let Some(raft_message::Content::Beat(beat)) = message.content {
             return Envelope::of_beat(message.from, message.to, beat);
         }
-        let peer = |peer: Option<metapb::Peer>, what| -> Result<Peer, Fault> {
-            Ok(peer.ok_or(Fault::Missing(what))?.try_into()?)
+        let peer = |peer: Option<metapb::Peer>, what| -> Result<Peer, ValidationError> {
+            Ok(peer.ok_or(ValidationError::Missing(what))?.try_into()?)
         };
         let address = Address {
             region: region_id(message.region_id)?,
@@ -149,18 +149,23 @@ impl Envelope {
             epoch: convert::epoch(message.epoch)?,
         };
         if address.from.id == address.to.id {
-            return Err(Fault::Contradiction("its sender and its receiver"));
+            return Err(ValidationError::Contradiction("its sender and its receiver"));
         }
-        let content = match message.content.ok_or(Fault::Missing("content that is known here"))? {
+        let content = match message
+            .content
+            .ok_or(ValidationError::Missing("content that is known here"))?
+        {
             raft_message::Content::Gone(_) => Content::Gone,
             raft_message::Content::Question(_) => Content::Question,
             raft_message::Content::Prepared(wire::MergePrepared { index }) => {
                 match LogIndex(index) {
                     index if index <= LogIndex::MAX => Content::MergePrepared(index),
-                    _ => return Err(Fault::Impossible { what: "index", value: index }),
+                    _ => return Err(ValidationError::Impossible { what: "index", value: index }),
                 }
             }
-            raft_message::Content::Beat(_) => return Err(Fault::Contradiction("its parts")),
+            raft_message::Content::Beat(_) => {
+                return Err(ValidationError::Contradiction("its parts"));
+            }
             raft_message::Content::Checksum(sum) => Content::Checksum(checksum(sum)?),
             raft_message::Content::Consensus(consensus) => {
                 Content::Consensus(Box::new(Consensus::from_wire(&address, consensus)?))
@@ -175,9 +180,9 @@ impl Envelope {
         from: Option<metapb::Peer>,
         to: Option<metapb::Peer>,
         beat: wire::Beat,
-    ) -> Result<Envelope, Fault> {
+    ) -> Result<Envelope, ValidationError> {
         let store = |peer: Option<metapb::Peer>, what| match peer.map_or(0, |peer| peer.store_id) {
-            0 => Err(Fault::Missing(what)),
+            0 => Err(ValidationError::Missing(what)),
             id => Ok(StoreId(id)),
         };
         let address = Address::of_stores(store(from, "sender")?, store(to, "receiver")?);
@@ -201,10 +206,13 @@ impl Consensus {
         }
     }
 
-    fn from_wire(address: &Address, consensus: wire::Consensus) -> Result<Consensus, Fault> {
+    fn from_wire(
+        address: &Address,
+        consensus: wire::Consensus,
+    ) -> Result<Consensus, ValidationError> {
         let applied = LogIndex(consensus.applied_index);
         if applied > LogIndex::MAX {
-            return Err(Fault::Impossible { what: "applied index", value: applied.0 });
+            return Err(ValidationError::Impossible { what: "applied index", value: applied.0 });
         }
         let range = |bounds: wire::KeyBounds| convert::key_range(bounds.start_key, bounds.end_key);
         let creates = consensus.creates.map(range).transpose()?;
@@ -219,7 +227,7 @@ impl Consensus {
             _ => true,
         };
         if !(is_same && is_of_sender) {
-            return Err(Fault::Contradiction("the addresses on and in it"));
+            return Err(ValidationError::Contradiction("the addresses on and in it"));
         }
         Ok(Consensus { message, applied, creates })
     }
@@ -236,12 +244,12 @@ impl From<RegionChecksum> for wire::RegionChecksum {
     }
 }
 
-fn checksum(message: wire::ReplicaChecksum) -> Result<RegionChecksum, Fault> {
-    let impossible = |what, value| Fault::Impossible { what, value };
+fn checksum(message: wire::ReplicaChecksum) -> Result<RegionChecksum, ValidationError> {
+    let impossible = |what, value| ValidationError::Impossible { what, value };
     if message.format != CHECKSUM_FORMAT {
         return Err(impossible("format of its checksum", message.format.into()));
     }
-    let sum = message.checksum.ok_or(Fault::Missing("checksum"))?;
+    let sum = message.checksum.ok_or(ValidationError::Missing("checksum"))?;
     let applied = LogIndex(sum.applied_index);
     if applied > LogIndex::MAX {
         return Err(impossible("applied index", applied.0));
@@ -250,10 +258,10 @@ fn checksum(message: wire::ReplicaChecksum) -> Result<RegionChecksum, Fault> {
     Ok(RegionChecksum { applied, crc32, pairs: sum.pairs, bytes: sum.bytes })
 }
 
-fn region_id(id: u64) -> Result<RegionId, Fault> {
+fn region_id(id: u64) -> Result<RegionId, ValidationError> {
     match id {
         1..=esker_model::limits::MAX_ID => Ok(RegionId(id)),
-        value => Err(Fault::Impossible { what: "region", value }),
+        value => Err(ValidationError::Impossible { what: "region", value }),
     }
 }
 

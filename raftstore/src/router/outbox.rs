@@ -27,14 +27,14 @@ pub trait Outbox: Send + Sync + 'static {
     fn report_split(&self, regions: Vec<Region>);
     /// A region that this store leads has more data than a region is to have. Said again with each look
     /// at its size for as long as that is so.
-    fn region_outgrown(&self, _region: RegionId) {}
+    fn region_oversized(&self, _region: RegionId) {}
     /// A region that this store leads has most of its requests, and is to be cut. Said again some time
     /// later if that is still so.
     fn region_hot(&self, _hot: HotRegion) {}
     /// A replica has long had no leader. It may have been removed, after all the members that it knows. Whoever
     /// knows others names them by [`StoreHandle::ask_for_membership`](crate::StoreHandle::ask_for_membership).
     /// Said again, ever more seldom.
-    fn replica_strays(&self, _region: RegionId) {}
+    fn replica_may_be_stale(&self, _region: RegionId) {}
     /// The leader of a region, in `term`, as this store's peer knows it. `here`: it is this peer.
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool);
     /// Whether the cluster knows this store. Asked about stores that speak of a region without
@@ -45,7 +45,7 @@ pub trait Outbox: Send + Sync + 'static {
     }
     /// Whether it is certain that the cluster does not know a store, which `knows_store` has refused. A new store may
     /// speak before this one has heard of it, and that is no reason for a warning.
-    fn is_stranger(&self, _store: StoreId) -> bool {
+    fn is_confirmed_unknown(&self, _store: StoreId) -> bool {
         true
     }
 }

@@ -17,8 +17,8 @@ use crate::command::{Keys, Mutation};
 use crate::consistency::RegionCheck;
 use crate::error::{Passing, RequestError};
 use crate::message::{
-    Admin, AdminRequest, AdminResult, Answer, Guard, Input, ReadRequest, RegionStatus, Reply,
-    RequestContext, WriteRequest, WriteResult,
+    Admin, AdminRequest, AdminResult, Guard, Input, ReadRequest, RegionStatus, Reply,
+    RequestContext, ResponseReceiver, WriteRequest, WriteResult,
 };
 use crate::read::RegionSnapshot;
 use crate::router::validation::check_request;
@@ -29,7 +29,7 @@ pub(super) static LEASE_READS: LazyLock<Counter> =
 
 /// Something that a region can be asked.
 pub trait Call: Unpin {
-    type Answer;
+    type Response;
     /// Whether the region may be another afterwards: then the outcome is unknown where no answer
     /// comes.
     const CHANGES: bool;
@@ -37,7 +37,7 @@ pub trait Call: Unpin {
     const IS_HELD: bool;
 
     /// What can be answered on the caller's thread, without the region's worker.
-    fn answer_here(&self, _store: &StoreHandle, _region: RegionId) -> Option<Self::Answer> {
+    fn answer_here(&self, _store: &StoreHandle, _region: RegionId) -> Option<Self::Response> {
         None
     }
 
@@ -52,7 +52,7 @@ pub trait Call: Unpin {
         &self,
         store: &StoreHandle,
         region: RegionId,
-        reply: Reply<Self::Answer>,
+        reply: Reply<Self::Response>,
     ) -> Result<Input, RequestError>;
 }
 
@@ -64,7 +64,7 @@ pub struct Request<'a, C: Call> {
     region: RegionId,
     call: C,
     held: Held,
-    at: At<C::Answer>,
+    at: At<C::Response>,
     guard: Option<Guard>,
 }
 
@@ -75,7 +75,7 @@ enum At<T> {
     /// Here, to be sent.
     Due,
     /// With the region's worker.
-    Sent(Answer<T>),
+    Sent(ResponseReceiver<T>),
     /// Refused, and held.
     Held(Pin<Box<Sleep>>),
 }
@@ -97,7 +97,7 @@ impl<'a, C: Call> Request<'a, C> {
     ///
     /// # Errors
     /// When the request cannot be sent. It has had no effect then.
-    pub fn start(self) -> Result<Answer<C::Answer>, RequestError> {
+    pub fn start(self) -> Result<ResponseReceiver<C::Response>, RequestError> {
         match self.call.answer_here(self.store, self.region) {
             Some(answer) => {
                 let (reply, receiver) = oneshot::channel();
@@ -108,7 +108,7 @@ impl<'a, C: Call> Request<'a, C> {
         }
     }
 
-    fn send(&self) -> Result<Answer<C::Answer>, RequestError> {
+    fn send(&self) -> Result<ResponseReceiver<C::Response>, RequestError> {
         let (store, region, kept) = (self.store, self.region, self.call.kept());
         let (reply, answer) = oneshot::channel();
         let reply = Reply::new(reply, kept, self.guard.clone());
@@ -149,7 +149,7 @@ impl<'a, C: Call> Request<'a, C> {
 }
 
 impl<C: Call> Future for Request<'_, C> {
-    type Output = Result<C::Answer, RequestError>;
+    type Output = Result<C::Response, RequestError>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
@@ -213,7 +213,7 @@ impl Write {
 }
 
 impl Call for Write {
-    type Answer = WriteResult;
+    type Response = WriteResult;
     const CHANGES: bool = true;
     const IS_HELD: bool = true;
 
@@ -240,7 +240,7 @@ pub struct Read {
 }
 
 impl Call for Read {
-    type Answer = RegionSnapshot;
+    type Response = RegionSnapshot;
     const CHANGES: bool = false;
     const IS_HELD: bool = true;
 
@@ -271,7 +271,7 @@ pub struct Administer {
 }
 
 impl Call for Administer {
-    type Answer = AdminResult;
+    type Response = AdminResult;
     const CHANGES: bool = true;
     const IS_HELD: bool = false;
 
@@ -291,7 +291,7 @@ impl Call for Administer {
 pub struct Status;
 
 impl Call for Status {
-    type Answer = RegionStatus;
+    type Response = RegionStatus;
     const CHANGES: bool = false;
     const IS_HELD: bool = true;
 
@@ -309,7 +309,7 @@ impl Call for Status {
 pub struct Check;
 
 impl Call for Check {
-    type Answer = RegionCheck;
+    type Response = RegionCheck;
     const CHANGES: bool = false;
     const IS_HELD: bool = false;
 

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use crate::command::Mutation;
 use crate::config::{
-    HOLD_PATIENCE, HOLD_RETRY, MAX_HELD_BYTES, MAX_HELD_LEADERLESS, MAX_HELD_LEADERLESS_BYTES,
-    MAX_HELD_REQUESTS,
+    HOLD_RETRY, MAX_BUSY_RETRY_BYTES, MAX_HELD_LEADERLESS, MAX_HELD_LEADERLESS_BYTES,
+    MAX_HELD_REQUESTS, RETRY_TIMEOUT,
 };
 use crate::error::{Passing, RequestError};
 use crate::router::budget::{Budget, Taken};
@@ -43,7 +43,7 @@ impl Default for HeldRoom {
             bytes: Budget::new(bytes),
         };
         HeldRoom {
-            busy: room(MAX_HELD_REQUESTS, MAX_HELD_BYTES),
+            busy: room(MAX_HELD_REQUESTS, MAX_BUSY_RETRY_BYTES),
             leaderless: room(MAX_HELD_LEADERLESS, MAX_HELD_LEADERLESS_BYTES),
         }
     }
@@ -151,7 +151,7 @@ impl Held {
         }
         let place = self.place.as_mut()?;
         let wait = place.wait;
-        if place.since.elapsed() + wait > HOLD_PATIENCE {
+        if place.since.elapsed() + wait > RETRY_TIMEOUT {
             return None;
         }
         place.wait = (wait * 2).min(longest);
@@ -182,7 +182,7 @@ mod tests {
         let busy = RequestError::ServerIsBusy { reason: "a test".into() };
         let leaderless = RequestError::NotLeader { region: RegionId(7), leader: None };
         let held = refuse(&room, 100, &busy);
-        assert_eq!(held.len(), MAX_HELD_BYTES / VALUE);
+        assert_eq!(held.len(), MAX_BUSY_RETRY_BYTES / VALUE);
         let others = refuse(&room, 100, &leaderless);
         assert_eq!(
             others.len(),
@@ -197,7 +197,7 @@ mod tests {
         assert!(held[0].mutations().is_some());
         assert_eq!(refuse(&room, 100, &busy).len(), 1);
         drop(held);
-        assert_eq!(refuse(&room, 100, &busy).len(), MAX_HELD_BYTES / VALUE);
+        assert_eq!(refuse(&room, 100, &busy).len(), MAX_BUSY_RETRY_BYTES / VALUE);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Checks what other stores send, before any part of this store uses it.
 //!
 //! In: bytes from the network, on the thread that received them. Out: an [`Arrived`], whose ids,
-//! keys, sizes and entries are all possible, or a [`Fault`]. A message that a correct store of this
+//! keys, sizes and entries are all possible, or a [`ValidationError`]. A message that a correct store of this
 //! release could not have sent is dropped here. Raft treats it like any message that was lost. If
 //! such a message got further, it could become a log that no start can read any more.
 //!
@@ -32,7 +32,7 @@ use crate::split::size_scan::RegionChecksum;
 
 /// Why a message is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum ValidationError {
     #[error("it has no {0}")]
     Missing(&'static str),
     #[error("its {what} cannot be {value}")]
@@ -107,7 +107,7 @@ impl Arrived {
     ///
     /// # Errors
     /// Why no correct store can have sent it.
-    pub fn check(store: StoreId, message: RaftMessage) -> Result<Arrived, Fault> {
+    pub fn check(store: StoreId, message: RaftMessage) -> Result<Arrived, ValidationError> {
         let Envelope { address, content } = open(store, message)?;
         let content = match content {
             Content::Gone => Checked::Gone,
@@ -127,17 +127,19 @@ impl Arrived {
     ///
     /// # Errors
     /// Why no correct store can have sent the message.
-    pub(crate) fn reach(consensus: &Consensus) -> Result<Reach, Fault> {
+    pub(crate) fn reach(consensus: &Consensus) -> Result<Reach, ValidationError> {
         match &consensus.message.body {
             // What may wait for a region that is yet to come must be small.
             MessageBody::Append { entries, .. }
                 if consensus.creates.is_some() && !entries.is_empty() =>
             {
-                Err(Fault::Contradiction("its parts"))
+                Err(ValidationError::Contradiction("its parts"))
             }
             MessageBody::Append { entries, .. } => Reach::of(entries),
             // A snapshot comes with its files, by another way, or not at all.
-            MessageBody::InstallSnapshot { .. } => Err(Fault::Missing("data for its snapshot")),
+            MessageBody::InstallSnapshot { .. } => {
+                Err(ValidationError::Missing("data for its snapshot"))
+            }
             _ => Ok(Reach::default()),
         }
     }
@@ -146,30 +148,35 @@ impl Arrived {
     ///
     /// # Errors
     /// See [`Arrived::check`].
-    pub fn check_snapshot(store: StoreId, message: RaftMessage) -> Result<Arrived, Fault> {
+    pub fn check_snapshot(
+        store: StoreId,
+        message: RaftMessage,
+    ) -> Result<Arrived, ValidationError> {
         let Envelope { address, content } = open(store, message)?;
         let Content::Consensus(consensus) = content else {
-            return Err(Fault::Missing("snapshot"));
+            return Err(ValidationError::Missing("snapshot"));
         };
         let MessageBody::InstallSnapshot { meta, data } = &consensus.message.body else {
-            return Err(Fault::Missing("snapshot"));
+            return Err(ValidationError::Missing("snapshot"));
         };
         let (region, is_for_witness) = snapshot::check_region(data.clone(), meta)?;
         let is_same = region.id == address.region
             && region.epoch == address.epoch
             && consensus.creates.as_ref() == Some(&region.range);
         if !is_same {
-            return Err(Fault::Contradiction("the region of the snapshot and of its message"));
+            return Err(ValidationError::Contradiction(
+                "the region of the snapshot and of its message",
+            ));
         }
         let to = address.to;
         let me = region.peer(to.id).filter(|peer| peer.store == to.store);
-        let me = me.ok_or(Fault::Missing("peer of this store in its region"))?;
+        let me = me.ok_or(ValidationError::Missing("peer of this store in its region"))?;
         // One for a witness brings no data, and would leave another replica empty.
         if me.witness != is_for_witness {
-            return Err(Fault::Contradiction("its receiver's kind and what it brings"));
+            return Err(ValidationError::Contradiction("its receiver's kind and what it brings"));
         }
         if meta.term > consensus.message.term {
-            return Err(Fault::Impossible { what: "term", value: meta.term.0 });
+            return Err(ValidationError::Impossible { what: "term", value: meta.term.0 });
         }
         Ok(Arrived { address, content: Checked::Snapshot(consensus, region) })
     }
@@ -179,36 +186,36 @@ impl Arrived {
 ///
 /// # Errors
 /// When the message announces none.
-pub fn announced_range(message: &RaftMessage) -> Result<KeyRange, Fault> {
+pub fn announced_range(message: &RaftMessage) -> Result<KeyRange, ValidationError> {
     match Envelope::from_wire(message.clone())?.content {
-        Content::Consensus(consensus) => consensus.creates.ok_or(Fault::Missing("range")),
+        Content::Consensus(consensus) => consensus.creates.ok_or(ValidationError::Missing("range")),
         Content::Gone
         | Content::Question
         | Content::MergePrepared(_)
         | Content::Beat(_)
-        | Content::Checksum(_) => Err(Fault::Missing("snapshot")),
+        | Content::Checksum(_) => Err(ValidationError::Missing("snapshot")),
     }
 }
 
-fn open(store: StoreId, message: RaftMessage) -> Result<Envelope, Fault> {
+fn open(store: StoreId, message: RaftMessage) -> Result<Envelope, ValidationError> {
     let envelope = Envelope::from_wire(message)?;
     if envelope.address.to.store != store {
-        return Err(Fault::OtherStore(envelope.address.to.store));
+        return Err(ValidationError::OtherStore(envelope.address.to.store));
     }
     Ok(envelope)
 }
 
-fn check_key(key: &[u8]) -> Result<(), Fault> {
+fn check_key(key: &[u8]) -> Result<(), ValidationError> {
     if key.len() > MAX_STORED_KEY_BYTES {
-        return Err(Fault::TooLarge { size: key.len(), limit: MAX_STORED_KEY_BYTES });
+        return Err(ValidationError::TooLarge { size: key.len(), limit: MAX_STORED_KEY_BYTES });
     }
     Ok(())
 }
 
 /// A bound of a range, which may lie above all keys.
-fn check_bound(bound: &[u8]) -> Result<(), Fault> {
+fn check_bound(bound: &[u8]) -> Result<(), ValidationError> {
     if bound.len() > MAX_BOUND_BYTES {
-        return Err(Fault::TooLarge { size: bound.len(), limit: MAX_BOUND_BYTES });
+        return Err(ValidationError::TooLarge { size: bound.len(), limit: MAX_BOUND_BYTES });
     }
     Ok(())
 }
@@ -237,7 +244,7 @@ impl From<&Address> for Claimed {
 }
 
 /// Logs that a message was refused: once, and then at most once in a while, however many come.
-pub(crate) fn complain(store: StoreId, from: impl Into<Claimed>, fault: &Fault) {
+pub(crate) fn complain(store: StoreId, from: impl Into<Claimed>, fault: &ValidationError) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_raft_messages_refused_total").increment(1);
     let times = REFUSALS.lock().failed(Instant::now());

@@ -4,7 +4,7 @@
 //! deal and block the calling thread meanwhile.
 //!
 //! The size is also in each report to placement. To find it may take reads of the disk, for which the
-//! workers must not wait. So the [`Surveyor`] finds it on a thread of its own, and leaves it where the
+//! workers must not wait. So the [`SizeScanner`] finds it on a thread of its own, and leaves it where the
 //! region's worker sees it. It also says which regions have outgrown their size, and which have too
 //! many requests (`load.rs`).
 
@@ -74,7 +74,7 @@ impl Summing {
 }
 
 /// Finds the sizes of regions, for their next reports, and those that are to be cut.
-pub struct Surveyor {
+pub struct SizeScanner {
     pub(crate) kv: KvEngine,
     pub(crate) asked: Receiver<Arc<ReadDelegate>>,
     pub(crate) outbox: Arc<dyn Outbox>,
@@ -85,7 +85,7 @@ pub struct Surveyor {
     pub(crate) notices: Vec<Sender<Notice>>,
 }
 
-impl Surveyor {
+impl SizeScanner {
     /// Looks at all regions that wait for it, and at the loads of all. Returns whether any waited.
     ///
     /// # Errors
@@ -119,7 +119,7 @@ impl Surveyor {
         }
         region.size().set_estimate(bytes);
         if region.leads() && region.size().may_be_too_large(&self.sizes) {
-            self.outbox.region_outgrown(descriptor.id);
+            self.outbox.region_oversized(descriptor.id);
         }
         Ok(())
     }
@@ -140,7 +140,7 @@ impl StoreHandle {
     ///
     /// # Errors
     /// When that many parts are not possible, or the region holds too few keys to be cut at all.
-    pub fn middle_keys(&self, region: &Region, parts: u32) -> Result<Vec<Bytes>, SurveyError> {
+    pub fn middle_keys(&self, region: &Region, parts: u32) -> Result<Vec<Bytes>, SizeScanError> {
         let refused = |reason: String| RequestError::Split { region: region.id, reason };
         if !(2..=MAX_PARTS).contains(&parts) {
             return Err(refused(format!("{parts} parts; 2 to {MAX_PARTS} are possible")).into());
@@ -243,7 +243,7 @@ impl StoreHandle {
 
 /// Why a region was not surveyed.
 #[derive(Debug, thiserror::Error)]
-pub enum SurveyError {
+pub enum SizeScanError {
     #[error(transparent)]
     Refused(#[from] RequestError),
     #[error(transparent)]

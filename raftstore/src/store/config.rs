@@ -15,7 +15,7 @@ pub const MAX_BATCHED_ENTRY_BYTES: usize = 1 << 20;
 
 /// Requests that wait for one worker, and messages of other stores that do. Past it callers are told
 /// that the store is busy, and messages are dropped.
-pub const WORKER_INBOX: usize = 8 << 10;
+pub const MAX_INBOX_MESSAGES: usize = 8 << 10;
 /// Requests that a worker takes in one turn before it lets its outputs go; as many messages of
 /// other stores; and as many notices of the store's own parts.
 pub const WORKER_TURN: usize = 2 << 10;
@@ -23,18 +23,18 @@ pub const WORKER_TURN: usize = 2 << 10;
 /// that nobody leads the region. There are clients that take the first as final, and most queues
 /// are emptied sooner; and clients that ask ten times within a second and a half whoever leads, so
 /// that an election on slow disks would be an error to them.
-pub const HOLD_PATIENCE: Duration = Duration::from_secs(1);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two such attempts, at first and at most.
 pub const HOLD_RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 /// Requests that are held so at the same time because the store is busy; past it callers are told
 /// at once.
 pub const MAX_HELD_REQUESTS: usize = 4 << 10;
 /// Bytes of the writes among them. While they are held they are in no other budget.
-pub const MAX_HELD_BYTES: usize = 64 << 20;
+pub const MAX_BUSY_RETRY_BYTES: usize = 64 << 20;
 /// The same for regions without a leader. Of their own, and fewer than one stream may have: a store
 /// that is cut off, or a region that has lost its majority, must not use up what the others need.
 pub const MAX_HELD_LEADERLESS: usize = 1 << 10;
-/// See [`MAX_HELD_BYTES`].
+/// See [`MAX_BUSY_RETRY_BYTES`].
 pub const MAX_HELD_LEADERLESS_BYTES: usize = 64 << 20;
 /// Tasks an apply worker merges into one write of the key-value engine.
 pub const APPLY_TURN: usize = 512;
@@ -49,7 +49,7 @@ pub const MAX_LAG_BYTES: u64 = 32 << 20;
 pub const OLD_ENTRIES: u64 = 64;
 /// How long a region waits between two entries of writes while its log takes the room of others, at first.
 pub const SLOW_WRITES: Duration = Duration::from_millis(100);
-/// Bytes of writes that may wait in a region which waits so. They count in [`StoreConfig::write_budget`], and
+/// Bytes of writes that may wait in a region which waits so. They count in [`StoreConfig::write_quota`], and
 /// the other regions of the store need that, too.
 pub const MAX_SLOWED_BYTES: usize = 16 << 20;
 /// How often a store looks what its log takes on the disk.
@@ -139,7 +139,7 @@ pub const REMOVAL_NOTICE_REPEATS: u8 = 3;
 pub const MAX_REMOVAL_NOTICES: usize = 4096;
 
 /// Messages of other stores up to this size do not count in the budget for messages. They are
-/// bounded by [`WORKER_INBOX`]. Those that keep leases and elect leaders are smaller.
+/// bounded by [`MAX_INBOX_MESSAGES`]. Those that keep leases and elect leaders are smaller.
 pub const SMALL_MESSAGE_BYTES: usize = 1 << 10;
 
 /// Writes of the log that take at least so long on average keep a slow disk from being well again.
@@ -213,7 +213,7 @@ pub struct StoreConfig {
     pub election_timeout: Duration,
     pub heartbeat_interval: Duration,
     /// Regions with nothing to do send no heartbeats: see `docs/design/quiescence.md`.
-    pub idle_regions_rest: bool,
+    pub quiesce_idle_regions: bool,
     /// Bound on how much faster one store's clock may run than another's, as a fraction.
     pub max_clock_drift: f64,
     /// Bytes of committed entries that a worker applies itself when their apply worker has nothing to
@@ -243,13 +243,13 @@ pub struct StoreConfig {
     /// How long a leader keeps the log for a follower that gets a snapshot, from when it was taken until the
     /// follower has caught up.
     pub log_kept_for_snapshot: Duration,
-    /// See [`WORKER_INBOX`]. Not to be tuned: tests make it small.
+    /// See [`MAX_INBOX_MESSAGES`]. Not to be tuned: tests make it small.
     pub inbox: usize,
     /// Bytes of writes that are not answered yet. Past it clients are told that the store is busy.
-    pub write_budget: usize,
+    pub write_quota: usize,
     /// Bytes of other stores' messages that no worker has taken yet. Past it those that are not
     /// small are dropped: see [`SMALL_MESSAGE_BYTES`].
-    pub message_budget: usize,
+    pub message_quota: usize,
     /// Bytes that may wait for the disk, or be on their way to it. Past it entries of other stores
     /// are dropped, which send them again. Past three quarters of it no region proposes writes.
     pub log_backlog: usize,
@@ -277,9 +277,9 @@ pub struct StoreConfig {
     /// is flushed, too.
     pub flush_log_bytes: u64,
     /// See [`MAX_REMEMBERED_WRITES`]. Not to be tuned: tests set it, for all stores alike.
-    pub remembered_writes: usize,
+    pub dedup_capacity: usize,
     /// See [`MAX_REMEMBERED_IN_MEMORY`].
-    pub remembered_in_memory: usize,
+    pub dedup_cache_capacity: usize,
     /// Tombstones that stay on the disk when the store starts, for each worker. Those of the peers with the
     /// lowest ids are collected. Only tests may lower it: a split that is not applied yet makes no peer with
     /// such an id.
@@ -349,7 +349,7 @@ impl Default for StoreConfig {
             worker_excess: 2_000,
             election_timeout: Duration::from_millis(1000),
             heartbeat_interval: Duration::from_millis(200),
-            idle_regions_rest: true,
+            quiesce_idle_regions: true,
             max_clock_drift: 0.05,
             inline_apply: 4 << 10,
             region_report_interval: Duration::from_secs(10),
@@ -362,9 +362,9 @@ impl Default for StoreConfig {
             log_gc_age: Duration::from_secs(3600),
             log_bytes: 2 << 30,
             log_kept_for_snapshot: Duration::from_secs(3600),
-            inbox: WORKER_INBOX,
-            write_budget: 256 << 20,
-            message_budget: 64 << 20,
+            inbox: MAX_INBOX_MESSAGES,
+            write_quota: 256 << 20,
+            message_quota: 64 << 20,
             log_backlog: 64 << 20,
             region_log_backlog: 16 << 20,
             apply_backlog: 64 << 20,
@@ -375,8 +375,8 @@ impl Default for StoreConfig {
             flush_after: Duration::from_secs(300),
             flush_files_after: Duration::from_secs(10),
             flush_log_bytes: 256 << 20,
-            remembered_writes: MAX_REMEMBERED_WRITES,
-            remembered_in_memory: MAX_REMEMBERED_IN_MEMORY,
+            dedup_capacity: MAX_REMEMBERED_WRITES,
+            dedup_cache_capacity: MAX_REMEMBERED_IN_MEMORY,
             kept_tombstones: MAX_TOMBSTONES,
             seed: rand::random(),
         }

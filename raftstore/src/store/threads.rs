@@ -81,7 +81,7 @@ impl RunningStore {
             installer,
             flusher,
             reclaimer,
-            mut surveyor,
+            mut size_scanner,
             mut usage_checker,
             fetcher,
             mut checker,
@@ -149,7 +149,7 @@ impl RunningStore {
             "survey".into(),
             Box::new(move || {
                 loop {
-                    let region = match surveyor.asked.recv_timeout(LOAD_LOOK) {
+                    let region = match size_scanner.asked.recv_timeout(LOAD_LOOK) {
                         Ok(region) => Some(region),
                         Err(RecvTimeoutError::Timeout) => None,
                         Err(RecvTimeoutError::Disconnected) => return,
@@ -157,11 +157,11 @@ impl RunningStore {
                     if survey_stopped.load(Ordering::Acquire) {
                         return;
                     }
-                    let looked = region.map_or(Ok(()), |region| surveyor.look_at(&region));
+                    let looked = region.map_or(Ok(()), |region| size_scanner.look_at(&region));
                     if survey_watched.must_go_on(looked).is_none() {
                         return;
                     }
-                    surveyor.look_at_loads();
+                    size_scanner.look_at_loads();
                 }
             }),
         )?;

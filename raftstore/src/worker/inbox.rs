@@ -14,7 +14,7 @@ use crate::error::{RequestError, StoreError};
 use crate::merge::is_later;
 use crate::message::{Input, Notice};
 use crate::peer::Peer;
-use crate::router::validation::{Arrived, Checked, Fault, complain};
+use crate::router::validation::{Arrived, Checked, ValidationError, complain};
 use crate::snapshot::ReceivedSnapshot;
 use crate::state::Applied;
 
@@ -106,7 +106,7 @@ impl Worker {
                 }
                 if let Some(peer) = self.peers.get_mut(&region) {
                     if !reach.lies_in(peer.descriptor()) {
-                        complain(self.shared.store, &address, &Fault::OutsideOfRegion);
+                        complain(self.shared.store, &address, &ValidationError::OutsideOfRegion);
                         return Ok(());
                     }
                     let bytes = consensus.appended_bytes();
@@ -137,7 +137,7 @@ impl Worker {
 
     /// A member of the region may speak to it, from the store where it is known to be. Of other
     /// peers, which may be members that this store has not heard of, only the stores can be known.
-    fn may_speak(&self, address: &Address) -> Result<(), Fault> {
+    fn may_speak(&self, address: &Address) -> Result<(), ValidationError> {
         let (from, store) = (address.from.id, address.from.store);
         let member = self
             .peers
@@ -145,17 +145,19 @@ impl Worker {
             .and_then(|peer| peer.descriptor().peer(from).map(|member| member.store));
         match member {
             Some(said) if said == store => Ok(()),
-            Some(said) => Err(Fault::OtherSender { said, from: store }),
+            Some(said) => Err(ValidationError::OtherSender { said, from: store }),
             None if self.shared.outbox.knows_store(store) => Ok(()),
-            None => Err(Fault::UnknownStore(store)),
+            None => Err(ValidationError::UnknownStore(store)),
         }
     }
 
     /// Counts a message that is refused, and logs why. Nothing is said of a store that may be new: its messages come
     /// again.
-    fn refuse(&self, address: &Address, fault: &Fault) {
+    fn refuse(&self, address: &Address, fault: &ValidationError) {
         match fault {
-            Fault::UnknownStore(store) if !self.shared.outbox.is_stranger(*store) => {
+            ValidationError::UnknownStore(store)
+                if !self.shared.outbox.is_confirmed_unknown(*store) =>
+            {
                 metrics::counter!("esker_raft_messages_dropped_total").increment(1);
             }
             _ => complain(self.shared.store, address, fault),
@@ -205,7 +207,7 @@ impl Worker {
             {
                 // A peer that is no member, and knows of no later members either, has no say. One
                 // of an earlier term has none anyway, and is told that its term is over.
-                complain(self.shared.store, address, &Fault::NotAMember(from.id));
+                complain(self.shared.store, address, &ValidationError::NotAMember(from.id));
                 return Ok(false);
             }
             return Ok(true);
@@ -252,7 +254,7 @@ impl Worker {
         }
         let empty = self.peers.values().filter(|peer| !peer.is_initialized()).count();
         if empty >= MAX_EMPTY_PEERS {
-            complain(self.shared.store, address, &Fault::TooManyEmpty);
+            complain(self.shared.store, address, &ValidationError::TooManyEmpty);
             return Ok(false);
         }
         let is_admitted = self.shared.ranges.admit(region, to.id, range);
@@ -373,10 +375,10 @@ impl Worker {
         };
         let may_follow = match self.peers.get(&region).map(|peer| peer.descriptor()) {
             Some(known) if known.is_initialized() && !may_follow(known, &descriptor) => {
-                Err(Fault::Contradiction("the region here and in the snapshot"))
+                Err(ValidationError::Contradiction("the region here and in the snapshot"))
             }
             Some(known) if changes_kind(known, &descriptor, address.to.id) => {
-                Err(Fault::Contradiction("the replica's kind here and in the snapshot"))
+                Err(ValidationError::Contradiction("the replica's kind here and in the snapshot"))
             }
             _ => self.may_speak(&address),
         };

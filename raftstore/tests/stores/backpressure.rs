@@ -5,7 +5,7 @@ use std::time::Duration;
 use esker_model::{NewRegion, PeerId, Region, RegionId, StoreId};
 use esker_raft::MessageBody;
 use esker_raftstore::envelope::Content;
-use esker_raftstore::{Admin, Answer, RequestError, StoreConfig, WriteResult};
+use esker_raftstore::{Admin, RequestError, ResponseReceiver, StoreConfig, WriteResult};
 
 use crate::cluster::{self, Cluster, bytes};
 
@@ -19,7 +19,7 @@ fn config() -> StoreConfig {
     StoreConfig { slow_disk: LONG, stalled_disk: LONG, ..cluster::config() }
 }
 
-type Writing = Result<Answer<WriteResult>, RequestError>;
+type Writing = Result<ResponseReceiver<WriteResult>, RequestError>;
 
 fn stick_disk(cluster: &mut Cluster, store: u64, stuck: bool) {
     cluster.machines.get_mut(&StoreId(store)).unwrap().stuck_disk = stuck;
@@ -124,7 +124,7 @@ fn writes_that_wait_leave_room_for_the_entries_of_other_stores() {
 #[test]
 fn a_store_takes_no_more_writes_than_its_budget_and_takes_others_when_these_are_answered() {
     let budget = 8 * VALUE;
-    let mut cluster = Cluster::replicated_with(StoreConfig { write_budget: budget, ..config() });
+    let mut cluster = Cluster::replicated_with(StoreConfig { write_quota: budget, ..config() });
     cluster.transfer(1, 1);
     stick_disk(&mut cluster, 1, true);
     let writing = write_large(&mut cluster, 20);
@@ -159,7 +159,7 @@ fn a_follower_whose_disk_hangs_takes_no_more_than_there_is_room_for_and_gets_the
 
 #[test]
 fn a_store_without_room_for_messages_gets_entries_one_after_another_and_keeps_its_leader() {
-    let mut cluster = Cluster::replicated_with(StoreConfig { message_budget: 1, ..config() });
+    let mut cluster = Cluster::replicated_with(StoreConfig { message_quota: 1, ..config() });
     cluster.transfer(1, 1);
     let region = cluster.region_of(b"a");
     let value = "v".repeat(VALUE / 16);
@@ -183,7 +183,7 @@ fn a_store_without_room_for_messages_gets_entries_one_after_another_and_keeps_it
 
 #[test]
 fn a_heartbeat_is_taken_although_entries_have_used_up_the_room_for_messages() {
-    let mut cluster = Cluster::replicated_with(StoreConfig { message_budget: 1, ..config() });
+    let mut cluster = Cluster::replicated_with(StoreConfig { message_quota: 1, ..config() });
     cluster.transfer(1, 1);
     cluster.carried = Some(Vec::new());
     cluster.put("a", &"v".repeat(VALUE / 16));
@@ -338,8 +338,8 @@ fn the_logs_keep_to_their_room_although_a_follower_is_away_and_it_comes_back() {
 
 #[test]
 fn a_region_that_is_slowed_leaves_the_others_their_room_for_writes() {
-    let (log_bytes, write_budget) = (16 * VALUE as u64, 32 * VALUE);
-    let mut cluster = Cluster::replicated_with(StoreConfig { log_bytes, write_budget, ..config() });
+    let (log_bytes, write_quota) = (16 * VALUE as u64, 32 * VALUE);
+    let mut cluster = Cluster::replicated_with(StoreConfig { log_bytes, write_quota, ..config() });
     for part in cluster.split(1, &["m"]) {
         cluster.await_leader(part.id.0);
         cluster.transfer(part.id.0, 1);

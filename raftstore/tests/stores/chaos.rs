@@ -24,8 +24,8 @@ use esker_model::{
     LogIndex, NewRegion, Peer, PeerChange, PeerId, PeerLocation, Region, RegionId, Role, StoreId,
 };
 use esker_raftstore::{
-    Admin, AdminResult, Answer, Finding, RegionSnapshot, RequestContext, RequestError, StoreConfig,
-    WriteResult, WriteTag, remembered_records,
+    Admin, AdminResult, Finding, RegionSnapshot, RequestContext, RequestError, ResponseReceiver,
+    StoreConfig, WriteResult, WriteTag, dedup_records,
 };
 use esker_testing::seeds;
 use rand::{RngExt, SeedableRng};
@@ -75,7 +75,7 @@ impl Register {
 /// A write that is not over.
 struct Writing {
     number: u64,
-    answer: Option<Answer<WriteResult>>,
+    answer: Option<ResponseReceiver<WriteResult>>,
     /// The region that it was sent to last.
     region: u64,
     tag: Option<WriteTag>,
@@ -94,7 +94,7 @@ struct HeldBack {
 struct Read {
     key: usize,
     floor: u64,
-    answer: Answer<RegionSnapshot>,
+    answer: ResponseReceiver<RegionSnapshot>,
 }
 
 struct Chaos {
@@ -116,7 +116,7 @@ struct Chaos {
     /// Whether regions have witnesses.
     witnesses: bool,
     /// Regions whose merges were begun.
-    merged: Vec<(RegionId, Answer<AdminResult>)>,
+    merged: Vec<(RegionId, ResponseReceiver<AdminResult>)>,
 }
 
 fn name(key: usize) -> String {
@@ -130,8 +130,8 @@ impl Chaos {
             log_gc_threshold: 10,
             log_gc_max_lag: 20,
             // Often too few, so that they are forgotten, and read again from the engine.
-            remembered_writes: [3, 20, 1000][seed as usize % 3],
-            remembered_in_memory: [0, 1000][seed as usize % 2],
+            dedup_capacity: [3, 20, 1000][seed as usize % 3],
+            dedup_cache_capacity: [0, 1000][seed as usize % 2],
             // In half of the histories workers apply small entries themselves.
             inline_apply: [0, 200][seed as usize / 4 % 2],
             // In half of the histories regions go from worker to worker all the time.
@@ -588,7 +588,7 @@ impl Chaos {
                 let settled = |role| matches!(role, Role::Voter | Role::Learner);
                 let remembered = |cluster: &Cluster, store| {
                     let kv = cluster.store(store).handle.engine().clone();
-                    remembered_records(&kv, region.id).unwrap()
+                    dedup_records(&kv, region.id).unwrap()
                 };
                 let known = remembered(cluster, leader);
                 region.peers.iter().all(|peer| {

@@ -15,9 +15,9 @@ use esker_model::{
 use esker_raftstore::envelope::Address;
 use esker_raftstore::state::bootstrap_region;
 use esker_raftstore::{
-    Admin, AdminResult, Answer, DiskSpace, Envelope, Mutation, Parts, ReceivedSnapshot,
-    RegionSnapshot, RegionSnapshotSource, RegionStatus, ReplicaRole, RequestContext, RequestError,
-    SnapshotReceiver, Store, StoreConfig, WriteResult, WriteTag,
+    Admin, AdminResult, DiskSpace, Envelope, Mutation, Parts, ReceivedSnapshot, RegionSnapshot,
+    RegionSnapshotSource, RegionStatus, ReplicaRole, RequestContext, RequestError,
+    ResponseReceiver, SnapshotReceiver, Store, StoreConfig, WriteResult, WriteTag,
 };
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -259,7 +259,7 @@ impl Cluster {
             busy |= !machine.stuck_installer && store.installer.turn().unwrap();
             busy |= store.flusher.turn(self.clock.now()).unwrap();
             busy |= store.reclaimer.turn(self.clock.now()).unwrap();
-            busy |= store.surveyor.turn().unwrap();
+            busy |= store.size_scanner.turn().unwrap();
             busy |= store.usage_checker.turn().unwrap();
             busy |= store.checker.turn().unwrap();
             busy |= !machine.stuck_disk && store.fetcher.turn();
@@ -489,7 +489,7 @@ impl Cluster {
         region: &Region,
         key: &str,
         value: &str,
-    ) -> Result<Answer<WriteResult>, RequestError> {
+    ) -> Result<ResponseReceiver<WriteResult>, RequestError> {
         self.start_put_with(store, region, Self::context(region), key, value)
     }
 
@@ -500,7 +500,7 @@ impl Cluster {
         context: RequestContext,
         key: &str,
         value: &str,
-    ) -> Result<Answer<WriteResult>, RequestError> {
+    ) -> Result<ResponseReceiver<WriteResult>, RequestError> {
         let mutations = vec![Self::put_of(key, value)];
         self.store(store).handle.write(region.id, context, mutations).start()
     }
@@ -555,7 +555,7 @@ impl Cluster {
         store: u64,
         region: &Region,
         context: RequestContext,
-    ) -> Answer<RegionSnapshot> {
+    ) -> ResponseReceiver<RegionSnapshot> {
         self.store(store).handle.snapshot(region.id, context).start().unwrap()
     }
 

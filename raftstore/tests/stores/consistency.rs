@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use esker_engine::{Cf, KvBatch};
 use esker_model::{Clock, LogIndex, PeerChange, PeerId, PeerLocation, RegionId, StoreId};
-use esker_raftstore::Finding::{Damaged, Differs, Missing, Same};
+use esker_raftstore::Finding::{Corrupt, Differs, Missing, Same};
 use esker_raftstore::envelope::Content;
 use esker_raftstore::{Admin, Finding, RequestContext, StoreConfig};
 
@@ -73,7 +73,7 @@ fn a_replica_whose_data_was_altered_is_named_serves_nobody_and_is_replaced() {
     let mut cluster = quiet();
     alter(&cluster, 3, "key-07");
     let region = cluster.region_on(1, 1).unwrap();
-    assert_eq!(check(&mut cluster, 1), [(1, Same), (2, Same), (3, Damaged)]);
+    assert_eq!(check(&mut cluster, 1), [(1, Same), (2, Same), (3, Corrupt)]);
     let context = RequestContext { replica_read: true, ..Cluster::context(&region) };
     let mut read = cluster.start_read(3, &region, context);
     cluster.run(TICK);
@@ -94,7 +94,7 @@ fn a_leader_whose_data_was_altered_hands_over_and_serves_no_read() {
     let mut cluster = quiet();
     alter(&cluster, 1, "key-07");
     let region = cluster.region_on(1, 1).unwrap();
-    assert_eq!(check(&mut cluster, 1), [(1, Damaged), (2, Same), (3, Same)]);
+    assert_eq!(check(&mut cluster, 1), [(1, Corrupt), (2, Same), (3, Same)]);
     assert!(!cluster.store(1).handle.holds_lease(RegionId(1)), "it would read what was altered");
     let mut read = cluster.start_read(1, &region, Cluster::context(&region));
     cluster.run(TICK);
@@ -189,7 +189,7 @@ fn each_region_is_checked_once_in_each_round_and_damage_is_found_without_an_oper
     const ROUND: Duration = Duration::from_secs(30);
     let mut cluster = Cluster::replicated_with(StoreConfig {
         check_round: ROUND,
-        idle_regions_rest: true,
+        quiesce_idle_regions: true,
         ..config()
     });
     for n in 0..20 {

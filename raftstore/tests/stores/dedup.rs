@@ -8,8 +8,8 @@ use std::time::Duration;
 use esker_engine::Cf;
 use esker_model::{KeyRange, LogIndex, PeerChange, Region, RegionId, StoreId};
 use esker_raftstore::{
-    Admin, Answer, CompareAndSwap, Mutation, RequestContext, RequestError, StoreConfig, Swap,
-    WriteResult, WriteTag, remembered_records,
+    Admin, CompareAndSwap, Mutation, RequestContext, RequestError, ResponseReceiver, StoreConfig,
+    Swap, WriteResult, WriteTag, dedup_records,
 };
 
 use crate::cluster::{Cluster, TICK, bytes, config};
@@ -40,12 +40,12 @@ impl Attempt {
         Attempt::new(cluster, self.key, self.value, self.context.tag)
     }
 
-    fn start(&self, cluster: &mut Cluster) -> Answer<WriteResult> {
+    fn start(&self, cluster: &mut Cluster) -> ResponseReceiver<WriteResult> {
         let leader = cluster.await_leader(self.region.id.0);
         self.start_at(cluster, leader)
     }
 
-    fn start_at(&self, cluster: &Cluster, leader: u64) -> Answer<WriteResult> {
+    fn start_at(&self, cluster: &Cluster, leader: u64) -> ResponseReceiver<WriteResult> {
         let Attempt { region, context, key, value } = self;
         cluster.start_put_with(leader, region, *context, key, value).expect("the inbox has room")
     }
@@ -58,7 +58,7 @@ impl Attempt {
 
 fn await_answer(
     cluster: &mut Cluster,
-    mut answer: Answer<WriteResult>,
+    mut answer: ResponseReceiver<WriteResult>,
 ) -> Result<WriteResult, RequestError> {
     let mut found = None;
     cluster.run_until("an answer", |_| {
@@ -190,7 +190,7 @@ fn a_restart_forgets_nothing_whether_the_engine_was_flushed_or_the_log_is_applie
 
 #[test]
 fn what_a_region_cannot_know_any_more_it_refuses_without_effect_and_says_how_far_it_is() {
-    let mut cluster = Cluster::replicated_with(StoreConfig { remembered_writes: 4, ..config() });
+    let mut cluster = Cluster::replicated_with(StoreConfig { dedup_capacity: 4, ..config() });
     let late = early_and_later(&mut cluster, true);
     let mut last = LogIndex(0);
     for number in 10..20 {
@@ -227,7 +227,7 @@ fn what_is_old_is_forgotten_and_refused_and_takes_no_space() {
     for store in 1..=3 {
         let kv = cluster.store(store).handle.engine().clone();
         // The last entry, and how far it has forgotten.
-        assert_eq!(remembered_records(&kv, RegionId(1)).unwrap().len(), 2, "store {store}");
+        assert_eq!(dedup_records(&kv, RegionId(1)).unwrap().len(), 2, "store {store}");
     }
 }
 
@@ -336,10 +336,10 @@ fn a_replica_that_leaves_takes_what_it_remembers_with_it() {
     early_and_later(&mut cluster, true);
     cluster.await_agreement(&[1, 2, 3]);
     let kv = cluster.store(3).handle.engine().clone();
-    assert_eq!(remembered_records(&kv, RegionId(1)).unwrap().len(), 2);
+    assert_eq!(dedup_records(&kv, RegionId(1)).unwrap().len(), 2);
     let gone = *cluster.region_on(1, 1).unwrap().peer_on(StoreId(3)).unwrap();
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::Remove(gone.into())]));
     cluster.run_until("store 3 holds nothing", |cluster| cluster.region_on(3, 1).is_none());
     cluster.run(TICK);
-    assert_eq!(remembered_records(&kv, RegionId(1)).unwrap(), []);
+    assert_eq!(dedup_records(&kv, RegionId(1)).unwrap(), []);
 }

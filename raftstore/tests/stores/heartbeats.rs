@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use esker_model::{PeerChange, PeerId, PeerLocation, RegionId, StoreId, Traffic};
-use esker_raftstore::config::{REPORT_ALL_WITHIN, WORKER_INBOX};
+use esker_raftstore::config::{MAX_INBOX_MESSAGES, REPORT_ALL_WITHIN};
 use esker_raftstore::{Admin, RequestContext, StoreConfig};
 
 use crate::cluster::{Cluster, TICK, config, value};
@@ -83,7 +83,7 @@ fn a_new_leader_of_placement_learns_of_a_region_however_many_messages_wait_in_it
     cluster.run(Duration::from_secs(5));
     cluster.machines[&StoreId(1)].sent.reports.lock().clear();
     let handle = cluster.store(1).handle.clone();
-    for _ in 0..=WORKER_INBOX {
+    for _ in 0..=MAX_INBOX_MESSAGES {
         handle.unreachable(StoreId(9));
     }
     handle.report_all();

@@ -115,7 +115,7 @@ fn a_region_with_a_part_of_the_requests_is_cut_when_placement_wants_that_and_onl
     }
     assert!(ask(&mut cluster, Duration::from_secs(20), any).is_empty());
     let region = cluster.region_of(key(KEYS / 3).as_bytes());
-    cluster.store(1).handle.divide(region.id, region.epoch);
+    cluster.store(1).handle.request_load_split(region.id, region.epoch);
     let hot = ask(&mut cluster, Duration::from_secs(40), any);
     let [hot] = &hot[..] else { panic!("one region is to be cut, once: {hot:?}") };
     assert!(hot.region == region.id && hot.percent < 50 && region.contains(&hot.key), "{hot:?}");

@@ -423,7 +423,10 @@ fn a_split_that_is_applied_late_does_not_bring_back_a_replica_that_has_left() {
     apply_the_split_on_store_3(&mut cluster);
     assert_eq!(cluster.region_on(3, child), None, "the removed replica is back");
     assert_eq!(cluster.contents(3).len(), 10, "nobody's data was left behind");
-    assert!(!cluster.store(3).handle.is_taken(RegionId(9), &region.range), "nobody's range");
+    assert!(
+        !cluster.store(3).handle.overlaps_other_region(RegionId(9), &region.range),
+        "nobody's range"
+    );
     // Nor does a restart bring it back, and a later replica finds its place free.
     cluster.crash(3);
     cluster.start(StoreId(3));

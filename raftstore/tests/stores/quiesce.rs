@@ -9,7 +9,7 @@ use esker_raftstore::{Admin, StoreConfig};
 use super::cluster::{Cluster, config};
 
 fn resting() -> StoreConfig {
-    StoreConfig { idle_regions_rest: true, ..config() }
+    StoreConfig { quiesce_idle_regions: true, ..config() }
 }
 
 /// Long after a region has come to rest.
@@ -74,7 +74,11 @@ fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seco
     cluster.run(cluster.config.election_timeout / 4);
     cluster.heal();
     cluster.run(cluster.config.election_timeout / 4);
-    assert_eq!(cluster.store(follower).handle.rests().resting(), 1, "it has noticed nothing");
+    assert_eq!(
+        cluster.store(follower).handle.quiesce_counts().quiescent(),
+        1,
+        "it has noticed nothing"
+    );
 
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.region_on(follower, 1), None);
@@ -98,8 +102,8 @@ fn regions_that_a_lost_store_only_followed_sleep_on() {
     let followers: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
     let counts = |cluster: &Cluster| {
         [leader, followers[1]].map(|store| {
-            let rests = cluster.store(store).handle.rests();
-            (rests.resting(), rests.woken())
+            let rests = cluster.store(store).handle.quiesce_counts();
+            (rests.quiescent(), rests.woken())
         })
     };
     let before = counts(&cluster);
@@ -113,7 +117,7 @@ fn regions_that_a_lost_store_only_followed_sleep_on() {
     // It is taken along when it is back.
     cluster.start(StoreId(followers[0]));
     cluster.run(Duration::from_secs(5));
-    assert_eq!(cluster.store(followers[0]).handle.rests().resting(), 1);
+    assert_eq!(cluster.store(followers[0]).handle.quiesce_counts().quiescent(), 1);
     assert_eq!(carried(&mut cluster), 0);
     let reported = cluster.machines[&StoreId(leader)].sent.reports.lock()[&1].clone();
     assert_eq!(reported.down.len(), 0, "placement knows that, too");
@@ -146,7 +150,7 @@ fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_starte
     cluster.run(Duration::from_secs(5));
     cluster.transfer(1, followers[1]);
     cluster.run(LONG);
-    let woken = |cluster: &Cluster| cluster.store(followers[1]).handle.rests().woken();
+    let woken = |cluster: &Cluster| cluster.store(followers[1]).handle.quiesce_counts().woken();
     let before = woken(&cluster);
     cluster.run(LONG);
     assert_eq!(woken(&cluster), before, "there is nobody to wake for");
@@ -154,7 +158,7 @@ fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_starte
     // It is taken along when it is back.
     cluster.start(StoreId(followers[0]));
     cluster.run(Duration::from_secs(5));
-    assert_eq!(cluster.store(followers[0]).handle.rests().resting(), 1);
+    assert_eq!(cluster.store(followers[0]).handle.quiesce_counts().quiescent(), 1);
 }
 
 #[test]
@@ -185,11 +189,11 @@ fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
     let store = &cluster.store(leader).handle;
     let regions: Vec<Region> =
         store.delegates().descriptors().iter().map(|region| Region::clone(region)).collect();
-    assert_eq!((store.leases(), store.rests().resting()), (600, 600));
+    assert_eq!((store.leases(), store.quiesce_counts().quiescent()), (600, 600));
     let left: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
     cluster.crash(leader);
     cluster.run_until("the loss is noticed", |cluster| {
-        cluster.store(left[0]).handle.rests().resting() < regions.len()
+        cluster.store(left[0]).handle.quiesce_counts().quiescent() < regions.len()
     });
     (cluster, regions, left)
 }
@@ -197,7 +201,7 @@ fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
 #[test]
 fn the_regions_of_a_lost_store_elect_their_leaders_one_after_another() {
     let (mut cluster, regions, left) = many_without_their_leader();
-    let resting = cluster.store(left[0]).handle.rests().resting();
+    let resting = cluster.store(left[0]).handle.quiesce_counts().quiescent();
     assert!(resting > regions.len() / 2, "only {resting} wait for their turn");
     cluster.run(Duration::from_millis(1_500));
     let led: usize = left.iter().map(|store| cluster.store(*store).handle.leases()).sum();
@@ -211,5 +215,5 @@ fn a_region_of_a_lost_store_that_is_asked_for_does_not_wait_for_its_turn() {
         drop(cluster.start_read(left[0], region, Cluster::context(region)));
     }
     cluster.settle();
-    assert_eq!(cluster.store(left[0]).handle.rests().resting(), 0);
+    assert_eq!(cluster.store(left[0]).handle.quiesce_counts().quiescent(), 0);
 }

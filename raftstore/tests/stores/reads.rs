@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use esker_model::{Clock, LogIndex, NewRegion, PeerChange, PeerId, RegionId, StoreId, Time};
 use esker_raft::{GroupId, Message, MessageBody};
-use esker_raftstore::config::WORKER_INBOX;
+use esker_raftstore::config::MAX_INBOX_MESSAGES;
 use esker_raftstore::envelope::{Address, Consensus, Content};
 use esker_raftstore::{
     Admin, RegionSnapshot, ReplicaRole, RequestContext, RequestError, StoreConfig, StoreHandle,
@@ -58,7 +58,7 @@ fn a_deposed_leader_serves_no_reads() {
 /// region that changes its worker.
 #[test]
 fn a_read_that_waits_while_its_leader_is_deposed_is_not_confirmed_by_the_next_one() {
-    let config = StoreConfig { worker_excess: 10, idle_regions_rest: false, ..config() };
+    let config = StoreConfig { worker_excess: 10, quiesce_idle_regions: false, ..config() };
     let mut cluster = Cluster::replicated_with(config);
     let mut regions = cluster.split(1, &["b", "c", "d", "e", "f", "g", "h"]);
     for region in &regions {
@@ -418,7 +418,7 @@ fn a_store_with_a_full_inbox_says_that_it_is_busy_and_goes_on() {
         }
     };
     assert!(matches!(refused, RequestError::ServerIsBusy { .. }), "{refused}");
-    assert_eq!(answers.len(), WORKER_INBOX);
+    assert_eq!(answers.len(), MAX_INBOX_MESSAGES);
     cluster.run(Duration::from_millis(500));
     for mut answer in answers {
         assert!(answer.try_recv().unwrap().is_ok(), "what was taken is carried out");

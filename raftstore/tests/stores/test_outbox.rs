@@ -78,7 +78,7 @@ impl Outbox for Sent {
         self.hot.lock().push(hot);
     }
 
-    fn replica_strays(&self, region: RegionId) {
+    fn replica_may_be_stale(&self, region: RegionId) {
         self.strays.lock().push(region);
     }
 

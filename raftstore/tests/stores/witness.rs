@@ -6,7 +6,7 @@ use esker_model::{LogIndex, NewRegion, Peer, PeerChange, PeerId, PeerLocation, R
 use esker_raft::MessageBody;
 use esker_raftstore::envelope::{Address, Content, Envelope};
 use esker_raftstore::{
-    Admin, Finding, RequestContext, RequestError, StoreConfig, remembered_records, state,
+    Admin, Finding, RequestContext, RequestError, StoreConfig, dedup_records, state,
 };
 
 use crate::cluster::{Cluster, TICK, bytes, config};
@@ -51,7 +51,7 @@ fn is_bare(cluster: &Cluster, store: u64) {
     let pairs = cluster.contents(store);
     assert!(pairs.is_empty(), "the witness holds {pairs:?}");
     let kv = cluster.store(store).handle.engine().clone();
-    assert!(remembered_records(&kv, REGION).unwrap().is_empty(), "it remembers writes");
+    assert!(dedup_records(&kv, REGION).unwrap().is_empty(), "it remembers writes");
 }
 
 fn location(cluster: &Cluster, region: u64, store: u64) -> PeerLocation {
@@ -624,7 +624,7 @@ fn replicas_are_compared_without_the_witness() {
 
 #[test]
 fn a_region_with_a_witness_rests_and_wakes_when_its_leader_is_lost() {
-    let config = StoreConfig { idle_regions_rest: true, ..config() };
+    let config = StoreConfig { quiesce_idle_regions: true, ..config() };
     let mut cluster = pair_with(3, config);
     cluster.add_witness(1, 3);
     await_log(&mut cluster, 1, 3);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use esker_engine::Cf;
-use esker_raftstore::{Manner, RegionSnapshot};
+use esker_raftstore::{RegionSnapshot, ScanMode};
 use esker_rpc::proto::kvrpcpb::*;
 
 use super::cursor::{Cursor, Direction, requested_range};
@@ -43,7 +43,7 @@ impl Read for Sum {
                 }
                 *next += 1;
                 if let Some(range) = requested_range(*layout, &range.start_key, &range.end_key) {
-                    let (forward, manner) = (Direction::Forward, Manner::Uncached);
+                    let (forward, manner) = (Direction::Forward, ScanMode::Uncached);
                     *cursor = Cursor::begin(view, Cf::Default, range, forward, manner)?;
                 }
                 continue;

@@ -9,7 +9,7 @@ use esker_engine::Cf;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Region};
 use esker_raftstore::raw_value::StoredValue;
-use esker_raftstore::{Manner, RegionIter, RegionSnapshot, RequestError};
+use esker_raftstore::{RegionIter, RegionSnapshot, RequestError, ScanMode};
 use esker_rpc::convert::{bound, end_key};
 use esker_rpc::display_key;
 
@@ -34,7 +34,7 @@ pub(super) struct Cursor {
     cf: Cf,
     range: KeyRange,
     direction: Direction,
-    manner: Manner,
+    manner: ScanMode,
     iter: RegionIter,
 }
 
@@ -49,7 +49,7 @@ impl Cursor {
         cf: Cf,
         range: KeyRange,
         direction: Direction,
-        manner: Manner,
+        manner: ScanMode,
     ) -> Result<Option<Cursor>, StorageError> {
         match direction {
             Direction::Forward => begins_in(&range, view.descriptor())?,
@@ -64,7 +64,7 @@ impl Cursor {
     }
 
     /// Goes on in the manner of a new turn.
-    pub fn resume(&mut self, view: &RegionSnapshot, manner: Manner) -> Result<(), StorageError> {
+    pub fn resume(&mut self, view: &RegionSnapshot, manner: ScanMode) -> Result<(), StorageError> {
         if self.manner == manner || !self.iter.valid()? {
             return Ok(());
         }

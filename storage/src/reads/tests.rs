@@ -245,7 +245,7 @@ async fn an_unread_response_holds_quota_but_no_snapshot() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(HOLD_PATIENCE, released).await.expect("it keeps a view of the engine");
+    timeout(RETRY_TIMEOUT, released).await.expect("it keeps a view of the engine");
 
     // There is room for one such answer.
     let (response, _) = fixture.scan(PAIRS, false, Some(&other)).await;

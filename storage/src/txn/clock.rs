@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use esker_model::{RegionId, Timestamp};
 use esker_raftstore::RequestError;
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -164,7 +164,7 @@ impl Storage {
 
     /// Returns when placement's time is at `ts`, if that is soon.
     async fn await_time(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
-        let (clock, until) = (&self.txn().clock, Instant::now() + HOLD_PATIENCE);
+        let (clock, until) = (&self.txn().clock, Instant::now() + RETRY_TIMEOUT);
         loop {
             self.fresh_timestamp(region).await?;
             if clock.is_near_issued(ts) {

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use esker_model::{KeyRange, LogIndex, PeerId, RegionId, StoreId, Timestamp};
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{LeaderWatch, ReadDelegate, RequestError};
 use esker_rpc::proto::kvrpcpb::*;
 use futures_util::future::join_all;
@@ -107,7 +107,7 @@ impl Storage {
         let unapplied = lock_table.unapplied(ts);
         let (now, closed) = (self.store().clock().now(), &self.txn().closed);
         let mut watch = closed.watch.lock();
-        let updates = watch.look(self.store().delegates(), now, &unapplied);
+        let updates = watch.poll(self.store().delegates(), now, &unapplied);
         closed.outgoing.lock().close(ts, updates);
         Ok(())
     }
@@ -120,7 +120,7 @@ impl Storage {
             store_id: self.store().store_id().0,
             known_ts,
         };
-        if let Ok(Ok(response)) = timeout(HOLD_PATIENCE, self.call_store(store, request)).await
+        if let Ok(Ok(response)) = timeout(RETRY_TIMEOUT, self.call_store(store, request)).await
             && response.region_error.is_none()
         {
             let applied = |region| {

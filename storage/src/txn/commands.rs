@@ -19,7 +19,7 @@ use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::RequestError;
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_rpc::proto::kvrpcpb::LockInfo;
 use tokio::time::timeout;
 
@@ -73,7 +73,7 @@ impl Storage {
     /// Decides an async commit in the place of a client that would get it wrong. To that client it is as if
     /// another one had been faster. The caller must hold no latch.
     async fn end_async_commit(&self, target: Target, lock: LockInfo) -> Result<(), StorageError> {
-        match timeout(HOLD_PATIENCE, self.shared.cluster.end_async_commit(lock)).await {
+        match timeout(RETRY_TIMEOUT, self.shared.cluster.end_async_commit(lock)).await {
             Ok(Ok(())) => Ok(()),
             // Clients ask again, and what was done so far stays.
             Ok(Err(_)) | Err(_) => Err(RequestError::Undetermined(target.region).into()),

@@ -13,7 +13,7 @@
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{Timestamp, memcomparable};
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
@@ -164,7 +164,7 @@ impl Storage {
             keys.push(key);
         }
         let permit = self.reserve_command(target, &keys, Needs::default()).await?;
-        let latches = timeout(HOLD_PATIENCE, self.hold_latches(&stored, Some(permit))).await;
+        let latches = timeout(RETRY_TIMEOUT, self.hold_latches(&stored, Some(permit))).await;
         latches.map_err(|_| RequestError::ServerIsBusy {
             reason: "a command of a transaction on the same key is in flight".into(),
         })
@@ -174,7 +174,7 @@ impl Storage {
     pub(super) async fn await_raw_writes(&self, keys: &[Key]) -> Result<(), RequestError> {
         for key in keys {
             if let Some(drained) = self.txn().raw_writes.drained(&key.plain)
-                && Box::pin(timeout(HOLD_PATIENCE, drained)).await.is_err()
+                && Box::pin(timeout(RETRY_TIMEOUT, drained)).await.is_err()
             {
                 let reason = format!("a raw write of key {} is in flight", display_key(&key.plain));
                 return Err(RequestError::ServerIsBusy { reason });

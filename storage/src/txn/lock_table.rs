@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_rpc::proto::kvrpcpb::KeyError;
 use parking_lot::RwLock;
 use tokio::sync::SetOnce;
@@ -85,7 +85,7 @@ impl LockTable {
         }
         let mut until = None;
         for (stored, pending) in self.blocking(ts, span) {
-            let until = *until.get_or_insert_with(|| Instant::now() + HOLD_PATIENCE);
+            let until = *until.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
             if Box::pin(timeout_at(until, pending.done.wait())).await.is_err() {
                 let key = pending.keys.iter().find(|key| key.stored == stored);
                 let key = key.expect("a writer is in the table under its own keys");

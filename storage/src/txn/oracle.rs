@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use esker_model::{Region, RegionId, Term, Timestamp};
 use esker_raftstore::RequestError;
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use parking_lot::RwLock;
 use tokio::time::timeout;
 
@@ -32,7 +32,7 @@ pub(super) async fn with_placement_timeout<T>(
     region: RegionId,
     asked: ClusterFuture<'_, T>,
 ) -> Result<T, StorageError> {
-    match timeout(HOLD_PATIENCE, asked).await {
+    match timeout(RETRY_TIMEOUT, asked).await {
         Ok(Ok(response)) => Ok(response),
         Ok(Err(_)) | Err(_) => {
             metrics::counter!("esker_txn_placement_failures_total").increment(1);
@@ -104,7 +104,7 @@ impl Storage {
                 }
                 Ok::<(), StorageError>(())
             };
-            let learnt = Box::pin(timeout(HOLD_PATIENCE, learn)).await;
+            let learnt = Box::pin(timeout(RETRY_TIMEOUT, learn)).await;
             learnt.map_err(|_| RequestError::ReadIndexNotReady(region))??;
         }
         let by_log = delegates.collected();

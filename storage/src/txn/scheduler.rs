@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
@@ -130,7 +130,7 @@ impl Storage {
             return Ok(taken);
         }
         let taken =
-            Box::pin(timeout(HOLD_PATIENCE, permit.clone().acquire_many_owned(bytes))).await;
+            Box::pin(timeout(RETRY_TIMEOUT, permit.clone().acquire_many_owned(bytes))).await;
         taken.ok().and_then(Result::ok).ok_or_else(|| RequestError::ServerIsBusy {
             reason: "too many commands of transactions are under way".into(),
         })

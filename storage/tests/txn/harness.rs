@@ -81,7 +81,7 @@ impl Stores {
             apply_workers: 1,
             election_timeout: ELECTION_TIMEOUT,
             heartbeat_interval: Duration::from_millis(10),
-            idle_regions_rest: false,
+            quiesce_idle_regions: false,
             // A write during which the clock is moved is no slow one.
             slow_disk: 100 * ELECTION_TIMEOUT,
             stalled_disk: 100 * ELECTION_TIMEOUT,

@@ -104,12 +104,12 @@ fn what_is_closed_for_a_region_says_nothing_of_the_keys_that_it_takes_over() {
 }
 
 fn rests(c: &Stores) -> bool {
-    (1..=3).all(|store| c.storage(store).store().rests().resting() == 1)
+    (1..=3).all(|store| c.storage(store).store().quiesce_counts().quiescent() == 1)
 }
 
 /// A region at rest in which `k` is 1.
 fn at_rest() -> (Stores, Endpoint) {
-    let (c, s) = Stores::with(3, |config| config.idle_regions_rest = true);
+    let (c, s) = Stores::with(3, |config| config.quiesce_idle_regions = true);
     c.put("k", "1");
     c.until("it rests", || {
         c.env.clock.skip(Duration::from_millis(20));

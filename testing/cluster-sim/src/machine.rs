@@ -411,8 +411,8 @@ impl Machine {
             region_report_interval: Duration::from_secs(5),
             region_sizes: self.limits.sizes,
             load_limits: self.limits.load,
-            remembered_writes: self.limits.remembered_writes,
-            remembered_in_memory: self.limits.remembered_writes.min(8),
+            dedup_capacity: self.limits.dedup_capacity,
+            dedup_cache_capacity: self.limits.dedup_capacity.min(8),
             ..StoreConfig::default()
         };
         let on = self.open_parts(around, id, data, engines, audience, config)?;

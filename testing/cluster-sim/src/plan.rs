@@ -119,7 +119,7 @@ pub const MAX_STORES: u32 = 6;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
     /// Writes of clients that each region remembers.
-    pub remembered_writes: usize,
+    pub dedup_capacity: usize,
     pub sizes: RegionSizes,
     pub load: LoadLimits,
 }
@@ -194,7 +194,7 @@ impl Plan {
             places,
             workloads: Vec::new(),
             // A region that is cut because of its size moves leaders, too.
-            limits: Limits { remembered_writes: 200, sizes: RegionSizes::default(), load: CROWDED },
+            limits: Limits { dedup_capacity: 200, sizes: RegionSizes::default(), load: CROWDED },
             programs: 2,
             // A message that is lost may cost an election, whoever is under force.
             quality: Quality { delay_ms: rng.random_range(1..15), loss_percent: 0 },
@@ -296,7 +296,7 @@ impl Plan {
         let stores = rng.random_range(if moves { 4 } else { 3 }..=5);
         let members = if rng.random_bool(0.5) { 3 } else { 1 };
         let places = rng.random_range(8..=16);
-        let remembered_writes = [3, 20, 200, 1_000][rng.random_range(0..4)];
+        let dedup_capacity = [3, 20, 200, 1_000][rng.random_range(0..4)];
         let quality = quality(rng, false);
         // Each of most of them, and some twice.
         let mut actors: Vec<Actor> =
@@ -314,7 +314,7 @@ impl Plan {
             places,
             workloads: Vec::new(),
             limits: Limits {
-                remembered_writes,
+                dedup_capacity,
                 sizes: RegionSizes { target: 1_000, max: 1_500 },
                 load: LoadLimits::default(),
             },
@@ -596,7 +596,7 @@ impl fmt::Display for Plan {
             f,
             "seed {seed}: {members} placement members, {stores} stores, {places} keys, {} writes \
              remembered",
-            self.limits.remembered_writes
+            self.limits.dedup_capacity
         )?;
         writeln!(f, "at first {}", Fault::Weather(*quality))?;
         for (number, actor) in actors {

@@ -7,7 +7,7 @@ use esker_client::placement::RegionInfo;
 use esker_engine::{Cf, KvEngine};
 use esker_model::{KeyRange, LogIndex, Region, RegionId, Role, StoreId};
 use esker_raftstore::state::{self, RegionState, bounds};
-use esker_raftstore::{StoreError, StoreHandle, remembered_records};
+use esker_raftstore::{StoreError, StoreHandle, dedup_records};
 
 use crate::history::short;
 use crate::machine::{Machine, On};
@@ -123,7 +123,7 @@ pub fn compare(world: &World, regions: &Regions) -> Result<(), String> {
             let said = |error: StoreError| format!("store {}: {error}", on.id);
             let content = content(kv, &region.range).map_err(said)?;
             // Which writes it would recognise if they came again.
-            let remembered = remembered_records(kv, region.id).map_err(said)?;
+            let remembered = dedup_records(kv, region.id).map_err(said)?;
             if region.has_witness_on(on.id) {
                 if (content.len(), remembered.len()) != (0, 0) {
                     return Err(format!(

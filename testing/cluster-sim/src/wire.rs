@@ -210,9 +210,9 @@ impl Outbox for SimulatedOutbox {
         self.audience.report_split(regions);
     }
 
-    fn region_outgrown(&self, region: RegionId) {
+    fn region_oversized(&self, region: RegionId) {
         self.journal.count("regions outgrown");
-        self.audience.region_outgrown(region);
+        self.audience.region_oversized(region);
     }
 
     fn region_hot(&self, hot: HotRegion) {
@@ -224,9 +224,9 @@ impl Outbox for SimulatedOutbox {
         self.audience.region_hot(hot);
     }
 
-    fn replica_strays(&self, region: RegionId) {
+    fn replica_may_be_stale(&self, region: RegionId) {
         self.journal.count("replicas that strayed");
-        self.audience.replica_strays(region);
+        self.audience.replica_may_be_stale(region);
     }
 
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool) {

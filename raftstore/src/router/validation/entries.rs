@@ -11,7 +11,7 @@ use esker_model::limits::{MAX_COMMAND_BYTES, MAX_ID, MAX_PEERS, MAX_SPLIT_KEYS};
 use esker_model::{Epoch, PeerChange, Region};
 use esker_raft::{ConfChange, Entries, Entry, LeaveJoint, LogIndex, Payload};
 
-use super::{Fault, check_bound, check_key};
+use super::{ValidationError, check_bound, check_key};
 use crate::command::{Body, Command, CommandError, Keys, MergeStep, Mutation, Split};
 use crate::message::Admin;
 use crate::region::conf_change;
@@ -43,12 +43,12 @@ impl Reach {
     ///
     /// # Errors
     /// What cannot be applied.
-    pub(super) fn of(entries: &Entries) -> Result<Reach, Fault> {
+    pub(super) fn of(entries: &Entries) -> Result<Reach, ValidationError> {
         let mut reach = Reach::default();
         for entry in entries {
             check_entry(entry, &mut reach).map_err(|fault| match fault {
-                fault @ (Fault::Format { .. } | Fault::Entry { .. }) => fault,
-                fault => Fault::Entry { index: entry.index, why: fault.to_string() },
+                fault @ (ValidationError::Format { .. } | ValidationError::Entry { .. }) => fault,
+                fault => ValidationError::Entry { index: entry.index, why: fault.to_string() },
             })?;
         }
         Ok(reach)
@@ -99,7 +99,7 @@ impl Reach {
     }
 }
 
-fn check_entry(entry: &Entry, reach: &mut Reach) -> Result<(), Fault> {
+fn check_entry(entry: &Entry, reach: &mut Reach) -> Result<(), ValidationError> {
     match &entry.payload {
         Payload::Noop => Ok(()),
         Payload::Command(command) => {
@@ -115,47 +115,56 @@ fn check_entry(entry: &Entry, reach: &mut Reach) -> Result<(), Fault> {
                 }
                 Body::Compact { index, term } => {
                     if index >= entry.index || term > entry.term {
-                        return Err(Fault::Impossible { what: "end of the log", value: index.0 });
+                        return Err(ValidationError::Impossible {
+                            what: "end of the log",
+                            value: index.0,
+                        });
                     }
                     Ok(())
                 }
                 Body::Checksum => Ok(()),
                 Body::Merge(step) => check_merge(&step),
                 // Travels in a change of members, not by itself.
-                Body::ChangePeers(_) => Err(Fault::Missing("kind of command that is known here")),
+                Body::ChangePeers(_) => {
+                    Err(ValidationError::Missing("kind of command that is known here"))
+                }
             }
         }
         Payload::Change(change) => check_change(entry.index, change),
     }
 }
 
-fn check_merge(step: &MergeStep) -> Result<(), Fault> {
+fn check_merge(step: &MergeStep) -> Result<(), ValidationError> {
     match step {
         MergeStep::Prepare { into, .. } => check_ids([into.0].into_iter()),
         MergeStep::Absorb(source) if !source.is_initialized() || source.in_joint() => {
-            Err(Fault::Contradiction("the peers of the region that it takes over"))
+            Err(ValidationError::Contradiction("the peers of the region that it takes over"))
         }
         MergeStep::Absorb(source) => check_ids([source.id.0].into_iter()),
         MergeStep::Refuse | MergeStep::RollBack => Ok(()),
     }
 }
 
-fn decode(index: LogIndex, command: &Bytes) -> Result<Command, Fault> {
+fn decode(index: LogIndex, command: &Bytes) -> Result<Command, ValidationError> {
     if command.len() > MAX_ENTRY_BYTES {
-        return Err(Fault::TooLarge { size: command.len(), limit: MAX_ENTRY_BYTES });
+        return Err(ValidationError::TooLarge { size: command.len(), limit: MAX_ENTRY_BYTES });
     }
     Command::decode(command.clone()).map_err(|error| match error {
-        CommandError::Format { found, known } => Fault::Format { index, found, known },
-        error => Fault::Entry { index, why: error.to_string() },
+        CommandError::Format { found, known } => ValidationError::Format { index, found, known },
+        error => ValidationError::Entry { index, why: error.to_string() },
     })
 }
 
-fn check_mutations(epoch: Epoch, mutations: &[Mutation], reach: &mut Reach) -> Result<(), Fault> {
+fn check_mutations(
+    epoch: Epoch,
+    mutations: &[Mutation],
+    reach: &mut Reach,
+) -> Result<(), ValidationError> {
     for mutation in mutations {
         let keys = mutation.keys();
         if let Keys::One(key) = keys {
             if key.is_empty() {
-                return Err(Fault::Missing("key"));
+                return Err(ValidationError::Missing("key"));
             }
             check_key(key)?;
         }
@@ -164,35 +173,37 @@ fn check_mutations(epoch: Epoch, mutations: &[Mutation], reach: &mut Reach) -> R
     Ok(())
 }
 
-fn check_split(split: &Split) -> Result<(), Fault> {
+fn check_split(split: &Split) -> Result<(), ValidationError> {
     let count = split.keys.len();
     if !(1..=MAX_SPLIT_KEYS).contains(&count) || split.regions.len() != count {
-        return Err(Fault::Impossible { what: "number of parts", value: count as u64 });
+        return Err(ValidationError::Impossible { what: "number of parts", value: count as u64 });
     }
     for key in &split.keys {
         check_bound(key)?;
     }
     if split.keys[0].is_empty() || !split.keys.is_sorted_by(|a, b| a < b) {
-        return Err(Fault::Contradiction("the keys of its split"));
+        return Err(ValidationError::Contradiction("the keys of its split"));
     }
     let peers = split.regions[0].peers.len();
     if !(1..=MAX_PEERS).contains(&peers) || split.regions.iter().any(|new| new.peers.len() != peers)
     {
-        return Err(Fault::Contradiction("the ids of its new regions"));
+        return Err(ValidationError::Contradiction("the ids of its new regions"));
     }
     check_ids(split.regions.iter().map(|new| new.id.0))?;
     check_ids(split.regions.iter().flat_map(|new| new.peers.iter().map(|peer| peer.0)))
 }
 
 /// Each must be possible, and there only once.
-fn check_ids(ids: impl Iterator<Item = u64>) -> Result<(), Fault> {
+fn check_ids(ids: impl Iterator<Item = u64>) -> Result<(), ValidationError> {
     let mut ids: Vec<u64> = ids.collect();
     if let Some(id) = ids.iter().find(|id| !IDS.contains(id)) {
-        return Err(Fault::Impossible { what: "new id", value: *id });
+        return Err(ValidationError::Impossible { what: "new id", value: *id });
     }
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(Fault::Impossible { what: "new id, given twice,", value: pair[0] }),
+        Some(pair) => {
+            Err(ValidationError::Impossible { what: "new id, given twice,", value: pair[0] })
+        }
         None => Ok(()),
     }
 }
@@ -201,7 +212,7 @@ fn check_ids(ids: impl Iterator<Item = u64>) -> Result<(), Fault> {
 ///
 /// # Errors
 /// What no entry may hold.
-pub(crate) fn check_request(admin: &Admin) -> Result<(), Fault> {
+pub(crate) fn check_request(admin: &Admin) -> Result<(), ValidationError> {
     match admin {
         Admin::Split { regions, .. } => {
             // The keys are compared with the region's, where the region is.
@@ -214,16 +225,16 @@ pub(crate) fn check_request(admin: &Admin) -> Result<(), Fault> {
     }
 }
 
-fn check_peers(changes: &[PeerChange]) -> Result<(), Fault> {
+fn check_peers(changes: &[PeerChange]) -> Result<(), ValidationError> {
     for change in changes {
         let location = change.location();
         if !IDS.contains(&location.peer.0) || location.store.0 == 0 {
-            return Err(Fault::Impossible { what: "peer", value: location.peer.0 });
+            return Err(ValidationError::Impossible { what: "peer", value: location.peer.0 });
         }
     }
     if changes.len() > MAX_PEERS {
         let value = changes.len() as u64;
-        return Err(Fault::Impossible { what: "number of changes", value });
+        return Err(ValidationError::Impossible { what: "number of changes", value });
     }
     Ok(())
 }
@@ -238,24 +249,29 @@ pub(crate) fn split_fits(region: &Region, split: &Split) -> bool {
             .all(|new| new.id != region.id && new.peers.len() == region.peers.len())
 }
 
-fn check_change(index: LogIndex, change: &ConfChange) -> Result<(), Fault> {
+fn check_change(index: LogIndex, change: &ConfChange) -> Result<(), ValidationError> {
     // Stores leave joint configurations by themselves: another wish would make the
     // group's configuration differ from what the descriptor can say.
     if change.leave != LeaveJoint::Auto {
-        return Err(Fault::Impossible { what: "way out of a joint configuration", value: 1 });
+        return Err(ValidationError::Impossible {
+            what: "way out of a joint configuration",
+            value: 1,
+        });
     }
     if change.steps.is_empty() {
         if !change.context.is_empty() {
-            return Err(Fault::Contradiction("a change of members and what goes with it"));
+            return Err(ValidationError::Contradiction(
+                "a change of members and what goes with it",
+            ));
         }
         return Ok(());
     }
     let Body::ChangePeers(changes) = decode(index, &change.context)?.body else {
-        return Err(Fault::Missing("change of members that is known here"));
+        return Err(ValidationError::Missing("change of members that is known here"));
     };
     check_peers(&changes)?;
     if conf_change(&changes, Bytes::new()).steps != change.steps {
-        return Err(Fault::Contradiction("a change of members and what goes with it"));
+        return Err(ValidationError::Contradiction("a change of members and what goes with it"));
     }
     Ok(())
 }

@@ -6,24 +6,30 @@ use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_model::{KeyRange, Region};
 use esker_raft::{LogIndex, SnapshotMeta};
 
-use super::{Fault, check_key};
+use super::{ValidationError, check_key};
 use crate::apply::decode_snapshot;
 use crate::region::configuration;
 
 /// The region that a snapshot describes: what this store would keep as its own. And whether it is for a
 /// witness.
-pub(super) fn check_region(data: Bytes, meta: &SnapshotMeta) -> Result<(Region, bool), Fault> {
-    let (region, carried) = decode_snapshot(data).map_err(Fault::Snapshot)?;
+pub(super) fn check_region(
+    data: Bytes,
+    meta: &SnapshotMeta,
+) -> Result<(Region, bool), ValidationError> {
+    let (region, carried) = decode_snapshot(data).map_err(ValidationError::Snapshot)?;
     if region.peers.is_empty() {
-        return Err(Fault::Impossible { what: "number of peers", value: 0 });
+        return Err(ValidationError::Impossible { what: "number of peers", value: 0 });
     }
     // The descriptor is what a restart makes the group's configuration from.
     if configuration(&region) != meta.configuration || meta.configuration.validate().is_err() {
-        return Err(Fault::Contradiction("the members of the region and of the group"));
+        return Err(ValidationError::Contradiction("the members of the region and of the group"));
     }
     let is_for_witness = carried.shaped != 0;
     if is_for_witness && !(meta.index.0..=LogIndex::MAX.0).contains(&carried.shaped) {
-        return Err(Fault::Impossible { what: "entry of its region", value: carried.shaped });
+        return Err(ValidationError::Impossible {
+            what: "entry of its region",
+            value: carried.shaped,
+        });
     }
     Ok((region, is_for_witness))
 }
@@ -44,20 +50,20 @@ impl PairCheck {
     ///
     /// # Errors
     /// Why it cannot be the next one of this region.
-    pub fn next(&mut self, cf: Cf, key: &Bytes, value: &[u8]) -> Result<(), Fault> {
+    pub fn next(&mut self, cf: Cf, key: &Bytes, value: &[u8]) -> Result<(), ValidationError> {
         check_key(key)?;
         if value.len() > MAX_COMMAND_BYTES {
-            return Err(Fault::TooLarge { size: value.len(), limit: MAX_COMMAND_BYTES });
+            return Err(ValidationError::TooLarge { size: value.len(), limit: MAX_COMMAND_BYTES });
         }
         if key.is_empty() || !self.range.contains(key) {
-            return Err(Fault::OutsideOfRegion);
+            return Err(ValidationError::OutsideOfRegion);
         }
         let follows = match &self.last {
             Some((last_cf, last)) => cf > *last_cf || (cf == *last_cf && *key > *last),
             None => true,
         };
         if cf == Cf::Meta || !follows {
-            return Err(Fault::Contradiction("the order of its pairs"));
+            return Err(ValidationError::Contradiction("the order of its pairs"));
         }
         self.last = Some((cf, key.clone()));
         Ok(())

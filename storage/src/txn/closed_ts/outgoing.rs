@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use esker_model::{LogIndex, Region, RegionId, StoreId, Timestamp};
-use esker_raftstore::LedUpTo;
+use esker_raftstore::LeaderPosition;
 use esker_rpc::proto::kvrpcpb::{ClosedRegion, ClosedTimestampsResponse};
 
 /// A store that has not asked for more rounds is told of all regions.
@@ -14,30 +14,30 @@ const MAX_ROUNDS_KEPT: usize = 8;
 pub(super) struct Outgoing {
     ts: Timestamp,
     /// Those for which `ts` is closed, each with the entry that a replica must have.
-    regions: HashMap<RegionId, LedUpTo>,
+    regions: HashMap<RegionId, LeaderPosition>,
     /// For each of the last rounds: the timestamp of the one before, and what changed.
     rounds: VecDeque<(Timestamp, Vec<Change>)>,
 }
 
 struct Change {
     before: Option<Arc<Region>>,
-    after: Option<LedUpTo>,
+    after: Option<LeaderPosition>,
 }
 
-fn message((region, index): &LedUpTo) -> ClosedRegion {
+fn message((region, index): &LeaderPosition) -> ClosedRegion {
     ClosedRegion { region_id: region.id.0, version: region.epoch.version, index: index.0 }
 }
 
 impl Outgoing {
     /// The timestamp is closed for the regions of the last round, with these differences.
-    pub fn close(&mut self, ts: Timestamp, updates: Vec<(RegionId, Option<LedUpTo>)>) {
+    pub fn close(&mut self, ts: Timestamp, updates: Vec<(RegionId, Option<LeaderPosition>)>) {
         let mut changes = Vec::new();
         for (region, after) in updates {
             let before = match &after {
                 Some(led) => self.regions.insert(region, led.clone()),
                 None => self.regions.remove(&region),
             };
-            let same = |led: &LedUpTo| (Arc::as_ptr(&led.0), led.1);
+            let same = |led: &LeaderPosition| (Arc::as_ptr(&led.0), led.1);
             if before.as_ref().map(same) != after.as_ref().map(same) {
                 changes.push(Change { before: before.map(|(region, _)| region), after });
             }

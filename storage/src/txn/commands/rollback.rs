@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_raftstore::RequestError;
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_rpc::proto::kvrpcpb::*;
 use tokio::time::timeout;
 
@@ -61,7 +61,7 @@ async fn roll_back_primary(
         force_sync_commit: true,
         ..Default::default()
     };
-    let status = timeout(HOLD_PATIENCE, storage.shared.cluster.check_txn_status(request)).await;
+    let status = timeout(RETRY_TIMEOUT, storage.shared.cluster.check_txn_status(request)).await;
     match status {
         // A primary that was never locked gets no commit in two phases. An async commit fails by the rollback here.
         Ok(Ok(status))

@@ -5,7 +5,7 @@
 //! commits after it.
 
 use esker_model::Timestamp;
-use esker_raftstore::config::HOLD_PATIENCE;
+use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::proto::kvrpcpb::{KeyError, ReadIndexRequest, ReadIndexResponse};
 use tokio::time::timeout;
@@ -51,7 +51,7 @@ impl Storage {
         let context = Some(context_of(region, target.context.epoch));
         let request = ReadIndexRequest { context, start_ts: ts.0, ranges: span.to_ranges() };
         let response = match replica.leader() {
-            Some(leader) => timeout(2 * HOLD_PATIENCE, self.call_store(leader, request))
+            Some(leader) => timeout(2 * RETRY_TIMEOUT, self.call_store(leader, request))
                 .await
                 .ok()
                 .and_then(Result::ok),

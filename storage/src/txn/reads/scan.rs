@@ -11,7 +11,7 @@ use esker_engine::Cf;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_raftstore::state::bounds;
-use esker_raftstore::{Manner, RegionIter, RegionSnapshot};
+use esker_raftstore::{RegionIter, RegionSnapshot, ScanMode};
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::{KvPair, ScanRequest, ScanResponse};
 use esker_rpc::service::Caller;
@@ -284,8 +284,8 @@ impl Scan {
     ) -> Result<(Vec<KvPair>, Option<Key>), StorageError> {
         let ((start, end), view) = (bounds(chunk), self.view.uncounted());
         let mut locks = match slice.manner() {
-            Manner::Briefly => view.iter_skip_limited(Cf::Lock, start, end),
-            Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
+            ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
+            ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
         };
         let ScanOptions { reading, key_only, is_reverse, limit, step, .. } = &*self.options;
         if *is_reverse {

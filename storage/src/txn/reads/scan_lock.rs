@@ -8,7 +8,7 @@ use std::sync::Arc;
 use esker_engine::Cf;
 use esker_model::{KeyRange, Timestamp};
 use esker_raftstore::state::bounds;
-use esker_raftstore::{Manner, RegionSnapshot, RequestContext};
+use esker_raftstore::{RegionSnapshot, RequestContext, ScanMode};
 use esker_rpc::admission::responses::{ConnectionQuota, ResponsePermit};
 use esker_rpc::proto::kvrpcpb::{LockInfo, ScanLockRequest, ScanLockResponse};
 use esker_rpc::service::Caller;
@@ -39,8 +39,8 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
         };
         let ((start, end), view) = (bounds(&range), self.view.uncounted());
         let mut locks = match slice.manner() {
-            Manner::Briefly => view.iter_skip_limited(Cf::Lock, start, end),
-            Manner::Patiently | Manner::Uncached => view.iter(Cf::Lock, start, end),
+            ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
+            ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
         };
         locks.seek_to_first();
         while self.found.len() < self.limit && locks.valid()? {

@@ -76,7 +76,7 @@ impl On {
             appliers,
             installer,
             flusher,
-            surveyor,
+            size_scanner,
             fetcher,
             checker,
             ..
@@ -108,7 +108,7 @@ impl On {
                 }
             }
         }
-        surveyor.turn()?;
+        size_scanner.turn()?;
         checker.turn()?;
         if now >= stalls.disk {
             fetcher.turn();
