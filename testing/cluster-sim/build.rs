@@ -1,5 +1,5 @@
-//! Lets the program's own `getrandom` be found by those who look for it at run time: see
-//! `src/entropy.rs`.
+//! The linker flags that export the simulator's `getrandom`, so that code which resolves the symbol
+//! at run time finds it.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,4 +1,4 @@
-//! Wrong input is refused with a sentence, and nothing else happens.
+//! Tests of invalid input, which is refused with a clear message and has no other effect.
 
 use std::net::TcpListener;
 use std::path::Path;

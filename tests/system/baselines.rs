@@ -1,5 +1,5 @@
-//! What programs and scripts rely on stays as it is: commands, flags, exit codes, JSON fields, settings,
-//! HTTP routes, gRPC methods and metrics.
+//! Compatibility tests of the released interface: commands, flags, exit codes, JSON fields,
+//! settings, HTTP routes, gRPC methods and metrics.
 //!
 //! The files in `tests/baselines` list facts about them, one to a line. The tests collect the same facts
 //! from a binary and its sources. A listed fact that is no longer true is a break. A new fact is none, and

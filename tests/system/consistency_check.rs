@@ -1,4 +1,4 @@
-//! A replica that does not hold what the others hold is found by a command, and replaced.
+//! Tests of the consistency check: a command finds a diverged replica, and placement replaces it.
 
 use std::path::Path;
 

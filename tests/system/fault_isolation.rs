@@ -1,7 +1,7 @@
-//! A store in trouble keeps its trouble to itself. Three real nodes get injected faults: a disk that
-//! does not respond or is slow, a process that is paused, a data engine that takes no more writes,
-//! scans that never end, a burst of requests. A leader on a bad disk hands its regions over, once; no
-//! region of another store changes its leader, and its clients go on.
+//! Tests of fault isolation: a fault in one store does not spread. Three real nodes get injected
+//! faults: a disk that does not respond or is slow, a process that is paused, a data engine that
+//! takes no more writes, scans that never end, a burst of requests. A leader on a bad disk hands
+//! its regions over, once; no region of another store changes its leader, and its clients go on.
 //!
 //! With `ESKER_TEST_SCALE` above 1, the tests also wait until a store that shed its leaders leads
 //! again, fill the data engine until it stops writes, and scan more deleted keys.

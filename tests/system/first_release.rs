@@ -1,4 +1,4 @@
-//! What the first release accepted and the second refused works again.
+//! Tests of input that the first release accepted and the second refused.
 
 use std::path::Path;
 

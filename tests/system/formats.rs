@@ -1,4 +1,5 @@
-//! Directories that earlier releases wrote open whole, and those of later ones are refused.
+//! Tests of stored formats: directories of earlier releases open whole, and those of later ones are
+//! refused.
 //!
 //! `tests/fixtures/make.py` saves the directories, with the binaries of the releases.
 

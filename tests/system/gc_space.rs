@@ -1,5 +1,6 @@
-//! A thousand keys are overwritten again and again, and nobody collects garbage. What the stores take of the disk
-//! stays near the live data.
+//! Tests of the space that automatic garbage collection reclaims. A thousand keys are overwritten
+//! again and again, and nobody collects garbage. What the stores take of the disk stays near the
+//! live data.
 //!
 //! The short form sets `gc-life-time` to a second and overwrites at full speed. With `ESKER_TEST_SCALE=n`
 //! the load lasts `n` minutes, and the cluster gets no command at all. The versions of the last ten minutes must stay then, so each key is

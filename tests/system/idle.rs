@@ -1,5 +1,5 @@
-//! What regions cost with which nobody does anything, and what becomes of them when a store is lost: three
-//! stores in this process, and a clock.
+//! Tests of quiescence. What regions cost with which nobody does anything, and what becomes of them
+//! when a store is lost: three stores in this process, and a clock.
 //!
 //! `ESKER_TEST_SCALE` multiplies the regions. Above 1, the test also measures for longer.
 #![cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! Checks the Markdown files against the repository and the code.
+//! Tests of the Markdown files against the repository and the code.
 //!
 //! Paths are relative to the repository's root, which is a test's working directory. The defaults
 //! and ranges of settings are checked beside their definitions.

@@ -1,4 +1,5 @@
-//! What the packages take from the binary and ship beside it: completions, manual pages, settings.
+//! Tests of the files that the packages ship beside the binary: completions, manual pages and
+//! settings.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! Most machines of a cluster are lost permanently, with real processes. What is left goes on with all
-//! the writes that it had, and the cluster grows again.
+//! Tests of unsafe recovery. Most machines of a cluster are lost permanently, with real processes.
+//! What is left goes on with all the writes that it had, and the cluster grows again.
 
 use std::fs;
 

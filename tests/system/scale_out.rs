@@ -1,5 +1,5 @@
-//! A cluster of processes grows, and shrinks, while the published `tikv-client` reads and writes. No client sees an
-//! error, and no write is lost.
+//! Tests of scaling. A cluster of processes grows, and shrinks, while the published `tikv-client`
+//! reads and writes. No client sees an error, and no write is lost.
 //!
 //! `ESKER_TEST_SCALE` multiplies the keys of each region. With `--nocapture`, the tests print the
 //! operations of each second and what each store has.

@@ -1,4 +1,5 @@
-//! The clients: each does one thing over and over, and writes down what it saw.
+//! The simulated clients. Each repeats one kind of operation, and records the results in the
+//! history.
 
 pub mod hot_keys;
 mod transact;
@@ -23,7 +24,7 @@ use crate::history::{History, Operation, Ticket, Value, decode, encode, text};
 use crate::network::Host;
 use crate::operator::connect;
 use crate::plan::Actor;
-use crate::world::Surroundings;
+use crate::world::Environment;
 
 /// How long one operation may take.
 const DEADLINE: Duration = Duration::from_secs(6);
@@ -42,26 +43,26 @@ impl Ranges {
     }
 
     /// Adds a range, or returns the one that it overlaps.
-    fn give(&mut self, given: Range<u64>) -> Result<(), Range<u64>> {
-        let before = self.0.range(..given.end).next_back();
-        if let Some((start, end)) = before.filter(|(_, end)| **end > given.start) {
+    fn insert(&mut self, issued: Range<u64>) -> Result<(), Range<u64>> {
+        let before = self.0.range(..issued.end).next_back();
+        if let Some((start, end)) = before.filter(|(_, end)| **end > issued.start) {
             return Err(*start..*end);
         }
-        self.0.insert(given.start, given.end);
+        self.0.insert(issued.start, issued.end);
         Ok(())
     }
 }
 
 /// What placement gave out, which must never come twice.
 #[derive(Default)]
-pub struct Given {
+pub struct Issued {
     /// The highest timestamp that anybody has received.
     timestamp: u64,
     timestamps: Ranges,
     ids: Ranges,
 }
 
-impl Given {
+impl Issued {
     /// Whether this id was drawn by a client, so that nothing else may have it.
     pub fn has(&self, id: u64) -> bool {
         self.ids.has(id)
@@ -76,17 +77,17 @@ pub struct Work {
     pub host: Host,
     /// The client of that program, as soon as there is one.
     pub client: Arc<OnceCell<KvClient>>,
-    pub around: Surroundings,
-    pub given: Arc<Mutex<Given>>,
+    pub env: Environment,
+    pub issued: Arc<Mutex<Issued>>,
     pub stopped: watch::Receiver<bool>,
     pub seed: u64,
     /// How far two wall clocks may be apart.
     pub skew: Duration,
 }
 
-/// What one look at a key that expires found.
+/// What one probe of a key that expires found.
 #[derive(Clone, Copy, Debug)]
-enum Life {
+enum TtlState {
     Gone,
     Here,
     Left(Duration),
@@ -100,8 +101,8 @@ enum Outcome {
     Unknown,
 }
 
-fn outcome<T>(answer: &Result<T, ClientError>) -> Outcome {
-    match answer {
+fn outcome<T>(response: &Result<T, ClientError>) -> Outcome {
+    match response {
         Ok(_) => Outcome::Done,
         Err(ClientError::OutcomeUnknown { .. }) => Outcome::Unknown,
         Err(_) => Outcome::Failed,
@@ -114,7 +115,7 @@ impl Work {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed ^ (u64::from(self.number) + 1) << 32);
         let page = rng.random_range(1..=4);
         let connecting = async {
-            let placement = connect(&self.around, self.host).await;
+            let placement = connect(&self.env, self.host).await;
             KvClient::new(placement, []).with_deadline(DEADLINE).with_scan_page(page)
         };
         let client = tokio::select! {
@@ -124,8 +125,15 @@ impl Work {
         };
         let host = self.host;
         let rng = &mut rng;
-        let mut client =
-            Client { work: &self, host, client, rng, drawn: 0, is_apart: false, session: None };
+        let mut client = Client {
+            work: &self,
+            host,
+            client,
+            rng,
+            drawn: 0,
+            has_own_region: false,
+            session: None,
+        };
         while !*self.stopped.borrow() {
             let pause = client.rng.random_range(0..150);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -141,45 +149,45 @@ struct Client<'a> {
     rng: &'a mut ChaCha8Rng,
     /// Keys that it has drawn for itself.
     drawn: u32,
-    /// The keys of a crowd have a region of their own.
-    is_apart: bool,
+    /// The hot keys have a region of their own.
+    has_own_region: bool,
     /// From its first transaction on.
     session: Option<esker_histories::Session>,
 }
 
 impl Client<'_> {
     fn history(&self) -> parking_lot::MutexGuard<'_, History> {
-        self.work.around.history.lock()
+        self.work.env.history.lock()
     }
 
-    fn note(&self, what: impl std::fmt::Display) {
-        self.work.around.journal.note(self.host, what);
+    fn trace(&self, what: impl std::fmt::Display) {
+        self.work.env.journal.trace(self.host, what);
     }
 
-    fn violated(&self, promise: &'static str, what: String) {
-        self.work.around.journal.violated(promise, format!("{}: {what}", self.host));
+    fn violated(&self, invariant: &'static str, what: String) {
+        self.work.env.journal.violated(invariant, format!("{}: {what}", self.host));
     }
 
     /// An operation on keys, which must end in time.
     async fn timed<T>(&self, operation: impl Future<Output = T>) -> T {
         let began = Instant::now();
-        let answer = operation.await;
+        let response = operation.await;
         let took = began.elapsed();
         if took > DEADLINE + GRACE {
             let what = format!("{took:?} after it began, of at most {DEADLINE:?}");
             self.violated("an operation ends in time", what);
         }
-        answer
+        response
     }
 
-    fn place(&mut self) -> usize {
-        let places = self.history().places();
-        self.rng.random_range(0..places)
+    fn position(&mut self) -> usize {
+        let positions = self.history().positions();
+        self.rng.random_range(0..positions)
     }
 
     fn key(&mut self) -> Bytes {
-        let place = self.place();
-        self.history().key(place)
+        let position = self.position();
+        self.history().key(position)
     }
 
     async fn act(&mut self) {
@@ -194,7 +202,7 @@ impl Client<'_> {
             Actor::TimeToLive => self.time_to_live().await,
             Actor::Oracle => self.oracle().await,
             Actor::FollowerRead => self.follower_read().await,
-            Actor::Crowd(crowd) => self.gather(crowd).await,
+            Actor::HotKeys(hot_keys) => self.read_hot_keys(hot_keys).await,
             Actor::Transact { workload, pause_ms } => self.transact(workload, pause_ms).await,
             Actor::CollectCarelessly { pause_ms } => self.collect_carelessly(pause_ms).await,
             Actor::Collect { pause_ms } => self.collect(pause_ms).await,
@@ -218,15 +226,15 @@ impl Client<'_> {
             match outcome {
                 Outcome::Done => history.finish(ticket, operation.clone()),
                 Outcome::Failed => history.fail(ticket),
-                Outcome::Unknown => history.lose_sight(ticket, operation.clone()),
+                Outcome::Unknown => history.mark_unknown(ticket, operation.clone()),
             }
         }
     }
 
-    fn note_write<T>(&self, what: &str, answer: &Result<T, ClientError>) {
-        match answer {
-            Ok(_) => self.note(what),
-            Err(error) => self.note(format_args!("{what}: {error}")),
+    fn trace_write<T>(&self, what: &str, response: &Result<T, ClientError>) {
+        match response {
+            Ok(_) => self.trace(what),
+            Err(error) => self.trace(format_args!("{what}: {error}")),
         }
     }
 
@@ -235,9 +243,9 @@ impl Client<'_> {
         let value = self.history().fresh_value();
         let operation = Operation::Write(Some(value));
         let Some(ticket) = self.history().begin(&key, operation.clone()) else { return };
-        let answer = self.timed(self.client.put(key.clone(), encode(value))).await;
-        self.note_write(&format!("put {} {value}", text(&key)), &answer);
-        self.conclude(vec![ticket], &operation, &outcome(&answer));
+        let response = self.timed(self.client.put(key.clone(), encode(value))).await;
+        self.trace_write(&format!("put {} {value}", text(&key)), &response);
+        self.conclude(vec![ticket], &operation, &outcome(&response));
     }
 
     async fn get(&mut self) {
@@ -245,19 +253,19 @@ impl Client<'_> {
         self.read(&key).await;
     }
 
-    /// Reads a key; nothing if there is no answer.
+    /// Reads a key; nothing if there is no response.
     async fn read(&mut self, key: &Bytes) -> Option<Option<Value>> {
         let ticket = self.history().begin(key, Operation::Read(None))?;
-        let answer = self.timed(self.client.get(key.clone())).await;
-        match answer {
+        let response = self.timed(self.client.get(key.clone())).await;
+        match response {
             Ok(found) => {
                 let value = self.value(key, found.as_ref());
-                self.note(format_args!("get {} {value:?}", text(key)));
+                self.trace(format_args!("get {} {value:?}", text(key)));
                 self.history().finish(ticket, Operation::Read(value));
                 Some(value)
             }
             Err(error) => {
-                self.note(format_args!("get {}: {error}", text(key)));
+                self.trace(format_args!("get {}: {error}", text(key)));
                 self.history().fail(ticket);
                 None
             }
@@ -277,23 +285,23 @@ impl Client<'_> {
         let Some(ticket) = self.history().begin(&key, swap(None)) else { return };
         let asked = expected.map(encode);
         let swapping = self.client.compare_and_swap(key.clone(), asked, encode(new));
-        let answer = self.timed(swapping).await;
+        let response = self.timed(swapping).await;
         let what = format!("swap {} {expected:?} for {new}", text(&key));
-        let mut history = match &answer {
+        let mut history = match &response {
             Ok(swapped) => {
                 let before = self.value(&key, swapped.previous.as_ref());
-                self.note(format_args!("{what}: {} over {before:?}", swapped.swapped));
+                self.trace(format_args!("{what}: {} over {before:?}", swapped.swapped));
                 let mut history = self.history();
                 history.finish(ticket, swap(Some((before, swapped.swapped))));
                 return;
             }
             Err(error) => {
-                self.note(format_args!("{what}: {error}"));
+                self.trace(format_args!("{what}: {error}"));
                 self.history()
             }
         };
-        match outcome(&answer) {
-            Outcome::Unknown => history.lose_sight(ticket, swap(None)),
+        match outcome(&response) {
+            Outcome::Unknown => history.mark_unknown(ticket, swap(None)),
             Outcome::Failed | Outcome::Done => history.fail(ticket),
         }
     }
@@ -302,9 +310,9 @@ impl Client<'_> {
         let key = self.key();
         let operation = Operation::Write(None);
         let Some(ticket) = self.history().begin(&key, operation.clone()) else { return };
-        let answer = self.timed(self.client.delete(key.clone())).await;
-        self.note_write(&format!("delete {}", text(&key)), &answer);
-        self.conclude(vec![ticket], &operation, &outcome(&answer));
+        let response = self.timed(self.client.delete(key.clone())).await;
+        self.trace_write(&format!("delete {}", text(&key)), &response);
+        self.conclude(vec![ticket], &operation, &outcome(&response));
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..400))).await;
     }
 
@@ -326,9 +334,9 @@ impl Client<'_> {
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(500..2_500))).await;
         let (start, end) = self.bounds();
         let ticket = self.history().begin_range(&start, &end, Operation::Write(None));
-        let answer = self.client.delete_range(start.clone(), end.clone()).await;
-        self.note_write(&format!("delete [{}, {})", text(&start), text(&end)), &answer);
-        let is_done = match outcome(&answer) {
+        let response = self.client.delete_range(start.clone(), end.clone()).await;
+        self.trace_write(&format!("delete [{}, {})", text(&start), text(&end)), &response);
+        let is_done = match outcome(&response) {
             Outcome::Done => Some(true),
             Outcome::Failed => Some(false),
             Outcome::Unknown => None,
@@ -355,9 +363,9 @@ impl Client<'_> {
             pairs.push((key, encode(value)));
         }
         let what: Vec<String> = pairs.iter().map(|(key, _)| text(key)).collect();
-        let answer = self.timed(self.client.batch_put(pairs)).await;
-        self.note_write(&format!("put {}", what.join(", ")), &answer);
-        let outcome = outcome(&answer);
+        let response = self.timed(self.client.batch_put(pairs)).await;
+        self.trace_write(&format!("put {}", what.join(", ")), &response);
+        let outcome = outcome(&response);
         for (ticket, operation) in begun {
             self.conclude(vec![ticket], &operation, &outcome);
         }
@@ -368,9 +376,9 @@ impl Client<'_> {
         let begun: Vec<Ticket> =
             keys.iter().filter_map(|key| self.history().begin(key, operation.clone())).collect();
         let what: Vec<String> = keys.iter().map(|key| text(key)).collect();
-        let answer = self.timed(self.client.batch_delete(keys)).await;
-        self.note_write(&format!("delete {}", what.join(", ")), &answer);
-        self.conclude(begun, &operation, &outcome(&answer));
+        let response = self.timed(self.client.batch_delete(keys)).await;
+        self.trace_write(&format!("delete {}", what.join(", ")), &response);
+        self.conclude(begun, &operation, &outcome(&response));
     }
 
     async fn batch_get(&mut self, keys: Vec<Bytes>) {
@@ -378,21 +386,21 @@ impl Client<'_> {
             .iter()
             .filter_map(|key| self.history().begin(key, Operation::Read(None)))
             .collect();
-        let answer = self.timed(self.client.batch_get(keys)).await;
-        self.conclude_reads(begun, answer, "get many");
+        let response = self.timed(self.client.batch_get(keys)).await;
+        self.conclude_reads(begun, response, "get many");
     }
 
-    /// Each key that was asked for is there as the answer says, or not there.
+    /// Each key that was asked for is there as the response says, or not there.
     fn conclude_reads(
         &self,
         begun: Vec<Ticket>,
-        answer: Result<Vec<Pair>, ClientError>,
+        response: Result<Vec<Pair>, ClientError>,
         what: &str,
     ) {
-        let pairs = match answer {
+        let pairs = match response {
             Ok(pairs) => pairs,
             Err(error) => {
-                self.note(format_args!("{what}: {error}"));
+                self.trace(format_args!("{what}: {error}"));
                 let mut history = self.history();
                 return begun.into_iter().for_each(|ticket| history.fail(ticket));
             }
@@ -401,7 +409,7 @@ impl Client<'_> {
             pairs.iter().map(|(key, value)| (key.clone(), self.value(key, Some(value)))).collect();
         let seen: Vec<String> =
             found.iter().map(|(key, value)| format!("{}={value:?}", text(key))).collect();
-        self.note(format_args!("{what}: {}", seen.join(" ")));
+        self.trace(format_args!("{what}: {}", seen.join(" ")));
         let mut history = self.history();
         for ticket in begun {
             let value = found.get(&ticket.key).copied().flatten();
@@ -418,14 +426,14 @@ impl Client<'_> {
         let limit = self.rng.random_range(1..20);
         let reverse = self.rng.random_bool(0.4);
         let begun = self.history().begin_all(&start, &end, &Operation::Read(None));
-        let answer = match reverse {
+        let response = match reverse {
             false => self.client.scan(start.clone(), end.clone(), limit).await,
             true => self.client.scan_reverse(end.clone(), start.clone(), limit).await,
         };
         let direction = if reverse { "backwards " } else { "" };
         let what = format!("scan {direction}[{}, {}) {limit}", text(&start), text(&end));
-        let Ok(pairs) = answer else {
-            return self.conclude_reads(begun, answer, &what);
+        let Ok(pairs) = response else {
+            return self.conclude_reads(begun, response, &what);
         };
         let keys: Vec<&Bytes> = pairs.iter().map(|(key, _)| key).collect();
         let in_order = match reverse {
@@ -458,7 +466,7 @@ impl Client<'_> {
         self.conclude_reads(inside, Ok(pairs), &what);
     }
 
-    /// Writes a value that disappears, and looks whether it does.
+    /// Writes a value that disappears, and checks whether it does.
     async fn time_to_live(&mut self) {
         self.drawn += 1;
         let number = self.work.number;
@@ -467,36 +475,36 @@ impl Client<'_> {
         let ttl = skew.as_secs() + self.rng.random_range(2..5);
         let lives = Duration::from_secs(ttl);
         let began = Instant::now();
-        let answer = self.timed(self.client.put_with_ttl(key.clone(), "here", ttl)).await;
+        let response = self.timed(self.client.put_with_ttl(key.clone(), "here", ttl)).await;
         let ended = Instant::now();
-        self.note_write(&format!("put {} for {ttl} s", text(&key)), &answer);
-        if answer.is_err() {
+        self.trace_write(&format!("put {} for {ttl} s", text(&key)), &response);
+        if response.is_err() {
             return;
         }
-        let journal = self.work.around.journal.clone();
+        let journal = self.work.env.journal.clone();
         let violated = |what: &str| {
             journal.violated("a value lives as long as it was told to", what.to_owned());
         };
         while !*self.work.stopped.borrow() {
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(300..2_000))).await;
             let asked = Instant::now();
-            let Some(life) = self.look_at(&key).await else { continue };
-            let answered = Instant::now();
-            self.note(format_args!("{} is {life:?}", text(&key)));
+            let Some(life) = self.probe_ttl(&key).await else { continue };
+            let responded = Instant::now();
+            self.trace(format_args!("{} is {life:?}", text(&key)));
             match life {
-                Life::Gone if answered + skew < began + lives => {
+                TtlState::Gone if responded + skew < began + lives => {
                     violated(&format!("{} is gone too early", text(&key)));
                 }
-                Life::ForEver => violated(&format!("{} lives for ever", text(&key))),
-                Life::Here | Life::Left(_) if asked > ended + lives + skew => {
+                TtlState::ForEver => violated(&format!("{} lives for ever", text(&key))),
+                TtlState::Here | TtlState::Left(_) if asked > ended + lives + skew => {
                     violated(&format!("{} is still there", text(&key)));
                 }
-                Life::Gone => {
+                TtlState::Gone => {
                     tokio::time::sleep_until(ended + lives + skew).await;
-                    return self.take_the_place(&key).await;
+                    return self.swap_expired(&key).await;
                 }
-                Life::Here => {}
-                Life::Left(left) => {
+                TtlState::Here => {}
+                TtlState::Left(left) => {
                     let latest = (ended + lives + skew).saturating_duration_since(asked);
                     if left > latest {
                         violated(&format!("{} has {left:?} left", text(&key)));
@@ -506,14 +514,14 @@ impl Client<'_> {
         }
     }
 
-    /// Looks in one of three ways at a key that expires.
-    async fn look_at(&mut self, key: &Bytes) -> Option<Life> {
+    /// Probes in one of three ways a key that expires.
+    async fn probe_ttl(&mut self, key: &Bytes) -> Option<TtlState> {
         let found = match self.rng.random_range(0..3) {
             0 => {
                 return match self.client.get_ttl(key.clone()).await.ok()? {
-                    KeyTtl::NotFound => Some(Life::Gone),
-                    KeyTtl::Never => Some(Life::ForEver),
-                    KeyTtl::Left(left) => Some(Life::Left(left)),
+                    KeyTtl::NotFound => Some(TtlState::Gone),
+                    KeyTtl::Never => Some(TtlState::ForEver),
+                    KeyTtl::Left(left) => Some(TtlState::Left(left)),
                 };
             }
             1 => self.client.get(key.clone()).await.ok()?,
@@ -524,8 +532,8 @@ impl Client<'_> {
             }
         };
         match found.as_deref() {
-            None => Some(Life::Gone),
-            Some(b"here") => Some(Life::Here),
+            None => Some(TtlState::Gone),
+            Some(b"here") => Some(TtlState::Here),
             Some(other) => {
                 let what = format!("{} is {:?}", text(key), text(other));
                 self.violated("a value is what somebody wrote", what);
@@ -535,17 +543,17 @@ impl Client<'_> {
     }
 
     /// Puts a value where there was one that has expired by every clock.
-    async fn take_the_place(&mut self, key: &Bytes) {
-        let answer = self.client.compare_and_swap(key.clone(), None, "again").await;
-        match answer {
+    async fn swap_expired(&mut self, key: &Bytes) {
+        let response = self.client.compare_and_swap(key.clone(), None, "again").await;
+        match response {
             Ok(swapped) if swapped.swapped && swapped.previous.is_none() => {
-                self.note(format_args!("swap {} for another", text(key)));
+                self.trace(format_args!("swap {} for another", text(key)));
             }
             Ok(swapped) => {
                 let what = format!("{} had {:?} for a swap", text(key), swapped.previous);
                 self.violated("a value lives as long as it was told to", what);
             }
-            Err(error) => self.note(format_args!("swap {} for another: {error}", text(key))),
+            Err(error) => self.trace(format_args!("swap {} for another: {error}", text(key))),
         }
     }
 
@@ -554,44 +562,44 @@ impl Client<'_> {
         if self.rng.random_bool(0.3) {
             let count = self.rng.random_range(1..40);
             let Ok(ids) = placement.alloc_id(count).await else { return };
-            self.note(format_args!("ids {ids:?}"));
-            let overlaps = self.work.given.lock().ids.give(ids.clone());
+            self.trace(format_args!("ids {ids:?}"));
+            let overlaps = self.work.issued.lock().ids.insert(ids.clone());
             if let Err(before) = overlaps {
                 self.violated("an id is given once", format!("{ids:?} after {before:?}"));
             }
             return;
         }
-        let before = self.work.given.lock().timestamp;
-        // Those who ask at the same time share one answer.
+        let before = self.work.issued.lock().timestamp;
+        // Those who ask at the same time share one response.
         let counts: [u32; 3] = std::array::from_fn(|_| self.rng.random_range(1..100));
         let asking = counts.map(|count| {
             let placement = placement.clone();
             async move { (count, placement.tso(count).await) }
         });
-        for (count, answer) in futures_util::future::join_all(asking).await {
-            let Ok(last) = answer else { continue };
-            let given = (last.0 + 1).saturating_sub(u64::from(count))..last.0 + 1;
-            self.note(format_args!("timestamps {given:?}"));
+        for (count, response) in futures_util::future::join_all(asking).await {
+            let Ok(last) = response else { continue };
+            let issued = (last.0 + 1).saturating_sub(u64::from(count))..last.0 + 1;
+            self.trace(format_args!("timestamps {issued:?}"));
             let overlaps = {
-                let mut all = self.work.given.lock();
+                let mut all = self.work.issued.lock();
                 all.timestamp = all.timestamp.max(last.0);
-                all.timestamps.give(given.clone())
+                all.timestamps.insert(issued.clone())
             };
             if let Err(other) = overlaps {
-                self.violated("a timestamp is given once", format!("{given:?} after {other:?}"));
+                self.violated("a timestamp is given once", format!("{issued:?} after {other:?}"));
             }
-            if given.start <= before {
-                self.violated("timestamps go forward", format!("{given:?} after {before}"));
+            if issued.start <= before {
+                self.violated("timestamps go forward", format!("{issued:?} after {before}"));
             }
         }
     }
 
-    /// Asks any replica of a region, as a client that spares the leader does.
+    /// Asks any replica of a region, as a client that offloads the leader does.
     async fn follower_read(&mut self) {
         let key = self.key();
-        let doors: Vec<_> = self.work.around.doors.lock().values().cloned().collect();
-        let Some(door) = doors.choose(self.rng).cloned() else { return };
-        let Some(storage) = door.get() else { return };
+        let store_slots: Vec<_> = self.work.env.store_slots.lock().values().cloned().collect();
+        let Some(store_slot) = store_slots.choose(self.rng).cloned() else { return };
+        let Some(storage) = store_slot.get() else { return };
         let store = storage.store().store_id();
         let regions = storage.store().delegates().descriptors();
         drop(storage);
@@ -607,19 +615,19 @@ impl Client<'_> {
         let request =
             RawGetRequest { context: Some(context), key: key.clone(), ..RawGetRequest::default() };
         let Some(ticket) = self.history().begin(&key, Operation::Read(None)) else { return };
-        let asked = door.handle(Request::RawGet(request), Caller::default());
-        let answer = tokio::time::timeout(Duration::from_secs(3), asked).await;
-        let answer = match answer {
-            Ok(Ok(StoreResponse { reply: Reply::RawGet(answer), .. }))
-                if answer.region_error.is_none() && answer.error.is_empty() =>
+        let asked = store_slot.handle(Request::RawGet(request), Caller::default());
+        let response = tokio::time::timeout(Duration::from_secs(3), asked).await;
+        let response = match response {
+            Ok(Ok(StoreResponse { reply: Reply::RawGet(response), .. }))
+                if response.region_error.is_none() && response.error.is_empty() =>
             {
-                answer
+                response
             }
             _ => return self.history().fail(ticket),
         };
-        let found = (!answer.not_found).then_some(answer.value);
+        let found = (!response.not_found).then_some(response.value);
         let value = self.value(&key, found.as_ref());
-        self.note(format_args!("get {} from store {store} {value:?}", text(&key)));
+        self.trace(format_args!("get {} from store {store} {value:?}", text(&key)));
         self.history().finish(ticket, Operation::Read(value));
     }
 }

@@ -1,4 +1,5 @@
-//! Every region that can hold a transactional key shows boundaries that transactional clients can decode.
+//! The boundary check: every region that can hold a transactional key shows boundaries that
+//! transactional clients can decode.
 //!
 //! The check asks placement and the stores as such a client does, and compares the responses with the stored
 //! regions. It does not use the rounding that it checks.
@@ -19,24 +20,24 @@ use crate::history::short;
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
 use crate::settle::Regions;
-use crate::world::{Surroundings, World};
+use crate::world::{Environment, World};
 
 const HOST: Host = Host(CLIENTS + 89);
-/// How long placement may take to answer all lookups, and the pause after one that failed.
+/// How long placement may take to serve all lookups, and the pause after one that failed.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Bytes of a boundary from which keys around it are made.
 const PROBE_BYTES: usize = 20;
 
-/// Checks a cluster at rest.
+/// Checks a converged cluster.
 pub async fn check(world: &mut World, regions: &Regions) {
-    let around = world.around.clone();
+    let env = world.env.clone();
     let keys = probes(regions);
     let asking = async {
         loop {
-            match look_up(&around, &keys).await {
+            match look_up(&env, &keys).await {
                 Ok(shown) => return shown,
-                Err(error) => around.journal.note("boundaries", error),
+                Err(error) => env.journal.trace("boundaries", error),
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -46,10 +47,10 @@ pub async fn check(world: &mut World, regions: &Regions) {
             shown.extend(in_errors(world, regions).await);
             shown.iter().try_for_each(|shown| compare(shown, regions, &keys))
         }
-        Err(_) => Err("placement does not answer".to_owned()),
+        Err(_) => Err("placement does not respond".to_owned()),
     };
     if let Err(what) = verdict {
-        around.journal.violated("transactional clients decode every boundary", what);
+        env.journal.violated("transactional clients decode every boundary", what);
     }
 }
 
@@ -69,9 +70,9 @@ fn probes(regions: &Regions) -> Vec<Bytes> {
 }
 
 /// The regions of a walk over all keys, by each kind of lookup.
-async fn look_up(around: &Surroundings, keys: &[Bytes]) -> Result<Vec<metapb::Region>, String> {
-    let placement = connect(around, HOST).await;
-    let dialer = Dialer::new(around.network.from(HOST));
+async fn look_up(env: &Environment, keys: &[Bytes]) -> Result<Vec<metapb::Region>, String> {
+    let placement = connect(env, HOST).await;
+    let dialer = Dialer::new(env.network.from(HOST));
     let mut pd = PdClient::new(dialer.connect(&placement.leader_address()).await?);
     let cluster_id = placement.cluster_id();
     let header = Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
@@ -104,7 +105,8 @@ async fn look_up(around: &Surroundings, keys: &[Bytes]) -> Result<Vec<metapb::Re
 
 /// The regions that stores name to a transactional request without an epoch.
 async fn in_errors(world: &mut World, regions: &Regions) -> Vec<metapb::Region> {
-    let stores: Vec<_> = world.machines.values().filter_map(|machine| machine.door.get()).collect();
+    let stores: Vec<_> =
+        world.machines.values().filter_map(|machine| machine.store_slot.get()).collect();
     let mut shown = Vec::new();
     for region in regions {
         let Some(store) = stores.iter().find(|of| region.peer_on(of.store_id()).is_some()) else {
@@ -114,7 +116,7 @@ async fn in_errors(world: &mut World, regions: &Regions) -> Vec<metapb::Region> 
         let get = GetRequest { context, key: "k".into(), version: 1, ..Default::default() };
         let reply = world.drive(store.handle(get.into(), Default::default())).await;
         let error =
-            reply.ok().and_then(|answered| GetRequest::response(answered.reply)?.region_error);
+            reply.ok().and_then(|response| GetRequest::response(response.reply)?.region_error);
         let mismatch = error.and_then(|error| error.epoch_not_match);
         shown.extend(mismatch.into_iter().flat_map(|mismatch| mismatch.current_regions));
     }
@@ -130,7 +132,7 @@ fn compare(shown: &metapb::Region, regions: &Regions, keys: &[Bytes]) -> Result<
         }
     }
     let shown = Region::try_from(shown.clone()).map_err(|error| error.to_string())?;
-    // A region may have been split or merged since the cluster was at rest.
+    // A region may have been split or merged since the cluster had converged.
     let stored = regions.iter().find(|of| of.id == shown.id && of.epoch.is_same_range(shown.epoch));
     let Some(stored) = stored else { return Ok(()) };
     match keys.iter().find(|key| shown.contains(key) != stored.contains(key)) {

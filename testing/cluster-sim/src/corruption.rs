@@ -1,4 +1,4 @@
-//! The data of one replica is changed behind its store's back.
+//! The corruption scenario: the data of one replica is changed without its store's knowledge.
 //!
 //! The consistency check finds it and names this replica alone. From then on the replica serves nobody,
 //! and another one takes its place. That no replica is left that differs is seen when all is over: see
@@ -19,68 +19,68 @@ use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
 use crate::scenario;
 use crate::settle::REPLICAS;
-use crate::world::{Surroundings, World};
+use crate::world::{Environment, World};
 
 /// Where the operator sits who has the replicas compared.
 const HOST: Host = Host(CLIENTS + 94);
 /// How long that may take, also where the leader is busy at first.
-const COMPARED_WITHIN: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Until the replica itself has heard what was found: longer than a message is on its way.
-const TOLD_WITHIN: Duration = Duration::from_millis(300);
+const VERDICT_DELAY: Duration = Duration::from_millis(300);
 /// How long a read may wait there for its refusal.
-const REFUSED_WITHIN: Duration = Duration::from_secs(2);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Until there is another replica.
-const REPLACED_WITHIN: Duration = Duration::from_secs(30);
-/// Between two attempts, and between two looks.
-const AGAIN: Duration = Duration::from_millis(200);
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Between two attempts, and between two checks.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Alters a replica of the region at a place, the leader's for the choice 0, and follows what comes of it.
-pub async fn find(world: &mut World, place: usize, choice: usize) {
-    let around = world.around.clone();
-    if !scenario::is_whole(world).await {
+/// Alters a replica of the region at a position, the leader's for the choice 0, and follows what comes of it.
+pub async fn find(world: &mut World, position: usize, choice: usize) {
+    let env = world.env.clone();
+    if !scenario::await_healthy(world).await {
         return;
     }
-    let Some(region) = world.region_at(place) else { return };
+    let Some(region) = world.region_at(position) else { return };
     let Some(peer) = choose(world, &region, choice) else { return };
-    let host = around.hosts.lock().get(&peer.store).copied();
+    let host = env.hosts.lock().get(&peer.store).copied();
     let on = host.and_then(|host| world.machines.get(&host)).and_then(Machine::on);
     let Some(store) = on.map(|on| on.store.handle.clone()) else { return };
-    let key = around.history.lock().key(place);
+    let key = env.history.lock().key(position);
     let mut batch = KvBatch::new();
     // No client reads this family. So the difference is seen by nobody but the check.
     batch.put(Cf::Write, &key, b"altered");
     if let Err(error) = store.engine().write(&batch) {
-        return around.journal.violated("the simulation works", error.to_string());
+        return env.journal.violated("the simulation works", error.to_string());
     }
-    around.journal.count("replicas altered");
-    let comparing = compare(&around, region.id);
-    let found = world.drive(timeout(COMPARED_WITHIN, comparing)).await;
-    let damaged = found.as_ref().map(damaged);
+    env.journal.count("replicas altered");
+    let comparing = compare(&env, region.id);
+    let found = world.drive(timeout(CHECK_TIMEOUT, comparing)).await;
+    let corrupt = found.as_ref().map(corrupt);
     // A leader that was deposed meanwhile may have found it, too. Then the replica has gone.
     let has_left = |region: &Arc<Region>| region.peer(peer.id).is_none();
-    let was_found_before = damaged.as_ref().is_ok_and(Vec::is_empty)
+    let was_found_before = corrupt.as_ref().is_ok_and(Vec::is_empty)
         && world.regions().get(&region.id).is_some_and(has_left);
-    if !was_found_before && !damaged.as_ref().is_ok_and(|damaged| *damaged == [peer.id.0]) {
-        let what = format!("{peer} of region {} was altered, found was {damaged:?}", region.id);
-        return around.journal.violated("what was altered is found, and nothing else", what);
+    if !was_found_before && !corrupt.as_ref().is_ok_and(|corrupt| *corrupt == [peer.id.0]) {
+        let what = format!("{peer} of region {} was altered, found was {corrupt:?}", region.id);
+        return env.journal.violated("what was altered is found, and nothing else", what);
     }
-    around.journal.count("damaged replicas found");
-    world.drive(sleep(TOLD_WITHIN)).await;
+    env.journal.count("corrupt replicas found");
+    world.drive(sleep(VERDICT_DELAY)).await;
     let (epoch, asked) = (region.epoch, Some(peer.id));
     let context =
         RequestContext { epoch, peer: asked, replica_read: true, ..RequestContext::default() };
-    let read = world.drive(timeout(REFUSED_WITHIN, store.snapshot(region.id, context))).await;
+    let read = world.drive(timeout(REFUSAL_TIMEOUT, store.snapshot(region.id, context))).await;
     if matches!(read, Ok(Ok(_))) {
         let what = format!("{peer} of region {}", region.id);
-        return around.journal.violated("a damaged replica serves nobody", what);
+        return env.journal.violated("a corrupt replica serves nobody", what);
     }
-    let until = Instant::now() + REPLACED_WITHIN;
+    let until = Instant::now() + REPLACEMENT_TIMEOUT;
     while !is_replaced(world, region.id, &peer) {
         if Instant::now() >= until {
             let what = format!("{peer} of region {}\n{}", region.id, world.describe().await);
-            return around.journal.violated("a damaged replica is replaced", what);
+            return env.journal.violated("a corrupt replica is replaced", what);
         }
-        world.drive(sleep(AGAIN)).await;
+        world.drive(sleep(RETRY_INTERVAL)).await;
     }
 }
 
@@ -88,34 +88,34 @@ fn choose(world: &World, region: &Region, choice: usize) -> Option<Peer> {
     if choice > 0 {
         return region.peers.get(choice % region.peers.len()).copied();
     }
-    let leader = world.around.leaders.lock().of(region.id).first().copied()?;
-    let hosts = world.around.hosts.lock();
+    let leader = world.env.leaders.lock().of(region.id).first().copied()?;
+    let hosts = world.env.hosts.lock();
     region.peers.iter().find(|peer| hosts.get(&peer.store) == Some(&leader)).copied()
 }
 
 /// What the region's leader finds, as soon as it compares.
-async fn compare(around: &Surroundings, region: RegionId) -> CheckRegionResponse {
-    let admin = AdminClient::new(connect(around, HOST).await);
+async fn compare(env: &Environment, region: RegionId) -> CheckRegionResponse {
+    let admin = AdminClient::new(connect(env, HOST).await);
     loop {
         match admin.check_region(region).await {
             Ok(found) => return found,
             Err(error) => {
-                around.journal.note("operator", format_args!("region {region}: {error}"));
-                sleep(AGAIN).await;
+                env.journal.trace("operator", format_args!("region {region}: {error}"));
+                sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-/// The replicas that were found damaged.
-fn damaged(found: &CheckRegionResponse) -> Vec<u64> {
-    let damaged = found.replicas.iter().filter(|replica| replica.finding() == Finding::Damaged);
-    damaged.filter_map(|replica| Some(replica.peer.as_ref()?.id)).collect()
+/// The replicas that were found corrupt.
+fn corrupt(found: &CheckRegionResponse) -> Vec<u64> {
+    let corrupt = found.replicas.iter().filter(|replica| replica.finding() == Finding::Damaged);
+    corrupt.filter_map(|replica| Some(replica.peer.as_ref()?.id)).collect()
 }
 
-fn is_replaced(world: &World, region: RegionId, damaged: &Peer) -> bool {
+fn is_replaced(world: &World, region: RegionId, corrupt: &Peer) -> bool {
     world.regions().get(&region).is_some_and(|region| {
         let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
-        region.peer(damaged.id).is_none() && voters == REPLICAS
+        region.peer(corrupt.id).is_none() && voters == REPLICAS
     })
 }

@@ -61,7 +61,7 @@ struct Inner {
     syncs_left: AtomicI64,
     /// Whether it has gone. Whatever is written or sent from here on has not happened: what the
     /// crash will leave was copied at that moment.
-    is_dark: Arc<AtomicBool>,
+    is_powered_off: Arc<AtomicBool>,
     generation: AtomicU32,
 }
 
@@ -141,8 +141,8 @@ impl Inner {
     }
 
     /// The power goes, in the directory of all generations.
-    fn go_dark(&self, root: &Path) -> io::Result<()> {
-        self.is_dark.store(true, Ordering::SeqCst);
+    fn lose_power(&self, root: &Path) -> io::Result<()> {
+        self.is_powered_off.store(true, Ordering::SeqCst);
         let generation = self.generation.load(Ordering::SeqCst);
         let path = |generation: u32| root.join(generation.to_string());
         self.copy(&path(generation), &path(generation + 1), Crash::Power, None)
@@ -196,19 +196,19 @@ impl Disk {
 
     /// Whether the power has gone, so that the machine must crash before it does anything else.
     pub fn power(&self) -> Arc<AtomicBool> {
-        self.inner.is_dark.clone()
+        self.inner.is_powered_off.clone()
     }
 
-    pub fn is_dark(&self) -> bool {
-        self.inner.is_dark.load(Ordering::SeqCst)
+    pub fn is_powered_off(&self) -> bool {
+        self.inner.is_powered_off.load(Ordering::SeqCst)
     }
 
     /// Ends whatever used the disk.
     pub fn crash(&mut self, crash: Crash, rng: &mut ChaCha8Rng) -> io::Result<()> {
-        let (from, was_dark) = (self.path(), self.is_dark());
+        let (from, was_powered_off) = (self.path(), self.is_powered_off());
         self.inner.generation.fetch_add(1, Ordering::SeqCst);
-        self.mend();
-        match was_dark {
+        self.reset();
+        match was_powered_off {
             true => Ok(()),
             false => self.inner.copy(&from, &self.path(), crash, Some(rng)),
         }
@@ -228,20 +228,20 @@ impl Disk {
     pub fn lose(&mut self) -> io::Result<()> {
         // Behind what may have been copied already.
         self.inner.generation.fetch_add(2, Ordering::SeqCst);
-        self.mend();
+        self.reset();
         fs::create_dir_all(self.path())
     }
 
     /// No more faults. Power that has gone has gone.
-    pub fn calm(&self) {
+    pub fn clear_faults(&self) {
         self.set_failing(false);
         self.inner.syncs_left.store(-1, Ordering::SeqCst);
     }
 
-    fn mend(&self) {
+    fn reset(&self) {
         self.set_failing(false);
         self.inner.syncs_left.store(-1, Ordering::SeqCst);
-        self.inner.is_dark.store(false, Ordering::SeqCst);
+        self.inner.is_powered_off.store(false, Ordering::SeqCst);
     }
 }
 
@@ -283,11 +283,11 @@ fn sync(descriptor: RawFd) -> Sync {
     if IS_COUNTED.get()
         && disk.syncs_left.load(Ordering::SeqCst) >= 0
         && disk.syncs_left.fetch_sub(1, Ordering::SeqCst) == 0
-        && let Err(error) = disk.go_dark(root)
+        && let Err(error) = disk.lose_power(root)
     {
         panic!("what a loss of power leaves cannot be copied: {error}");
     }
-    if disk.is_dark.load(Ordering::SeqCst) {
+    if disk.is_powered_off.load(Ordering::SeqCst) {
         return Sync::Done;
     }
     let is_log = path.extension().is_some_and(|extension| extension == "log");
@@ -311,7 +311,7 @@ fn sync(descriptor: RawFd) -> Sync {
     }
 }
 
-fn answer(descriptor: RawFd, call: libc::c_long) -> libc::c_int {
+fn intercept_sync(descriptor: RawFd, call: libc::c_long) -> libc::c_int {
     match sync(descriptor) {
         Sync::Done => 0,
         Sync::Failed => {
@@ -327,13 +327,13 @@ fn answer(descriptor: RawFd, call: libc::c_long) -> libc::c_int {
 /// Takes the place of the C library's function of this name.
 #[unsafe(no_mangle)]
 pub extern "C" fn fsync(descriptor: libc::c_int) -> libc::c_int {
-    answer(descriptor, libc::SYS_fsync)
+    intercept_sync(descriptor, libc::SYS_fsync)
 }
 
 /// Takes the place of the C library's function of this name.
 #[unsafe(no_mangle)]
 pub extern "C" fn fdatasync(descriptor: libc::c_int) -> libc::c_int {
-    answer(descriptor, libc::SYS_fdatasync)
+    intercept_sync(descriptor, libc::SYS_fdatasync)
 }
 
 /// Keeps the functions above in every program that is built with this crate.
@@ -395,14 +395,14 @@ mod tests {
             let root = tempfile::tempdir().expect("a directory");
             let mut disk = Disk::new(root.path().join("machine")).expect("a disk");
             disk.cut_power_after(1);
-            for (name, is_dark) in [("first", false), ("second", true), ("third", true)] {
+            for (name, is_powered_off) in [("first", false), ("second", true), ("third", true)] {
                 let mut file = File::create(disk.path().join(name)).expect("it is made");
                 file.write_all(b"x").expect("it is written");
                 file.sync_data().expect("nobody notices");
-                assert_eq!(disk.is_dark(), is_dark, "{name}");
+                assert_eq!(disk.is_powered_off(), is_powered_off, "{name}");
             }
             disk.crash(Crash::Power, &mut ChaCha8Rng::seed_from_u64(seed)).expect("it crashes");
-            assert!(disk.path().join("first").exists() && !disk.is_dark());
+            assert!(disk.path().join("first").exists() && !disk.is_powered_off());
             assert!(!disk.path().join("second").exists() && !disk.path().join("third").exists());
         }
     }

@@ -1,8 +1,8 @@
-//! The randomness of everything in a simulation comes from its seed.
+//! The simulation's entropy source, which derives all randomness from the seed.
 //!
 //! Hash maps, random ids and the scheduler's choices all begin with bytes from the operating
 //! system. This file takes the system's place: on a thread that was given a seed, `getrandom`
-//! answers from a generator. So each seed runs on a thread of its own, and the code that is
+//! reads from a generator. So each seed runs on a thread of its own, and the code that is
 //! simulated needs no other source of randomness than in production.
 
 use std::cell::RefCell;

@@ -1,10 +1,10 @@
-//! What happens to a cluster: faults, and what its operators do.
+//! The faults and operator actions that a plan can inject.
 
 use std::fmt;
 
 use crate::disk::Crash;
 use crate::network::{Host, Quality};
-use crate::placement_failover::Ordeal;
+use crate::placement_failover::LeaderFault;
 use crate::wal_fault::WalFault;
 
 /// One thing that happens to the cluster, or that an operator does to it.
@@ -25,11 +25,11 @@ pub enum Fault {
         down_ms: u64,
     },
     /// Messages do not pass in one direction.
-    Cut {
+    Partition {
         from: Host,
         to: Host,
     },
-    /// The host is cut off from all others, in both directions.
+    /// The host is partitioned from all others, in both directions.
     Isolate {
         host: Host,
     },
@@ -50,7 +50,7 @@ pub enum Fault {
         host: Host,
         ms: u64,
     },
-    /// More requests come to a store than it has room for.
+    /// More requests come to a store than it can admit.
     Flood {
         host: Host,
         ms: u64,
@@ -73,9 +73,9 @@ pub enum Fault {
         host: Host,
         down_ms: u64,
     },
-    /// The process dies, and the synced tail of its log's WAL is damaged while it is down. It
+    /// The process dies, and the synced tail of its log's WAL is corrupted while it is down. It
     /// waits until the other stores have a quorum in every region.
-    DamageWal {
+    CorruptWal {
         host: Host,
         fault: WalFault,
         down_ms: u64,
@@ -84,62 +84,62 @@ pub enum Fault {
         host: Host,
         ahead_ms: i64,
     },
-    Weather(Quality),
+    NetworkQuality(Quality),
     AddStore,
     Split {
-        place: usize,
+        position: usize,
     },
     /// The region goes into the next one.
     Merge {
-        place: usize,
+        position: usize,
     },
     /// Placement moves one or two replicas to other stores.
     MoveReplicas {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     Transfer {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     AddReplica {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     RemoveReplica {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     SwapReplicas {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     /// A new witness takes the place of the region's witness, or of a replica with data.
     PlaceWitness {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     /// The replicas of a region are compared.
     Check {
-        place: usize,
+        position: usize,
     },
     /// The disk of the store that leads a region is full. This and what follows happens only when
     /// nothing else does: see [`crate::scenario`].
     FillLeader {
-        place: usize,
+        position: usize,
     },
     /// The data of one replica is changed behind its store's back.
     AlterReplica {
-        place: usize,
+        position: usize,
         choice: usize,
     },
-    /// All stores of a region but one are lost for good.
+    /// All stores of a region but one are lost permanently.
     LoseMajority {
-        place: usize,
+        position: usize,
         choice: usize,
     },
     /// Something happens to the placement member that leads.
-    Office(Ordeal),
+    PlacementLeader(LeaderFault),
 }
 
 impl fmt::Display for Fault {
@@ -152,8 +152,8 @@ impl fmt::Display for Fault {
                 write!(f, "{host} loses power at its sync after the next {syncs}")
             }
             Fault::Blackout { down_ms } => write!(f, "all lose power for {down_ms} ms"),
-            Fault::Cut { from, to } => write!(f, "nothing passes from {from} to {to}"),
-            Fault::Isolate { host } => write!(f, "{host} is cut off"),
+            Fault::Partition { from, to } => write!(f, "nothing passes from {from} to {to}"),
+            Fault::Isolate { host } => write!(f, "{host} is isolated"),
             Fault::Heal => f.write_str("the network is whole"),
             Fault::HangUp { host } => write!(f, "all connections of {host} end"),
             Fault::StallDisk { host, ms } => write!(f, "the disk of {host} stalls for {ms} ms"),
@@ -162,55 +162,63 @@ impl fmt::Display for Fault {
                 write!(f, "the workers of {host} stall for {ms} ms")
             }
             Fault::Flood { host, ms } => write!(f, "{host} is flooded for {ms} ms"),
-            Fault::Suspend { host, ms } => write!(f, "{host} stands still for {ms} ms"),
+            Fault::Suspend { host, ms } => write!(f, "{host} is paused for {ms} ms"),
             Fault::FillDisk { host, ms } => write!(f, "the disk of {host} is full for {ms} ms"),
             Fault::FailDisk { host } => write!(f, "the disk of {host} fails"),
             Fault::LoseDisk { host, down_ms } => {
                 write!(f, "{host} loses its disk, and is down for {down_ms} ms")
             }
-            Fault::DamageWal { host, fault, down_ms } => {
+            Fault::CorruptWal { host, fault, down_ms } => {
                 write!(f, "{host} is down for {down_ms} ms, and its WAL is {fault:?}")
             }
             Fault::StepClock { host, ahead_ms } => {
                 write!(f, "the wall clock of {host} is {ahead_ms} ms ahead")
             }
-            Fault::Weather(Quality { delay_ms, loss_percent }) => {
+            Fault::NetworkQuality(Quality { delay_ms, loss_percent }) => {
                 write!(f, "messages take up to {delay_ms} ms, {loss_percent} % are lost")
             }
             Fault::AddStore => f.write_str("a store is added"),
-            Fault::Split { place } => write!(f, "a split at place {place}"),
-            Fault::Merge { place } => {
-                write!(f, "the region at place {place} is merged into the next one")
+            Fault::Split { position } => write!(f, "a split at position {position}"),
+            Fault::Merge { position } => {
+                write!(f, "the region at position {position} is merged into the next one")
             }
-            Fault::MoveReplicas { place, choice } => {
-                write!(f, "placement moves replicas at place {place} ({choice})")
+            Fault::MoveReplicas { position, choice } => {
+                write!(f, "placement moves replicas at position {position} ({choice})")
             }
-            Fault::Transfer { place, choice } => {
-                write!(f, "the leader at place {place} is moved ({choice})")
+            Fault::Transfer { position, choice } => {
+                write!(f, "the leader at position {position} is moved ({choice})")
             }
-            Fault::AddReplica { place, choice } => {
-                write!(f, "a replica is added at place {place} ({choice})")
+            Fault::AddReplica { position, choice } => {
+                write!(f, "a replica is added at position {position} ({choice})")
             }
-            Fault::RemoveReplica { place, choice } => {
-                write!(f, "a replica is removed at place {place} ({choice})")
+            Fault::RemoveReplica { position, choice } => {
+                write!(f, "a replica is removed at position {position} ({choice})")
             }
-            Fault::SwapReplicas { place, choice } => {
-                write!(f, "a replica is exchanged at place {place} ({choice})")
+            Fault::SwapReplicas { position, choice } => {
+                write!(f, "a replica is exchanged at position {position} ({choice})")
             }
-            Fault::PlaceWitness { place, choice } => {
-                write!(f, "a replica makes place for a new witness at place {place} ({choice})")
+            Fault::PlaceWitness { position, choice } => {
+                write!(
+                    f,
+                    "a replica is exchanged for a new witness at position {position} ({choice})"
+                )
             }
-            Fault::Check { place } => write!(f, "the replicas at place {place} are compared"),
-            Fault::FillLeader { place } => {
-                write!(f, "the disk of the store that leads at place {place} is full")
+            Fault::Check { position } => {
+                write!(f, "the replicas at position {position} are compared")
             }
-            Fault::AlterReplica { place, choice } => {
-                write!(f, "the data of a replica at place {place} is altered ({choice})")
+            Fault::FillLeader { position } => {
+                write!(f, "the disk of the store that leads at position {position} is full")
             }
-            Fault::LoseMajority { place, choice } => {
-                write!(f, "all stores but one at place {place} are lost for good ({choice})")
+            Fault::AlterReplica { position, choice } => {
+                write!(f, "the data of a replica at position {position} is altered ({choice})")
             }
-            Fault::Office(ordeal) => fmt::Display::fmt(ordeal, f),
+            Fault::LoseMajority { position, choice } => {
+                write!(
+                    f,
+                    "all stores but one at position {position} are lost permanently ({choice})"
+                )
+            }
+            Fault::PlacementLeader(leader_fault) => fmt::Display::fmt(leader_fault, f),
         }
     }
 }

@@ -1,13 +1,13 @@
-//! What the clients saw, and whether a single copy of the data could have answered so.
+//! The clients' history of raw operations, and its linearizability check.
 //!
 //! Each key is a history of its own. Every value that is written is unique, so that a read says
 //! which write it saw. A write whose outcome is unknown may take effect at any later moment or
 //! never, and a write that failed otherwise must never be seen: its value is one that nobody wrote.
 //!
-//! A key is used until its history has [`OPERATIONS_PER_KEY`] operations; then its place in the key
+//! A key is used until its history has [`OPERATIONS_PER_KEY`] operations; then its position in the key
 //! space goes on under another name.
 //!
-//! Acknowledged writes may be lost when most replicas of a region are, for good: those that no other
+//! Acknowledged writes may be lost when most replicas of a region are, permanently: those that no other
 //! replica has in its log. [`History::lose`] is told which these are. Everything else must be as before.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,7 +99,7 @@ impl Specification for Register {
     }
 }
 
-/// An operation that is under way.
+/// An operation that is in flight.
 #[derive(Clone, Debug)]
 pub struct Ticket {
     pub key: Bytes,
@@ -119,15 +119,15 @@ struct KeyHistory {
 /// All histories of one simulation.
 pub struct History {
     keys: BTreeMap<Bytes, KeyHistory>,
-    /// The present name of each place.
-    places: Vec<(Bytes, u32)>,
+    /// The present name of each position.
+    positions: Vec<(Bytes, u32)>,
     next_process: usize,
     next_value: Value,
     /// Operations on whole ranges that may take effect on keys that are used for the first time.
     ranges: BTreeMap<usize, RangeOperation>,
 }
 
-/// An operation on all keys of a range that is under way.
+/// An operation on all keys of a range that is in flight.
 struct RangeOperation {
     start: Bytes,
     end: Bytes,
@@ -142,31 +142,31 @@ struct RangeOperation {
 pub struct RangeTicket(usize);
 
 impl History {
-    /// With keys at so many places of the key space.
-    pub fn new(places: usize) -> History {
-        let places = (0..places).map(|place| (name(place, 0), 0)).collect();
+    /// With keys at so many positions of the key space.
+    pub fn new(positions: usize) -> History {
+        let positions = (0..positions).map(|position| (name(position, 0), 0)).collect();
         History {
             keys: BTreeMap::new(),
-            places,
+            positions,
             next_process: 0,
             next_value: 1,
             ranges: BTreeMap::new(),
         }
     }
 
-    /// The key that is in use at a place.
-    pub fn key(&mut self, place: usize) -> Bytes {
-        let (key, generation) = &mut self.places[place];
+    /// The key that is in use at a position.
+    pub fn key(&mut self, position: usize) -> Bytes {
+        let (key, generation) = &mut self.positions[position];
         let calls = self.keys.get(key).map_or(0, |history| history.calls);
         if calls >= OPERATIONS_PER_KEY {
             *generation += 1;
-            *key = name(place, *generation);
+            *key = name(position, *generation);
         }
         key.clone()
     }
 
-    pub fn places(&self) -> usize {
-        self.places.len()
+    pub fn positions(&self) -> usize {
+        self.positions.len()
     }
 
     /// A value that no write had.
@@ -182,7 +182,7 @@ impl History {
             self.join_ranges(key);
         }
         let history = self.keys.entry(key.clone()).or_default();
-        // A read need not be looked at. A write must be: others see it.
+        // A read need not be checked. A write must be: others see it.
         let is_read = matches!(operation, Operation::Read(_));
         if is_read && history.calls >= OPERATIONS_PER_KEY + OPERATIONS_PER_KEY / 4 {
             return None;
@@ -220,7 +220,7 @@ impl History {
             let Some(ticket) = self.begin(key, operation.clone()) else { continue };
             match self.ranges.get_mut(&number) {
                 Some(range) if !is_unknown => range.tickets.push(ticket),
-                _ => self.lose_sight(ticket, operation),
+                _ => self.mark_unknown(ticket, operation),
             }
         }
     }
@@ -248,7 +248,7 @@ impl History {
             match is_done {
                 Some(true) => self.finish(ticket, operation.clone()),
                 Some(false) => self.fail(ticket),
-                None => self.lose_sight(ticket, operation.clone()),
+                None => self.mark_unknown(ticket, operation.clone()),
             }
         }
     }
@@ -268,13 +268,13 @@ impl History {
     }
 
     /// Whether it was or will be done is not known.
-    pub fn lose_sight(&mut self, ticket: Ticket, operation: Operation) {
+    pub fn mark_unknown(&mut self, ticket: Ticket, operation: Operation) {
         if let Some(history) = self.keys.get_mut(&ticket.key) {
             history.unknown.push((ticket.process, operation));
         }
     }
 
-    /// Most replicas of some regions were lost for good while [`Operation::Lose`] was under way, which
+    /// Most replicas of some regions were lost permanently while [`Operation::Lose`] was in flight, which
     /// `begun` on all keys. These writes were lost with them, by their keys. No others may be.
     pub fn lose(&mut self, begun: Vec<Ticket>, mut writes: BTreeMap<Bytes, BTreeSet<Value>>) {
         for ticket in begun {
@@ -312,7 +312,7 @@ impl History {
         self.keys.values().map(|history| history.calls).sum()
     }
 
-    /// Decides each key's history. What is still under way counts as unknown.
+    /// Decides each key's history. What is still in flight counts as unknown.
     ///
     /// # Errors
     /// The first key whose history is impossible, with the history.
@@ -329,13 +329,13 @@ impl History {
 impl KeyHistory {
     fn check(&self) -> Result<(), String> {
         let mut actions = self.actions.clone();
-        let is_answered = |process: usize| {
+        let has_response = |process: usize| {
             self.actions.iter().any(|(of, action)| *of == process && matches!(action, Response(_)))
                 || self.unknown.iter().any(|(of, _)| *of == process)
         };
         for (process, action) in &self.actions {
             let Call(operation) = action else { continue };
-            match (is_answered(*process), operation) {
+            match (has_response(*process), operation) {
                 (false, Operation::Read(_)) => actions.retain(|(of, _)| of != process),
                 (false, operation) => actions.push((*process, Response(operation.clone()))),
                 (true, _) => {}
@@ -357,8 +357,8 @@ impl KeyHistory {
             match action {
                 Call(Operation::Read(_)) => format!("  {process} calls a read"),
                 Call(operation) => format!("  {process} calls {operation:?}"),
-                Response(_) if is_unknown => format!("  {process} is never answered"),
-                Response(operation) => format!("  {process} is answered {operation:?}"),
+                Response(_) if is_unknown => format!("  {process} gets no response"),
+                Response(operation) => format!("  {process} returns {operation:?}"),
             }
         };
         Err(actions.iter().map(line).collect::<Vec<_>>().join("\n"))
@@ -376,8 +376,8 @@ impl KeyHistory {
     }
 }
 
-fn name(place: usize, generation: u32) -> Bytes {
-    format!("k{place:02}/{generation:02}").into()
+fn name(position: usize, generation: u32) -> Bytes {
+    format!("k{position:02}/{generation:02}").into()
 }
 
 /// A key as text.
@@ -385,7 +385,7 @@ pub fn text(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-/// The same, cut off where it gets long.
+/// A key as text, truncated if it is long.
 pub fn short(key: &[u8]) -> String {
     const LONG: usize = 40;
     match key.len() > LONG {
@@ -442,7 +442,7 @@ mod tests {
             let mut history = History::new(1);
             let (ticket, operation) = write(&mut history, 1);
             match is_unknown {
-                true => history.lose_sight(ticket, operation),
+                true => history.mark_unknown(ticket, operation),
                 false => history.fail(ticket),
             }
             read(&mut history, None);
@@ -454,14 +454,14 @@ mod tests {
     }
 
     #[test]
-    fn a_swap_that_was_not_answered_may_have_happened_only_if_it_could() {
+    fn a_swap_without_a_response_may_have_happened_only_if_it_could() {
         for (expected, could) in [(Some(1), true), (Some(7), false)] {
             let mut history = History::new(1);
             let (ticket, operation) = write(&mut history, 1);
             history.finish(ticket, operation);
             let swap = Operation::Swap { expected, new: 2, outcome: None };
             let ticket = history.begin(&key(), swap.clone()).expect("it is short");
-            history.lose_sight(ticket, swap);
+            history.mark_unknown(ticket, swap);
             read(&mut history, Some(2));
             assert_eq!(history.check().is_ok(), could);
         }

@@ -1,24 +1,26 @@
-//! What happened, in order, and the first promise that was broken.
+//! The journal of a run: its trace, its event counts and the first violated invariant.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::hash::Hasher as _;
 use std::sync::Arc;
 
+use fnv::FnvHasher;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Something that must not happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which promise, in a few words that are the same whenever it is broken.
-    pub promise: &'static str,
+    /// Which invariant, in a few words that are the same whenever it is broken.
+    pub invariant: &'static str,
     pub what: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.promise, self.what)
+        write!(f, "{}: {}", self.invariant, self.what)
     }
 }
 
@@ -29,7 +31,7 @@ pub struct Journal(Arc<Mutex<Inner>>);
 struct Inner {
     began: Instant,
     /// Whether each line is printed.
-    tells: bool,
+    prints_trace: bool,
     /// Of all lines.
     hash: u64,
     violation: Option<Violation>,
@@ -41,33 +43,31 @@ pub type Counts = BTreeMap<String, u64>;
 
 impl Journal {
     /// Prints what happens, or does not.
-    pub fn new(began: Instant, tells: bool) -> Journal {
+    pub fn new(began: Instant, prints_trace: bool) -> Journal {
         let counts = Counts::new();
-        let inner = Inner { began, tells, hash: 0, violation: None, counts };
+        let inner = Inner { began, prints_trace, hash: 0, violation: None, counts };
         Journal(Arc::new(Mutex::new(inner)))
     }
 
-    pub fn note(&self, who: impl fmt::Display, what: impl fmt::Display) {
+    pub fn trace(&self, who: impl fmt::Display, what: impl fmt::Display) {
         let mut inner = self.0.lock();
         let at = inner.began.elapsed();
         let line =
             format!("{:>4}.{:03} {:<9} {what}", at.as_secs(), at.subsec_millis(), who.to_string());
         // FNV-1a: the same on every machine.
-        let mut hash = inner.hash ^ 0xcbf2_9ce4_8422_2325;
-        for byte in line.bytes() {
-            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-        }
-        inner.hash = hash;
-        if inner.tells {
+        let mut hasher = FnvHasher::with_key(inner.hash ^ FnvHasher::default().finish());
+        hasher.write(line.as_bytes());
+        inner.hash = hasher.finish();
+        if inner.prints_trace {
             println!("{line}");
         }
     }
 
     /// The first one is remembered.
-    pub fn violated(&self, promise: &'static str, what: impl Into<String>) {
+    pub fn violated(&self, invariant: &'static str, what: impl Into<String>) {
         let what = what.into();
-        self.note("VIOLATION", format_args!("{promise}: {what}"));
-        self.0.lock().violation.get_or_insert(Violation { promise, what });
+        self.trace("VIOLATION", format_args!("{invariant}: {what}"));
+        self.0.lock().violation.get_or_insert(Violation { invariant, what });
     }
 
     /// Something took effect without which a simulation would prove less.

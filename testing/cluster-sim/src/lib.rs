@@ -1,10 +1,10 @@
-//! A whole cluster in one thread.
+//! A deterministic simulator of a whole cluster in one thread.
 //!
 //! Any number of stores on RocksDB, the placement driver's members with their replicated state, and
 //! clients with all their routing and repeating: the code that a node runs, put together in another
-//! way. What is simulated is what is around it. Time stands still until nobody has anything to do,
+//! way. What is simulated is what is around it. Time does not advance until nobody has anything to do,
 //! and then jumps to the next moment at which somebody has ([`clock`], and tokio's paused time). The
-//! network delays, loses, overtakes and cuts ([`network`], [`wire`]). Disks lose what was not
+//! network delays, loses, reorders and partitions ([`network`], [`wire`]). Disks lose what was not
 //! synced, stall, and fail ([`disk`]). The parts of a store get their turns in any order
 //! ([`machine`]).
 //!
@@ -19,13 +19,13 @@
 //! - no safe point is in the future, or passes an unresolved lock ([`safe_points`]);
 //! - what a message between stores promises is in its sender's log ([`wire`]);
 //! - no store or member runs with less of its log than it had synced ([`wal_fault`]);
-//! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that does not
-//!   divide is left alone ([`actors::hot_keys`]);
-//! - what must come of one thing that happens in peace ([`scenario`]): one store under force moves no leaders
+//! - a store whose disk is full refuses data and takes deletes ([`full_disk`]), and load that cannot be
+//!   split is left alone ([`actors::hot_keys`]);
+//! - what must come of one thing that happens alone ([`scenario`]): a fault in one store moves no leaders
 //!   but its own, and these only for a bad disk ([`fault_isolation`]); a replica whose data was altered is found
-//!   and replaced ([`corruption`]); regions whose majority is lost for good go on with all that is left
+//!   and replaced ([`corruption`]); regions whose majority is lost permanently go on with all that is left
 //!   ([`quorum_loss`]); placement goes on whatever happens to the member that leads it ([`placement_failover`]);
-//! - when the faults are over, the cluster comes to rest within a bound, the regions tile the key
+//! - when the faults are over, the cluster converges within a bound, the regions tile the key
 //!   space, placement knows them, replicas are equal byte for byte, and nothing is left over
 //!   ([`settle`]).
 

@@ -34,14 +34,14 @@ use crate::full_disk::Space;
 use crate::network::Host;
 use crate::plan::Limits;
 use crate::wal_fault::{LogAudit, WalFault};
-use crate::wire::{Parcel, ParcelContent, SimulatedOutbox};
-use crate::world::Surroundings;
+use crate::wire::{Packet, PacketContent, SimulatedOutbox};
+use crate::world::Environment;
 
 use member::Joining;
 pub use running::{On, Stalls};
 
 /// How long a node that could not start waits before it is started again.
-const START_AGAIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Requests that wait for one worker. No more come by themselves, and a flood costs little.
 const INBOX: usize = 64;
@@ -70,7 +70,7 @@ pub struct Machine {
     node: Node,
     /// The node's tasks.
     tasks: JoinSet<()>,
-    pub door: Arc<StoreSlot>,
+    pub store_slot: Arc<StoreSlot>,
     limits: Limits,
     audit: LogAudit,
 }
@@ -143,7 +143,7 @@ impl Machine {
             replaces: false,
             node: Node::Off,
             tasks: JoinSet::new(),
-            door: Arc::default(),
+            store_slot: Arc::default(),
             limits,
             audit: LogAudit::default(),
         }
@@ -165,36 +165,30 @@ impl Machine {
     }
 
     /// Comes up at once.
-    pub fn hurry(&mut self) {
+    pub fn start_now(&mut self) {
         if let Some(up_at) = &mut self.up_at {
             *up_at = Instant::now();
         }
     }
 
     /// Ends the node, and starts it again after a while.
-    pub fn crash(
-        &mut self,
-        around: &Surroundings,
-        rng: &mut ChaCha8Rng,
-        crash: Crash,
-        down: Duration,
-    ) {
-        around.journal.note(self.host, format_args!("crashes: {crash:?}"));
+    pub fn crash(&mut self, env: &Environment, rng: &mut ChaCha8Rng, crash: Crash, down: Duration) {
+        env.journal.trace(self.host, format_args!("crashes: {crash:?}"));
         match crash {
-            Crash::Process => around.network.close(self.host),
-            Crash::Power => around.network.fall_silent(self.host),
+            Crash::Process => env.network.close(self.host),
+            Crash::Power => env.network.fall_silent(self.host),
         }
-        self.end(around, down);
+        self.end(env, down);
         if let Err(error) = self.disk.crash(crash, rng) {
-            around.journal.violated("the simulation works", format!("a crash: {error}"));
+            env.journal.violated("the simulation works", format!("a crash: {error}"));
         }
     }
 
     /// Ends the node and empties its disk.
-    pub fn lose_disk(&mut self, around: &Surroundings, down: Duration) {
-        around.journal.count("disks lost");
-        around.journal.note(self.host, "loses its disk");
-        self.empty(around, down);
+    pub fn lose_disk(&mut self, env: &Environment, down: Duration) {
+        env.journal.count("disks lost");
+        env.journal.trace(self.host, "loses its disk");
+        self.empty(env, down);
     }
 
     /// Whether its disk was emptied, and nothing has taken the place of what ran here yet.
@@ -202,150 +196,150 @@ impl Machine {
         self.replaces
     }
 
-    /// Ends the process, and damages the tail of its log's WAL.
-    pub fn damage_wal(
+    /// Ends the process, and corrupts the tail of its log's WAL.
+    pub fn corrupt_wal(
         &mut self,
-        around: &Surroundings,
+        env: &Environment,
         rng: &mut ChaCha8Rng,
         fault: WalFault,
         down: Duration,
     ) {
         // After a power loss the watermark is stale, and the newest writes could be lost unnoticed.
-        if self.disk.is_dark() {
+        if self.disk.is_powered_off() {
             return;
         }
-        self.crash(around, rng, Crash::Process, down);
-        around.journal.count(fault.name());
-        self.audit.is_damaged = true;
+        self.crash(env, rng, Crash::Process, down);
+        env.journal.count(fault.name());
+        self.audit.is_corrupt = true;
         let inflicted = fault.inflict(&self.disk.path().join("log"));
         // For the same reason: the power may go before the next start.
         if let Err(error) = inflicted.and_then(|()| self.disk.write_back()) {
-            around.journal.violated("the simulation works", format!("a damaged WAL: {error}"));
+            env.journal.violated("the simulation works", format!("a corrupt WAL: {error}"));
         }
     }
 
-    /// What an operator does when a node with a damaged WAL refuses to start. Returns whether that is
+    /// What an operator does when a node with a corrupt WAL refuses to start. Returns whether that is
     /// the case.
-    fn replace_if_damaged(&mut self, around: &Surroundings) -> bool {
-        let is_damaged = self.audit.is_damaged;
-        if is_damaged {
-            around.journal.count("damaged WALs refused");
-            self.empty(around, START_AGAIN);
+    fn replace_if_corrupt(&mut self, env: &Environment) -> bool {
+        let is_corrupt = self.audit.is_corrupt;
+        if is_corrupt {
+            env.journal.count("corrupt WALs refused");
+            self.empty(env, RESTART_DELAY);
         }
-        is_damaged
+        is_corrupt
     }
 
-    fn empty(&mut self, around: &Surroundings, down: Duration) {
+    fn empty(&mut self, env: &Environment, down: Duration) {
         self.audit = LogAudit::default();
-        around.network.fall_silent(self.host);
-        self.end(around, down);
-        self.space.make_room();
+        env.network.fall_silent(self.host);
+        self.end(env, down);
+        self.space.free_space();
         self.replaces = true;
         if let Err(error) = self.disk.lose() {
-            around.journal.violated("the simulation works", format!("an empty disk: {error}"));
+            env.journal.violated("the simulation works", format!("an empty disk: {error}"));
         }
     }
 
     /// Ends the node. The machine never comes back.
-    pub fn vanish(mut self, around: &Surroundings) {
-        around.journal.note(self.host, "is lost for good");
-        around.network.fall_silent(self.host);
-        self.end(around, Duration::ZERO);
+    pub fn lose_permanently(mut self, env: &Environment) {
+        env.journal.trace(self.host, "is lost permanently");
+        env.network.fall_silent(self.host);
+        self.end(env, Duration::ZERO);
     }
 
-    fn end(&mut self, around: &Surroundings, down: Duration) {
-        around.network.resume(self.host);
-        around.leaders.lock().end(self.host);
-        around.member_leaders.lock().end(self.host);
+    fn end(&mut self, env: &Environment, down: Duration) {
+        env.network.resume(self.host);
+        env.leaders.lock().end(self.host);
+        env.member_leaders.lock().end(self.host);
         self.tasks.abort_all();
         self.tasks = JoinSet::new();
-        self.door.close();
-        self.door = Arc::default();
+        self.store_slot.close();
+        self.store_slot = Arc::default();
         self.node = Node::Off;
         self.up_at = Some(Instant::now() + down);
         self.stalls = Stalls::none();
     }
 
     /// Whatever the machine does at this moment.
-    pub fn turn(&mut self, around: &Surroundings, rng: &mut ChaCha8Rng) {
-        if around.network.suspended_until(self.host).is_some() {
+    pub fn turn(&mut self, env: &Environment, rng: &mut ChaCha8Rng) {
+        if env.network.suspended_until(self.host).is_some() {
             return;
         }
-        self.heed_power(around, rng);
+        self.crash_if_power_lost(env, rng);
         if self.up_at.is_some_and(|up_at| Instant::now() >= up_at) {
             self.up_at = None;
             self.life += 1;
-            self.start(around);
+            self.start(env);
         }
         if let Node::Starting(started) = &mut self.node {
             match started.try_recv() {
                 Ok(Ok(started)) => {
-                    if let Err(error) = self.open(around, *started) {
-                        around.journal.violated("a store starts again", error.to_string());
+                    if let Err(error) = self.open(env, *started) {
+                        env.journal.violated("a store starts again", error.to_string());
                     }
                 }
                 Ok(Err(Refusal { reason, may_pass })) => {
-                    let said = reason.replace(&*around.root.to_string_lossy(), "");
-                    around.journal.note(self.host, format_args!("does not start: {said}"));
-                    if !may_pass && !self.disk.is_dark() && !self.replace_if_damaged(around) {
+                    let said = reason.replace(&*env.root.to_string_lossy(), "");
+                    env.journal.trace(self.host, format_args!("does not start: {said}"));
+                    if !may_pass && !self.disk.is_powered_off() && !self.replace_if_corrupt(env) {
                         let what = format!("{}: {said}", self.host);
-                        around.journal.violated("a store starts again", what);
+                        env.journal.violated("a store starts again", what);
                     }
-                    around.network.close(self.host);
-                    self.end(around, START_AGAIN);
+                    env.network.close(self.host);
+                    self.end(env, RESTART_DELAY);
                 }
                 Err(oneshot::error::TryRecvError::Empty) => {}
                 Err(oneshot::error::TryRecvError::Closed) => {
-                    around.journal.violated("a store starts again", "it panicked");
+                    env.journal.violated("a store starts again", "it panicked");
                 }
             }
         }
-        if let Err(error) = self.join(around) {
-            around.journal.violated("a member joins", error);
+        if let Err(error) = self.join(env) {
+            env.journal.violated("a member joins", error);
         }
         if let Node::On(on) = &mut self.node
             && let Err(error) = on.turn(&self.clock, &self.stalls, rng)
         {
             // A store whose disk fails ends its process.
             if !matches!(error, StoreError::Engine(_)) || !self.disk.is_failing() {
-                around.journal.violated("a store goes on", format!("{}: {error}", self.host));
+                env.journal.violated("a store goes on", format!("{}: {error}", self.host));
             }
-            let said = error.to_string().replace(&*around.root.to_string_lossy(), "");
-            around.journal.count("disks failed");
-            around.journal.note(self.host, format_args!("stops: {said}"));
-            self.crash(around, rng, Crash::Power, Duration::from_secs(2));
+            let said = error.to_string().replace(&*env.root.to_string_lossy(), "");
+            env.journal.count("disks failed");
+            env.journal.trace(self.host, format_args!("stops: {said}"));
+            self.crash(env, rng, Crash::Power, Duration::from_secs(2));
         }
-        self.heed_power(around, rng);
+        self.crash_if_power_lost(env, rng);
         if let Node::On(on) = &self.node {
             self.audit.record(on.id, on.log.sequence());
         }
     }
 
-    /// Crashes if the power has gone since the last look.
-    fn heed_power(&mut self, around: &Surroundings, rng: &mut ChaCha8Rng) {
-        if self.disk.is_dark() {
-            around.journal.count("power lost between two steps");
+    /// Crashes if the power has gone since the last check.
+    fn crash_if_power_lost(&mut self, env: &Environment, rng: &mut ChaCha8Rng) {
+        if self.disk.is_powered_off() {
+            env.journal.count("power lost between two steps");
             let down = Duration::from_millis(rng.random_range(50..4_000));
-            self.crash(around, rng, Crash::Power, down);
+            self.crash(env, rng, Crash::Power, down);
         }
     }
 
-    fn start(&mut self, around: &Surroundings) {
-        around.journal.note(self.host, "starts");
+    fn start(&mut self, env: &Environment) {
+        env.journal.trace(self.host, "starts");
         match self.role {
-            Role::Store => self.start_store(around),
+            Role::Store => self.start_store(env),
             Role::Member(number) => {
-                if let Err(error) = self.start_member(around, number)
-                    && !self.replace_if_damaged(around)
+                if let Err(error) = self.start_member(env, number)
+                    && !self.replace_if_corrupt(env)
                 {
-                    around.journal.violated("a member starts again", error);
+                    env.journal.violated("a member starts again", error);
                 }
             }
         }
     }
 
-    fn serve(&mut self, around: &Surroundings, routes: Routes) {
-        let arriving = around.network.listen(self.host, &self.address);
+    fn serve(&mut self, env: &Environment, routes: Routes) {
+        let arriving = env.network.listen(self.host, &self.address);
         let arriving = UnboundedReceiverStream::new(arriving).map(Ok::<_, std::io::Error>);
         let server = Server::builder().add_routes(routes).serve_with_incoming(arriving);
         self.tasks.spawn(async move {
@@ -353,22 +347,26 @@ impl Machine {
         });
     }
 
-    fn start_store(&mut self, around: &Surroundings) {
-        let service = TikvService::new(self.door.clone()).into_server();
-        let admin = AdminService { store: self.door.clone(), directory: self.disk.path() };
-        self.serve(around, Routes::new(service).add_service(AdminServer::new(admin)));
-        let (tell, started) = oneshot::channel();
-        let dialer = Dialer::new(around.network.from(self.host));
-        let endpoints = around.members.clone();
+    fn start_store(&mut self, env: &Environment) {
+        let service = TikvService::new(self.store_slot.clone()).into_server();
+        let admin = AdminService { store: self.store_slot.clone(), directory: self.disk.path() };
+        self.serve(env, Routes::new(service).add_service(AdminServer::new(admin)));
+        let (sender, started) = oneshot::channel();
+        let dialer = Dialer::new(env.network.from(self.host));
+        let endpoints = env.members.clone();
         let (path, address, replace) = (self.disk.path(), self.address.clone(), self.replaces);
         self.tasks.spawn(async move {
             let starting = async {
                 let mut data = DataDir::open(&path, Kind::Store)
                     .map_err(|error| Refusal::of(&error.into()))?;
                 let cluster = data.ident().map(|ident| ident.cluster_id);
-                let patience = Duration::from_secs(10);
-                let found =
-                    PlacementClient::connect_with_dialer(dialer, endpoints, cluster, patience);
+                let connect_timeout = Duration::from_secs(10);
+                let found = PlacementClient::connect_with_dialer(
+                    dialer,
+                    endpoints,
+                    cluster,
+                    connect_timeout,
+                );
                 let placement = found.await.map_err(|error| Refusal::of(&error.into()))?;
                 let newcomer = Registration { address: &address, labels: &[], replace };
                 let introduced =
@@ -379,12 +377,12 @@ impl Machine {
                 let versions = VersionFollower::start(id, placement.clone(), path.clone()).await;
                 Ok(Box::new(Started { data, introduced, placement, versions }))
             };
-            let _ = tell.send(starting.await);
+            let _ = sender.send(starting.await);
         });
         self.node = Node::Starting(started);
     }
 
-    fn open(&mut self, around: &Surroundings, started: Started) -> Result<(), StoreError> {
+    fn open(&mut self, env: &Environment, started: Started) -> Result<(), StoreError> {
         let Started { data, introduced, placement, versions } = started;
         let RegisteredStore { ident, engines, durable_state } = introduced;
         self.replaces = false;
@@ -415,7 +413,7 @@ impl Machine {
             dedup_cache_capacity: self.limits.dedup_capacity.min(8),
             ..StoreConfig::default()
         };
-        let on = self.open_parts(around, id, data, engines, audience, config)?;
+        let on = self.open_parts(env, id, data, engines, audience, config)?;
         self.tasks.spawn(versions.run());
         let handle = on.store.handle.clone();
         let link = Arc::new(ClusterLink::new(placement.clone()));
@@ -423,7 +421,7 @@ impl Machine {
         let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
         let storage = storage.on_one_thread();
         self.tasks.spawn(storage.clone().run_background_tasks());
-        self.door.open(Arc::new(storage.clone()));
+        self.store_slot.open(Arc::new(storage.clone()));
         let disk = self.space.clone();
         let space = move || disk.now();
         self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));
@@ -432,14 +430,14 @@ impl Machine {
         self.tasks.spawn(async move {
             let _ = reporting.await;
         });
-        around.journal.note(self.host, format_args!("is store {id}"));
+        env.journal.trace(self.host, format_args!("is store {id}"));
         self.node = Node::On(on);
         Ok(())
     }
 
     fn open_parts(
         &mut self,
-        around: &Surroundings,
+        env: &Environment,
         id: StoreId,
         data: DataDir,
         engines: Engines,
@@ -447,31 +445,31 @@ impl Machine {
         config: StoreConfig,
     ) -> Result<Box<On>, StoreError> {
         // What happens after the power has gone has not happened.
-        if !self.disk.is_dark() {
+        if !self.disk.is_powered_off() {
             match self.audit.admit(id, data.stamp().map_or(0, |mark| mark.log_sequence)) {
-                Ok(true) => around.journal.count("stores rejoined"),
+                Ok(true) => env.journal.count("stores rejoined"),
                 Ok(false) => {}
                 Err(what) => {
-                    around.journal.violated("a replica runs if and only if its log is whole", what)
+                    env.journal.violated("a replica runs if and only if its log is whole", what)
                 }
             }
         }
-        around.hosts.lock().insert(id, self.host);
+        env.hosts.lock().insert(id, self.host);
         let outbox = SimulatedOutbox {
             host: self.host,
             life: self.life,
             store: id,
             audience,
-            wire: around.wire.clone(),
-            network: around.network.clone(),
-            hosts: around.hosts.clone(),
+            wire: env.wire.clone(),
+            network: env.network.clone(),
+            hosts: env.hosts.clone(),
             leaders: match self.role {
-                Role::Store => around.leaders.clone(),
-                Role::Member(_) => around.member_leaders.clone(),
+                Role::Store => env.leaders.clone(),
+                Role::Member(_) => env.member_leaders.clone(),
             },
             kv: engines.kv.clone(),
             log: engines.log.clone(),
-            journal: around.journal.clone(),
+            journal: env.journal.clone(),
         };
         let store = Store::open(Parts {
             store: id,
@@ -490,27 +488,27 @@ impl Machine {
     }
 
     /// Something arrives from another store.
-    pub fn receive(&self, parcel: &mut Parcel) -> bool {
+    pub fn receive(&self, packet: &mut Packet) -> bool {
         let Node::On(on) = &self.node else { return false };
-        if on.id != parcel.to {
+        if on.id != packet.to {
             return false;
         }
-        match &mut parcel.content {
-            ParcelContent::Message(message) => {
-                on.store.handle.raft_messages_from(parcel.sender, vec![message.clone()]);
+        match &mut packet.content {
+            PacketContent::Message(message) => {
+                on.store.handle.raft_messages_from(packet.sender, vec![message.clone()]);
                 true
             }
-            ParcelContent::Snapshot(message, source) => {
-                on.receive_snapshot(parcel.sender, message, source).is_some()
+            PacketContent::Snapshot(message, source) => {
+                on.receive_snapshot(packet.sender, message, source).is_some()
             }
         }
     }
 
     /// Hears what became of a snapshot that it sent.
-    pub fn snapshot_sent(&self, parcel: &Parcel, delivered: bool) {
-        let ParcelContent::Snapshot(message, _) = &parcel.content else { return };
+    pub fn snapshot_sent(&self, packet: &Packet, delivered: bool) {
+        let PacketContent::Snapshot(message, _) = &packet.content else { return };
         let Node::On(on) = &self.node else { return };
-        if self.life != parcel.life {
+        if self.life != packet.life {
             return;
         }
         let Some(to) = &message.to else { return };

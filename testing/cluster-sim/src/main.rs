@@ -1,23 +1,23 @@
-//! The program: runs seeds, or replays one.
+//! The simulator's command line, which runs many seeds or replays one.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use esker_simulator::runner::{Cut, Fleet, Job, Report};
+use esker_simulator::runner::{Job, Omissions, Report, Runner};
 use esker_simulator::{run, shrink};
 
 /// Simulates whole clusters under every fault that a seed can produce: stores, placement members
 /// and clients, in one thread and on one virtual clock. Checks that what clients saw is
 /// linearizable, and what must be so when the faults are over.
 ///
-/// Each seed is one cluster and one run. If a promise is broken, the run is cut down to what is
-/// needed for it, and the exit status is 1.
+/// Each seed is one cluster and one run. If an invariant is violated, the run is shrunk to the faults and
+/// actors that cause it, and the exit status is 1.
 #[derive(Parser)]
 #[command(
     name = "esker-simulator",
-    after_help = "Example: a night's work, and one of its seeds again, told as a story\n  \
+    after_help = "Example: a night's work, and one of its seeds again, with its trace\n  \
                   cargo run -p esker-simulator -- --seeds 10000\n  \
                   cargo run -p esker-simulator -- --seed 4711 --trace"
 )]
@@ -34,7 +34,7 @@ struct Arguments {
     /// Prints what happens
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Faults of the seed that do not happen, by their numbers in the story's head
+    /// Faults of the seed that do not happen, by their numbers in the head of the trace
     #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "seed")]
     without_faults: Vec<usize>,
     /// Clients of the seed that do nothing
@@ -43,10 +43,10 @@ struct Arguments {
     /// How many seeds run at once [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
-    /// Goes on when a promise is broken, and lists all seeds that break one
+    /// Goes on when an invariant is violated, and lists all seeds that violate one
     #[arg(long, conflicts_with = "seed")]
     all: bool,
-    /// Prints what the processes of a fleet tell each other
+    /// Prints what a run's process reports to the runner
     #[arg(long, hide = true)]
     report: bool,
     /// A deliberate bug to plant, in a build with the feature `mutants`
@@ -81,11 +81,11 @@ fn main() -> ExitCode {
 }
 
 fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
-    let cut = Cut {
+    let omissions = Omissions {
         faults: arguments.without_faults.iter().copied().collect(),
         actors: arguments.without_actors.iter().copied().collect(),
     };
-    let job = Job { seed, cut, bug: arguments.bug.clone() };
+    let job = Job { seed, omissions, bug: arguments.bug.clone() };
     let mut out = io::stdout().lock();
     let plan = job.plan().map_err(io::Error::other)?;
     if arguments.trace {
@@ -102,36 +102,39 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
     match &report.violation {
         None => writeln!(
             out,
-            "seed {seed}: {} operations, at rest {} ms after the faults, fingerprint {:016x}",
-            report.operations, report.rested_ms, report.hash
+            "seed {seed}: {} operations, converged {} ms after the faults, fingerprint {:016x}",
+            report.operations, report.converged_ms, report.hash
         )?,
-        Some((promise, what)) => writeln!(out, "seed {seed} broke a promise: {promise}\n{what}")?,
+        Some((invariant, what)) => {
+            writeln!(out, "seed {seed} violated an invariant: {invariant}\n{what}")?
+        }
     }
     Ok(report.violation.is_none())
 }
 
 fn run_many(arguments: &Arguments) -> io::Result<bool> {
-    let mut fleet = Fleet::new(std::env::current_exe()?);
-    fleet.threads = arguments.threads.unwrap_or(fleet.threads);
-    fleet.goes_on = arguments.all;
+    let mut runner = Runner::new(std::env::current_exe()?);
+    runner.threads = arguments.threads.unwrap_or(runner.threads);
+    runner.keep_going = arguments.all;
     let last = arguments.from.saturating_add(arguments.seeds);
     let jobs: Vec<Job> = (arguments.from..last)
         .map(|seed| Job { bug: arguments.bug.clone(), ..Job::of(seed) })
         .collect();
     let (begin, mut progress) = (Instant::now(), Progress::default());
-    let result = fleet.run(&jobs, |done| progress.show(&format!("{done} of {} seeds", jobs.len())));
+    let result =
+        runner.run(&jobs, |done| progress.show(&format!("{done} of {} seeds", jobs.len())));
     progress.end();
     let (job, report) = match result {
         Err(_) if arguments.all => {
-            eprintln!("all {} seeds have run, and those above broke a promise", jobs.len());
+            eprintln!("all {} seeds have run, and those above violated an invariant", jobs.len());
             return Ok(false);
         }
         Ok(summary) => {
             let mut out = io::stdout().lock();
             writeln!(out, "{:<48}{:>12}", "seeds", summary.runs)?;
             writeln!(out, "{:<48}{:>12}", "operations", summary.operations)?;
-            let rest = summary.longest_rest_ms;
-            writeln!(out, "{:<48}{:>9} ms", "longest way to rest", rest)?;
+            let longest_ms = summary.longest_convergence_ms;
+            writeln!(out, "{:<48}{:>9} ms", "longest convergence", longest_ms)?;
             for (what, count) in &summary.counts {
                 writeln!(out, "{what:<48}{count:>12}")?;
             }
@@ -141,15 +144,15 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
         }
         Err(broken) => *broken,
     };
-    let promise = report.violation.as_ref().map_or("", |(promise, _)| promise);
-    eprintln!("seed {} broke a promise: {promise}", job.seed);
-    let (job, report) = shrink::shrink(&fleet.program, job, report, |attempts| {
-        progress.show(&format!("cutting it down, attempt {attempts}"));
+    let invariant = report.violation.as_ref().map_or("", |(invariant, _)| invariant);
+    eprintln!("seed {} violated an invariant: {invariant}", job.seed);
+    let (job, report) = shrink::shrink(&runner.program, job, report, |attempts| {
+        progress.show(&format!("shrinking it, attempt {attempts}"));
     });
     progress.end();
     let mut out = io::stdout().lock();
-    if let Some((promise, what)) = &report.violation {
-        writeln!(out, "{promise}\n{what}\n")?;
+    if let Some((invariant, what)) = &report.violation {
+        writeln!(out, "{invariant}\n{what}\n")?;
     }
     writeln!(out, "{}", job.plan().map_err(io::Error::other)?)?;
     let again = job.arguments().join(" ");

@@ -1,6 +1,6 @@
 //! The network between the machines, and between machines and clients.
 //!
-//! Connections of clients carry bytes in order, late, and not at all while the network is cut; a
+//! Connections of clients carry bytes in order, late, and not at all while the network is partitioned; a
 //! connection ends when either machine does. Between stores there are single messages, which may
 //! also be lost and overtake each other.
 
@@ -53,31 +53,31 @@ impl Host {
 
 /// Bytes that wait on one side of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
-/// How often a connection looks at whether the network is whole again.
-const LOOK: Duration = Duration::from_millis(20);
+/// How often a connection checks whether the network is whole again.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a machine that lost power is not missed by the other sides of its connections.
 const SILENCE: Duration = Duration::from_secs(5);
-/// How long a new connection waits for a network that is cut.
-const SYN_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a new connection waits for a partitioned network.
+const SYN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What the network does to everything that it carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quality {
-    /// The longest that a message or a piece of a connection is on its way.
+    /// The longest that a message or a chunk of a connection is on its way.
     pub delay_ms: u64,
     /// Of a hundred messages between stores, how many are lost.
     pub loss_percent: u32,
 }
 
 /// One end where connections arrive.
-type Door = mpsc::UnboundedSender<DuplexStream>;
+type Listener = mpsc::UnboundedSender<DuplexStream>;
 
 struct Inner {
     quality: Quality,
     rng: ChaCha8Rng,
     /// In one direction each.
-    cuts: BTreeSet<(Host, Host)>,
-    doors: BTreeMap<String, (Host, Door)>,
+    partitions: BTreeSet<(Host, Host)>,
+    listeners: BTreeMap<String, (Host, Listener)>,
     /// Changes when a host's connections all end.
     lives: BTreeMap<Host, watch::Sender<u64>>,
     /// Whether the power of a host has gone, so that nothing leaves it.
@@ -85,15 +85,15 @@ struct Inner {
     /// The old connections of a host that lost power end without a word to the other side, which
     /// finds out by itself, or at this time.
     silences: BTreeMap<Host, Instant>,
-    /// Hosts whose processes stand still until then. Their systems still take what comes for them.
+    /// Hosts whose processes are paused until then. Their systems still take what comes for them.
     suspended: BTreeMap<Host, Instant>,
 }
 
 impl Inner {
-    fn is_cut(&self, from: Host, to: Host) -> bool {
-        let is_dark =
+    fn is_partitioned(&self, from: Host, to: Host) -> bool {
+        let is_powered_off =
             |host| self.powers.get(&host).is_some_and(|power| power.load(Ordering::SeqCst));
-        self.cuts.contains(&(from, to)) || is_dark(from) || is_dark(to)
+        self.partitions.contains(&(from, to)) || is_powered_off(from) || is_powered_off(to)
     }
 
     fn suspended_until(&self, host: Host) -> Option<Instant> {
@@ -110,8 +110,8 @@ impl Network {
         Network(Arc::new(Mutex::new(Inner {
             quality,
             rng: ChaCha8Rng::seed_from_u64(seed),
-            cuts: BTreeSet::new(),
-            doors: BTreeMap::new(),
+            partitions: BTreeSet::new(),
+            listeners: BTreeMap::new(),
             lives: BTreeMap::new(),
             powers: BTreeMap::new(),
             silences: BTreeMap::new(),
@@ -123,20 +123,20 @@ impl Network {
         self.0.lock().quality = quality;
     }
 
-    pub fn cut(&self, from: Host, to: Host) {
-        self.0.lock().cuts.insert((from, to));
+    pub fn partition(&self, from: Host, to: Host) {
+        self.0.lock().partitions.insert((from, to));
     }
 
-    /// Cuts are mended.
+    /// Removes all partitions.
     pub fn heal(&self) {
-        self.0.lock().cuts.clear();
+        self.0.lock().partitions.clear();
     }
 
-    fn is_cut(&self, from: Host, to: Host) -> bool {
-        self.0.lock().is_cut(from, to)
+    fn is_partitioned(&self, from: Host, to: Host) -> bool {
+        self.0.lock().is_partitioned(from, to)
     }
 
-    /// The host's process stands still until then: it sends nothing, and reads what came for it later.
+    /// The host's process is paused until then: it sends nothing, and reads what came for it later.
     pub fn suspend(&self, host: Host, until: Instant) {
         self.0.lock().suspended.insert(host, until);
     }
@@ -146,7 +146,7 @@ impl Network {
         self.0.lock().suspended.remove(&host);
     }
 
-    /// Until when the host's process stands still, if it does.
+    /// Until when the host's process is paused, if it does.
     pub fn suspended_until(&self, host: Host) -> Option<Instant> {
         self.0.lock().suspended_until(host)
     }
@@ -155,34 +155,34 @@ impl Network {
     fn is_held_up(&self, from: Host, to: Host) -> bool {
         let inner = self.0.lock();
         let is_suspended = |host| inner.suspended_until(host).is_some();
-        inner.is_cut(from, to) || is_suspended(from) || is_suspended(to)
+        inner.is_partitioned(from, to) || is_suspended(from) || is_suspended(to)
     }
 
-    /// Nothing leaves the host while `is_dark`.
-    pub fn watch_power(&self, host: Host, is_dark: Arc<AtomicBool>) {
-        self.0.lock().powers.insert(host, is_dark);
+    /// Nothing leaves the host while `is_powered_off`.
+    pub fn watch_power(&self, host: Host, is_powered_off: Arc<AtomicBool>) {
+        self.0.lock().powers.insert(host, is_powered_off);
     }
 
     /// When a message that is sent now arrives, if it does.
-    pub fn fate(&self, from: Host, to: Host) -> Option<Duration> {
+    pub fn delivery_delay(&self, from: Host, to: Host) -> Option<Duration> {
         let mut inner = self.0.lock();
         let Quality { delay_ms, loss_percent } = inner.quality;
         let is_lost = inner.rng.random_range(0..100) < loss_percent;
         let delay = Duration::from_micros(inner.rng.random_range(100..=delay_ms.max(1) * 1000));
-        // What a process that stands still would say now, it does not say.
-        let is_silent = inner.is_cut(from, to) || inner.suspended_until(from).is_some();
+        // What a process that is paused would say now, it does not say.
+        let is_silent = inner.is_partitioned(from, to) || inner.suspended_until(from).is_some();
         (!is_lost && !is_silent).then_some(delay)
     }
 
-    /// Whether a message that has been under way arrives.
+    /// Whether a message that has been in flight arrives.
     pub fn arrives(&self, from: Host, to: Host) -> bool {
-        !self.is_cut(from, to)
+        !self.is_partitioned(from, to)
     }
 
     /// Connections to `address` from now on; `host` is where it is.
     pub fn listen(&self, host: Host, address: &str) -> mpsc::UnboundedReceiver<DuplexStream> {
-        let (door, arriving) = mpsc::unbounded_channel();
-        self.0.lock().doors.insert(address.to_owned(), (host, door));
+        let (listener, arriving) = mpsc::unbounded_channel();
+        self.0.lock().listeners.insert(address.to_owned(), (host, listener));
         arriving
     }
 
@@ -208,7 +208,7 @@ impl Network {
 
     /// The host is gone: nothing listens there any more.
     pub fn close(&self, host: Host) {
-        self.0.lock().doors.retain(|_, (at, _)| *at != host);
+        self.0.lock().listeners.retain(|_, (at, _)| *at != host);
         self.hang_up(host);
     }
 
@@ -230,9 +230,9 @@ impl Network {
         mut lives: (watch::Receiver<u64>, watch::Receiver<u64>),
     ) {
         let carrying = async {
-            let mut piece = vec![0; BUFFER_BYTES];
+            let mut chunk = vec![0; BUFFER_BYTES];
             loop {
-                let length = match source.read(&mut piece).await {
+                let length = match source.read(&mut chunk).await {
                     Ok(0) | Err(_) => break,
                     Ok(length) => length,
                 };
@@ -243,9 +243,9 @@ impl Network {
                 };
                 tokio::time::sleep(delay).await;
                 while self.is_held_up(from, to) {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
-                if sink.write_all(&piece[..length]).await.is_err() {
+                if sink.write_all(&chunk[..length]).await.is_err() {
                     break;
                 }
             }
@@ -275,20 +275,21 @@ impl Dial for NetworkDial {
         let (network, from, address) = (self.network.clone(), self.host, address.to_owned());
         Box::pin(async move {
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-            let known = network.0.lock().doors.get(&address).map(|(to, _)| *to);
+            let known = network.0.lock().listeners.get(&address).map(|(to, _)| *to);
             let to = known.ok_or_else(refused)?;
             let connecting = async {
-                while network.is_cut(from, to) || network.is_cut(to, from) {
-                    tokio::time::sleep(LOOK).await;
+                while network.is_partitioned(from, to) || network.is_partitioned(to, from) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
-            tokio::time::timeout(SYN_PATIENCE, connecting)
+            tokio::time::timeout(SYN_TIMEOUT, connecting)
                 .await
                 .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-            let door = network.0.lock().doors.get(&address).map(|(_, door)| door.clone());
+            let listener =
+                network.0.lock().listeners.get(&address).map(|(_, listener)| listener.clone());
             let (near, near_wire) = tokio::io::duplex(BUFFER_BYTES);
             let (far, far_wire) = tokio::io::duplex(BUFFER_BYTES);
-            door.ok_or_else(refused)?.send(far).map_err(|_| refused())?;
+            listener.ok_or_else(refused)?.send(far).map_err(|_| refused())?;
             let (near_source, near_sink) = tokio::io::split(near_wire);
             let (far_source, far_sink) = tokio::io::split(far_wire);
             let lives = (network.life(from), network.life(to));
@@ -307,7 +308,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_process_that_stood_still_reads_what_came_for_it_when_it_goes_on() {
+    async fn a_paused_process_reads_its_input_when_it_resumes() {
         let network = Network::new(1, Quality { delay_ms: 1, loss_percent: 0 });
         let (client, store) = (Host::client(0), Host::store(0));
         let mut arriving = network.listen(store, "store1:20160");
@@ -315,11 +316,11 @@ mod tests {
         let mut far = arriving.recv().await.expect("a connection");
         let until = Instant::now() + Duration::from_secs(3);
         network.suspend(store, until);
-        assert_eq!(network.fate(store, client), None, "it says nothing");
+        assert_eq!(network.delivery_delay(store, client), None, "it says nothing");
         near.write_all(b"x").await.expect("its system takes it");
         let mut read = [0];
         far.read_exact(&mut read).await.expect("it arrives");
         assert!(Instant::now() >= until && network.suspended_until(store).is_none());
-        assert!(network.fate(store, client).is_some());
+        assert!(network.delivery_delay(store, client).is_some());
     }
 }

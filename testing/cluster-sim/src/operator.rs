@@ -1,4 +1,5 @@
-//! What operators do to the cluster by its own tools, whether it succeeds or not.
+//! The simulated operator, which splits, merges, moves and checks regions through the admin
+//! interfaces. Its actions may fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,20 +14,21 @@ use esker_rpc::proto::esker::Finding;
 use tokio::sync::watch;
 
 use crate::network::Host;
-use crate::world::Surroundings;
+use crate::world::Environment;
 
 /// Where operators sit.
 const HOST: Host = Host(crate::network::CLIENTS + 90);
-const PATIENCE: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Between two attempts.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A client of the placement driver, as soon as there is one.
-pub async fn connect(around: &Surroundings, host: Host) -> PlacementClient {
+pub async fn connect(env: &Environment, host: Host) -> PlacementClient {
     loop {
-        let dialer = Dialer::new(around.network.from(host));
-        let endpoints = around.members.clone();
-        let found = PlacementClient::connect_with_dialer(dialer, endpoints, None, PATIENCE).await;
+        let dialer = Dialer::new(env.network.from(host));
+        let endpoints = env.members.clone();
+        let found =
+            PlacementClient::connect_with_dialer(dialer, endpoints, None, REQUEST_TIMEOUT).await;
         match found {
             Ok(client) => return client,
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -36,19 +38,19 @@ pub async fn connect(around: &Surroundings, host: Host) -> PlacementClient {
 
 /// The operators of one cluster.
 pub struct Operator {
-    around: Surroundings,
+    env: Environment,
     connected: watch::Receiver<Option<PlacementClient>>,
 }
 
 impl Operator {
-    pub fn new(around: &Surroundings) -> Operator {
-        let (tell, connected) = watch::channel(None);
-        let here = around.clone();
+    pub fn new(env: &Environment) -> Operator {
+        let (sender, connected) = watch::channel(None);
+        let here = env.clone();
         tokio::spawn(async move {
             let client = connect(&here, HOST).await;
-            let _ = tell.send(Some(client));
+            let _ = sender.send(Some(client));
         });
-        Operator { around: around.clone(), connected }
+        Operator { env: env.clone(), connected }
     }
 
     fn placement(&self) -> Option<PlacementClient> {
@@ -57,9 +59,9 @@ impl Operator {
 
     pub fn split(&self, key: Bytes) {
         let Some(placement) = self.placement() else { return };
-        let journal = self.around.journal.clone();
+        let journal = self.env.journal.clone();
         tokio::spawn(async move {
-            let client = KvClient::new(placement, []).with_deadline(PATIENCE);
+            let client = KvClient::new(placement, []).with_deadline(REQUEST_TIMEOUT);
             let split = client.split_region(vec![key.clone()]).await;
             let key = crate::history::text(&key);
             match split {
@@ -67,9 +69,9 @@ impl Operator {
                     let ids: Vec<String> =
                         regions.iter().map(|region| region.id.to_string()).collect();
                     journal.count("splits");
-                    journal.note("operator", format_args!("split at {key}: {}", ids.join(", ")));
+                    journal.trace("operator", format_args!("split at {key}: {}", ids.join(", ")));
                 }
-                Err(error) => journal.note("operator", format_args!("no split at {key}: {error}")),
+                Err(error) => journal.trace("operator", format_args!("no split at {key}: {error}")),
             }
         });
     }
@@ -78,54 +80,54 @@ impl Operator {
     pub fn merge(&self, region: &Region) {
         let Some(placement) = self.placement() else { return };
         let Some(end) = region.range.end().cloned() else { return };
-        let (id, journal) = (region.id, self.around.journal.clone());
+        let (id, journal) = (region.id, self.env.journal.clone());
         tokio::spawn(async move {
             let client = AdminClient::new(placement.clone());
             let Ok(Some(next)) = placement.region_by_key(end).await else { return };
             let into = next.region.id;
-            let merged = client.merge_region(id, into, PATIENCE * 3).await;
+            let merged = client.merge_region(id, into, REQUEST_TIMEOUT * 3).await;
             if merged.is_ok() {
                 journal.count("merges");
             }
             let outcome = merged.map_or_else(|error| error.to_string(), |_| "done".into());
-            journal.note("operator", format_args!("region {id} into region {into}: {outcome}"));
+            journal.trace("operator", format_args!("region {id} into region {into}: {outcome}"));
         });
     }
 
     /// Has placement move replicas of a region, each from the first of two stores to the second.
     pub fn move_replicas(&self, region: RegionId, moves: Vec<(StoreId, StoreId)>) {
         let Some(placement) = self.placement() else { return };
-        let journal = self.around.journal.clone();
+        let journal = self.env.journal.clone();
         tokio::spawn(async move {
             let client = AdminClient::new(placement);
             let moved = match client.plan_moves(region, &moves).await {
-                Ok(changes) => client.change_replicas(region, &changes, PATIENCE * 3).await,
+                Ok(changes) => client.change_replicas(region, &changes, REQUEST_TIMEOUT * 3).await,
                 Err(error) => Err(error),
             };
             if moved.is_ok() {
                 journal.count("replicas moved");
             }
             let outcome = moved.map_or_else(|error| error.to_string(), |_| "done".into());
-            journal.note("operator", format_args!("region {region}: {moves:?}: {outcome}"));
+            journal.trace("operator", format_args!("region {region}: {moves:?}: {outcome}"));
         });
     }
 
     /// Has the replicas of a region compared. Nobody has altered one, so none may differ.
     pub fn check(&self, region: RegionId) {
         let Some(placement) = self.placement() else { return };
-        let journal = self.around.journal.clone();
+        let journal = self.env.journal.clone();
         tokio::spawn(async move {
             let found = match AdminClient::new(placement).check_region(region).await {
                 Ok(found) => found,
                 Err(error) => {
-                    return journal.note("operator", format_args!("region {region}: {error}"));
+                    return journal.trace("operator", format_args!("region {region}: {error}"));
                 }
             };
             journal.count("regions compared");
             let findings: Vec<Finding> =
                 found.replicas.iter().map(|replica| replica.finding()).collect();
             let what = format!("region {region} as of {}: {findings:?}", found.index);
-            journal.note("operator", &what);
+            journal.trace("operator", &what);
             let differs = |finding: Finding| matches!(finding, Finding::Differs | Finding::Damaged);
             if findings.into_iter().any(differs) {
                 journal.violated("replicas are equal", what);
@@ -135,25 +137,25 @@ impl Operator {
 
     pub fn transfer(&self, region: RegionId, to: StoreId) {
         let Some(placement) = self.placement() else { return };
-        let journal = self.around.journal.clone();
+        let journal = self.env.journal.clone();
         tokio::spawn(async move {
             let client = AdminClient::new(placement);
-            let moved = client.transfer_leader(region, to, PATIENCE).await;
+            let moved = client.transfer_leader(region, to, REQUEST_TIMEOUT).await;
             if moved.is_ok() {
                 journal.count("transfers");
             }
             let outcome = moved.map_or_else(|error| error.to_string(), |()| "done".into());
             let what = format!("the leader of region {region} to store {to}: {outcome}");
-            journal.note("operator", what);
+            journal.trace("operator", what);
         });
     }
 
     /// Changes the members of a region, as placement orders it. A new peer gets its id.
     pub fn change(&self, region: RegionId, mut changes: Vec<PeerChange>) {
         let Some(placement) = self.placement() else { return };
-        let around = self.around.clone();
+        let env = self.env.clone();
         tokio::spawn(async move {
-            let Some(known) = known(&around, region) else { return };
+            let Some(known) = known(&env, region) else { return };
             for change in &mut changes {
                 if let PeerChange::AddLearner(location) | PeerChange::AddWitness(location) = change
                 {
@@ -161,7 +163,7 @@ impl Operator {
                     *location = known;
                 }
             }
-            ask(&around, &known, changes).await;
+            ask(&env, &known, changes).await;
         });
     }
 
@@ -169,30 +171,30 @@ impl Operator {
     /// new one votes when it has caught up.
     pub fn swap(&self, region: RegionId, joining: PeerLocation, leaving: PeerLocation) {
         let Some(placement) = self.placement() else { return };
-        let around = self.around.clone();
+        let env = self.env.clone();
         tokio::spawn(async move {
             let joining = match joining.peer {
-                PeerId(0) => add_learner(&around, &placement, region, joining).await,
+                PeerId(0) => add_learner(&env, &placement, region, joining).await,
                 _ => Some(joining),
             };
             let Some(joining) = joining else { return };
             let exchange = [PeerChange::AddVoter(joining), PeerChange::AddLearner(leaving)];
-            let until = tokio::time::Instant::now() + PATIENCE;
-            while !is_caught_up(&around, region, joining).await {
+            let until = tokio::time::Instant::now() + REQUEST_TIMEOUT;
+            while !is_caught_up(&env, region, joining).await {
                 if tokio::time::Instant::now() >= until {
                     return;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            if insist(&around, region, &exchange).await {
-                around.journal.count("replicas exchanged");
-                insist(&around, region, &[PeerChange::Remove(leaving)]).await;
+            if retry_until_done(&env, region, &exchange).await {
+                env.journal.count("replicas exchanged");
+                retry_until_done(&env, region, &[PeerChange::Remove(leaving)]).await;
             }
         });
     }
 }
 
-/// The seat of a new peer with an id from placement.
+/// The location of a new peer with an id from placement.
 async fn with_id(placement: &PlacementClient, location: PeerLocation) -> Option<PeerLocation> {
     if location.peer != PeerId(0) {
         return Some(location);
@@ -205,54 +207,54 @@ async fn with_id(placement: &PlacementClient, location: PeerLocation) -> Option<
 /// and is good for that epoch of the region alone. Another peer may come and go before the next
 /// attempt, and a store takes no peer with a smaller id than one that has left it.
 async fn add_learner(
-    around: &Surroundings,
+    env: &Environment,
     placement: &PlacementClient,
     region: RegionId,
     joining: PeerLocation,
 ) -> Option<PeerLocation> {
-    let until = tokio::time::Instant::now() + PATIENCE;
+    let until = tokio::time::Instant::now() + REQUEST_TIMEOUT;
     while tokio::time::Instant::now() < until {
-        if let Some(known) = known(around, region) {
+        if let Some(known) = known(env, region) {
             let location = with_id(placement, joining).await?;
-            if ask(around, &known, vec![PeerChange::AddLearner(location)]).await {
+            if ask(env, &known, vec![PeerChange::AddLearner(location)]).await {
                 return Some(location);
             }
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     None
 }
 
 /// Asks until it is done, for some seconds.
-async fn insist(around: &Surroundings, region: RegionId, changes: &[PeerChange]) -> bool {
-    let until = tokio::time::Instant::now() + PATIENCE;
+async fn retry_until_done(env: &Environment, region: RegionId, changes: &[PeerChange]) -> bool {
+    let until = tokio::time::Instant::now() + REQUEST_TIMEOUT;
     while tokio::time::Instant::now() < until {
-        if let Some(known) = known(around, region)
-            && ask(around, &known, changes.to_vec()).await
+        if let Some(known) = known(env, region)
+            && ask(env, &known, changes.to_vec()).await
         {
             return true;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     false
 }
 
 /// A region as its leader knows it.
-fn known(around: &Surroundings, region: RegionId) -> Option<Arc<Region>> {
-    let replica = leader_of(around, region)?.delegates().get(region)?;
+fn known(env: &Environment, region: RegionId) -> Option<Arc<Region>> {
+    let replica = leader_of(env, region)?.delegates().get(region)?;
     Some(replica.descriptor())
 }
 
 /// The store that leads a region.
-fn leader_of(around: &Surroundings, region: RegionId) -> Option<StoreHandle> {
-    let leader = around.leaders.lock().of(region).first().copied()?;
-    let door = around.doors.lock().get(&leader).cloned()?;
-    Some(door.get()?.store().clone())
+fn leader_of(env: &Environment, region: RegionId) -> Option<StoreHandle> {
+    let leader = env.leaders.lock().of(region).first().copied()?;
+    let store_slot = env.store_slots.lock().get(&leader).cloned()?;
+    Some(store_slot.get()?.store().clone())
 }
 
 /// Whether three voters would be left if this peer replaced one of them, by what the leader knows.
-async fn is_caught_up(around: &Surroundings, region: RegionId, joining: PeerLocation) -> bool {
-    let Some(store) = leader_of(around, region) else { return false };
+async fn is_caught_up(env: &Environment, region: RegionId, joining: PeerLocation) -> bool {
+    let Some(store) = leader_of(env, region) else { return false };
     let asked = tokio::time::timeout(Duration::from_secs(1), store.status(region)).await;
     let Ok(Ok(status)) = asked else { return false };
     let voters = status.region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
@@ -264,9 +266,9 @@ async fn is_caught_up(around: &Surroundings, region: RegionId, joining: PeerLoca
 
 /// Asks the leader of a region for changes of its members, if the region is as it is known, and
 /// returns whether they were made.
-async fn ask(around: &Surroundings, known: &Region, changes: Vec<PeerChange>) -> bool {
+async fn ask(env: &Environment, known: &Region, changes: Vec<PeerChange>) -> bool {
     let region = known.id;
-    let Some(store) = leader_of(around, region) else { return false };
+    let Some(store) = leader_of(env, region) else { return false };
     // Placement removes learners that it does not need, and a peer that has left does not come back.
     let is_member = |location: &PeerLocation| known.peer(location.peer).is_some();
     let is_possible = changes.iter().all(|change| match change {
@@ -283,7 +285,7 @@ async fn ask(around: &Surroundings, known: &Region, changes: Vec<PeerChange>) ->
     let counted = changes.clone();
     let changed = store.admin(region, known.epoch, Admin::ChangePeers(changes)).await;
     for change in counted.iter().filter(|_| changed.is_ok()) {
-        around.journal.count(match change {
+        env.journal.count(match change {
             PeerChange::AddVoter(_) => "voters added",
             PeerChange::AddLearner(_) => "learners added",
             PeerChange::AddWitness(_) => "witnesses added",
@@ -292,6 +294,6 @@ async fn ask(around: &Surroundings, known: &Region, changes: Vec<PeerChange>) ->
     }
     let is_done = changed.is_ok();
     let outcome = changed.map_or_else(|error| error.to_string(), |_| "done".into());
-    around.journal.note("operator", format_args!("{what}: {outcome}"));
+    env.journal.trace("operator", format_args!("{what}: {outcome}"));
     is_done
 }

@@ -1,4 +1,4 @@
-//! What a seed decides: the cluster, its clients, and what happens to it.
+//! The plan that a seed generates: the cluster, its clients and its faults.
 
 mod transactions;
 
@@ -12,11 +12,11 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use crate::actors::hot_keys::Crowd;
+use crate::actors::hot_keys::HotKeys;
 use crate::disk::Crash;
 use crate::fault::Fault;
 use crate::network::{Host, Quality};
-use crate::placement_failover::Ordeal;
+use crate::placement_failover::LeaderFault;
 use crate::wal_fault::WalFault;
 
 /// One client, which does one thing over and over.
@@ -35,7 +35,7 @@ pub enum Actor {
     /// Reads from any replica.
     FollowerRead,
     /// Makes one region hot.
-    Crowd(Crowd),
+    HotKeys(HotKeys),
     /// Runs transactions, with up to so long between two.
     Transact {
         workload: Workload,
@@ -73,12 +73,12 @@ impl Actor {
 enum Kind {
     Crashes,
     Blackouts,
-    Cuts,
+    Partitions,
     Stalls,
     FailingDisks,
     LostDisks,
     Clocks,
-    Weather,
+    NetworkQuality,
     Splits,
     Transfers,
     Replicas,
@@ -88,12 +88,12 @@ impl Kind {
     const ALL: [Kind; 11] = [
         Kind::Crashes,
         Kind::Blackouts,
-        Kind::Cuts,
+        Kind::Partitions,
         Kind::Stalls,
         Kind::FailingDisks,
         Kind::LostDisks,
         Kind::Clocks,
-        Kind::Weather,
+        Kind::NetworkQuality,
         Kind::Splits,
         Kind::Transfers,
         Kind::Replicas,
@@ -104,21 +104,21 @@ impl Kind {
 pub const MAX_STEP_MS: i64 = 2_000;
 /// How long the cluster is under faults.
 const LENGTH_MS: u64 = 20_000;
-/// The first moment of a fault: the cluster comes up in peace.
-const PEACE_MS: u64 = 3_000;
+/// The first moment of a fault: the cluster comes up without faults.
+const WARM_UP_MS: u64 = 3_000;
 /// Every so many seeds there is one in which one thing happens at a time.
-pub const ALONE: u64 = 8;
+pub const SCENARIO_SEED_INTERVAL: u64 = 8;
 /// Between two of these, the same for the placement driver.
-const LED: u64 = ALONE + ALONE / 2;
-/// Where a crowd gathers. Other clients come to a part of this.
-const CROWDED: LoadLimits = LoadLimits { requests: 150, percent: 50 };
+const FAILOVER_SEED_OFFSET: u64 = SCENARIO_SEED_INTERVAL + SCENARIO_SEED_INTERVAL / 2;
+/// Where a hot-key client reads. Other clients come to a part of this.
+const HOT_REGION_LIMITS: LoadLimits = LoadLimits { requests: 150, percent: 50 };
 /// A store that is added while the simulation runs comes after these.
 pub const MAX_STORES: u32 = 6;
 
 /// How much a region holds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
-    /// Writes of clients that each region remembers.
+    /// Writes of clients that each region's deduplication table holds.
     pub dedup_capacity: usize,
     pub sizes: RegionSizes,
     pub load: LoadLimits,
@@ -130,9 +130,9 @@ pub struct Plan {
     pub seed: u64,
     pub members: u32,
     pub stores: u32,
-    /// Places in the key space that have a key.
-    pub places: usize,
-    /// Of its transactions. Their keys are further places: see [`crate::transactions::places`].
+    /// Positions in the key space that have a key.
+    pub positions: usize,
+    /// Of its transactions. Their keys are further positions: see [`crate::transactions::positions`].
     pub workloads: Vec<Workload>,
     pub limits: Limits,
     /// So many programs are clients, each with several actors.
@@ -143,8 +143,8 @@ pub struct Plan {
     /// By the millisecond at which they happen.
     pub faults: Vec<(u64, Fault)>,
     pub length_ms: u64,
-    /// One thing happens after another, and what must come of it is looked at: see [`crate::scenario`].
-    pub one_by_one: bool,
+    /// One thing happens after another, and what must come of it is checked: see [`crate::scenario`].
+    pub is_scenario: bool,
     /// What is broken on purpose in all that is simulated.
     #[cfg(feature = "mutants")]
     pub bug: Option<esker_mutants::Bug>,
@@ -166,18 +166,25 @@ impl Plan {
     }
 
     pub fn of(seed: u64) -> Plan {
-        match seed % (2 * ALONE) {
-            0 if seed > 0 => Plan::tried(seed),
-            ALONE => Plan::strained(seed),
-            LED => Plan::led(seed),
-            _ => Plan::of_everything(seed),
+        match seed % (2 * SCENARIO_SEED_INTERVAL) {
+            0 if seed > 0 => Plan::recovery_scenarios(seed),
+            SCENARIO_SEED_INTERVAL => Plan::store_fault_scenarios(seed),
+            FAILOVER_SEED_OFFSET => Plan::failover_scenarios(seed),
+            _ => Plan::mixed_faults(seed),
         }
     }
 
-    /// A cluster with some regions, clients that delete nothing, and a crowd.
-    fn at_peace(seed: u64, rng: &mut ChaCha8Rng, stores: u32, places: usize, crowd: Crowd) -> Plan {
-        let split = |place| Fault::Split { place };
-        let faults = (1..4_u64).map(|part| (1_000 + 300 * part, split(places * part as usize / 4)));
+    /// A cluster with some regions, clients that delete nothing, and a hot-key client.
+    fn fault_free(
+        seed: u64,
+        rng: &mut ChaCha8Rng,
+        stores: u32,
+        positions: usize,
+        hot_keys: HotKeys,
+    ) -> Plan {
+        let split = |position| Fault::Split { position };
+        let faults =
+            (1..4_u64).map(|part| (1_000 + 300 * part, split(positions * part as usize / 4)));
         let actors = [
             Actor::Put,
             Actor::Put,
@@ -185,117 +192,122 @@ impl Plan {
             Actor::Swap,
             Actor::Get,
             Actor::Scan,
-            Actor::Crowd(crowd),
+            Actor::HotKeys(hot_keys),
         ];
         Plan {
             seed,
             members: if rng.random_bool(0.5) { 3 } else { 1 },
             stores,
-            places,
+            positions,
             workloads: Vec::new(),
-            // A region that is cut because of its size moves leaders, too.
-            limits: Limits { dedup_capacity: 200, sizes: RegionSizes::default(), load: CROWDED },
+            // A region that is split because of its size moves leaders, too.
+            limits: Limits {
+                dedup_capacity: 200,
+                sizes: RegionSizes::default(),
+                load: HOT_REGION_LIMITS,
+            },
             programs: 2,
-            // A message that is lost may cost an election, whoever is under force.
+            // A message that is lost may cost an election, whoever gets a fault.
             quality: Quality { delay_ms: rng.random_range(1..15), loss_percent: 0 },
             actors: actors.into_iter().enumerate().collect(),
             faults: faults.collect(),
             length_ms: LENGTH_MS,
-            one_by_one: true,
+            is_scenario: true,
             #[cfg(feature = "mutants")]
             bug: None,
         }
     }
 
-    /// One store after another is under force, each in another way, and nothing else happens.
-    fn strained(seed: u64) -> Plan {
-        /// Between two of them, so that the cluster is at peace again.
-        const EVERY_MS: u64 = 5_000;
+    /// One store after another gets a fault, each in another way, and nothing else happens.
+    fn store_fault_scenarios(seed: u64) -> Plan {
+        /// Between two of them, so that the cluster is healthy again.
+        const FAULT_INTERVAL_MS: u64 = 5_000;
         /// Longer than it takes to see what comes of it. Then it ends.
-        const MS: u64 = 10_000;
+        const FAULT_MS: u64 = 10_000;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let stores = 3;
-        let places = rng.random_range(8..=16);
+        let positions = rng.random_range(8..=16);
         let mut hosts: Vec<Host> = (0..stores).map(Host::store).collect();
         hosts.shuffle(rng);
-        let mut strains = vec![
-            Fault::StallApply { host: hosts[0], ms: MS },
-            Fault::Flood { host: hosts[1], ms: MS },
+        let mut faults = vec![
+            Fault::StallApply { host: hosts[0], ms: FAULT_MS },
+            Fault::Flood { host: hosts[1], ms: FAULT_MS },
         ];
-        strains.shuffle(rng);
+        faults.shuffle(rng);
         // Last: when the disk is well again, placement moves leaders back to its store.
-        strains.push(Fault::StallDisk { host: hosts[2], ms: MS });
-        // The crowd's region stays whole: to cut it would move leaders.
-        let mut plan = Plan::at_peace(seed, rng, stores, places, Crowd::OneKey);
-        let due = (1..).map(|number| number * EVERY_MS);
-        plan.faults.extend(due.zip(strains));
+        faults.push(Fault::StallDisk { host: hosts[2], ms: FAULT_MS });
+        // The hot region stays whole: to split it would move leaders.
+        let mut plan = Plan::fault_free(seed, rng, stores, positions, HotKeys::OneKey);
+        let due = (1..).map(|number| number * FAULT_INTERVAL_MS);
+        plan.faults.extend(due.zip(faults));
         plan
     }
 
-    /// What an operator has to see to happens, one thing after another.
-    fn tried(seed: u64) -> Plan {
+    /// Faults that need an operator happen, one thing after another.
+    fn recovery_scenarios(seed: u64) -> Plan {
         const BEGIN_MS: u64 = 5_000;
         /// Three are left when two are lost.
         const STORES: u32 = 5;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
-        let places = rng.random_range(8..=16);
-        let at: [usize; 4] = std::array::from_fn(|_| rng.random_range(0..places));
+        let positions = rng.random_range(8..=16);
+        let at: [usize; 4] = std::array::from_fn(|_| rng.random_range(0..positions));
         let choices: [usize; 2] = std::array::from_fn(|_| rng.random_range(1..1_000));
-        let trials = [
+        let scenarios = [
             // The leader's.
-            Fault::AlterReplica { place: at[0], choice: 0 },
-            Fault::AlterReplica { place: at[1], choice: choices[0] },
-            Fault::FillLeader { place: at[2] },
-            Fault::LoseMajority { place: at[3], choice: choices[1] },
+            Fault::AlterReplica { position: at[0], choice: 0 },
+            Fault::AlterReplica { position: at[1], choice: choices[0] },
+            Fault::FillLeader { position: at[2] },
+            Fault::LoseMajority { position: at[3], choice: choices[1] },
         ];
-        let mut plan = Plan::at_peace(seed, rng, STORES, places, Crowd::Spread);
-        plan.faults.extend((BEGIN_MS..).zip(trials));
-        plan.length_ms = BEGIN_MS + trials.len() as u64;
+        let mut plan = Plan::fault_free(seed, rng, STORES, positions, HotKeys::Spread);
+        plan.faults.extend((BEGIN_MS..).zip(scenarios));
+        plan.length_ms = BEGIN_MS + scenarios.len() as u64;
         plan
     }
 
     /// The placement driver's leader is put to the test, in one way after another.
-    fn led(seed: u64) -> Plan {
+    fn failover_scenarios(seed: u64) -> Plan {
         const BEGIN_MS: u64 = 5_000;
-        /// Of all ordeals. Each takes the longer part of a minute at most.
-        const ORDEALS: usize = 4;
+        /// Faults of the leader in one plan. Each takes the longer part of a minute at most.
+        const LEADER_FAULTS: usize = 4;
         const HOUR_MS: i64 = 3_600_000;
         const YEARS_MS: i64 = 30 * 365 * 24 * HOUR_MS;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
-        let (stores, places) = (3, rng.random_range(8..=16));
-        let mut ordeals = vec![
-            Ordeal::Killed,
-            Ordeal::Frozen,
-            Ordeal::Deserted,
-            Ordeal::WrongClock { ahead_ms: HOUR_MS },
-            Ordeal::WrongClock { ahead_ms: -HOUR_MS },
-            Ordeal::WrongClock { ahead_ms: YEARS_MS },
-            Ordeal::DiskLost,
-            Ordeal::Succeeded,
+        let (stores, positions) = (3, rng.random_range(8..=16));
+        let mut leader_faults = vec![
+            LeaderFault::Killed,
+            LeaderFault::Paused,
+            LeaderFault::TransferToPaused,
+            LeaderFault::WrongClock { ahead_ms: HOUR_MS },
+            LeaderFault::WrongClock { ahead_ms: -HOUR_MS },
+            LeaderFault::WrongClock { ahead_ms: YEARS_MS },
+            LeaderFault::DiskLost,
+            LeaderFault::Replaced,
         ];
-        ordeals.shuffle(rng);
-        ordeals.truncate(ORDEALS);
-        let damaged = Ordeal::WalDamaged(wal_fault(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x3a1)));
-        ordeals.push(damaged);
-        let mut plan = Plan::at_peace(seed, rng, stores, places, Crowd::Spread);
+        leader_faults.shuffle(rng);
+        leader_faults.truncate(LEADER_FAULTS);
+        let corruption =
+            LeaderFault::WalCorrupted(wal_fault(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x3a1)));
+        leader_faults.push(corruption);
+        let mut plan = Plan::fault_free(seed, rng, stores, positions, HotKeys::Spread);
         plan.members = if rng.random_bool(0.5) { 3 } else { 5 };
         let actors = [Actor::Put, Actor::Get, Actor::Oracle, Actor::Oracle, Actor::Oracle];
         plan.actors = actors.into_iter().enumerate().collect();
         plan.limits.load = LoadLimits::default();
-        plan.transact_at_peace(seed);
-        plan.faults.extend((BEGIN_MS..).zip(ordeals.into_iter().map(Fault::Office)));
-        plan.length_ms = BEGIN_MS + ORDEALS as u64 + 1;
+        plan.transact_slowly(seed);
+        plan.faults.extend((BEGIN_MS..).zip(leader_faults.into_iter().map(Fault::PlacementLeader)));
+        plan.length_ms = BEGIN_MS + LEADER_FAULTS as u64 + 1;
         plan
     }
 
-    fn of_everything(seed: u64) -> Plan {
+    fn mixed_faults(seed: u64) -> Plan {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed);
         let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|_| rng.random_bool(0.55)).collect();
         // Replicas that move need somewhere to go.
         let moves = kinds.iter().any(|kind| matches!(kind, Kind::Replicas | Kind::LostDisks));
         let stores = rng.random_range(if moves { 4 } else { 3 }..=5);
         let members = if rng.random_bool(0.5) { 3 } else { 1 };
-        let places = rng.random_range(8..=16);
+        let positions = rng.random_range(8..=16);
         let dedup_capacity = [3, 20, 200, 1_000][rng.random_range(0..4)];
         let quality = quality(rng, false);
         // Each of most of them, and some twice.
@@ -311,7 +323,7 @@ impl Plan {
             seed,
             members,
             stores,
-            places,
+            positions,
             workloads: Vec::new(),
             limits: Limits {
                 dedup_capacity,
@@ -323,19 +335,19 @@ impl Plan {
             actors,
             faults: Vec::new(),
             length_ms: LENGTH_MS,
-            one_by_one: false,
+            is_scenario: false,
             #[cfg(feature = "mutants")]
             bug: None,
         };
         // Something to move before the faults begin.
         for at in [1_500, 2_000] {
-            let place = rng.random_range(0..places);
-            plan.faults.push((at, Fault::Split { place }));
+            let position = rng.random_range(0..positions);
+            plan.faults.push((at, Fault::Split { position }));
         }
-        let pace = rng.random_range(150..1_200);
-        let mut at = PEACE_MS;
+        let mean_interval_ms = rng.random_range(150..1_200);
+        let mut at = WARM_UP_MS;
         while at < LENGTH_MS {
-            at += rng.random_range(20..2 * pace);
+            at += rng.random_range(20..2 * mean_interval_ms);
             let Some(kind) = kinds.choose(rng) else { break };
             let faults = plan.draw(rng, *kind);
             plan.faults.extend(faults.into_iter().map(|(after, fault)| (at + after, fault)));
@@ -346,9 +358,9 @@ impl Plan {
         plan.suspend(seed);
         plan.fill_disks(seed);
         plan.check(seed);
-        plan.gather(seed);
+        plan.add_hot_keys(seed);
         plan.transact(seed);
-        plan.damage_wals(seed);
+        plan.corrupt_wals(seed);
         plan.faults.sort_by_key(|(at, _)| *at);
         plan
     }
@@ -361,9 +373,9 @@ impl Plan {
             return;
         }
         for _ in 0..rng.random_range(3..15) {
-            let (at, place) =
-                (rng.random_range(PEACE_MS..LENGTH_MS), rng.random_range(0..self.places));
-            self.faults.push((at, Fault::Merge { place }));
+            let (at, position) =
+                (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(0..self.positions));
+            self.faults.push((at, Fault::Merge { position }));
         }
     }
 
@@ -374,10 +386,10 @@ impl Plan {
             return;
         }
         for _ in 0..rng.random_range(2..8) {
-            let (at, place) =
-                (rng.random_range(PEACE_MS..LENGTH_MS), rng.random_range(0..self.places));
+            let (at, position) =
+                (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(0..self.positions));
             let choice = rng.random_range(0..1_000);
-            self.faults.push((at, Fault::MoveReplicas { place, choice }));
+            self.faults.push((at, Fault::MoveReplicas { position, choice }));
         }
     }
 
@@ -388,20 +400,21 @@ impl Plan {
             return;
         }
         for _ in 0..rng.random_range(4..12) {
-            let at = rng.random_range(PEACE_MS / 2..LENGTH_MS);
-            let (place, choice) = (rng.random_range(0..self.places), rng.random_range(0..1_000));
-            self.faults.push((at, Fault::PlaceWitness { place, choice }));
+            let at = rng.random_range(WARM_UP_MS / 2..LENGTH_MS);
+            let (position, choice) =
+                (rng.random_range(0..self.positions), rng.random_range(0..1_000));
+            self.faults.push((at, Fault::PlaceWitness { position, choice }));
         }
     }
 
-    /// The same for processes that stand still, in half of the plans.
+    /// The same for processes that are paused, in half of the plans.
     fn suspend(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x5709);
         if rng.random_bool(0.5) {
             return;
         }
         for _ in 0..rng.random_range(1..6) {
-            let (at, ms) = (rng.random_range(PEACE_MS..LENGTH_MS), rng.random_range(500..5_000));
+            let (at, ms) = (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(500..5_000));
             let host = self.host(rng);
             self.faults.push((at, Fault::Suspend { host, ms }));
         }
@@ -414,23 +427,24 @@ impl Plan {
             return;
         }
         for _ in 0..rng.random_range(1..5) {
-            let (at, ms) = (rng.random_range(PEACE_MS..LENGTH_MS), rng.random_range(1_500..8_000));
+            let (at, ms) =
+                (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(1_500..8_000));
             let host = self.store(rng);
             self.faults.push((at, Fault::FillDisk { host, ms }));
         }
     }
 
-    /// The same for damaged WALs, in most of the plans in which no region comes down to two voters. A
+    /// The same for corrupt WALs, in most of the plans in which no region comes down to two voters. A
     /// store is then as good as lost, and the cluster tolerates one such at a time.
-    fn damage_wals(&mut self, seed: u64) {
-        /// Where disks are lost too, the damage comes in so many last milliseconds.
+    fn corrupt_wals(&mut self, seed: u64) {
+        /// Where disks are lost too, the corruption comes in so many last milliseconds.
         const LATE_MS: u64 = 3_000;
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0x3a1);
         let removes = |(_, fault): &(u64, Fault)| matches!(fault, Fault::RemoveReplica { .. });
         let from_ms = match (self.loses_disks(), self.faults.iter().any(removes)) {
             (true, _) => LENGTH_MS - LATE_MS,
             (false, true) => return,
-            (false, false) => PEACE_MS,
+            (false, false) => WARM_UP_MS,
         };
         if rng.random_bool(0.25) {
             return;
@@ -438,7 +452,7 @@ impl Plan {
         for _ in 0..rng.random_range(1..4) {
             let (at, down_ms) = (rng.random_range(from_ms..LENGTH_MS), rng.random_range(50..4_000));
             let (host, fault) = (self.store(rng), wal_fault(rng));
-            self.faults.push((at, Fault::DamageWal { host, fault, down_ms }));
+            self.faults.push((at, Fault::CorruptWal { host, fault, down_ms }));
         }
     }
 
@@ -449,22 +463,22 @@ impl Plan {
             return;
         }
         for _ in 0..rng.random_range(3..12) {
-            let (at, place) =
-                (rng.random_range(PEACE_MS..LENGTH_MS), rng.random_range(0..self.places));
-            self.faults.push((at, Fault::Check { place }));
+            let (at, position) =
+                (rng.random_range(WARM_UP_MS..LENGTH_MS), rng.random_range(0..self.positions));
+            self.faults.push((at, Fault::Check { position }));
         }
     }
 
-    /// Adds a crowd to a third of the plans, drawn by itself like the merges.
-    fn gather(&mut self, seed: u64) {
+    /// Adds a hot-key client to a third of the plans, drawn by itself like the merges.
+    fn add_hot_keys(&mut self, seed: u64) {
         let rng = &mut ChaCha8Rng::seed_from_u64(seed ^ 0xc20d);
         if !rng.random_bool(1.0 / 3.0) {
             return;
         }
-        let crowds = [Crowd::Spread, Crowd::Spread, Crowd::OneKey, Crowd::MovingOn];
-        let crowd = crowds[rng.random_range(0..crowds.len())];
-        self.limits.load = CROWDED;
-        self.actors.push((self.actors.len(), Actor::Crowd(crowd)));
+        let patterns = [HotKeys::Spread, HotKeys::Spread, HotKeys::OneKey, HotKeys::MovingOn];
+        let hot_keys = patterns[rng.random_range(0..patterns.len())];
+        self.limits.load = HOT_REGION_LIMITS;
+        self.actors.push((self.actors.len(), Actor::HotKeys(hot_keys)));
     }
 
     /// The same without some of the faults and actors, by their numbers. The others do what they
@@ -489,7 +503,7 @@ impl Plan {
     }
 
     /// Any machine, or a client's.
-    fn anybody(&self, rng: &mut ChaCha8Rng) -> Host {
+    fn any_host(&self, rng: &mut ChaCha8Rng) -> Host {
         match rng.random_bool(0.2) {
             true => Host::client(rng.random_range(0..self.programs)),
             false => self.host(rng),
@@ -506,7 +520,7 @@ impl Plan {
 
     fn draw(&self, rng: &mut ChaCha8Rng, kind: Kind) -> Vec<(u64, Fault)> {
         let now = |fault| vec![(0, fault)];
-        let place = rng.random_range(0..self.places);
+        let position = rng.random_range(0..self.positions);
         let choice = rng.random_range(0..1_000);
         match kind {
             Kind::Crashes => {
@@ -526,12 +540,12 @@ impl Plan {
                     now(Fault::Crash { host: self.host(rng), crash: Crash::Power, down_ms })
                 }
             },
-            Kind::Cuts => {
+            Kind::Partitions => {
                 let healed = rng.random_range(200..4_000);
                 let fault = match rng.random_range(0..4) {
-                    0 => Fault::Isolate { host: self.anybody(rng) },
-                    1 => Fault::HangUp { host: self.anybody(rng) },
-                    _ => Fault::Cut { from: self.anybody(rng), to: self.anybody(rng) },
+                    0 => Fault::Isolate { host: self.any_host(rng) },
+                    1 => Fault::HangUp { host: self.any_host(rng) },
+                    _ => Fault::Partition { from: self.any_host(rng), to: self.any_host(rng) },
                 };
                 vec![(0, fault), (healed, Fault::Heal)]
             }
@@ -553,16 +567,16 @@ impl Plan {
                 let ahead_ms = rng.random_range(-MAX_STEP_MS..=MAX_STEP_MS);
                 now(Fault::StepClock { host: self.host(rng), ahead_ms })
             }
-            Kind::Weather => now(Fault::Weather(quality(rng, true))),
+            Kind::NetworkQuality => now(Fault::NetworkQuality(quality(rng, true))),
             Kind::Splits => match rng.random_bool(0.1) {
                 true => now(Fault::AddStore),
-                false => now(Fault::Split { place }),
+                false => now(Fault::Split { position }),
             },
-            Kind::Transfers => now(Fault::Transfer { place, choice }),
+            Kind::Transfers => now(Fault::Transfer { position, choice }),
             Kind::Replicas => now(match rng.random_range(0..3) {
-                0 => Fault::AddReplica { place, choice },
-                1 => Fault::RemoveReplica { place, choice },
-                _ => Fault::SwapReplicas { place, choice },
+                0 => Fault::AddReplica { position, choice },
+                1 => Fault::RemoveReplica { position, choice },
+                _ => Fault::SwapReplicas { position, choice },
             }),
         }
     }
@@ -591,14 +605,14 @@ fn quality(rng: &mut ChaCha8Rng, may_be_bad: bool) -> Quality {
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Plan { seed, members, stores, places, quality, actors, faults, .. } = self;
+        let Plan { seed, members, stores, positions, quality, actors, faults, .. } = self;
         writeln!(
             f,
-            "seed {seed}: {members} placement members, {stores} stores, {places} keys, {} writes \
+            "seed {seed}: {members} placement members, {stores} stores, {positions} keys, {} writes \
              remembered",
             self.limits.dedup_capacity
         )?;
-        writeln!(f, "at first {}", Fault::Weather(*quality))?;
+        writeln!(f, "at first {}", Fault::NetworkQuality(*quality))?;
         for (number, actor) in actors {
             writeln!(f, "client {} actor {number} {actor:?}", self.program(*number) + 1)?;
         }

@@ -1,4 +1,5 @@
-//! All stores of a region but one are lost for good, and an operator has it go on with that one.
+//! The quorum-loss scenario: all stores of a region but one are lost permanently, and an operator
+//! runs unsafe recovery.
 //!
 //! Acknowledged writes may be lost with them: those that no store has that is left. Nothing else may be.
 //! So the logs of the lost stores are read at the moment of the loss, and compared with what the others
@@ -25,22 +26,22 @@ use crate::machine::Machine;
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
 use crate::scenario;
-use crate::world::{Surroundings, World};
+use crate::world::{Environment, World};
 
-/// Where the operator sits, and who looks at the keys afterwards.
+/// Where the operator sits, and who reads the keys afterwards.
 const OPERATOR: Host = Host(CLIENTS + 95);
 const READER: Host = Host(CLIENTS + 96);
 /// How long the store that is left does not hear the others before: less than an election timeout.
-const UNHEARD: Duration = Duration::from_millis(600);
-/// Until placement takes the stores for dead. Nothing of theirs is under way any more then.
-const SILENT: Duration = Duration::from_secs(11);
+const PARTITION_TIME: Duration = Duration::from_millis(600);
+/// Until placement takes the stores for dead. Nothing of theirs is in flight any more then.
+const DOWN_DETECTION_TIME: Duration = Duration::from_secs(11);
 /// How long the recovery may take, and the pause between two attempts.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(60);
-const AGAIN: Duration = Duration::from_millis(500);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a key may take to be served then.
-const SERVED_WITHIN: Duration = Duration::from_secs(20);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long clients go on after that.
-const GOES_ON: Duration = Duration::from_secs(3);
+const EXTRA_LOAD_TIME: Duration = Duration::from_secs(3);
 
 /// What an entry writes: keys, and their new values.
 type Writes = Vec<(Bytes, Value)>;
@@ -48,62 +49,62 @@ type Writes = Vec<(Bytes, Value)>;
 /// The log of one region on one store.
 struct Log {
     /// Up to here it is forgotten, and was committed.
-    forgotten: LogIndex,
+    truncated: LogIndex,
     last: (Term, LogIndex),
     entries: BTreeMap<LogIndex, (Term, Writes)>,
 }
 
-/// Loses all stores of the region at a place but one, and follows the recovery.
-pub async fn recover(world: &mut World, place: usize, choice: usize) {
-    let around = world.around.clone();
-    if !scenario::is_whole(world).await {
+/// Loses all stores of the region at a position but one, and follows the recovery.
+pub async fn recover(world: &mut World, position: usize, choice: usize) {
+    let env = world.env.clone();
+    if !scenario::await_healthy(world).await {
         return;
     }
-    let Some(region) = world.region_at(place) else { return };
+    let Some(region) = world.region_at(position) else { return };
     let left = region.peers[choice % region.peers.len()].store;
-    let hosts = around.hosts.lock().clone();
+    let hosts = env.hosts.lock().clone();
     let Some(survivor) = hosts.get(&left).copied() else { return };
     let stores = region.peers.iter().map(|peer| peer.store).filter(|store| *store != left);
     let lost: BTreeMap<StoreId, Host> =
         stores.filter_map(|store| Some((store, *hosts.get(&store)?))).collect();
     for host in lost.values() {
-        around.network.cut(*host, survivor);
-        around.network.cut(survivor, *host);
+        env.network.partition(*host, survivor);
+        env.network.partition(survivor, *host);
     }
-    world.drive(sleep(UNHEARD)).await;
+    world.drive(sleep(PARTITION_TIME)).await;
 
-    let begun = around.history.lock().begin_all(&Bytes::new(), &Bytes::new(), &Operation::Lose);
+    let begun = env.history.lock().begin_all(&Bytes::new(), &Bytes::new(), &Operation::Lose);
     let gone = logs(world, |host| lost.values().any(|lost| *lost == host));
     for host in lost.values() {
         world.lose(*host);
     }
-    around.network.heal();
-    around.journal.count("majorities lost");
-    world.drive(sleep(SILENT)).await;
+    env.network.heal();
+    env.journal.count("majorities lost");
+    world.drive(sleep(DOWN_DETECTION_TIME)).await;
     let missing = gone.and_then(|gone| missing(world, &lost, &gone));
     let missing = match missing {
         Ok(missing) => missing,
-        Err(why) => return around.journal.violated("the simulation works", why),
+        Err(why) => return env.journal.violated("the simulation works", why),
     };
     let count: usize = missing.values().map(BTreeSet::len).sum();
-    around.journal.note("loss", format_args!("{count} writes are lost"));
+    env.journal.trace("loss", format_args!("{count} writes are lost"));
 
     let stores: Vec<StoreId> = lost.into_keys().collect();
-    let recovered = world.drive(operate(&around, &stores)).await;
+    let recovered = world.drive(operate(&env, &stores)).await;
     if let Err(why) = recovered {
         let what = format!("{why}\n{}", world.describe().await);
-        return around.journal.violated("regions go on without the stores that are lost", what);
+        return env.journal.violated("regions go on without the stores that are lost", what);
     }
-    around.journal.count("majorities recovered");
-    around.history.lock().lose(begun, missing);
-    world.drive(read_all(&around)).await;
-    world.drive(sleep(GOES_ON)).await;
+    env.journal.count("majorities recovered");
+    env.history.lock().lose(begun, missing);
+    world.drive(read_all(&env)).await;
+    world.drive(sleep(EXTRA_LOAD_TIME)).await;
 }
 
 /// Does what `esker region recover` does, as often as it takes.
-async fn operate(around: &Surroundings, lost: &[StoreId]) -> Result<(), String> {
-    let admin = AdminClient::new(connect(around, OPERATOR).await);
-    let until = Instant::now() + RECOVERED_WITHIN;
+async fn operate(env: &Environment, lost: &[StoreId]) -> Result<(), String> {
+    let admin = AdminClient::new(connect(env, OPERATOR).await);
+    let until = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let reason = match attempt(&admin, lost).await {
             Ok(Recovered { left, .. }) if left.regions.is_empty() && left.keys.is_empty() => {
@@ -112,11 +113,11 @@ async fn operate(around: &Surroundings, lost: &[StoreId]) -> Result<(), String> 
             Ok(Recovered { left, refusal, .. }) => format!("{left:?}, and {refusal:?}"),
             Err(error) => error.to_string(),
         };
-        around.journal.note("operator", format_args!("not recovered: {reason}"));
+        env.journal.trace("operator", format_args!("not recovered: {reason}"));
         if Instant::now() >= until {
             return Err(reason);
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -126,21 +127,21 @@ async fn attempt(admin: &AdminClient, lost: &[StoreId]) -> Result<Recovered, Cli
 }
 
 /// Reads every key that was ever written, before others write to it again.
-async fn read_all(around: &Surroundings) {
-    let placement = connect(around, READER).await;
-    let client = KvClient::new(placement, []).with_deadline(SERVED_WITHIN);
-    let keys = around.history.lock().keys();
+async fn read_all(env: &Environment) {
+    let placement = connect(env, READER).await;
+    let client = KvClient::new(placement, []).with_deadline(SERVE_TIMEOUT);
+    let keys = env.history.lock().keys();
     for key in keys {
-        let Some(ticket) = around.history.lock().begin_last_read(&key) else { continue };
+        let Some(ticket) = env.history.lock().begin_last_read(&key) else { continue };
         match client.get(key.clone()).await {
             Ok(found) => {
                 let value = found.as_deref().and_then(decode);
-                around.journal.note("loss", format_args!("{} is {value:?}", text(&key)));
-                around.history.lock().finish(ticket, Operation::Read(value));
+                env.journal.trace("loss", format_args!("{} is {value:?}", text(&key)));
+                env.history.lock().finish(ticket, Operation::Read(value));
             }
             Err(error) => {
                 let what = format!("{}: {error}", text(&key));
-                return around.journal.violated("every key is served again", what);
+                return env.journal.violated("every key is served again", what);
             }
         }
     }
@@ -165,15 +166,15 @@ fn logs(
 
 fn log(engine: &LogEngine, region: RegionId) -> Result<Option<Log>, StoreError> {
     let Some(state) = raft_state(engine, region)? else { return Ok(None) };
-    let (forgotten, mut term) = state.truncated;
+    let (truncated, mut term) = state.truncated;
     let mut entries = BTreeMap::new();
-    let (from, to) = (forgotten.next().0, state.last.next().0);
+    let (from, to) = (truncated.next().0, state.last.next().0);
     for (index, stored) in engine.entries(region.0, from, to, usize::MAX)? {
         let entry = decode_entry(region, index, stored)?;
         term = entry.term;
         entries.insert(entry.index, (entry.term, writes(entry.payload)));
     }
-    Ok(Some(Log { forgotten, last: (term, state.last), entries }))
+    Ok(Some(Log { truncated, last: (term, state.last), entries }))
 }
 
 fn writes(payload: Payload) -> Writes {
@@ -214,11 +215,11 @@ fn missing(
         let best = left.get(&id).and_then(|logs| logs.iter().max_by_key(|log| log.last));
         let Some(best) = best else { return Err(format!("nothing is left of region {id}")) };
         let logs: Vec<&Log> = gone.get(&id).into_iter().flatten().collect();
-        if !logs.iter().any(|log| log.forgotten <= best.last.1) {
+        if !logs.iter().any(|log| log.truncated <= best.last.1) {
             return Err(format!("nobody knows what the lost stores had of region {id}"));
         }
         for (index, (term, writes)) in logs.iter().flat_map(|log| &log.entries) {
-            let is_left = *index <= best.forgotten
+            let is_left = *index <= best.truncated
                 || best.entries.get(index).is_some_and(|(other, _)| other == term);
             if is_left {
                 continue;

@@ -1,4 +1,4 @@
-//! One run from its beginning to its end.
+//! One simulation run: it executes a plan, waits for convergence and checks the invariants.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::actors::hot_keys::Crowd;
-use crate::actors::{EXPIRING, Given, Work};
+use crate::actors::hot_keys::HotKeys;
+use crate::actors::{EXPIRING, Issued, Work};
 use crate::history::{encode, text};
 use crate::journal::{self, Counts, Journal, Violation};
 use crate::network::{CLIENTS, Host};
@@ -22,14 +22,14 @@ use crate::settle;
 use crate::world::World;
 use crate::{disk, entropy, scenario, transactions};
 
-/// How long the cluster may take to come to rest, and to serve everywhere, when the faults are over.
-const REST_WITHIN: Duration = Duration::from_secs(60);
-/// How often it is looked whether it has.
-const LOOK: Duration = Duration::from_millis(500);
-/// How long an operation may take when it is at rest.
-const SERVED_WITHIN: Duration = Duration::from_secs(10);
-/// How often it is looked whether what was removed has gone.
-const CLEANED: Duration = Duration::from_secs(5);
+/// How long the cluster may take to converge, and to serve everywhere, when the faults are over.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between checks for convergence.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long an operation may take when it has converged.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between checks that removed data has gone.
+const CLEANUP_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The stack of a simulation's thread. Unoptimised builds poll futures with frames that overflow the default 2 MiB.
 const STACK_BYTES: usize = 32 << 20;
 
@@ -43,19 +43,19 @@ pub struct Outcome {
     pub operations: usize,
     /// How often what the simulation is made of took effect.
     pub counts: Counts,
-    /// From the end of the faults until the cluster was at rest.
-    pub rested_after: Duration,
+    /// From the end of the faults until the cluster had converged.
+    pub converged_after: Duration,
 }
 
-/// Simulates what is planned, on a thread of its own. `tells` prints what happens.
+/// Simulates what is planned, on a thread of its own. `prints_trace` prints what happens.
 ///
 /// Only the first run of a process is one that replays: see [`crate::runner`].
-pub fn run(plan: &Plan, tells: bool) -> Outcome {
+pub fn run(plan: &Plan, prints_trace: bool) -> Outcome {
     let plan = plan.clone();
     let simulating = std::thread::Builder::new()
         .name(format!("seed {}", plan.seed))
         .stack_size(STACK_BYTES)
-        .spawn(move || simulate(&plan, tells));
+        .spawn(move || simulate(&plan, prints_trace));
     match simulating.map(std::thread::JoinHandle::join) {
         Ok(Ok(outcome)) => outcome,
         Ok(Err(_)) => panic!("a simulation ended without an outcome"),
@@ -63,7 +63,7 @@ pub fn run(plan: &Plan, tells: bool) -> Outcome {
     }
 }
 
-fn simulate(plan: &Plan, tells: bool) -> Outcome {
+fn simulate(plan: &Plan, prints_trace: bool) -> Outcome {
     #[cfg(feature = "mutants")]
     esker_mutants::plant(plan.bug);
     entropy::seed_thread(plan.seed);
@@ -79,16 +79,16 @@ fn simulate(plan: &Plan, tells: bool) -> Outcome {
         .build()
         .unwrap_or_else(|error| panic!("no runtime for a simulation: {error}"));
     let outcome = runtime.block_on(async {
-        let journal = Journal::new(Instant::now(), tells);
-        let live = live(plan, root.path(), &journal);
-        let ended = std::panic::AssertUnwindSafe(live);
-        let (operations, rested_after) =
+        let journal = Journal::new(Instant::now(), prints_trace);
+        let execute = execute(plan, root.path(), &journal);
+        let ended = std::panic::AssertUnwindSafe(execute);
+        let (operations, converged_after) =
             futures_util::FutureExt::catch_unwind(ended).await.unwrap_or_default();
         if let Some(panic) = journal::panicked() {
             journal.violated("nothing panics", panic);
         }
         let (violation, hash, counts) = (journal.violation(), journal.hash(), journal.counts());
-        Outcome { violation, hash, operations, counts, rested_after }
+        Outcome { violation, hash, operations, counts, converged_after }
     });
     drop(runtime);
     outcome
@@ -101,12 +101,12 @@ fn disks() -> std::path::PathBuf {
     if memory.is_dir() { memory } else { std::env::temp_dir() }
 }
 
-async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize, Duration) {
+async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize, Duration) {
     let mut world = match World::new(plan, root, journal.clone()) {
         Ok(world) => world,
         Err(error) => panic!("the machines cannot be made: {error}"),
     };
-    let given = Arc::new(Mutex::new(Given::default()));
+    let issued = Arc::new(Mutex::new(Issued::default()));
     let (stop, stopped) = watch::channel(false);
     let mut actors = JoinSet::new();
     let programs: Vec<Arc<OnceCell<KvClient>>> =
@@ -119,8 +119,8 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
             host: Host::client(program),
             client: programs[program as usize].clone(),
             skew: plan.skew(),
-            around: world.around.clone(),
-            given: given.clone(),
+            env: world.env.clone(),
+            issued: issued.clone(),
             stopped: stopped.clone(),
             seed: plan.seed,
         };
@@ -138,140 +138,142 @@ async fn live(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usize,
         if *at >= plan.length_ms {
             continue;
         }
-        match plan.one_by_one {
-            true => scenario::undergo(&mut world, *fault).await,
-            false => world.happen(*fault),
+        match plan.is_scenario {
+            true => scenario::run_scenario(&mut world, *fault).await,
+            false => world.inject(*fault),
         }
     }
     let end = began + Duration::from_millis(plan.length_ms);
     world.drive(tokio::time::sleep_until(end)).await;
-    let calm = Instant::now();
-    world.calm(plan);
+    let faults_ended = Instant::now();
+    world.clear_faults(plan);
     stop.send_replace(true);
     world.drive(async { while actors.join_next().await.is_some() {} }).await;
     if is_broken(journal) {
         return (0, Duration::ZERO);
     }
-    let regions = rest(&mut world, journal).await;
-    let rested_after = calm.elapsed();
-    let history = world.around.history.clone();
+    let regions = converge(&mut world, journal).await;
+    let converged_after = faults_ended.elapsed();
+    let history = world.env.history.clone();
     let operations = history.lock().operations();
     if regions.is_some() {
-        journal.note("settle", format_args!("at rest after {rested_after:?}"));
-        serve(&mut world, journal, SERVED_WITHIN).await;
+        journal.trace("settle", format_args!("converged after {converged_after:?}"));
+        serve(&mut world, journal, SERVE_TIMEOUT).await;
         // Before it restarts the stores, which empties the directory of snapshots.
-        no_files_stay(&mut world, journal).await;
+        await_snapshot_cleanup(&mut world, journal).await;
         // Whatever was acknowledged is on the disks.
-        world.around.journal.note("settle", "all lose power once more");
+        world.env.journal.trace("settle", "all lose power once more");
         world.black_out(Duration::from_millis(100));
-        if rest(&mut world, journal).await.is_some() {
+        if converge(&mut world, journal).await.is_some() {
             read_all(&mut world, journal).await;
             transactions::conclude(&mut world).await;
         }
     }
     // The replicas apply what was just written, and what was removed goes.
     let mut regions = None;
-    let until = Instant::now() + REST_WITHIN;
+    let until = Instant::now() + CONVERGENCE_TIMEOUT;
     while !is_broken(journal) {
-        let Some(resting) = rest(&mut world, journal).await else { break };
-        if let Err(what) = settle::compare(&world, &resting) {
+        let Some(converged) = converge(&mut world, journal).await else { break };
+        if let Err(what) = settle::compare(&world, &converged) {
             journal.violated("replicas are equal", what);
         }
-        match settle::is_clean(&world, &resting) {
+        match settle::is_clean(&world, &converged) {
             Ok(()) => {
-                transactions::inspect(&world, &resting);
-                crate::boundaries::check(&mut world, &resting).await;
-                regions = Some(resting);
+                transactions::inspect(&world, &converged);
+                crate::boundaries::check(&mut world, &converged).await;
+                regions = Some(converged);
                 break;
             }
             Err(what) if Instant::now() >= until => {
                 journal.violated("nothing is left over", what);
             }
             Err(what) => {
-                journal.note("settle", what);
-                world.drive(tokio::time::sleep(CLEANED)).await;
+                journal.trace("settle", what);
+                world.drive(tokio::time::sleep(CLEANUP_POLL_INTERVAL)).await;
             }
         }
     }
     for region in regions.iter().flatten() {
-        if Crowd::was_cut_at(region.range.start()) {
-            journal.count("regions cut by load");
+        if HotKeys::was_split_at(region.range.start()) {
+            journal.count("regions split by load");
         }
         let peers = region.peers.iter().map(|peer| peer.id.0);
-        if let Some(id) = peers.chain([region.id.0]).find(|id| given.lock().has(*id)) {
+        if let Some(id) = peers.chain([region.id.0]).find(|id| issued.lock().has(*id)) {
             journal.violated("an id is given once", format!("{id}, in region {}", region.id));
         }
     }
     if let Err(what) = history.lock().check() {
         journal.violated("every history is linearizable", what);
     }
-    transactions::check(&world.around);
-    (operations, rested_after)
+    transactions::check(&world.env);
+    (operations, converged_after)
 }
 
-/// Waits until the cluster is at rest and placement knows it as it is.
-async fn rest(world: &mut World, journal: &Journal) -> Option<settle::Regions> {
-    let around = world.around.clone();
+/// Waits until the cluster has converged and placement knows it as it is.
+async fn converge(world: &mut World, journal: &Journal) -> Option<settle::Regions> {
+    let env = world.env.clone();
     let host = Host(CLIENTS + 91);
-    let until = Instant::now() + REST_WITHIN;
-    let mut reason = String::from("nothing was looked at");
+    let until = Instant::now() + CONVERGENCE_TIMEOUT;
+    let mut reason = String::from("nothing was checked");
     while Instant::now() < until {
-        world.drive(tokio::time::sleep(LOOK)).await;
+        world.drive(tokio::time::sleep(POLL_INTERVAL)).await;
         if journal.violation().is_some() || journal::panicked().is_some() {
             return None;
         }
-        let regions = match settle::rests(world) {
+        let regions = match settle::converged_regions(world) {
             Ok(regions) => regions,
             Err(why) => {
-                journal.note("settle", &why);
+                journal.trace("settle", &why);
                 reason = why;
                 continue;
             }
         };
         let asking = async {
-            let placement = connect(&around, host).await;
+            let placement = connect(&env, host).await;
             placement.scan_regions(&esker_model::KeyRange::all(), 1_000).await
         };
         let known = world.drive(tokio::time::timeout(Duration::from_secs(5), asking)).await;
         let agreed = match known {
             Ok(Ok(known)) => settle::agrees(&regions, &known),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("placement does not answer".into()),
+            Err(_) => Err("placement does not respond".into()),
         };
         match agreed {
-            Ok(()) if settle::rests(world).as_ref() == Ok(&regions) => return Some(regions),
+            Ok(()) if settle::converged_regions(world).as_ref() == Ok(&regions) => {
+                return Some(regions);
+            }
             Ok(()) => reason = "it moves on".into(),
             Err(why) => reason = why,
         }
     }
     let what = format!("{reason}\n{}", world.describe().await);
-    journal.violated("the cluster comes to rest", what);
+    journal.violated("the cluster converges", what);
     None
 }
 
 /// The files of snapshots go when these are installed or not wanted.
-async fn no_files_stay(world: &mut World, journal: &Journal) {
-    let until = Instant::now() + REST_WITHIN;
+async fn await_snapshot_cleanup(world: &mut World, journal: &Journal) {
+    let until = Instant::now() + CONVERGENCE_TIMEOUT;
     while let Err(what) = settle::has_no_files_of_snapshots(world) {
         if Instant::now() >= until {
             journal.violated("nothing is left over", what);
             return;
         }
-        world.drive(tokio::time::sleep(CLEANED)).await;
+        world.drive(tokio::time::sleep(CLEANUP_POLL_INTERVAL)).await;
     }
 }
 
 /// Every key can be read and written within this time.
-pub async fn serve(world: &mut World, journal: &Journal, patience: Duration) {
-    let around = world.around.clone();
-    let history = around.history.clone();
+pub async fn serve(world: &mut World, journal: &Journal, max_wait: Duration) {
+    let env = world.env.clone();
+    let history = env.history.clone();
     let keys: Vec<_> = {
         let mut history = history.lock();
-        (0..history.places()).map(|place| history.key(place)).collect()
+        (0..history.positions()).map(|position| history.key(position)).collect()
     };
     let serving = async {
-        let placement = connect(&around, Host(CLIENTS + 92)).await;
-        let client = KvClient::new(placement, []).with_deadline(patience);
+        let placement = connect(&env, Host(CLIENTS + 92)).await;
+        let client = KvClient::new(placement, []).with_deadline(max_wait);
         for key in keys {
             use crate::history::Operation::{Read, Write};
             let value = history.lock().fresh_value();
@@ -308,11 +310,11 @@ pub async fn serve(world: &mut World, journal: &Journal, patience: Duration) {
 /// Reads every key that was ever written, also under names that are no longer in use, one by one
 /// and all at once.
 async fn read_all(world: &mut World, journal: &Journal) {
-    let around = world.around.clone();
-    let history = around.history.clone();
+    let env = world.env.clone();
+    let history = env.history.clone();
     let reading = async {
         use crate::history::Operation::Read;
-        let placement = connect(&around, Host(CLIENTS + 93)).await;
+        let placement = connect(&env, Host(CLIENTS + 93)).await;
         let client = KvClient::new(placement, []).with_deadline(Duration::from_secs(10));
         let keys = history.lock().keys();
         let mut seen = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! Many runs at once, each in a process of its own.
+//! The runner, which executes many seeds in parallel, each in a process of its own, and collects
+//! their reports.
 //!
 //! A process and not a thread: the runtime's choices depend on how many runtimes the process had
 //! before, and a run must not depend on other runs. It also keeps a run that never ends, or takes
@@ -18,17 +19,17 @@ use crate::plan::Plan;
 use crate::run::Outcome;
 
 /// How long one run may take by the clock on the wall: some thirty times what the longest take.
-const ENDS_WITHIN: Duration = Duration::from_secs(180);
-/// How often a process is looked at.
-const LOOK: Duration = Duration::from_millis(5);
+const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+/// The interval at which a run's process is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The promise that a run breaks which takes its process with it, or never ends.
-const ENDS: &str = "a run ends";
+/// The invariant that a run violates which takes its process with it, or never ends.
+const RUN_ENDS: &str = "a run ends";
 
-/// Which part of a plan is run: what its seed decides, without what was cut away.
+/// Which part of a plan is run: what its seed decides, without what shrinking has omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cut {
-    /// Faults that do not happen, by their places in the plan.
+pub struct Omissions {
+    /// Faults that do not happen, by their indexes in the plan.
     pub faults: BTreeSet<usize>,
     /// Actors that do not act.
     pub actors: BTreeSet<usize>,
@@ -38,7 +39,7 @@ pub struct Cut {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
     pub seed: u64,
-    pub cut: Cut,
+    pub omissions: Omissions,
     /// A mistake to make on purpose, by its name.
     pub bug: Option<String>,
 }
@@ -49,14 +50,14 @@ pub struct Report {
     pub seed: u64,
     pub hash: u64,
     pub operations: u64,
-    pub rested_ms: u64,
+    pub converged_ms: u64,
     pub counts: Counts,
     pub violation: Option<(String, String)>,
 }
 
 impl Job {
     pub fn of(seed: u64) -> Job {
-        Job { seed, cut: Cut::default(), bug: None }
+        Job { seed, omissions: Omissions::default(), bug: None }
     }
 
     /// What is run.
@@ -64,7 +65,7 @@ impl Job {
     /// # Errors
     /// When this build knows no such mistake.
     pub fn plan(&self) -> Result<Plan, String> {
-        let plan = Plan::of(self.seed).without(&self.cut.faults, &self.cut.actors);
+        let plan = Plan::of(self.seed).without(&self.omissions.faults, &self.omissions.actors);
         let Some(name) = &self.bug else { return Ok(plan) };
         #[cfg(feature = "mutants")]
         if let Some(bug) = esker_mutants::Bug::named(name) {
@@ -76,8 +77,10 @@ impl Job {
     /// The arguments by which the program runs it.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec!["--seed".to_owned(), self.seed.to_string()];
-        let lists =
-            [("--without-faults", &self.cut.faults), ("--without-actors", &self.cut.actors)];
+        let lists = [
+            ("--without-faults", &self.omissions.faults),
+            ("--without-actors", &self.omissions.actors),
+        ];
         for (name, list) in lists {
             if !list.is_empty() {
                 let list: Vec<String> = list.iter().map(usize::to_string).collect();
@@ -102,7 +105,7 @@ impl Job {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let (said, complained) = (child.stdout.take(), child.stderr.take());
+        let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
         let read = |pipe: Option<Box<dyn io::Read + Send>>| {
             std::thread::spawn(move || {
                 let mut text = Vec::new();
@@ -112,33 +115,33 @@ impl Job {
                 String::from_utf8_lossy(&text).into_owned()
             })
         };
-        let said = read(said.map(|pipe| Box::new(pipe) as _));
-        let complained = read(complained.map(|pipe| Box::new(pipe) as _));
+        let stdout = read(stdout.map(|pipe| Box::new(pipe) as _));
+        let stderr = read(stderr.map(|pipe| Box::new(pipe) as _));
         let began = Instant::now();
         let status = loop {
             if let Some(status) = child.try_wait()? {
                 break Some(status);
             }
-            if began.elapsed() > ENDS_WITHIN {
+            if began.elapsed() > RUN_TIMEOUT {
                 child.kill()?;
                 child.wait()?;
                 break None;
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         };
-        let said = said.join().unwrap_or_default();
-        let complained = complained.join().unwrap_or_default();
+        let stdout = stdout.join().unwrap_or_default();
+        let stderr = stderr.join().unwrap_or_default();
         let ended = match status {
-            None => format!("it had not ended after {ENDS_WITHIN:?}"),
-            Some(status) => format!("its process ended with {status}\n{complained}"),
+            None => format!("it had not ended after {RUN_TIMEOUT:?}"),
+            Some(status) => format!("its process ended with {status}\n{stderr}"),
         };
-        Ok(Report::parse(&said).unwrap_or_else(|| Report {
+        Ok(Report::parse(&stdout).unwrap_or_else(|| Report {
             seed: self.seed,
             hash: 0,
             operations: 0,
-            rested_ms: 0,
+            converged_ms: 0,
             counts: Counts::new(),
-            violation: Some((ENDS.to_owned(), ended)),
+            violation: Some((RUN_ENDS.to_owned(), ended)),
         }))
     }
 }
@@ -146,26 +149,27 @@ impl Job {
 impl fmt::Display for Report {
     /// What `Report::parse` reads.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { seed, hash, operations, rested_ms, counts, violation } = self;
-        writeln!(f, "report {seed} {hash} {operations} {rested_ms}")?;
+        let Report { seed, hash, operations, converged_ms, counts, violation } = self;
+        writeln!(f, "report {seed} {hash} {operations} {converged_ms}")?;
         let counts: Vec<String> =
             counts.iter().map(|(what, count)| format!("{count} {what}")).collect();
         writeln!(f, "{}", counts.join(", "))?;
         match violation {
             None => writeln!(f, "kept"),
-            Some((promise, what)) => write!(f, "broken {promise}\n{what}"),
+            Some((invariant, what)) => write!(f, "broken {invariant}\n{what}"),
         }
     }
 }
 
 impl Report {
     pub fn of(seed: u64, outcome: &Outcome) -> Report {
-        let of = |Violation { promise, what }: &Violation| ((*promise).to_owned(), what.clone());
+        let of =
+            |Violation { invariant, what }: &Violation| ((*invariant).to_owned(), what.clone());
         Report {
             seed,
             hash: outcome.hash,
             operations: outcome.operations as u64,
-            rested_ms: u64::try_from(outcome.rested_after.as_millis()).unwrap_or(u64::MAX),
+            converged_ms: u64::try_from(outcome.converged_after.as_millis()).unwrap_or(u64::MAX),
             counts: outcome.counts.clone(),
             violation: outcome.violation.as_ref().map(of),
         }
@@ -176,7 +180,7 @@ impl Report {
         let mut numbers =
             first.strip_prefix("report ")?.split(' ').map_while(|number| number.parse().ok());
         let mut number = || numbers.next();
-        let (seed, hash, operations, rested_ms) = (number()?, number()?, number()?, number()?);
+        let (seed, hash, operations, converged_ms) = (number()?, number()?, number()?, number()?);
         let (counts, rest) = rest.split_once('\n')?;
         let count = |count: &str| {
             let (count, what) = count.split_once(' ')?;
@@ -185,15 +189,15 @@ impl Report {
         let counts = counts.split(", ").filter_map(count).collect();
         let violation = match rest.strip_prefix("broken ") {
             Some(broken) => {
-                let (promise, what) = broken.split_once('\n')?;
-                Some((promise.to_owned(), what.to_owned()))
+                let (invariant, what) = broken.split_once('\n')?;
+                Some((invariant.to_owned(), what.to_owned()))
             }
             None => {
                 rest.strip_prefix("kept")?;
                 None
             }
         };
-        Some(Report { seed, hash, operations, rested_ms, counts, violation })
+        Some(Report { seed, hash, operations, converged_ms, counts, violation })
     }
 }
 
@@ -202,42 +206,42 @@ impl Report {
 pub struct Summary {
     pub runs: u64,
     pub operations: u64,
-    /// The longest that a cluster took to come to rest.
-    pub longest_rest_ms: u64,
+    /// The longest that a cluster took to converge.
+    pub longest_convergence_ms: u64,
     pub counts: Counts,
 }
 
 /// Runs on all cores.
-pub struct Fleet {
+pub struct Runner {
     /// The program that a run's process is.
     pub program: PathBuf,
     pub threads: usize,
-    /// Goes on when a promise was broken, and says so each time.
-    pub goes_on: bool,
+    /// Goes on when an invariant was violated, and says so each time.
+    pub keep_going: bool,
 }
 
-impl Fleet {
+impl Runner {
     /// One run for each core at a time.
-    pub fn new(program: PathBuf) -> Fleet {
+    pub fn new(program: PathBuf) -> Runner {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        Fleet { program, threads, goes_on: false }
+        Runner { program, threads, keep_going: false }
     }
 
-    /// Runs the jobs in their order, until one breaks a promise: its report then is the error.
+    /// Runs the jobs in their order, until one violates an invariant: its report then is the error.
     /// `progress` is called with the number of those that are done.
     ///
     /// # Errors
-    /// The first report of a broken promise, or why a process could not be started.
+    /// The first report of a violation, or why a process could not be started.
     pub fn run(
         &self,
         jobs: &[Job],
         mut progress: impl FnMut(u64),
     ) -> Result<Summary, Box<(Job, Report)>> {
         let (next, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
-        let (tell, reports) = mpsc::channel();
+        let (sender, reports) = mpsc::channel();
         std::thread::scope(|scope| {
             for _ in 0..self.threads.max(1) {
-                let (tell, next, is_over) = (tell.clone(), &next, &is_over);
+                let (sender, next, is_over) = (sender.clone(), &next, &is_over);
                 scope.spawn(move || {
                     while !is_over.load(Ordering::SeqCst) {
                         let index = next.fetch_add(1, Ordering::SeqCst);
@@ -249,33 +253,34 @@ impl Fleet {
                             seed: job.seed,
                             hash: 0,
                             operations: 0,
-                            rested_ms: 0,
+                            converged_ms: 0,
                             counts: Counts::new(),
-                            violation: Some((ENDS.to_owned(), error.to_string())),
+                            violation: Some((RUN_ENDS.to_owned(), error.to_string())),
                         });
-                        if tell.send((job.clone(), report)).is_err() {
+                        if sender.send((job.clone(), report)).is_err() {
                             return;
                         }
                     }
                 });
             }
-            drop(tell);
+            drop(sender);
             let mut summary = Summary::default();
             let mut broken = None;
             for (job, report) in reports {
                 summary.runs += 1;
                 summary.operations += report.operations;
-                summary.longest_rest_ms = summary.longest_rest_ms.max(report.rested_ms);
+                summary.longest_convergence_ms =
+                    summary.longest_convergence_ms.max(report.converged_ms);
                 for (what, count) in &report.counts {
                     *summary.counts.entry(what.clone()).or_default() += count;
                 }
                 progress(summary.runs);
-                let Some((promise, what)) = &report.violation else { continue };
-                if self.goes_on {
+                let Some((invariant, what)) = &report.violation else { continue };
+                if self.keep_going {
                     let first = what.lines().next().unwrap_or_default();
-                    println!("seed {} broke a promise: {promise}: {first}", job.seed);
+                    println!("seed {} violated an invariant: {invariant}: {first}", job.seed);
                 }
-                is_over.store(!self.goes_on, Ordering::SeqCst);
+                is_over.store(!self.keep_going, Ordering::SeqCst);
                 broken.get_or_insert(Box::new((job, report)));
             }
             broken.map_or(Ok(summary), Err)

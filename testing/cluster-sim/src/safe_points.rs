@@ -15,7 +15,7 @@ use esker_rpc::proto::kvrpcpb::{CommitRequest, Context, Mutation, PrewriteReques
 use esker_rpc::service::{Reply, Request};
 
 use crate::history::text;
-use crate::world::Surroundings;
+use crate::world::Environment;
 
 /// The setting `gc-life-time` of simulated clusters.
 pub const LIFE_TIME: Duration = Duration::from_secs(6);
@@ -26,7 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client that leaves everything to the cluster.
 pub struct Careless<'a> {
     pub client: TxnClient,
-    pub around: &'a Surroundings,
+    pub env: &'a Environment,
 }
 
 impl Careless<'_> {
@@ -37,17 +37,17 @@ impl Careless<'_> {
         pause: impl Future<Output = ()>,
         ahead: Duration,
     ) -> Result<(), ClientError> {
-        let (placement, journal) = (self.client.kv().placement(), &self.around.journal);
+        let (placement, journal) = (self.client.kv().placement(), &self.env.journal);
         // Before and after the keys of all workloads, so that a split often lies between them.
         let primary = Bytes::from(format!("{PREFIX}!primary"));
         if let Some(abandoned) = self.abandon(&primary).await {
-            self.around.transactions.lock().abandoned.push(abandoned);
+            self.env.transactions.lock().abandoned.push(abandoned);
         }
         // Now the primary's commit record is garbage.
         self.client.put(primary, "later").await?;
         let point = self.client.timestamp().await?;
         pause.await;
-        self.around.transactions.lock().note_safe_point(point);
+        self.env.transactions.lock().record_safe_point(point);
         placement.update_gc_safe_point(point.0).await?;
         journal.count("safe points set without resolving locks");
 
@@ -58,7 +58,7 @@ impl Careless<'_> {
                 journal.count("future safe points refused")
             }
             // Its time may have come meanwhile. The audit decides.
-            _ => self.around.transactions.lock().note_safe_point(future),
+            _ => self.env.transactions.lock().record_safe_point(future),
         }
         Ok(())
     }
@@ -124,10 +124,10 @@ async fn send<R: Into<Request>>(
 /// locks have been resolved, and every abandoned secondary must be committed.
 pub async fn audit(
     client: &TxnClient,
-    around: &Surroundings,
+    env: &Environment,
     is_final: bool,
 ) -> Result<(), ClientError> {
-    let (placement, journal) = (client.kv().placement(), &around.journal);
+    let (placement, journal) = (client.kv().placement(), &env.journal);
     let published = placement.gc_status().await?.safe_point;
     let state = placement.gc_state().await?;
     let now = client.timestamp().await?;
@@ -135,10 +135,10 @@ pub async fn audit(
     if highest > now.0 {
         journal.violated("no safe point is in the future", format!("{highest} at {}", now.0));
     }
-    if is_final && published > around.transactions.lock().requested_safe_point() {
+    if is_final && published > env.transactions.lock().requested_safe_point() {
         journal.count("safe points moved automatically");
     }
-    let abandoned = around.transactions.lock().abandoned.clone();
+    let abandoned = env.transactions.lock().abandoned.clone();
     for (key, commit) in abandoned.iter().filter(|(_, commit)| is_final || *commit <= published) {
         let found = client.history(key.clone()).await?;
         if found.lock.is_some() || found.versions.iter().all(|known| known.commit_ts != *commit) {
@@ -149,7 +149,7 @@ pub async fn audit(
             journal.violated("no safe point passes an unresolved lock", what);
         }
         journal.count("abandoned secondaries checked");
-        around.transactions.lock().abandoned.retain(|(other, _)| other != key);
+        env.transactions.lock().abandoned.retain(|(other, _)| other != key);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What must be so when the faults are over.
+//! The checks of a cluster after the faults: convergence, equal replicas and no leftovers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use crate::world::World;
 /// How many replicas placement gives each region.
 pub const REPLICAS: usize = 3;
 
-/// The regions of a cluster at rest, by where they begin.
+/// The regions of a converged cluster, by where they begin.
 pub type Regions = Vec<Arc<Region>>;
 
-/// Whether the cluster has come to rest: its regions, or what is still in motion.
-pub fn rests(world: &World) -> Result<Regions, String> {
+/// Whether the cluster has converged: its regions, or what is still in motion.
+pub fn converged_regions(world: &World) -> Result<Regions, String> {
     if let Some(down) = world.machines.values().find(|machine| machine.on().is_none()) {
         return Err(format!("{} is down", down.host));
     }
     if let Some((host, _)) = world.running().find(|(_, store)| store.is_full()) {
-        return Err(format!("{host} has room, and does not know"));
+        return Err(format!("{host} has free space, and does not know"));
     }
     let stores: BTreeMap<StoreId, &StoreHandle> =
         world.running().map(|(_, store)| (store.store_id(), store)).collect();
@@ -86,7 +86,7 @@ fn has_settled(
     if applied.len() != 1 {
         return Err(format!("the replicas of region {id} are at {applied:?}"));
     }
-    match world.around.leaders.lock().of(id).len() {
+    match world.env.leaders.lock().of(id).len() {
         1 => Ok(()),
         leaders => Err(format!("region {id} has {leaders} leaders")),
     }
@@ -153,7 +153,7 @@ pub fn compare(world: &World, regions: &Regions) -> Result<(), String> {
                 None if known.len() != content.len() => {
                     format!("{} pairs and {}", known.len(), content.len())
                 }
-                None => format!("remembered writes {memory} and {remembered}"),
+                None => format!("deduplicated writes {memory} and {remembered}"),
             };
             return Err(format!(
                 "region {} on store {other} and on store {}: {differs}",

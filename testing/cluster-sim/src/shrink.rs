@@ -1,64 +1,64 @@
-//! Cutting a run that breaks a promise down to what is needed for it.
+//! The shrinker, which reduces a failing run to the faults and actors that its violation needs.
 
 use std::path::Path;
 
-use crate::runner::{Cut, Job, Report};
+use crate::runner::{Job, Omissions, Report};
 
-/// Runs that are spent on cutting one down.
-const ATTEMPTS: usize = 120;
+/// Runs that are spent on shrinking one.
+const MAX_ATTEMPTS: usize = 120;
 
-/// The shortest run that was found which breaks the same promise, and its report.
+/// The shortest run that was found which violates the same invariant, and its report.
 pub fn shrink(
     program: &Path,
     job: Job,
     report: Report,
     mut progress: impl FnMut(usize),
 ) -> (Job, Report) {
-    let Some((promise, _)) = report.violation.clone() else { return (job, report) };
+    let Some((invariant, _)) = report.violation.clone() else { return (job, report) };
     let mut best = (job, report);
     let mut attempts = 0;
     let plan = crate::plan::Plan::of(best.0.seed);
     let (faults, actors) = (plan.faults.len(), plan.actors.len());
-    let mut attempt = |best: &mut (Job, Report), cut: Cut| -> bool {
+    let mut attempt = |best: &mut (Job, Report), omissions: Omissions| -> bool {
         attempts += 1;
         progress(attempts);
-        let job = Job { cut, ..best.0.clone() };
+        let job = Job { omissions, ..best.0.clone() };
         let Ok(report) = job.run(program) else { return false };
-        let is_same = report.violation.as_ref().is_some_and(|(broken, _)| *broken == promise);
+        let is_same = report.violation.as_ref().is_some_and(|(broken, _)| *broken == invariant);
         if is_same {
             *best = (job, report);
         }
         is_same
     };
-    // Large pieces first, then smaller ones; once more while that still takes something away.
-    let mut piece = faults.max(1).div_ceil(2);
-    let mut left = ATTEMPTS;
+    // Large chunks first, then smaller ones; once more while that still takes something away.
+    let mut chunk = faults.max(1).div_ceil(2);
+    let mut left = MAX_ATTEMPTS;
     loop {
         let mut found = false;
         let mut start = 0;
         while start < faults && left > 0 {
-            let end = (start + piece).min(faults);
-            let mut cut = best.0.cut.clone();
-            let before = cut.faults.len();
-            cut.faults.extend(start..end);
-            if cut.faults.len() > before {
+            let end = (start + chunk).min(faults);
+            let mut omissions = best.0.omissions.clone();
+            let before = omissions.faults.len();
+            omissions.faults.extend(start..end);
+            if omissions.faults.len() > before {
                 left -= 1;
-                found |= attempt(&mut best, cut);
+                found |= attempt(&mut best, omissions);
             }
             start = end;
         }
-        if piece == 1 {
+        if chunk == 1 {
             for actor in 0..actors {
-                let mut cut = best.0.cut.clone();
-                if left > 0 && cut.actors.insert(actor) {
+                let mut omissions = best.0.omissions.clone();
+                if left > 0 && omissions.actors.insert(actor) {
                     left -= 1;
-                    found |= attempt(&mut best, cut);
+                    found |= attempt(&mut best, omissions);
                 }
             }
             if !found || left == 0 {
                 return best;
             }
         }
-        piece = piece.div_ceil(2);
+        chunk = chunk.div_ceil(2);
     }
 }

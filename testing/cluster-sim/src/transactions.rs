@@ -1,4 +1,4 @@
-//! Transactions beside everything else: where their keys are, and what must be so of them at the end.
+//! The transactional workloads of a run: the positions of their keys, and their final checks.
 //!
 //! The workloads and the checkers are those of `esker_histories`. Plans in which data is lost on purpose
 //! have no transactions: nobody promises that one is whole when a part of it is lost.
@@ -18,47 +18,47 @@ use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
 use crate::safe_points;
 use crate::settle::Regions;
-use crate::world::{Surroundings, World};
+use crate::world::{Environment, World};
 
 /// Who resolves the last locks.
 const HOST: Host = Host(CLIENTS + 99);
 /// How long a request may take then.
-const SERVED_WITHIN: Duration = Duration::from_secs(10);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where operators split and what they move: each key as it is stored. The last one of a workload
 /// comes once more with something behind it. That is among its versions, where no region may end.
-pub fn places(workloads: &[Workload]) -> Vec<Bytes> {
-    let mut places = Vec::new();
+pub fn positions(workloads: &[Workload]) -> Vec<Bytes> {
+    let mut positions = Vec::new();
     for workload in workloads {
-        places.extend(workload.keys().iter().map(|key| memcomparable::encode(key.as_bytes())));
-        let among = places.last().map(|last| Bytes::from([last, &b"\xf9\xd0"[..]].concat()));
-        places.extend(among);
+        positions.extend(workload.keys().iter().map(|key| memcomparable::encode(key.as_bytes())));
+        let among = positions.last().map(|last| Bytes::from([last, &b"\xf9\xd0"[..]].concat()));
+        positions.extend(among);
     }
-    places
+    positions
 }
 
 /// Resolves all locks, reads every key for the history, and audits the safe points.
 pub async fn conclude(world: &mut World) {
-    let around = world.around.clone();
+    let env = world.env.clone();
     let concluding = async {
-        let client = KvClient::new(connect(&around, HOST).await, []).with_deadline(SERVED_WITHIN);
+        let client = KvClient::new(connect(&env, HOST).await, []).with_deadline(SERVE_TIMEOUT);
         let client = TxnClient::new(client);
-        safe_points::audit(&client, &around, false).await?;
+        safe_points::audit(&client, &env, false).await?;
         // Only the actors of transactions set it.
-        if around.transactions.lock().gc_life_time.is_none() {
+        if env.transactions.lock().gc_life_time.is_none() {
             return Ok(());
         }
-        Session::new(client.clone(), around.transactions.clone(), 0).conclude().await?;
-        safe_points::audit(&client, &around, true).await
+        Session::new(client.clone(), env.transactions.clone(), 0).conclude().await?;
+        safe_points::audit(&client, &env, true).await
     };
     if let Err(error) = world.drive(concluding).await {
-        around.journal.violated("every lock can be resolved", error.to_string());
+        env.journal.violated("every lock can be resolved", error.to_string());
     }
 }
 
-/// Looks at a cluster at rest after [`conclude`]: no store has a lock, and each key is in one region.
+/// Looks at a cluster converged after [`conclude`]: no store has a lock, and each key is in one region.
 pub fn inspect(world: &World, regions: &Regions) {
-    let journal = &world.around.journal;
+    let journal = &world.env.journal;
     for (host, store) in world.running() {
         let view = store.engine().snapshot();
         let mut locks = view.iter(Cf::Lock, b"", None);
@@ -78,10 +78,10 @@ pub fn inspect(world: &World, regions: &Regions) {
 }
 
 /// Has the history checked, and counts what happened in it.
-pub fn check(around: &Surroundings) {
-    let (history, journal) = (around.transactions.lock(), &around.journal);
+pub fn check(env: &Environment) {
+    let (history, journal) = (env.transactions.lock(), &env.journal);
     if let Err(violation) = check::all(&history) {
-        journal.violated(violation.promise, violation.what);
+        journal.violated(violation.invariant, violation.what);
     }
     for (what, count) in &history.counts {
         journal.count_times(what, *count);

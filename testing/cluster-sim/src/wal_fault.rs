@@ -1,7 +1,7 @@
-//! A disk that loses or corrupts the synced tail of a log's WAL, and what must come of it.
+//! Faults that lose or corrupt the synced tail of a log's WAL, and the audit of their outcome.
 //!
 //! [`LogAudit`] follows each machine's log in every run, whatever the faults. A store or a member
-//! never runs with less than it had synced, and none is taken for damaged whose WAL was left alone.
+//! never runs with less than it had synced, and none is taken for corrupt whose WAL was left alone.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,7 @@ use esker_model::StoreId;
 /// What happens to the newest WAL file while its machine is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalFault {
-    /// So many bytes are cut off its end.
+    /// So many bytes are truncated from its end.
     Shortened {
         bytes: usize,
     },
@@ -59,7 +59,7 @@ pub struct LogAudit {
     /// The store or member that ran last, and how far it had synced its log.
     synced: Option<(StoreId, u64)>,
     /// Whether a [`WalFault`] came since then.
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
 impl LogAudit {
@@ -69,18 +69,18 @@ impl LogAudit {
     }
 
     /// A store is about to speak, with a log that was recovered up to `sequence`. Returns whether it
-    /// takes the place of one with a damaged WAL.
+    /// takes the place of one with a corrupt WAL.
     ///
     /// # Errors
     /// When it has lost synced writes, or replaces a store whose log was intact.
     pub fn admit(&mut self, store: StoreId, sequence: u64) -> Result<bool, String> {
-        let is_damaged = std::mem::take(&mut self.is_damaged);
+        let is_corrupt = std::mem::take(&mut self.is_corrupt);
         match self.synced.replace((store, sequence)) {
             Some((last, synced)) if last == store && sequence < synced => {
                 Err(format!("store {store} starts at change {sequence}, and had synced {synced}"))
             }
-            Some((last, _)) if last != store && !is_damaged => {
-                Err(format!("store {last} was given up, although its log was intact"))
+            Some((last, _)) if last != store && !is_corrupt => {
+                Err(format!("store {last} was abandoned, although its log was intact"))
             }
             last => Ok(last.is_some_and(|(last, _)| last != store)),
         }

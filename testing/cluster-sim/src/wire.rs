@@ -1,4 +1,4 @@
-//! Messages between stores, and what leaves a simulated store.
+//! The simulated transport between stores: packets in flight, and each store's outbox.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,21 +14,21 @@ use esker_rpc::proto::esker::RaftMessage;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::actors::hot_keys::Crowd;
+use crate::actors::hot_keys::HotKeys;
 use crate::journal::Journal;
 use crate::network::{Host, Network};
 
 /// What is on its way from one store to another.
-pub struct Parcel {
+pub struct Packet {
     pub from: Host,
     /// Which life of the sending machine it comes from.
     pub life: u64,
     pub sender: StoreId,
     pub to: StoreId,
-    pub content: ParcelContent,
+    pub content: PacketContent,
 }
 
-pub enum ParcelContent {
+pub enum PacketContent {
     Message(RaftMessage),
     Snapshot(RaftMessage, Box<RegionSnapshotSource>),
 }
@@ -36,21 +36,21 @@ pub enum ParcelContent {
 /// All that is on its way, by when it arrives.
 #[derive(Default)]
 pub struct Wire {
-    parcels: BTreeMap<(Instant, u64), Parcel>,
+    packets: BTreeMap<(Instant, u64), Packet>,
     sent: u64,
 }
 
 impl Wire {
     /// It arrives then.
-    pub fn put(&mut self, at: Instant, parcel: Parcel) {
+    pub fn put(&mut self, at: Instant, packet: Packet) {
         self.sent += 1;
-        self.parcels.insert((at, self.sent), parcel);
+        self.packets.insert((at, self.sent), packet);
     }
 
     /// What has arrived.
-    pub fn due(&mut self, now: Instant) -> Vec<Parcel> {
-        let later = self.parcels.split_off(&(now, u64::MAX));
-        std::mem::replace(&mut self.parcels, later).into_values().collect()
+    pub fn due(&mut self, now: Instant) -> Vec<Packet> {
+        let later = self.packets.split_off(&(now, u64::MAX));
+        std::mem::replace(&mut self.packets, later).into_values().collect()
     }
 }
 
@@ -111,20 +111,20 @@ pub struct SimulatedOutbox {
 }
 
 impl SimulatedOutbox {
-    fn put(&self, to: StoreId, content: ParcelContent) -> bool {
+    fn put(&self, to: StoreId, content: PacketContent) -> bool {
         let Some(there) = self.hosts.lock().get(&to).copied() else { return false };
-        let Some(delay) = self.network.fate(self.host, there) else { return false };
+        let Some(delay) = self.network.delivery_delay(self.host, there) else { return false };
         let (from, life, sender) = (self.host, self.life, self.store);
-        let parcel = Parcel { from, life, sender, to, content };
-        self.wire.lock().put(Instant::now() + delay, parcel);
+        let packet = Packet { from, life, sender, to, content };
+        self.wire.lock().put(Instant::now() + delay, packet);
         true
     }
 
     /// Reads back what a message promises: a vote and an acknowledgement say that something is in
     /// the log.
-    fn check_promise(&self, region: RegionId, message: &Message) {
+    fn check_durability(&self, region: RegionId, message: &Message) {
         let broken = |what: String| {
-            // A peer that has left for good may still say what it had promised before.
+            // A peer that has left permanently may still say what it had promised before.
             if let Ok(Some(RegionState::Tombstone { peer, .. })) = region_state(&self.kv, region)
                 && peer == message.from
             {
@@ -179,27 +179,27 @@ impl SimulatedOutbox {
 impl Outbox for SimulatedOutbox {
     fn send(&self, message: Envelope) {
         if let Content::Consensus(consensus) = &message.content {
-            self.check_promise(message.address.region, &consensus.message);
+            self.check_durability(message.address.region, &consensus.message);
         }
         let to = message.address.to.store;
         let wire = message.into_wire();
-        self.put(to, ParcelContent::Message(wire));
+        self.put(to, PacketContent::Message(wire));
     }
 
     fn send_snapshot(&self, message: Envelope, source: RegionSnapshotSource) {
         let (to, region) = (message.address.to.store, message.address.region);
-        self.journal.note(self.host, format_args!("sends {to} a snapshot of region {region}"));
+        self.journal.trace(self.host, format_args!("sends {to} a snapshot of region {region}"));
         self.journal.count("snapshots sent");
         // One that is lost is reported by whoever waits for it: see the machine's deliveries.
         let (from, life, sender) = (self.host, self.life, self.store);
         let there = self.hosts.lock().get(&to).copied();
-        let fate = there.and_then(|there| self.network.fate(self.host, there));
-        let content = ParcelContent::Snapshot(message.into_wire(), Box::new(source));
-        let parcel = Parcel { from, life, sender, to, content };
+        let delivery_delay = there.and_then(|there| self.network.delivery_delay(self.host, there));
+        let content = PacketContent::Snapshot(message.into_wire(), Box::new(source));
+        let packet = Packet { from, life, sender, to, content };
         // A lost one arrives nowhere, late, so that its sender hears of it.
-        let to = if fate.is_some() { parcel.to } else { StoreId(0) };
-        let delay = fate.unwrap_or(std::time::Duration::from_millis(500)) * 4;
-        self.wire.lock().put(Instant::now() + delay, Parcel { to, ..parcel });
+        let to = if delivery_delay.is_some() { packet.to } else { StoreId(0) };
+        let delay = delivery_delay.unwrap_or(std::time::Duration::from_millis(500)) * 4;
+        self.wire.lock().put(Instant::now() + delay, Packet { to, ..packet });
     }
 
     fn report_region(&self, report: RegionReport) {
@@ -217,21 +217,21 @@ impl Outbox for SimulatedOutbox {
 
     fn region_hot(&self, hot: HotRegion) {
         self.journal.count("regions hot");
-        if !Crowd::may_be_cut_at(&hot.key) {
+        if !HotKeys::may_split_at(&hot.key) {
             let what = format!("{}: {hot:?}", self.host);
-            self.journal.violated("load that does not divide is left alone", what);
+            self.journal.violated("load that cannot be split is left alone", what);
         }
         self.audience.region_hot(hot);
     }
 
     fn replica_may_be_stale(&self, region: RegionId) {
-        self.journal.count("replicas that strayed");
+        self.journal.count("stale peers");
         self.audience.replica_may_be_stale(region);
     }
 
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool) {
         if here {
-            self.journal.note(self.host, format_args!("leads region {region} in term {term}"));
+            self.journal.trace(self.host, format_args!("leads region {region} in term {term}"));
         }
         self.leaders.lock().heard(region, term, self.host, here);
         self.audience.leadership(RegionLeader { term, leader, here });

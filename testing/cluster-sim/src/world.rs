@@ -1,4 +1,4 @@
-//! The cluster, its surroundings, and the passing of time.
+//! The simulated world: the machines, their environment and virtual time. It injects the faults.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -26,14 +26,14 @@ use crate::machine::{Machine, Role, Stalls};
 use crate::network::{Host, Network};
 use crate::plan::{Limits, MAX_STORES, Plan};
 use crate::wal_fault::WalFault;
-use crate::wire::{Leaders, ParcelContent, Wire};
+use crate::wire::{Leaders, PacketContent, Wire};
 
 /// How often the parts of the stores get a turn.
 pub const TICK: Duration = Duration::from_millis(5);
 
 /// What every machine and client has around it.
 #[derive(Clone)]
-pub struct Surroundings {
+pub struct Environment {
     pub journal: Journal,
     pub network: Network,
     pub wire: Arc<Mutex<Wire>>,
@@ -42,8 +42,8 @@ pub struct Surroundings {
     pub leaders: Arc<Mutex<Leaders>>,
     /// Of the placement driver's own region.
     pub member_leaders: Arc<Mutex<Leaders>>,
-    /// Where the stores of this moment answer.
-    pub doors: Arc<Mutex<BTreeMap<Host, Arc<StoreSlot>>>>,
+    /// Where the stores of this moment serve.
+    pub store_slots: Arc<Mutex<BTreeMap<Host, Arc<StoreSlot>>>>,
     /// The addresses of the placement driver's members.
     pub members: Vec<String>,
     pub history: Arc<Mutex<History>>,
@@ -53,7 +53,7 @@ pub struct Surroundings {
 }
 
 pub struct World {
-    pub around: Surroundings,
+    pub env: Environment,
     pub machines: BTreeMap<Host, Machine>,
     rng: ChaCha8Rng,
     /// When the clocks began, also those of machines that come later.
@@ -61,8 +61,8 @@ pub struct World {
     members: u32,
     stores: u32,
     limits: Limits,
-    /// The places behind those of raw keys.
-    further_places: Vec<Bytes>,
+    /// The positions after those of raw keys.
+    further_positions: Vec<Bytes>,
     /// How many voters a region has at least when an operator removes one.
     least_voters: usize,
     /// What is done to the cluster from outside.
@@ -76,31 +76,31 @@ impl World {
         let rng = ChaCha8Rng::seed_from_u64(plan.seed ^ 0x5eed);
         let began = Instant::now();
         let members = (0..plan.members).map(Host::member).map(member_address).collect();
-        let around = Surroundings {
+        let env = Environment {
             journal,
             network: Network::new(plan.seed ^ 0x0e70, plan.quality),
             wire: Arc::default(),
             hosts: Arc::default(),
             leaders: Arc::default(),
             member_leaders: Arc::default(),
-            doors: Arc::default(),
+            store_slots: Arc::default(),
             members,
-            history: Arc::new(Mutex::new(History::new(plan.places))),
+            history: Arc::new(Mutex::new(History::new(plan.positions))),
             transactions: Arc::default(),
             root: root.to_owned(),
         };
-        let operator = crate::operator::Operator::new(&around);
+        let operator = crate::operator::Operator::new(&env);
         // A disk that is lost while a region comes down to two voters may take data with it.
         let least_voters = if plan.loses_disks() { 4 } else { 3 };
         let mut world = World {
-            around,
+            env,
             machines: BTreeMap::new(),
             rng,
             began,
             members: 0,
             stores: 0,
             limits: plan.limits,
-            further_places: crate::transactions::places(&plan.workloads),
+            further_positions: crate::transactions::positions(&plan.workloads),
             least_voters,
             operator,
             pending_wal_fault: None,
@@ -114,7 +114,7 @@ impl World {
         Ok(world)
     }
 
-    /// A machine for a placement member: a founder by its number, or one that waits to be let in.
+    /// A machine for a placement member: an initial member by its number, or one that waits to be let in.
     pub fn add_member(&mut self, number: Option<u64>) -> std::io::Result<Host> {
         let host = Host::member(self.members);
         self.members += 1;
@@ -129,8 +129,8 @@ impl World {
     }
 
     fn add(&mut self, host: Host, address: String, role: Role) -> std::io::Result<()> {
-        let disk = Disk::new(self.around.root.join(host.to_string()))?;
-        self.around.network.watch_power(host, disk.power());
+        let disk = Disk::new(self.env.root.join(host.to_string()))?;
+        self.env.network.watch_power(host, disk.power());
         let clock = clock(self.began, &mut self.rng);
         let machine = Machine::new(host, address, role, disk, clock, self.limits);
         self.machines.insert(host, machine);
@@ -156,40 +156,40 @@ impl World {
             && let Some(machine) = self.machines.get_mut(&host)
         {
             self.pending_wal_fault = None;
-            machine.damage_wal(&self.around, &mut self.rng, fault, down);
+            machine.corrupt_wal(&self.env, &mut self.rng, fault, down);
         }
         let mut hosts: Vec<Host> = self.machines.keys().copied().collect();
         hosts.shuffle(&mut self.rng);
         for host in hosts {
             let Some(machine) = self.machines.get_mut(&host) else { continue };
-            machine.turn(&self.around, &mut self.rng);
-            let answers = self.around.network.suspended_until(host).is_none();
-            let mut doors = self.around.doors.lock();
-            match machine.is_store() && answers {
-                true => drop(doors.insert(host, machine.door.clone())),
-                false => drop(doors.remove(&host)),
+            machine.turn(&self.env, &mut self.rng);
+            let responds = self.env.network.suspended_until(host).is_none();
+            let mut store_slots = self.env.store_slots.lock();
+            match machine.is_store() && responds {
+                true => drop(store_slots.insert(host, machine.store_slot.clone())),
+                false => drop(store_slots.remove(&host)),
             }
         }
     }
 
     fn deliver(&mut self) {
-        let due = self.around.wire.lock().due(Instant::now());
-        for mut parcel in due {
-            let there = self.around.hosts.lock().get(&parcel.to).copied();
-            let waits = there.and_then(|there| self.around.network.suspended_until(there));
+        let due = self.env.wire.lock().due(Instant::now());
+        for mut packet in due {
+            let there = self.env.hosts.lock().get(&packet.to).copied();
+            let waits = there.and_then(|there| self.env.network.suspended_until(there));
             if let Some(until) = waits {
                 // The system of the receiver has it. Its process reads it when it goes on.
-                self.around.wire.lock().put(until, parcel);
+                self.env.wire.lock().put(until, packet);
                 continue;
             }
             let delivered = there.is_some_and(|there| {
-                self.around.network.arrives(parcel.from, there)
-                    && self.machines[&there].receive(&mut parcel)
+                self.env.network.arrives(packet.from, there)
+                    && self.machines[&there].receive(&mut packet)
             });
-            if matches!(parcel.content, ParcelContent::Snapshot(..))
-                && let Some(sender) = self.machines.get(&parcel.from)
+            if matches!(packet.content, PacketContent::Snapshot(..))
+                && let Some(sender) = self.machines.get(&packet.from)
             {
-                sender.snapshot_sent(&parcel, delivered);
+                sender.snapshot_sent(&packet, delivered);
             }
         }
     }
@@ -221,18 +221,18 @@ impl World {
         stores.filter(|store| region.peer_on(*store).is_none()).collect()
     }
 
-    /// The key at a place, as regions know it.
-    fn key_at(&self, place: usize) -> Bytes {
-        let mut history = self.around.history.lock();
-        match place.checked_sub(history.places()) {
-            None => history.key(place),
-            Some(further) => self.further_places[further].clone(),
+    /// The key at a position, as regions know it.
+    fn key_at(&self, position: usize) -> Bytes {
+        let mut history = self.env.history.lock();
+        match position.checked_sub(history.positions()) {
+            None => history.key(position),
+            Some(further) => self.further_positions[further].clone(),
         }
     }
 
-    /// The region at a place, as its newest replica knows it.
-    pub fn region_at(&self, place: usize) -> Option<Region> {
-        let key = self.key_at(place);
+    /// The region at a position, as its newest replica knows it.
+    pub fn region_at(&self, position: usize) -> Option<Region> {
+        let key = self.key_at(position);
         let region = self
             .running()
             .flat_map(|(_, store)| store.delegates().descriptors())
@@ -244,38 +244,38 @@ impl World {
     /// A machine ends, and starts again after a while.
     pub fn crash(&mut self, host: Host, crash: Crash, down: Duration) {
         if let Some(machine) = self.machines.get_mut(&host) {
-            self.around.journal.count("crashes");
-            machine.crash(&self.around, &mut self.rng, crash, down);
+            self.env.journal.count("crashes");
+            machine.crash(&self.env, &mut self.rng, crash, down);
         }
     }
 
-    /// A machine is lost for good.
+    /// A machine is lost permanently.
     pub fn lose(&mut self, host: Host) {
         if let Some(machine) = self.machines.remove(&host) {
-            machine.vanish(&self.around);
+            machine.lose_permanently(&self.env);
         }
-        self.around.doors.lock().remove(&host);
-        self.around.hosts.lock().retain(|_, there| *there != host);
+        self.env.store_slots.lock().remove(&host);
+        self.env.hosts.lock().retain(|_, there| *there != host);
     }
 
     /// All machines lose power.
     pub fn black_out(&mut self, down: Duration) {
         for machine in self.machines.values_mut() {
-            machine.crash(&self.around, &mut self.rng, Crash::Power, down);
+            machine.crash(&self.env, &mut self.rng, Crash::Power, down);
         }
     }
 
-    pub fn happen(&mut self, fault: Fault) {
-        let around = self.around.clone();
+    pub fn inject(&mut self, fault: Fault) {
+        let env = self.env.clone();
         let now = Instant::now();
-        around.journal.note("fault", fault);
+        env.journal.trace("fault", fault);
         let until = |ms| now + Duration::from_millis(ms);
         match fault {
             Fault::Crash { host, crash, down_ms } => {
                 self.crash(host, crash, Duration::from_millis(down_ms));
             }
             Fault::Blackout { down_ms } => {
-                around.journal.count("blackouts");
+                env.journal.count("blackouts");
                 self.black_out(Duration::from_millis(down_ms));
             }
             Fault::CutPower { host, syncs } => {
@@ -283,18 +283,18 @@ impl World {
                     machine.disk().cut_power_after(syncs);
                 }
             }
-            Fault::Cut { from, to } => {
-                around.journal.count("cuts in one direction");
-                around.network.cut(from, to);
+            Fault::Partition { from, to } => {
+                env.journal.count("one-way partitions");
+                env.network.partition(from, to);
             }
             Fault::Isolate { host } => {
                 for other in self.machines.keys().filter(|other| **other != host) {
-                    around.network.cut(host, *other);
-                    around.network.cut(*other, host);
+                    env.network.partition(host, *other);
+                    env.network.partition(*other, host);
                 }
             }
-            Fault::Heal => around.network.heal(),
-            Fault::HangUp { host } => around.network.hang_up(host),
+            Fault::Heal => env.network.heal(),
+            Fault::HangUp { host } => env.network.hang_up(host),
             Fault::StallDisk { host, ms } => {
                 if let Some(machine) = self.machines.get_mut(&host) {
                     machine.stalls.disk = until(ms);
@@ -317,15 +317,15 @@ impl World {
             }
             Fault::Suspend { host, ms } => {
                 if self.machines.get(&host).is_some_and(|machine| machine.on().is_some()) {
-                    around.journal.count("processes suspended");
-                    around.network.suspend(host, until(ms));
+                    env.journal.count("processes suspended");
+                    env.network.suspend(host, until(ms));
                 }
             }
             Fault::FillDisk { host, ms } => {
                 if let Some(machine) = self.machines.get(&host) {
-                    around.journal.count("disks full");
+                    env.journal.count("disks full");
                     machine.space.fill(until(ms));
-                    tokio::spawn(full_disk::ask(around, host, machine.space.clone()));
+                    tokio::spawn(full_disk::ask(env, host, machine.space.clone()));
                 }
             }
             Fault::FailDisk { host } => {
@@ -339,10 +339,10 @@ impl World {
                 if self.can_lose(host)
                     && let Some(machine) = self.machines.get_mut(&host)
                 {
-                    machine.lose_disk(&around, Duration::from_millis(down_ms));
+                    machine.lose_disk(&env, Duration::from_millis(down_ms));
                 }
             }
-            Fault::DamageWal { host, fault, down_ms } => {
+            Fault::CorruptWal { host, fault, down_ms } => {
                 self.pending_wal_fault = Some((host, fault, Duration::from_millis(down_ms)));
             }
             Fault::StepClock { host, ahead_ms } => {
@@ -350,34 +350,34 @@ impl World {
                     machine.clock.set_ahead_ms(ahead_ms);
                 }
             }
-            Fault::Weather(quality) => around.network.set_quality(quality),
+            Fault::NetworkQuality(quality) => env.network.set_quality(quality),
             Fault::AddStore => {
                 if self.stores < MAX_STORES
                     && let Err(error) = self.add_store()
                 {
-                    around.journal.violated("the simulation works", error.to_string());
+                    env.journal.violated("the simulation works", error.to_string());
                 }
             }
-            Fault::Split { place } => self.operator.split(self.key_at(place)),
-            Fault::Merge { place } => {
-                if let Some(region) = self.region_at(place) {
+            Fault::Split { position } => self.operator.split(self.key_at(position)),
+            Fault::Merge { position } => {
+                if let Some(region) = self.region_at(position) {
                     self.operator.merge(&region);
                 }
             }
-            Fault::MoveReplicas { place, choice } => {
-                let Some(region) = self.region_at(place) else { return };
+            Fault::MoveReplicas { position, choice } => {
+                let Some(region) = self.region_at(position) else { return };
                 let stores = region.peers.iter().map(|peer| peer.store).cycle();
                 let free = self.free_stores(&region).into_iter().take(1 + choice % 2);
                 let moves = stores.skip(choice % region.peers.len()).zip(free).collect();
                 self.operator.move_replicas(region.id, moves);
             }
-            Fault::Transfer { place, choice } => {
-                if let Some(region) = self.region_at(place) {
+            Fault::Transfer { position, choice } => {
+                if let Some(region) = self.region_at(position) {
                     let to = region.peers[choice % region.peers.len()];
                     self.operator.transfer(region.id, to.store);
                 }
             }
-            Fault::AddReplica { place, choice } => self.change(place, |world, region| {
+            Fault::AddReplica { position, choice } => self.change(position, |world, region| {
                 let free = world.free_stores(region);
                 let learner = region.peers.iter().find(|peer| peer.role == PeerRole::Learner);
                 match learner {
@@ -391,15 +391,15 @@ impl World {
                     }
                 }
             }),
-            Fault::RemoveReplica { place, choice } => self.change(place, |world, region| {
+            Fault::RemoveReplica { position, choice } => self.change(position, |world, region| {
                 let peer = region.peers[choice % region.peers.len()];
                 let voters =
                     region.peers.iter().filter(|peer| peer.role == PeerRole::Voter).count();
                 (peer.role == PeerRole::Learner || voters >= world.least_voters)
                     .then(|| vec![PeerChange::Remove(peer.into())])
             }),
-            Fault::SwapReplicas { place, choice } => {
-                let Some(region) = self.region_at(place) else { return };
+            Fault::SwapReplicas { position, choice } => {
+                let Some(region) = self.region_at(position) else { return };
                 let leaving = region.peers[choice % region.peers.len()];
                 if leaving.witness {
                     // It cannot become a learner first.
@@ -414,7 +414,7 @@ impl World {
                 };
                 self.operator.swap(region.id, joining, leaving.into());
             }
-            Fault::PlaceWitness { place, choice } => self.change(place, |world, region| {
+            Fault::PlaceWitness { position, choice } => self.change(position, |world, region| {
                 let free = world.free_stores(region);
                 let store = *free.get(choice % free.len().max(1))?;
                 let leaving = match region.peers.iter().find(|peer| peer.witness) {
@@ -427,27 +427,27 @@ impl World {
                 };
                 Some(vec![PeerChange::AddWitness(PeerLocation { peer: PeerId(0), store }), leaving])
             }),
-            Fault::Check { place } => {
-                if let Some(region) = self.region_at(place) {
+            Fault::Check { position } => {
+                if let Some(region) = self.region_at(position) {
                     self.operator.check(region.id);
                 }
             }
             Fault::FillLeader { .. }
             | Fault::AlterReplica { .. }
             | Fault::LoseMajority { .. }
-            | Fault::Office(_) => {
-                let what = format!("{fault}, and nobody looks what comes of it");
-                around.journal.violated("the simulation works", what);
+            | Fault::PlacementLeader(_) => {
+                let what = format!("{fault}, and no scenario checks its outcome");
+                env.journal.violated("the simulation works", what);
             }
         }
     }
 
     fn change(
         &mut self,
-        place: usize,
+        position: usize,
         decide: impl FnOnce(&World, &Region) -> Option<Vec<PeerChange>>,
     ) {
-        let Some(region) = self.region_at(place) else { return };
+        let Some(region) = self.region_at(position) else { return };
         let Some(changes) = decide(self, &region) else { return };
         self.operator.change(region.id, changes);
     }
@@ -487,25 +487,25 @@ impl World {
     }
 
     /// The faults are over.
-    pub fn calm(&mut self, plan: &Plan) {
-        self.around.journal.note("fault", "no more");
+    pub fn clear_faults(&mut self, plan: &Plan) {
+        self.env.journal.trace("fault", "no more");
         self.pending_wal_fault = None;
-        self.around.network.heal();
-        self.around.network.set_quality(crate::network::Quality {
+        self.env.network.heal();
+        self.env.network.set_quality(crate::network::Quality {
             delay_ms: plan.quality.delay_ms,
             loss_percent: 0,
         });
         for machine in self.machines.values_mut() {
             machine.stalls = Stalls::none();
             machine.clock.set_ahead_ms(0);
-            machine.disk().calm();
-            machine.space.make_room();
-            self.around.network.resume(machine.host);
-            machine.hurry();
+            machine.disk().clear_faults();
+            machine.space.free_space();
+            self.env.network.resume(machine.host);
+            machine.start_now();
         }
     }
 
-    /// What every store knows of every region, for a person who looks for a cause.
+    /// What every store knows of every region, for debugging.
     pub async fn describe(&mut self) -> String {
         let mut lines = Vec::new();
         let stores: Vec<StoreHandle> = self.running().map(|(_, store)| store.clone()).collect();
@@ -521,7 +521,7 @@ impl World {
                         continue;
                     }
                     Err(_) => {
-                        lines.push(format!("store {} does not answer", store.store_id()));
+                        lines.push(format!("store {} does not respond", store.store_id()));
                         continue;
                     }
                 };

@@ -1,14 +1,14 @@
 //! The simulator's own test: each deliberate bug is planted in turn, and a seed must find it.
 //!
 //! `make test-mutants` runs it. `esker-simulator --bug NAME --seeds 50`, built with the feature
-//! `mutants`, looks for one bug.
+//! `mutants`, searches for one bug.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::thread;
 
 use esker_mutants::Bug;
-use esker_simulator::plan::ALONE;
+use esker_simulator::plan::SCENARIO_SEED_INTERVAL;
 use esker_simulator::runner::Job;
 use parking_lot::Mutex;
 
@@ -23,7 +23,9 @@ fn seeds_for(bug: Bug) -> Vec<u64> {
         Bug::ReplicateToFullDisk
         | Bug::SplitOnHotKey
         | Bug::ServeCorruptReplica
-        | Bug::DropUncommittedOnRecovery => (1..=SCENARIO_SEEDS).map(|n| n * ALONE).collect(),
+        | Bug::DropUncommittedOnRecovery => {
+            (1..=SCENARIO_SEEDS).map(|n| n * SCENARIO_SEED_INTERVAL).collect()
+        }
         _ => (0..SEEDS).collect(),
     }
 }

@@ -1,10 +1,11 @@
-//! Simulated clusters, each with faults of its own, keep their promises; and a seed replays.
+//! Tests of many seeds: simulated clusters keep their invariants under faults, and a seed replays
+//! exactly.
 //!
 //! `ESKER_TEST_SEED` replays one seed, and `ESKER_TEST_SCALE` multiplies the seeds.
 
 use std::path::PathBuf;
 
-use esker_simulator::runner::{Fleet, Job};
+use esker_simulator::runner::{Job, Runner};
 
 /// Seeds of the short test.
 const SEEDS: u64 = 10;
@@ -25,13 +26,13 @@ const IN_A_HUNDRED: [(&str, u64); 39] = [
     ("peers removed", 10),
     ("witnesses added", 10),
     ("snapshots sent", 100),
-    ("cuts in one direction", 30),
+    ("one-way partitions", 30),
     ("processes suspended", 50),
     ("disks full", 35),
     ("writes refused by full disks", 50),
     ("regions compared", 50),
-    ("regions cut by load", 3),
-    ("stores under force", 15),
+    ("regions split by load", 3),
+    ("stores with an injected fault", 15),
     ("replicas altered", 10),
     ("majorities recovered", 5),
     ("placement leaders tested", 15),
@@ -57,26 +58,26 @@ fn program() -> PathBuf {
 }
 
 #[test]
-fn clusters_under_everything_at_once_keep_their_promises() {
+fn clusters_under_mixed_faults_keep_their_invariants() {
     run_seeds(SEEDS);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_hundred_clusters_keep_their_promises_and_meet_every_fault() {
+fn a_hundred_clusters_keep_their_invariants_and_meet_every_fault() {
     run_seeds(100);
 }
 
 #[test]
 #[ignore = "long"]
-fn two_thousand_clusters_keep_their_promises() {
+fn two_thousand_clusters_keep_their_invariants() {
     run_seeds(2_000);
 }
 
 fn run_seeds(count: u64) {
     let jobs: Vec<Job> = esker_testing::seeds(count).map(Job::of).collect();
     let seeds = jobs.len() as u64;
-    match Fleet::new(program()).run(&jobs, |_| {}) {
+    match Runner::new(program()).run(&jobs, |_| {}) {
         Ok(summary) => {
             println!("{summary:?}");
             // Clients that get nothing done would see nothing wrong.
@@ -88,9 +89,9 @@ fn run_seeds(count: u64) {
         }
         Err(broken) => {
             let (job, report) = *broken;
-            let (promise, what) = report.violation.expect("a promise was broken");
+            let (invariant, what) = report.violation.expect("an invariant was violated");
             panic!(
-                "seed {} broke a promise: {promise}\n{what}\nreplay and cut it down: cargo run -p \
+                "seed {} violated an invariant: {invariant}\n{what}\nreplay and shrink it: cargo run -p \
                  esker-simulator -- --from {} --seeds 1",
                 job.seed, job.seed
             );

@@ -1,4 +1,5 @@
-//! Whether snapshot isolation allows a history. Three checkers say so, each in its own way.
+//! The checkers that decide whether snapshot isolation allows a history. Three checkers say so,
+//! each in its own way.
 //!
 //! | checker | what it goes by |
 //! |---|---|
@@ -18,10 +19,10 @@ use cycles::Level;
 
 /// Something that no client may see.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{promise}: {what}")]
+#[error("{invariant}: {what}")]
 pub struct Violation {
-    /// Which promise, in a few words that are the same whenever it is broken.
-    pub promise: &'static str,
+    /// Which invariant, in a few words that are the same whenever it is broken.
+    pub invariant: &'static str,
     pub what: String,
 }
 
@@ -31,7 +32,7 @@ pub struct Violation {
 /// The first violation that is found.
 pub fn all(history: &History) -> Result<(), Violation> {
     if let Some(what) = history.nonsense.first() {
-        return Err(Violation { promise: "an answer fits its question", what: what.clone() });
+        return Err(Violation { invariant: "a response fits its question", what: what.clone() });
     }
     timestamps::check(history)?;
     for workload in Workload::ALL {

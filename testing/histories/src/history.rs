@@ -1,4 +1,4 @@
-//! What the clients saw: a record for each transaction, and for each read of a snapshot.
+//! The clients' history: a record for each transaction, and for each read of a snapshot.
 //!
 //! Every value names the transaction that wrote it. So a read says which write it saw.
 
@@ -62,7 +62,7 @@ pub type Values = BTreeMap<String, Option<Value>>;
 /// What became of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was a read of a snapshot, and has its answer.
+    /// It was a read of a snapshot, and has its response.
     Read,
     Committed(Timestamp),
     /// It has not committed, and never will.
@@ -147,7 +147,7 @@ impl fmt::Display for Record {
 pub struct History {
     /// In the order in which they ended.
     pub records: Vec<Record>,
-    /// Answers that fit no history, whatever else happened.
+    /// Responses that fit no history, whatever else happened.
     pub nonsense: Vec<String>,
     /// How often things happened. A run in which they do not would find nothing wrong with them.
     pub counts: BTreeMap<String, u64>,
@@ -167,7 +167,7 @@ pub struct History {
 
 impl History {
     /// To be called before a safe point is asked for.
-    pub fn note_safe_point(&mut self, point: Timestamp) {
+    pub fn record_safe_point(&mut self, point: Timestamp) {
         self.safe_point = self.safe_point.max(point);
     }
 

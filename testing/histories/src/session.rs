@@ -61,7 +61,7 @@ impl Session {
     /// Runs one transaction, or reads one snapshot. Returns a line that says what happened.
     pub async fn act(&mut self, workload: Workload) -> String {
         let (done, failure) = match self.rng.random_bool(READS) {
-            true => (self.look(workload).await, "reads failed"),
+            true => (self.read_snapshot(workload).await, "reads failed"),
             false => (self.transact(workload).await, "transactions not begun"),
         };
         done.unwrap_or_else(|error| {
@@ -73,7 +73,7 @@ impl Session {
     /// Collects garbage up to the end of its last collection. So the caller's pause between two of
     /// them is how far the safe point is behind. Returns a line that says what happened.
     pub async fn collect(&mut self) -> String {
-        self.history.lock().note_safe_point(self.safe_point.unwrap_or_default());
+        self.history.lock().record_safe_point(self.safe_point.unwrap_or_default());
         let line = match self.safe_point {
             None => "nothing to collect".to_owned(),
             Some(safe_point) => match self.client.gc(safe_point).await {
@@ -151,7 +151,7 @@ impl Session {
     }
 
     /// Reads all keys of a workload.
-    async fn look(&mut self, workload: Workload) -> Result<String, ClientError> {
+    async fn read_snapshot(&mut self, workload: Workload) -> Result<String, ClientError> {
         let place = ["at leaders", "at followers", "stale"][self.rng.random_range(0..3)];
         let of_the_past = self.rng.random_bool(if place == "stale" { 0.8 } else { 0.25 });
         let (began, at) = match self.past().filter(|_| of_the_past) {
@@ -218,7 +218,7 @@ impl Session {
         Ok(line)
     }
 
-    /// What an answer says of the keys that were asked for.
+    /// What a response says of the keys that were asked for.
     fn values(&self, keys: &[String], pairs: Vec<(Bytes, Bytes)>) -> Values {
         let mut values: Values = keys.iter().map(|key| (key.clone(), None)).collect();
         for (key, bytes) in pairs {
@@ -272,7 +272,7 @@ impl Session {
                 (Outcome::Committed(*commit_ts), format!("committed: {}", workload.name()))
             }
             Some(Err(ClientError::OutcomeUnknown { .. })) => {
-                (Outcome::Unknown, "unknown: no answer".to_owned())
+                (Outcome::Unknown, "unknown: no response".to_owned())
             }
             Some(Err(error)) => (Outcome::Failed, format!("failed: {}", kind(error))),
             None => (Outcome::Unknown, "unknown: dropped".to_owned()),

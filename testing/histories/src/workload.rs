@@ -1,4 +1,4 @@
-//! Which keys a transaction reads, and what it writes then.
+//! The workloads, which choose the keys that a transaction reads and the values that it writes.
 //!
 //! Each workload has a few keys of its own, so that its transactions meet. None needs a first state:
 //! a key without a value stands for one.
@@ -26,11 +26,11 @@ pub enum Workload {
     Bank,
     /// Appends to some lists, and reads others. A list shows the order of all its writes.
     Append,
-    /// Raises one counter, and looks at no other. No two readers see two of these in opposite orders.
+    /// Raises one counter, and reads no other. No two readers see two of these in opposite orders.
     LongFork,
     /// Raises one counter above all. What begins after a commit has returned sees it.
     Monotonic,
-    /// Writes some keys without a look at them, and reads others.
+    /// Writes some keys without reading them, and reads others.
     Register,
     /// Inserts keys that have no value, and deletes those that have one.
     Insert,

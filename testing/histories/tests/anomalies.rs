@@ -10,7 +10,7 @@ use esker_model::Timestamp;
 type Pairs<'a> = &'a [(usize, u64, &'a [i64])];
 
 /// A history of one workload. Its records have the ids 1, 2, and so on.
-struct Story {
+struct HistoryBuilder {
     workload: Workload,
     history: History,
     /// When the next record began. All overlap unless told otherwise.
@@ -21,18 +21,24 @@ fn at(commit_ts: u64) -> Outcome {
     Outcome::Committed(Timestamp(commit_ts))
 }
 
-impl Story {
-    fn of(workload: Workload) -> Story {
-        Story { workload, history: History::default(), began: 0 }
+impl HistoryBuilder {
+    fn of(workload: Workload) -> HistoryBuilder {
+        HistoryBuilder { workload, history: History::default(), began: 0 }
     }
 
     /// What follows begins when all before has ended.
-    fn then(mut self) -> Story {
+    fn then(mut self) -> HistoryBuilder {
         self.began = self.history.now();
         self
     }
 
-    fn txn(mut self, start: u64, reads: Pairs<'_>, writes: Pairs<'_>, outcome: Outcome) -> Story {
+    fn txn(
+        mut self,
+        start: u64,
+        reads: Pairs<'_>,
+        writes: Pairs<'_>,
+        outcome: Outcome,
+    ) -> HistoryBuilder {
         let keys = self.workload.keys();
         let pair = |(place, writer, numbers): &(usize, u64, &[i64])| {
             let value = Value { writer: *writer, numbers: numbers.to_vec() };
@@ -44,19 +50,19 @@ impl Story {
         self
     }
 
-    fn read(self, start: u64, reads: Pairs<'_>) -> Story {
+    fn read(self, start: u64, reads: Pairs<'_>) -> HistoryBuilder {
         self.txn(start, reads, &[], Outcome::Read)
     }
 
     #[track_caller]
-    fn breaks_timestamps(&self, promise: &str) -> &Story {
+    fn breaks_timestamps(&self, invariant: &str) -> &HistoryBuilder {
         let found = timestamps::check(&self.history).expect_err("it is wrong");
-        assert!(found.promise.contains(promise), "{found}");
+        assert!(found.invariant.contains(invariant), "{found}");
         self
     }
 
     #[track_caller]
-    fn has_anomaly(&self, level: Level, name: &str) -> &Story {
+    fn has_anomaly(&self, level: Level, name: &str) -> &HistoryBuilder {
         let found = cycles::check(&self.history, self.workload, level).expect_err("it is wrong");
         assert!(found.what.lines().next().is_some_and(|names| names.contains(name)), "{found}");
         self
@@ -68,7 +74,7 @@ impl Story {
     }
 
     #[track_caller]
-    fn is_allowed(&self) -> &Story {
+    fn is_allowed(&self) -> &HistoryBuilder {
         assert_eq!(check::all(&self.history), Ok(()));
         self
     }
@@ -83,7 +89,7 @@ const NEWEST: &str = "a read has the newest commit";
 #[test]
 fn a_lost_update_is_found_in_registers_and_in_lists() {
     for workload in [Workload::LongFork, Workload::Append] {
-        let first = || Story::of(workload).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
+        let first = || HistoryBuilder::of(workload).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
         first().txn(11, &[nothing(0)], &[(0, 2, &[2])], Outcome::Failed).is_allowed();
         first()
             .txn(11, &[nothing(0)], &[(0, 2, &[2])], at(21))
@@ -95,7 +101,7 @@ fn a_lost_update_is_found_in_registers_and_in_lists() {
 #[test]
 fn a_long_fork_is_found() {
     let seen = || {
-        Story::of(Workload::LongFork)
+        HistoryBuilder::of(Workload::LongFork)
             .txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20))
             .txn(11, &[nothing(1)], &[(1, 2, &[1])], at(30))
             .read(25, &[(0, 1, &[1]), nothing(1), nothing(2), nothing(3)])
@@ -110,13 +116,14 @@ fn a_long_fork_is_found() {
 
 #[test]
 fn a_stale_snapshot_is_found_whether_its_timestamp_is_old_or_only_its_values() {
-    let written = || Story::of(Workload::Monotonic).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
+    let written =
+        || HistoryBuilder::of(Workload::Monotonic).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
     written().read(15, &[nothing(0)]).is_allowed();
-    for (start, promise) in [(15, "what begins after a commit"), (25, NEWEST)] {
+    for (start, invariant) in [(15, "what begins after a commit"), (25, NEWEST)] {
         written()
             .then()
             .read(start, &[nothing(0)])
-            .breaks_timestamps(promise)
+            .breaks_timestamps(invariant)
             .has_anomaly(Level::SnapshotIsolation, "G-single-item-realtime")
             .breaks_its_invariant();
     }
@@ -125,7 +132,7 @@ fn a_stale_snapshot_is_found_whether_its_timestamp_is_old_or_only_its_values() {
 #[test]
 fn write_skew_is_seen_under_serializability_only() {
     let skew = |workload| {
-        Story::of(workload)
+        HistoryBuilder::of(workload)
             .txn(10, &[nothing(0), nothing(1)], &[(0, 1, &[0])], at(20))
             .txn(11, &[nothing(0), nothing(1)], &[(1, 2, &[0])], at(21))
             .read(30, &[(0, 1, &[0]), (1, 2, &[0])])
@@ -140,7 +147,7 @@ fn write_skew_is_seen_under_serializability_only() {
 fn a_transfer_is_seen_whole_or_not_at_all_and_never_if_it_failed() {
     let (from, to) = ((0, 1, &[95][..]), (1, 1, &[105][..]));
     let seen = |outcome, first, second| {
-        Story::of(Workload::Bank)
+        HistoryBuilder::of(Workload::Bank)
             .txn(10, &[nothing(0), nothing(1)], &[from, to], outcome)
             .read(30, &[first, second, nothing(2), nothing(3), nothing(4), nothing(5)])
     };
@@ -158,14 +165,12 @@ fn a_transfer_is_seen_whole_or_not_at_all_and_never_if_it_failed() {
 
 #[test]
 fn a_value_that_was_deleted_does_not_come_back() {
-    let deleted = || {
-        Story::of(Workload::Insert).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20)).txn(
-            30,
-            &[(0, 1, &[1])],
-            &[nothing(0)],
-            at(40),
-        )
-    };
+    let deleted =
+        || {
+            HistoryBuilder::of(Workload::Insert)
+                .txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20))
+                .txn(30, &[(0, 1, &[1])], &[nothing(0)], at(40))
+        };
     deleted().read(39, &[(0, 1, &[1])]).read(40, &[nothing(0)]).is_allowed();
     deleted().read(40, &[(0, 1, &[1])]).breaks_timestamps(NEWEST);
     deleted().read(39, &[nothing(0)]).breaks_timestamps(NEWEST);
@@ -174,7 +179,8 @@ fn a_value_that_was_deleted_does_not_come_back() {
 #[test]
 fn an_old_delete_whose_outcome_is_unknown_does_not_explain_a_lost_insert() {
     let doubted = || {
-        let inserted = Story::of(Workload::Insert).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
+        let inserted =
+            HistoryBuilder::of(Workload::Insert).txn(10, &[nothing(0)], &[(0, 1, &[1])], at(20));
         inserted.txn(30, &[(0, 1, &[1])], &[nothing(0)], Outcome::Unknown)
     };
     doubted().read(80, &[nothing(0)]).is_allowed();

@@ -1,4 +1,4 @@
-//! What is yet to happen, and when. Time jumps from one event to the next.
+//! The event queue. Virtual time jumps from one event to the next.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,18 +9,18 @@ pub type Millis = u64;
 ///
 /// A million regions have their reports due at some thousand times. So the times are sorted, and not the events.
 #[derive(Debug)]
-pub struct Agenda<E> {
+pub struct EventQueue<E> {
     /// No list is empty.
     events: BTreeMap<Millis, VecDeque<E>>,
 }
 
-impl<E> Default for Agenda<E> {
+impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        Agenda { events: BTreeMap::new() }
+        EventQueue { events: BTreeMap::new() }
     }
 }
 
-impl<E> Agenda<E> {
+impl<E> EventQueue<E> {
     pub fn add(&mut self, at: Millis, event: E) {
         self.events.entry(at).or_default().push_back(event);
     }

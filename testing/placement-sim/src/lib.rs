@@ -1,14 +1,15 @@
-//! Placement's real code in virtual time, for clusters that no one machine could run.
+//! A simulator that runs placement's real code in virtual time, for clusters that no one machine
+//! could run.
 //!
 //! The cluster map and the schedulers of `esker-placement` get heartbeats of up to a thousand stores and a
-//! million regions, and their orders are carried out. There is no data, no disk and no network: [`World`] keeps
+//! million regions, and their commands are carried out. There is no data, no disk and no network: [`World`] keeps
 //! what placement would hear of them. So an hour of a cluster takes seconds, and shows whether it comes to
 //! balance, how soon, what is copied for that, and whether it is left alone then.
 //!
 //! ```text
 //!   Scenario ──▶ World ──── reports ───▶ Cluster (the real one)
 //!                  ▲                        │
-//!                  └─────── orders ◀────────┘
+//!                  └────── commands ◀────────┘
 //!                  └──▶ Record ──▶ Outcome ──▶ a table, JSON, plots
 //! ```
 //!

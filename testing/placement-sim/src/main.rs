@@ -1,4 +1,4 @@
-//! The program: runs scenarios, and shows what came of them.
+//! The simulator's command line, which runs scenarios and prints their outcomes.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use esker_placement_simulator::{Outcome, Scenario, Size, World, plot};
 /// Simulates whole clusters for the placement driver, in virtual time: up to a thousand stores and a
 /// million regions. The cluster map and the schedulers are the real ones.
 ///
-/// Prints for each scenario how evenly leaders, data and requests are spread at rest, how long that took,
+/// Prints for each scenario how evenly leaders, data and requests are spread after convergence, how long that took,
 /// what was copied for it, and what placement itself cost. The exit status is 1 if a scenario does not end
 /// as it must.
 #[derive(Parser)]
@@ -84,9 +84,9 @@ fn run(arguments: Arguments) -> io::Result<bool> {
     let (mut outcomes, mut failures) = (Vec::new(), Vec::new());
     for mut scenario in chosen {
         scenario.minutes = arguments.minutes.unwrap_or(scenario.minutes);
-        let (name, promises) = (scenario.name, scenario.promises);
+        let (name, goals) = (scenario.name, scenario.goals);
         let outcome = World::new(scenario, Size { stores, regions }, seed).run();
-        failures.extend(outcome.failures(promises).into_iter().map(|why| format!("{name}: {why}")));
+        failures.extend(outcome.failures(goals).into_iter().map(|why| format!("{name}: {why}")));
         if let Some(directory) = &arguments.plots {
             write_plot(directory, &outcome)?;
         }
@@ -132,7 +132,7 @@ fn table(outcomes: &[Outcome]) -> String {
         "ROUND",
         "CORE",
     ];
-    let spread = |balance: &Balance| format!("{:.2}", balance.at_rest.most);
+    let spread = |balance: &Balance| format!("{:.2}", balance.converged.most);
     let after = |balance: &Balance| {
         balance.after_seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s"))
     };
@@ -153,7 +153,7 @@ fn table(outcomes: &[Outcome]) -> String {
             after(&outcome.table),
             format!("{:.1} GiB", outcome.copied_bytes as f64 / GIB),
             format!("{:.1} GiB", outcome.least_copied_bytes as f64 / GIB),
-            format!("{:.1}/min", outcome.operators_a_minute_at_rest),
+            format!("{:.1}/min", outcome.converged_operators_per_minute),
             format!("{:.1} µs", effort.microseconds_for_each_heartbeat),
             format!("{:.1} ms", effort.longest_round_ms),
             format!("{:.2} %", effort.percent_of_a_core),

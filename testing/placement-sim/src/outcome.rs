@@ -1,4 +1,4 @@
-//! What came of a scenario: figures, and whether they are as promised.
+//! The outcome of a scenario: its figures, and their comparison with its goals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,14 +26,14 @@ impl Spread {
         Spread { most, least: shares.fold(f64::MAX, f64::min) / mean }
     }
 
-    /// Like [`Spread::of`], where some stores are to have nothing and still have `stray`. All of that is too much.
-    pub fn with_stray(shares: impl Iterator<Item = f64> + Clone, stray: f64) -> Spread {
+    /// Like [`Spread::of`], where some stores are to have nothing and still have `misplaced`. All of that is too much.
+    pub fn with_misplaced(shares: impl Iterator<Item = f64> + Clone, misplaced: f64) -> Spread {
         let spread = Spread::of(shares.clone());
-        if stray == 0.0 {
+        if misplaced == 0.0 {
             return spread;
         }
-        let mean = (shares.clone().sum::<f64>() + stray) / shares.count().max(1) as f64;
-        Spread { most: spread.most.max(1.0 + stray / mean), ..spread }
+        let mean = (shares.clone().sum::<f64>() + misplaced) / shares.count().max(1) as f64;
+        Spread { most: spread.most.max(1.0 + misplaced / mean), ..spread }
     }
 
     /// How far the store that is worst off is from the mean.
@@ -78,7 +78,7 @@ pub struct Record {
     pub copied: u64,
     pub least_copied: u64,
     /// Reports that placement took for impossible. All of them are true.
-    pub disbelieved: u64,
+    pub rejected_reports: u64,
     pub heartbeats: u64,
     pub heartbeats_took: Duration,
     /// What each scheduling round took, and when it was.
@@ -88,10 +88,11 @@ pub struct Record {
 /// How one thing was spread.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Balance {
-    /// At rest: the worst of the last part of the scenario.
-    pub at_rest: Spread,
+    /// After convergence: the worst of the last part of the scenario.
+    #[serde(rename = "at_rest")]
+    pub converged: Spread,
     /// Seconds from the last disturbance until it was as even as it is to be, and stayed so. `None` if it was
-    /// not all the time in which the cluster should have been at rest.
+    /// not all the time in which the cluster should have converged.
     pub after_seconds: Option<u64>,
 }
 
@@ -108,16 +109,20 @@ pub struct Outcome {
     pub load: Balance,
     pub table: Balance,
     pub operators: BTreeMap<String, u64>,
-    pub operators_a_minute_at_rest: f64,
+    #[serde(rename = "operators_a_minute_at_rest")]
+    pub converged_operators_per_minute: f64,
     pub copied_bytes: u64,
     pub least_copied_bytes: u64,
     /// Regions that lack a leader or a replica at the end.
-    pub wounded: usize,
+    #[serde(rename = "wounded")]
+    pub unhealthy: usize,
     /// Regions that are led at the end by stores that are to lead nothing.
-    pub stray_leaders: u64,
+    #[serde(rename = "stray_leaders")]
+    pub evicted_store_leaders: u64,
     /// Stores that are written down as slow at the end.
     pub slow_stores: usize,
-    pub disbelieved: u64,
+    #[serde(rename = "disbelieved")]
+    pub rejected_reports: u64,
     pub heartbeats: u64,
     #[serde(flatten)]
     pub effort: Effort,
@@ -149,10 +154,10 @@ impl PartialEq for Effort {
 pub const EVEN: f64 = 0.05;
 pub const EVEN_REPLICAS: f64 = 0.1;
 pub const EVEN_LOAD: f64 = 0.15;
-/// The last part of the time after the last disturbance, in which the cluster should be at rest.
-const REST_ONE_IN: u64 = 4;
+/// The last part of the time after the last disturbance, in which the cluster should have converged.
+const CONVERGED_ONE_IN: u64 = 4;
 /// How much more than is needed may be copied.
-const COPIED_AT_MOST: f64 = 1.25;
+const MAX_COPY_FACTOR: f64 = 1.25;
 
 impl Record {
     pub fn outcome(mut self, scenario: &'static str, minutes: u64) -> Outcome {
@@ -162,26 +167,26 @@ impl Record {
         let ((longest, at), (p99, _)) = (round(0), round(self.rounds.len() / 100));
         let samples = &self.samples;
         let (begin, end) = (self.disturbed / 1_000, minutes * 60);
-        let rest_begins = end - (end - begin) / REST_ONE_IN;
-        let at_rest = samples.iter().filter(|sample| sample.second >= rest_begins);
+        let converged_from = end - (end - begin) / CONVERGED_ONE_IN;
+        let converged = samples.iter().filter(|sample| sample.second >= converged_from);
         let balance = |of: fn(&Sample) -> Spread, off: fn(&Spread) -> f64, even: f64| {
             let is_uneven = |sample: &&Sample| off(&of(sample)) > even;
             let since = samples.iter().filter(|sample| sample.second >= begin);
             let last_uneven = since.clone().rev().find(is_uneven).map(|sample| sample.second);
-            let was_in_time = last_uneven.is_none_or(|last| last < rest_begins);
+            let was_in_time = last_uneven.is_none_or(|last| last < converged_from);
             let mut even_again = since.map(|sample| sample.second);
             let even_again =
                 even_again.find(|second| last_uneven.is_none_or(|last| *second > last));
-            let spreads = at_rest.clone().map(of);
+            let spreads = converged.clone().map(of);
             Balance {
-                at_rest: Spread {
+                converged: Spread {
                     most: spreads.clone().map(|spread| spread.most).fold(1.0, f64::max),
                     least: spreads.map(|spread| spread.least).fold(1.0, f64::min),
                 },
                 after_seconds: even_again.filter(|_| was_in_time).map(|second| second - begin),
             }
         };
-        let counts = at_rest.clone().map(|sample| sample.operators);
+        let counts = converged.clone().map(|sample| sample.operators);
         let ended = counts.clone().max().unwrap_or(0) - counts.min().unwrap_or(0);
         let took =
             self.heartbeats_took + self.rounds.iter().map(|(took, _)| took).sum::<Duration>();
@@ -195,14 +200,15 @@ impl Record {
             replicas: balance(|sample| sample.replicas, Spread::distance, EVEN_REPLICAS),
             load: balance(|sample| sample.load, Spread::excess, EVEN_LOAD),
             table: balance(|sample| sample.table, Spread::distance, EVEN_REPLICAS),
-            operators_a_minute_at_rest: ended as f64 * 60.0 / (end - rest_begins).max(1) as f64,
+            converged_operators_per_minute: ended as f64 * 60.0
+                / (end - converged_from).max(1) as f64,
             operators: self.operators,
             copied_bytes: self.copied,
             least_copied_bytes: self.least_copied,
-            wounded: 0,
-            stray_leaders: 0,
+            unhealthy: 0,
+            evicted_store_leaders: 0,
             slow_stores: 0,
-            disbelieved: self.disbelieved,
+            rejected_reports: self.rejected_reports,
             heartbeats: self.heartbeats,
             effort: Effort {
                 microseconds_for_each_heartbeat: self.heartbeats_took.as_secs_f64() * 1e6
@@ -219,7 +225,7 @@ impl Record {
 
 /// Something that a scenario must end with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Promise {
+pub enum Goal {
     /// Every store leads its share of the regions.
     Leaders,
     /// Every disk is as full as the others.
@@ -231,30 +237,34 @@ pub enum Promise {
     /// Every store has its share of the replicas of the table that is scattered.
     Table,
     /// Less than one operator a minute.
-    Rest,
+    Convergence,
     /// Hardly more was copied than had to be.
     Copies,
 }
 
 impl Outcome {
     /// What is not as it must be, in words.
-    pub fn failures(&self, promises: &[Promise]) -> Vec<String> {
+    pub fn failures(&self, goals: &[Goal]) -> Vec<String> {
         let uneven = |what: &str, balance: &Balance| {
-            let Spread { most, least } = balance.at_rest;
+            let Spread { most, least } = balance.converged;
             let is_even = balance.after_seconds.is_some();
-            (!is_even).then(|| format!("{what}: {most:.2} and {least:.2} of the mean at rest"))
+            (!is_even)
+                .then(|| format!("{what}: {most:.2} and {least:.2} of the mean after convergence"))
         };
-        let kept = |promise: &Promise| match promise {
-            Promise::Leaders => uneven("leaders", &self.leaders),
-            Promise::Data => uneven("data", &self.data),
-            Promise::Replicas => uneven("replicas", &self.replicas),
-            Promise::Load => uneven("requests", &self.load),
-            Promise::Table => uneven("the table", &self.table),
-            Promise::Rest => (self.operators_a_minute_at_rest >= 1.0).then(|| {
-                format!("{:.1} operators a minute at rest", self.operators_a_minute_at_rest)
+        let kept = |goal: &Goal| match goal {
+            Goal::Leaders => uneven("leaders", &self.leaders),
+            Goal::Data => uneven("data", &self.data),
+            Goal::Replicas => uneven("replicas", &self.replicas),
+            Goal::Load => uneven("requests", &self.load),
+            Goal::Table => uneven("the table", &self.table),
+            Goal::Convergence => (self.converged_operators_per_minute >= 1.0).then(|| {
+                format!(
+                    "{:.1} operators a minute after convergence",
+                    self.converged_operators_per_minute
+                )
             }),
-            Promise::Copies => {
-                let most = self.least_copied_bytes as f64 * COPIED_AT_MOST;
+            Goal::Copies => {
+                let most = self.least_copied_bytes as f64 * MAX_COPY_FACTOR;
                 (self.copied_bytes as f64 > most).then(|| {
                     format!(
                         "{} bytes were copied, not {}",
@@ -263,15 +273,17 @@ impl Outcome {
                 })
             }
         };
-        let mut failures: Vec<_> = promises.iter().filter_map(kept).collect();
-        if self.wounded > 0 {
-            failures.push(format!("{} regions lack a leader or a replica", self.wounded));
+        let mut failures: Vec<_> = goals.iter().filter_map(kept).collect();
+        if self.unhealthy > 0 {
+            failures.push(format!("{} regions lack a leader or a replica", self.unhealthy));
         }
-        if self.stray_leaders > 0 {
-            failures.push(format!("evicted stores still lead {} regions", self.stray_leaders));
+        if self.evicted_store_leaders > 0 {
+            failures
+                .push(format!("evicted stores still lead {} regions", self.evicted_store_leaders));
         }
-        if self.disbelieved > 0 {
-            failures.push(format!("placement did not believe {} true reports", self.disbelieved));
+        if self.rejected_reports > 0 {
+            failures
+                .push(format!("placement did not believe {} true reports", self.rejected_reports));
         }
         failures
     }
@@ -303,15 +315,15 @@ mod tests {
         assert_eq!(outcome.leaders.after_seconds, Some(240));
         assert_eq!(outcome.load.after_seconds, Some(180));
         assert_eq!(outcome.data.after_seconds, Some(0));
-        assert_eq!(outcome.leaders.at_rest, Spread { most: 1.0, least: 1.0 });
-        assert_eq!(outcome.operators_a_minute_at_rest, 0.5);
-        assert!(outcome.failures(&[Promise::Leaders, Promise::Data, Promise::Rest]).is_empty());
+        assert_eq!(outcome.leaders.converged, Spread { most: 1.0, least: 1.0 });
+        assert_eq!(outcome.converged_operators_per_minute, 0.5);
+        assert!(outcome.failures(&[Goal::Leaders, Goal::Data, Goal::Convergence]).is_empty());
         // Even at the very end is too late.
         let most = [1.0, 1.0, 1.3, 1.3, 1.3, 1.3, 1.3, 1.3, 1.3, 1.0];
         let samples = (0..).zip(most).map(|(minute, most)| sample(minute, most)).collect();
         let outcome = Record { samples, ..Record::default() }.outcome("a test", 10);
         assert_eq!(outcome.leaders.after_seconds, None);
-        assert_eq!(outcome.failures(&[Promise::Leaders, Promise::Load]).len(), 2);
+        assert_eq!(outcome.failures(&[Goal::Leaders, Goal::Load]).len(), 2);
     }
 
     #[test]
@@ -320,6 +332,6 @@ mod tests {
         assert_eq!((spread.most, spread.least), (4.0 / 3.0, 2.0 / 3.0));
         assert_eq!(Spread::of([0.0, 0.0].into_iter()), Spread { most: 1.0, least: 1.0 });
         // Each of the two is to have four, and a third store has two too many.
-        assert_eq!(Spread::with_stray([3.0, 3.0].into_iter(), 2.0).most, 1.5);
+        assert_eq!(Spread::with_misplaced([3.0, 3.0].into_iter(), 2.0).most, 1.5);
     }
 }

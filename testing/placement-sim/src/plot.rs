@@ -7,7 +7,7 @@ use crate::outcome::{EVEN, Outcome, Sample};
 
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 300.0;
-/// The room for the axes and the legend.
+/// The margins for the axes and the legend.
 const LEFT: f64 = 48.0;
 const RIGHT: f64 = 16.0;
 const TOP: f64 = 34.0;
@@ -15,7 +15,7 @@ const BOTTOM: f64 = 34.0;
 /// The highest part of the mean that is drawn. What is above runs along the edge.
 const HIGHEST: f64 = 3.0;
 /// Parts of an axis.
-const MARKS: u32 = 4;
+const AXIS_TICKS: u32 = 4;
 
 type Line = (&'static str, &'static str, fn(&Sample) -> f64);
 
@@ -51,8 +51,8 @@ pub fn svg(outcome: &Outcome) -> String {
     let mut add = |line: String| {
         let _ = writeln!(out, "{line}");
     };
-    for mark in 0..=MARKS {
-        let share = f64::from(mark) / f64::from(MARKS);
+    for tick in 0..=AXIS_TICKS {
+        let share = f64::from(tick) / f64::from(AXIS_TICKS);
         let (minute, part) = (minutes * share, 1.0 + (top - 1.0) * share);
         let (right, low) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
         add(format!(
@@ -107,15 +107,16 @@ mod tests {
         assert_eq!(lines.len(), LINES.len());
         for line in lines {
             let points = line.split('"').nth(1).expect("points");
-            let places = points.split(' ').map(|point| point.split_once(',').expect("two numbers"));
-            let places: Vec<(f64, f64)> = places
+            let coordinates =
+                points.split(' ').map(|point| point.split_once(',').expect("two numbers"));
+            let coordinates: Vec<(f64, f64)> = coordinates
                 .map(|(x, y)| (x.parse().expect("a number"), y.parse().expect("a number")))
                 .collect();
-            assert_eq!(places.len(), 11);
+            assert_eq!(coordinates.len(), 11);
             let is_inside = |(x, y): &(f64, f64)| {
                 (LEFT..=WIDTH - RIGHT).contains(x) && (TOP..=HEIGHT - BOTTOM).contains(y)
             };
-            assert!(places.iter().all(is_inside), "{line}");
+            assert!(coordinates.iter().all(is_inside), "{line}");
         }
     }
 }

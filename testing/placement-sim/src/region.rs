@@ -1,4 +1,5 @@
-//! A region as its stores have it, which is what placement is told of it, a little later.
+//! A simulated region as its stores have it. Placement learns this state from heartbeats, a little
+//! later.
 
 use esker_model::{
     DownPeer, Epoch, KeyRange, Peer, PeerChange, PeerId, PeerLocation, RegionId, RegionReport,
@@ -6,18 +7,18 @@ use esker_model::{
 };
 
 use crate::event_queue::Millis;
-use crate::heartbeats::Reporting;
+use crate::heartbeats::HeartbeatTimer;
 
 /// What each request reads or writes.
 const REQUEST_BYTES: u64 = 1 << 10;
 /// How long a leader tells placement of a region that it took over.
-const ABSORBED_IS_TOLD: Millis = 960_000;
+const MERGE_REPORT_MS: Millis = 960_000;
 
 /// What clients do with a region, in requests a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     pub reads: u64,
-    /// They replace values, and take no further room.
+    /// They replace values, and take no further space.
     pub writes: u64,
     /// They add keys at the region's end.
     pub appends: u64,
@@ -53,15 +54,15 @@ pub struct Region {
     pub filling: Vec<PeerId>,
     pub bytes: u64,
     pub load: Load,
-    pub reporting: Reporting,
-    /// When it was last cut.
-    pub cut_at: Millis,
+    pub heartbeat_timer: HeartbeatTimer,
+    /// When it was last split.
+    pub split_at_ms: Millis,
     /// Since the last report.
     used: Traffic,
     /// Up to when that is counted.
     counted: Millis,
     /// Regions that were merged into it, and when.
-    absorbed: Vec<(Millis, RegionId)>,
+    merged: Vec<(Millis, RegionId)>,
 }
 
 impl Region {
@@ -79,16 +80,16 @@ impl Region {
             filling: Vec::new(),
             bytes,
             load,
-            reporting: Reporting::at(now),
-            cut_at: now,
+            heartbeat_timer: HeartbeatTimer::at(now),
+            split_at_ms: now,
             used: Traffic::default(),
             counted: now,
-            absorbed: Vec::new(),
+            merged: Vec::new(),
         }
     }
 
     /// The region with its replicas on some stores, the first of which leads it.
-    pub fn found(id: RegionId, range: KeyRange, peers: Vec<Peer>, bytes: u64) -> Region {
+    pub fn bootstrap(id: RegionId, range: KeyRange, peers: Vec<Peer>, bytes: u64) -> Region {
         let leader = peers[0];
         let descriptor = esker_model::Region { id, range, epoch: Epoch::FIRST, peers };
         Region::new(descriptor, leader, bytes, Load::default(), 0)
@@ -111,8 +112,8 @@ impl Region {
     pub fn report(&mut self, now: Millis, leader: Peer, down: Vec<DownPeer>) -> RegionReport {
         self.pass(now);
         let is_idle = self.load.requests() == 0 && self.filling.is_empty();
-        self.reporting.report(now, self.descriptor.id, is_idle);
-        self.absorbed.retain(|(at, _)| now - at < ABSORBED_IS_TOLD);
+        self.heartbeat_timer.report(now, self.descriptor.id, is_idle);
+        self.merged.retain(|(at, _)| now - at < MERGE_REPORT_MS);
         let traffic = Traffic {
             requests_per_second: Some(self.load.requests()),
             ..std::mem::take(&mut self.used)
@@ -126,8 +127,8 @@ impl Region {
             traffic,
             approximate_size: self.bytes,
             approximate_keys: 0,
-            absorbed: self.absorbed.iter().map(|(_, region)| *region).collect(),
-            rests: self.reporting.rests(),
+            absorbed: self.merged.iter().map(|(_, region)| *region).collect(),
+            rests: self.heartbeat_timer.is_quiescent(),
         }
     }
 
@@ -176,7 +177,7 @@ impl Region {
             }
         }
         self.descriptor.epoch.conf_ver += changes.len() as u64;
-        self.forget_strangers();
+        self.forget_removed_peers();
         new
     }
 
@@ -193,16 +194,16 @@ impl Region {
             };
         }
         self.descriptor.epoch.conf_ver += changed as u64;
-        self.forget_strangers();
+        self.forget_removed_peers();
     }
 
-    fn forget_strangers(&mut self) {
+    fn forget_removed_peers(&mut self) {
         let region = &self.descriptor;
         self.filling.retain(|filling| region.peer(*filling).is_some());
     }
 
     /// Takes over a neighbour.
-    pub fn absorb(&mut self, source: Region, now: Millis) {
+    pub fn commit_merge(&mut self, source: Region, now: Millis) {
         self.pass(now);
         let (ours, theirs) = (&mut self.descriptor, &source.descriptor);
         ours.range = ours.range.spanning(&theirs.range);
@@ -211,6 +212,6 @@ impl Region {
         self.load.reads += source.load.reads;
         self.load.writes += source.load.writes;
         self.load.appends += source.load.appends;
-        self.absorbed.push((now, theirs.id));
+        self.merged.push((now, theirs.id));
     }
 }

@@ -1,6 +1,6 @@
-//! The scenarios by name: a cluster, its traffic, what happens to it, and what must come of it.
+//! The named scenarios: each has a cluster, its traffic, its steps and its goals.
 
-use crate::outcome::Promise;
+use crate::outcome::Goal;
 use crate::traffic::Traffic;
 
 const MIB: u64 = 1 << 20;
@@ -30,13 +30,13 @@ pub enum Step {
     Drain,
     /// As many stores are added as one for so many that there are.
     Add { one_for: u64 },
-    /// A person wants a store to lead nothing.
+    /// An operator wants a store to lead nothing.
     Evict,
     /// The disk of a store becomes slow.
     SlowDown,
     /// The slow disks are well again.
     Recover,
-    /// A client cuts a region into a table with so many regions for each store, and has them scattered.
+    /// A client splits a region into a table with so many regions for each store, and has them scattered.
     Scatter { for_each_store: u64 },
 }
 
@@ -54,8 +54,8 @@ pub struct Scenario {
     pub traffic: Traffic,
     /// With the minutes at which they happen.
     pub steps: Vec<(u64, Step)>,
-    /// What the schedulers see to.
-    pub promises: &'static [Promise],
+    /// The goals that the schedulers must reach.
+    pub goals: &'static [Goal],
 }
 
 /// Some regions are used more than others, and most are not used.
@@ -73,19 +73,13 @@ impl Scenario {
             led_by_one_in: 1,
             traffic: CALM,
             steps: Vec::new(),
-            promises: &[
-                Promise::Leaders,
-                Promise::Data,
-                Promise::Load,
-                Promise::Rest,
-                Promise::Copies,
-            ],
+            goals: &[Goal::Leaders, Goal::Data, Goal::Load, Goal::Convergence, Goal::Copies],
         }
     }
 
-    /// All of them. A scheduler that sees to more needs no change here but in `promises`.
+    /// All of them. A scheduler with further goals needs no change here but in `goals`.
     pub fn all() -> Vec<Scenario> {
-        use Promise::{Data, Leaders, Load, Replicas, Rest, Table};
+        use Goal::{Convergence, Data, Leaders, Load, Replicas, Table};
         vec![
             Scenario {
                 minutes: 240,
@@ -127,27 +121,27 @@ impl Scenario {
                     moves_after: 60,
                     appends: 0,
                 },
-                promises: &[Leaders, Data, Load, Rest],
+                goals: &[Leaders, Data, Load, Convergence],
                 ..Scenario::new("hot", "few regions have most requests, and later others have")
             },
             Scenario {
                 minutes: 120,
                 traffic: Traffic { appends: 1_000, ..CALM },
-                promises: &[Leaders, Data, Load],
+                goals: &[Leaders, Data, Load],
                 ..Scenario::new("appends", "keys are added at the end all the time")
             },
             Scenario {
                 region_bytes: 0,
                 traffic: Traffic { requests: 0, ..CALM },
                 steps: vec![(5, Step::Add { one_for: 4 })],
-                promises: &[Leaders, Replicas, Rest],
+                goals: &[Leaders, Replicas, Convergence],
                 ..Scenario::new("empty", "regions without data are spread over new stores, too")
             },
             Scenario {
                 minutes: 115,
                 region_bytes: 2 * MIB,
                 traffic: Traffic { requests: 0, ..CALM },
-                promises: &[Leaders, Rest],
+                goals: &[Leaders, Convergence],
                 ..Scenario::new("idle", "small regions that nobody uses are merged")
             },
             Scenario {
@@ -166,8 +160,8 @@ impl Scenario {
                 // It ends before the table's small regions are merged.
                 minutes: 50,
                 steps: vec![(5, Step::Scatter { for_each_store: 10 })],
-                promises: &[Leaders, Data, Load, Rest, Table],
-                ..Scenario::new("scatter", "a region is cut into a table, which is scattered")
+                goals: &[Leaders, Data, Load, Convergence, Table],
+                ..Scenario::new("scatter", "a region is split into a table, which is scattered")
             },
         ]
     }
@@ -176,12 +170,12 @@ impl Scenario {
     /// reports, and a region that is used makes thirty times as many as another. So twenty regions of each store are
     /// used here, and not a quarter of all.
     pub fn large() -> Scenario {
-        use Promise::{Data, Leaders, Load, Rest};
+        use Goal::{Convergence, Data, Leaders, Load};
         Scenario {
             minutes: 16,
             led_by_one_in: 4,
             traffic: Traffic { requests: 10_000, used_one_in: 50, ..CALM },
-            promises: &[Leaders, Data, Load, Rest],
+            goals: &[Leaders, Data, Load, Convergence],
             ..Scenario::new("large", "a quarter of the stores leads most, and few regions are busy")
         }
     }

@@ -31,7 +31,7 @@ pub struct Store {
     pub dead_since: Option<Millis>,
     /// Whether it is being emptied.
     pub drains: bool,
-    /// Whether a person wants it to lead nothing.
+    /// Whether an operator wants it to lead nothing.
     pub leads_nothing: bool,
     /// Whether its disk is slow. Placement hears only how long its writes take.
     pub is_slow: bool,
@@ -56,13 +56,13 @@ impl Store {
         }
     }
 
-    pub fn lives(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         self.dead_since.is_none()
     }
 
     /// Whether it is to have its share of everything.
     pub fn takes_part(&self) -> bool {
-        self.lives() && !self.drains
+        self.is_alive() && !self.drains
     }
 
     /// Whether it is to have no leaders, and so no requests.

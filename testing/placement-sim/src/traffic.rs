@@ -1,6 +1,6 @@
-//! What clients do with the regions of a cluster.
+//! The generated client traffic, and its distribution over the regions.
 
-use esker_model::RegionId;
+use esker_model::{RegionId, mix};
 
 use crate::region::Load;
 
@@ -46,11 +46,9 @@ impl Traffic {
     }
 }
 
-/// A number that looks random, and is always the same for a region and a phase.
+/// A pseudo-random rank that depends only on the region and the phase.
 fn mixed(region: u64, phase: u64) -> u64 {
-    const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
-    let once = (region ^ phase.wrapping_mul(ODD)).wrapping_mul(ODD);
-    (once ^ (once >> 32)).wrapping_mul(ODD)
+    mix::scramble(region ^ mix::fibonacci(phase))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! A cluster without data: stores, regions and clients, as far as placement hears of them. Placement itself is
 //! the real one.
 //!
-//! Regions do what their leaders are ordered to do, and their leaders report them as real ones do. To copy a
+//! Regions do what their leaders are commanded to do, and their leaders report them as real ones do. To copy a
 //! replica takes as long as the stores at both ends need for its bytes. Elections, changes of members, splits
-//! and merges take moments. Messages are not lost: what becomes of lost orders is tested elsewhere.
+//! and merges take moments. Messages are not lost: what becomes of lost commands is tested elsewhere.
 
 mod commands;
 mod count;
@@ -26,8 +26,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use self::regions::Regions;
-use crate::event_queue::{Agenda, Millis};
-use crate::heartbeats::Reporting;
+use crate::event_queue::{EventQueue, Millis};
+use crate::heartbeats::HeartbeatTimer;
 use crate::outcome::{Outcome, Record};
 use crate::region::Region;
 use crate::scenario::{Scenario, Size};
@@ -40,45 +40,45 @@ const BEGIN: Time = Time::from_millis(1_000_000);
 
 /// How often placement schedules, and stores report themselves.
 const ROUND: Millis = 500;
-const BEAT: Millis = 5_000;
+const STORE_HEARTBEAT_MS: Millis = 5_000;
 /// How often everything is counted.
 const SAMPLED_EVERY: Millis = 10_000;
 /// The same in clusters with so many regions that counting takes a while.
 const SAMPLED_SELDOM: (usize, Millis) = (100_000, MINUTE);
 
-/// Until an order takes effect, a joint configuration is left, a merge is done, a snapshot begins.
-const ORDER_TAKES: Millis = 10;
-const JOINT_TAKES: Millis = 20;
-const MERGE_TAKES: Millis = 200;
-const SNAPSHOT_BEGINS: Millis = 50;
+/// Until a command takes effect, a joint configuration is left, a merge is done, a snapshot begins.
+const COMMAND_MS: Millis = 10;
+const JOINT_MS: Millis = 20;
+const MERGE_MS: Millis = 200;
+const SNAPSHOT_START_MS: Millis = 50;
 /// An election takes one to one and a half of these.
 const ELECTION: Millis = 1_000;
 /// How soon a new leader of placement has heard of all regions.
-const REPORT_ALL_WITHIN: Millis = 2_000;
+const FIRST_REPORT_WINDOW_MS: Millis = 2_000;
 /// When a leader tells placement that it does not hear of a replica.
 const DOWN_AFTER: Millis = 10_000;
-/// How soon something is looked at again that waits for a store.
-const AGAIN: Millis = 10_000;
+/// How soon something is checked again that waits for a store.
+const RETRY_MS: Millis = 10_000;
 
 /// Bytes that a store sends and receives a second of snapshots.
 const COPIED_A_SECOND: u64 = 100 << 20;
-/// Stores cut a region that has so many bytes, into parts of so many.
+/// Stores split a region that has so many bytes, into parts of so many.
 const REGION_MAX: u64 = 144 << 20;
 const REGION_PART: u64 = 96 << 20;
-/// They cut one in two with so many requests a second, and more than half of its store's, but not so soon after it
-/// was cut.
-const HOT: u64 = 5_000;
-const CUT_RESTS: Millis = 20_000;
+/// They split one in two with so many requests a second, and more than half of its store's, but not so soon after it
+/// was split.
+const HOT_REQUESTS_PER_SECOND: u64 = 5_000;
+const SPLIT_COOLDOWN_MS: Millis = 20_000;
 /// How far a key that is appended is from the one before.
-const APPENDED: u64 = 1 << 24;
+const APPENDED_KEY_STEP: u64 = 1 << 24;
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
     /// The leader of a region may have a report to make.
     Report(RegionId),
-    Beat(StoreId),
+    StoreHeartbeat(StoreId),
     Round,
-    /// The oldest order reaches its leader.
+    /// The oldest command reaches its leader.
     SchedulingCommand,
     /// A region leaves its joint configuration.
     Settle(RegionId),
@@ -96,19 +96,19 @@ enum Event {
     Step(usize),
 }
 
-/// A key by its place among all, and back.
-fn key(place: u64) -> Bytes {
-    if place == 0 { Bytes::new() } else { Bytes::copy_from_slice(&place.to_be_bytes()) }
+/// A key by its position among all, and back.
+fn key(position: u64) -> Bytes {
+    if position == 0 { Bytes::new() } else { Bytes::copy_from_slice(&position.to_be_bytes()) }
 }
 
-fn place(key: &[u8]) -> u64 {
+fn position(key: &[u8]) -> u64 {
     key.try_into().map_or(0, u64::from_be_bytes)
 }
 
-/// The keys that cut a range into so many parts.
-fn cuts(range: &KeyRange, parts: u64) -> Vec<Bytes> {
-    let start = place(range.start());
-    let step = range.end().map_or(APPENDED, |end| (place(end) - start) / parts);
+/// The keys that split a range into so many parts.
+fn split_keys(range: &KeyRange, parts: u64) -> Vec<Bytes> {
+    let start = position(range.start());
+    let step = range.end().map_or(APPENDED_KEY_STEP, |end| (position(end) - start) / parts);
     (1..parts).map(|part| key(start.saturating_add(step * part))).collect()
 }
 
@@ -118,9 +118,9 @@ pub struct World {
     cluster: Cluster,
     stores: BTreeMap<StoreId, Store>,
     regions: Regions,
-    agenda: Agenda<Event>,
+    events: EventQueue<Event>,
     /// On their way to the regions' leaders. Each takes as long.
-    orders: VecDeque<SchedulingCommand>,
+    commands: VecDeque<SchedulingCommand>,
     /// The last id that was given.
     ids: u64,
     /// How often other regions have become the busy ones.
@@ -144,8 +144,8 @@ impl World {
             cluster: Cluster::new(StoreMap::default(), config, limits),
             stores: BTreeMap::new(),
             regions: Regions::default(),
-            agenda: Agenda::default(),
-            orders: VecDeque::new(),
+            events: EventQueue::default(),
+            commands: VecDeque::new(),
             ids: 0,
             phase: 0,
             table: Vec::new(),
@@ -161,10 +161,10 @@ impl World {
         world.tally();
         world.record.least_copied = world.to_copy();
         for event in [Event::Shift, Event::Sample, Event::Round] {
-            world.agenda.add(0, event);
+            world.events.add(0, event);
         }
         for (at, (minute, _)) in world.scenario.steps.iter().enumerate() {
-            world.agenda.add(minute * MINUTE, Event::Step(at));
+            world.events.add(minute * MINUTE, Event::Step(at));
         }
         world
     }
@@ -175,7 +175,7 @@ impl World {
         let all = self.scenario.region_bytes.max(REGION_PART / 2) * size.regions * REPLICAS;
         self.stores.insert(id, Store::new(all / size.stores * 5 / 2 * times, COPIED_A_SECOND));
         self.register(id, StoreState::Up);
-        self.agenda.add(self.now, Event::Beat(id));
+        self.events.add(self.now, Event::StoreHeartbeat(id));
     }
 
     fn register(&mut self, id: StoreId, state: StoreState) {
@@ -204,14 +204,14 @@ impl World {
             peers.sort_by_key(|peer| !leads(peer.store));
             let end = (number + 1 < regions).then(|| key(width * (number + 1)));
             let range = KeyRange::new(key(width * number), end).expect("keys in their order");
-            found.push(Region::found(id, range, peers, self.scenario.region_bytes));
+            found.push(Region::bootstrap(id, range, peers, self.scenario.region_bytes));
         }
         for mut region in found {
             let id = region.descriptor.id;
             // As to a new leader of placement.
-            let first = self.random.random_range(0..REPORT_ALL_WITHIN);
-            region.reporting = Reporting::at(first);
-            self.agenda.add(first, Event::Report(id));
+            let first = self.random.random_range(0..FIRST_REPORT_WINDOW_MS);
+            region.heartbeat_timer = HeartbeatTimer::at(first);
+            self.events.add(first, Event::Report(id));
             self.regions.insert(region);
         }
     }
@@ -223,13 +223,13 @@ impl World {
     /// Runs the scenario to its end.
     pub fn run(mut self) -> Outcome {
         let end = self.scenario.minutes * MINUTE;
-        while let Some((at, event)) = self.agenda.next(end) {
+        while let Some((at, event)) = self.events.next(end) {
             self.now = at;
             match event {
                 Event::Report(region) => self.report(region),
-                Event::Beat(store) => self.beat(store),
+                Event::StoreHeartbeat(store) => self.store_heartbeat(store),
                 Event::Round => self.round(),
-                Event::SchedulingCommand => self.obey(),
+                Event::SchedulingCommand => self.execute_command(),
                 Event::Settle(region) => self.settle(region),
                 Event::Filled(region, peer) => self.filled(region, peer),
                 Event::Elect(region) => self.elect(region),
@@ -241,21 +241,21 @@ impl World {
             }
         }
         let (stores, regions) = (self.stores.len(), self.regions.count());
-        let wounded = self.regions.iter().filter(|region| self.is_wounded(region)).count();
+        let unhealthy = self.regions.iter().filter(|region| self.is_unhealthy(region)).count();
         let evicted = self.stores.values().filter(|store| store.is_evicted());
-        let stray_leaders = evicted.map(|store| store.tally.leaders).sum();
+        let evicted_store_leaders = evicted.map(|store| store.tally.leaders).sum();
         let slow_stores =
             self.cluster.config.tuning.stores().filter(|(_, policy)| policy.is_slow).count();
         let outcome = self.record.outcome(self.scenario.name, self.scenario.minutes);
-        Outcome { stores, regions, wounded, stray_leaders, slow_stores, ..outcome }
+        Outcome { stores, regions, unhealthy, evicted_store_leaders, slow_stores, ..outcome }
     }
 
-    fn lives(&self, store: StoreId) -> bool {
-        self.stores.get(&store).is_some_and(Store::lives)
+    fn is_alive(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(Store::is_alive)
     }
 
     /// Whether it lacks a leader or a replica. One on a store that is being emptied counts for nothing.
-    fn is_wounded(&self, region: &Region) -> bool {
+    fn is_unhealthy(&self, region: &Region) -> bool {
         let stays = |store: &StoreId| self.stores.get(store).is_some_and(Store::takes_part);
         let is_well = |peer: &&Peer| {
             peer.role == Role::Voter && stays(&peer.store) && !region.filling.contains(&peer.id)
@@ -265,17 +265,19 @@ impl World {
     }
 
     /// There is something to tell placement of a region.
-    fn news(&mut self, id: RegionId, at: Millis) {
+    fn report_change(&mut self, id: RegionId, at: Millis) {
         if let Some(region) = self.regions.get_mut(id) {
-            region.reporting.news_by(at);
-            self.agenda.add(at, Event::Report(id));
+            region.heartbeat_timer.report_change_by(at);
+            self.events.add(at, Event::Report(id));
         }
     }
 
     fn report(&mut self, id: RegionId) {
         let now = self.now;
         let Some(region) = self.regions.get_mut(id) else { return };
-        let Some(leader) = region.leader.filter(|_| region.reporting.next() <= now) else { return };
+        let Some(leader) = region.leader.filter(|_| region.heartbeat_timer.next() <= now) else {
+            return;
+        };
         let down = region.descriptor.peers.iter().filter_map(|peer| {
             let since = self.stores.get(&peer.store)?.dead_since?;
             let silent = now - since;
@@ -283,37 +285,37 @@ impl World {
         });
         let down = down.collect();
         let report = region.report(now, leader, down);
-        self.agenda.add(region.reporting.next(), Event::Report(id));
+        self.events.add(region.heartbeat_timer.next(), Event::Report(id));
         let busy = region.load.requests();
-        let is_calm = now - region.cut_at >= CUT_RESTS || region.cut_at == 0;
+        let is_calm = now - region.split_at_ms >= SPLIT_COOLDOWN_MS || region.split_at_ms == 0;
         let (bytes, range) = (region.bytes, region.descriptor.range.clone());
 
         let (ids, time) = (&mut self.ids, BEGIN.plus_millis(now));
         let begin = Instant::now();
-        let answer = self.cluster.heartbeat(report, time, &mut || Some(PeerId(next_id(ids))));
+        let response = self.cluster.heartbeat(report, time, &mut || Some(PeerId(next_id(ids))));
         self.record.heartbeats_took += begin.elapsed();
         self.record.heartbeats += 1;
-        match answer {
-            Ok(order) => self.send(order),
+        match response {
+            Ok(command) => self.send(command),
             // What was on its way when the region changed.
             Err(RefusedReport::Stale(_)) => {}
-            Err(RefusedReport::Impossible { .. }) => self.record.disbelieved += 1,
+            Err(RefusedReport::Impossible { .. }) => self.record.rejected_reports += 1,
         }
 
         let all = self.stores.get(&leader.store).map_or(0, |store| store.tally.requests);
         if bytes >= REGION_MAX {
             let whole = bytes / REGION_PART;
-            let rest = bytes - whole * REGION_PART;
+            let remainder = bytes - whole * REGION_PART;
             let mut sizes = vec![REGION_PART; whole as usize];
-            sizes.extend((rest > 0).then_some(rest));
-            self.cut(id, &cuts(&range, sizes.len() as u64), &sizes);
-        } else if busy >= HOT && busy > all / 2 && is_calm {
-            self.cut(id, &cuts(&range, 2), &[bytes / 2, bytes - bytes / 2]);
+            sizes.extend((remainder > 0).then_some(remainder));
+            self.split(id, &split_keys(&range, sizes.len() as u64), &sizes);
+        } else if busy >= HOT_REQUESTS_PER_SECOND && busy > all / 2 && is_calm {
+            self.split(id, &split_keys(&range, 2), &[bytes / 2, bytes - bytes / 2]);
         }
     }
 
-    /// Cuts a region at keys into parts of these sizes. The last one keeps its id.
-    fn cut(&mut self, id: RegionId, keys: &[Bytes], sizes: &[u64]) {
+    /// Splits a region at keys into parts of these sizes. The last one keeps its id.
+    fn split(&mut self, id: RegionId, keys: &[Bytes], sizes: &[u64]) {
         let now = self.now;
         let Some(region) = self.regions.get_mut(id) else { return };
         let is_busy = !region.filling.is_empty() || region.descriptor.in_joint();
@@ -341,26 +343,26 @@ impl World {
         }
         region.descriptor.range = last;
         region.descriptor.epoch = epoch;
-        region.cut_at = now;
-        let mut told: Vec<_> = parts.iter().map(|part| part.descriptor.clone()).collect();
-        told.push(region.descriptor.clone());
+        region.split_at_ms = now;
+        let mut descriptors: Vec<_> = parts.iter().map(|part| part.descriptor.clone()).collect();
+        descriptors.push(region.descriptor.clone());
         for part in parts {
             let id = part.descriptor.id;
             self.regions.insert(part);
-            self.news(id, now);
+            self.report_change(id, now);
         }
-        self.news(id, now);
-        self.cluster.split_happened(told, self.time());
+        self.report_change(id, now);
+        self.cluster.split_happened(descriptors, self.time());
     }
 
     fn elect(&mut self, id: RegionId) {
-        let lives = |peer: &Peer| self.stores.get(&peer.store).is_some_and(Store::lives);
+        let is_alive = |peer: &Peer| self.stores.get(&peer.store).is_some_and(Store::is_alive);
         let Some(region) = self.regions.get(id) else { return };
         if region.leader.is_some() {
             return;
         }
         let voters = region.descriptor.peers.iter().filter(|peer| peer.role != Role::Learner);
-        let living = voters.clone().filter(|peer| lives(peer));
+        let living = voters.clone().filter(|peer| is_alive(peer));
         let able: Vec<Peer> = living
             .clone()
             .filter(|peer| peer.role == Role::Voter && !peer.witness)
@@ -368,31 +370,31 @@ impl World {
             .copied()
             .collect();
         if living.count() * 2 <= voters.count() || able.is_empty() {
-            return self.agenda.add(self.now + AGAIN, Event::Elect(id));
+            return self.events.add(self.now + RETRY_MS, Event::Elect(id));
         }
         let leader = able[self.random.random_range(0..able.len())];
         if let Some(region) = self.regions.get_mut(id) {
             region.lead(leader);
         }
-        self.news(id, self.now);
+        self.report_change(id, self.now);
     }
 
-    fn beat(&mut self, id: StoreId) {
+    fn store_heartbeat(&mut self, id: StoreId) {
         let Some(store) = self.stores.get(&id) else { return };
-        if store.lives() {
+        if store.is_alive() {
             let (stats, time) = (store.stats(), self.time());
             self.cluster.stores.heartbeat(id, stats, time, self.now);
         }
-        self.agenda.add(self.now + BEAT, Event::Beat(id));
+        self.events.add(self.now + STORE_HEARTBEAT_MS, Event::StoreHeartbeat(id));
     }
 
     fn round(&mut self) {
         self.count_operators();
         let (ids, time) = (&mut self.ids, BEGIN.plus_millis(self.now));
         let begin = Instant::now();
-        let orders = self.cluster.tick(time, &mut || Some(PeerId(next_id(ids))));
+        let commands = self.cluster.tick(time, &mut || Some(PeerId(next_id(ids))));
         self.record.rounds.push((begin.elapsed(), self.now));
-        self.send(orders);
-        self.agenda.add(self.now + ROUND, Event::Round);
+        self.send(commands);
+        self.events.add(self.now + ROUND, Event::Round);
     }
 }

@@ -1,5 +1,5 @@
-//! Runs the commands and HTTP requests of `tests/baselines/probes.txt` against one playground, and then
-//! calls each gRPC method. That file describes its syntax.
+//! The probes. Runs the commands and HTTP requests of `tests/baselines/probes.txt` against one
+//! playground, and then calls each gRPC method. That file describes its syntax.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

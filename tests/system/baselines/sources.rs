@@ -1,5 +1,5 @@
-//! What no single run of a binary shows, and so is read from its sources: metrics that count rare events,
-//! environment variables, the paths of HTTP routes and the signatures of gRPC methods.
+//! The facts that no single run of a binary shows, read from its sources: metrics that count rare
+//! events, environment variables, the paths of HTTP routes and the signatures of gRPC methods.
 
 use std::path::{Path, PathBuf};
 

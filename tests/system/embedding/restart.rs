@@ -1,4 +1,4 @@
-//! A cluster starts again from its directory, whatever an operator did to it.
+//! Tests of restarts: a cluster starts again from its directory, whatever an operator did to it.
 
 use esker::model::{NewReplica, RegionId, ReplicaChanges, ReplicaKind, StoreId};
 use esker::{AdminClient, Cluster, ClusterOptions, Node};

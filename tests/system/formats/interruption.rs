@@ -1,4 +1,5 @@
-//! A migration survives SIGKILL before each call that syncs, renames, links or removes a file.
+//! Tests of interrupted migrations. A migration survives SIGKILL before each call that syncs,
+//! renames, links or removes a file.
 //!
 //! One node of the killed cluster is started alone. It migrates its store and its placement member and
 //! then waits for the other members, so its engines hold exactly what the migration has left.

@@ -1,4 +1,4 @@
-//! What published clients see when a store dies or is removed.
+//! Tests of published clients when a store dies or is removed.
 
 use std::time::Duration;
 

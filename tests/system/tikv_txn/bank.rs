@@ -1,4 +1,5 @@
-//! Tellers of every kind move money between the same accounts, and auditors count it.
+//! The bank test. Tellers of every kind move money between the same accounts, and auditors count
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Much data, and how it goes away again.
+//! Tests of large transactions, garbage collection and range destruction.
 
 use tikv_client::transaction::Mutation;
 use tikv_client::{BoundRange, Key, Timestamp, TimestampExt};

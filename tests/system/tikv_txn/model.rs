@@ -1,4 +1,5 @@
-//! Each client has keys of its own, and a map with the expected results.
+//! The model test of transactions. Each client has keys of its own, and a map with the expected
+//! results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

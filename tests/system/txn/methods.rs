@@ -1,4 +1,4 @@
-//! What each method promises, while nothing fails.
+//! Tests of each method's guarantees, without faults.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

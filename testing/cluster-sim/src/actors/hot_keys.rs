@@ -1,7 +1,7 @@
-//! Many reads of few keys, which make one region hot.
+//! The hot-key client, whose many reads of few keys make one region hot.
 //!
-//! A region with most of its store's requests is cut where they divide. Where they do not, it is left
-//! alone: see `raftstore/src/load.rs`. The keys of crowds have no values, and come before those of all
+//! A region with most of its store's requests is split where they divide. Where they do not, it is left
+//! alone: see `raftstore/src/load.rs`. The hot keys have no values, and come before those of all
 //! other clients, in a region of their own. They are read at the store that leads it, without a way
 //! through the network: what matters is that this store counts them.
 
@@ -14,16 +14,16 @@ use esker_raftstore::{RequestContext, StoreHandle};
 
 use super::Client;
 
-/// The first key behind those of crowds.
+/// The first key after the hot keys.
 const END: &[u8] = b"k";
 /// Keys that are read at once: some hundreds in a second.
 const READS: u32 = 24;
-/// Keys over which a crowd spreads.
+/// Keys over which the spread pattern reads.
 const KEYS: u32 = 32;
 
-/// What a crowd reads.
+/// The access pattern of a hot-key client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Crowd {
+pub enum HotKeys {
     /// Some keys, each as often as the others.
     Spread,
     /// One key.
@@ -32,50 +32,50 @@ pub enum Crowd {
     MovingOn,
 }
 
-impl Crowd {
-    /// What the keys of such a crowd begin with.
+impl HotKeys {
+    /// What the keys of this pattern begin with.
     fn prefix(self) -> &'static str {
         match self {
-            Crowd::Spread => "h/",
-            Crowd::OneKey => "g/",
-            Crowd::MovingOn => "f/",
+            HotKeys::Spread => "h/",
+            HotKeys::OneKey => "g/",
+            HotKeys::MovingOn => "f/",
         }
     }
 
     fn key(self, number: u32) -> String {
         let number = match self {
-            Crowd::Spread => number % KEYS,
-            Crowd::OneKey => 0,
-            Crowd::MovingOn => number,
+            HotKeys::Spread => number % KEYS,
+            HotKeys::OneKey => 0,
+            HotKeys::MovingOn => number,
         };
         format!("{}{number:08}", self.prefix())
     }
 
-    /// Whether a region may be cut at this key because of its load. No part may have all of it, or all
+    /// Whether a region may be split at this key because of its load. No part may have all of it, or all
     /// that is to come.
-    pub fn may_be_cut_at(key: &[u8]) -> bool {
-        let belongs_to = |crowd: Crowd| key.starts_with(crowd.prefix().as_bytes());
-        !belongs_to(Crowd::OneKey) && !belongs_to(Crowd::MovingOn)
+    pub fn may_split_at(key: &[u8]) -> bool {
+        let belongs_to = |hot_keys: HotKeys| key.starts_with(hot_keys.prefix().as_bytes());
+        !belongs_to(HotKeys::OneKey) && !belongs_to(HotKeys::MovingOn)
     }
 
-    /// Whether a region that begins at this key was cut because of its load.
-    pub fn was_cut_at(key: &[u8]) -> bool {
-        key.starts_with(Crowd::Spread.prefix().as_bytes())
+    /// Whether a region that begins at this key was split because of its load.
+    pub fn was_split_at(key: &[u8]) -> bool {
+        key.starts_with(HotKeys::Spread.prefix().as_bytes())
     }
 }
 
 impl Client<'_> {
-    /// Reads some keys. First of all their region is cut off from the others.
-    pub(super) async fn gather(&mut self, crowd: Crowd) {
-        if !self.is_apart {
-            let cut = self.client.split_region(vec![Bytes::from_static(END)]).await;
-            self.is_apart = cut.is_ok();
+    /// Reads some keys. First of all their region is split off from the others.
+    pub(super) async fn read_hot_keys(&mut self, hot_keys: HotKeys) {
+        if !self.has_own_region {
+            let split = self.client.split_region(vec![Bytes::from_static(END)]).await;
+            self.has_own_region = split.is_ok();
             return;
         }
-        let doors: Vec<_> = self.work.around.doors.lock().values().cloned().collect();
-        let stores: Vec<(StoreHandle, Vec<Arc<Region>>)> = doors
+        let store_slots: Vec<_> = self.work.env.store_slots.lock().values().cloned().collect();
+        let stores: Vec<(StoreHandle, Vec<Arc<Region>>)> = store_slots
             .iter()
-            .filter_map(|door| Some(door.get()?.store().clone()))
+            .filter_map(|store_slot| Some(store_slot.get()?.store().clone()))
             .map(|store| {
                 let regions = store.delegates().descriptors();
                 (store, regions)
@@ -83,7 +83,7 @@ impl Client<'_> {
             .collect();
         for _ in 0..READS {
             self.drawn += 1;
-            let key = crowd.key(self.drawn);
+            let key = hot_keys.key(self.drawn);
             if !stores.iter().any(|(store, regions)| reads(store, regions, key.as_bytes())) {
                 // Nobody leads the region now.
                 return;
@@ -104,14 +104,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_region_may_be_cut_where_a_crowd_spreads_and_nowhere_else() {
-        for crowd in [Crowd::Spread, Crowd::OneKey, Crowd::MovingOn] {
-            let (first, later) = (crowd.key(1), crowd.key(2));
+    fn only_spread_load_may_split_a_region() {
+        for hot_keys in [HotKeys::Spread, HotKeys::OneKey, HotKeys::MovingOn] {
+            let (first, later) = (hot_keys.key(1), hot_keys.key(2));
             assert!(later.as_bytes() < END);
-            assert_eq!(first == later, crowd == Crowd::OneKey);
-            assert_eq!(Crowd::may_be_cut_at(later.as_bytes()), crowd == Crowd::Spread);
-            assert_eq!(Crowd::was_cut_at(later.as_bytes()), crowd == Crowd::Spread);
+            assert_eq!(first == later, hot_keys == HotKeys::OneKey);
+            assert_eq!(HotKeys::may_split_at(later.as_bytes()), hot_keys == HotKeys::Spread);
+            assert_eq!(HotKeys::was_split_at(later.as_bytes()), hot_keys == HotKeys::Spread);
         }
-        assert!(Crowd::may_be_cut_at(b"k03/00") && !Crowd::was_cut_at(b"k03/00"));
+        assert!(HotKeys::may_split_at(b"k03/00") && !HotKeys::was_split_at(b"k03/00"));
     }
 }

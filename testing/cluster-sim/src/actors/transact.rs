@@ -12,7 +12,7 @@ use crate::safe_points::{self, Careless, LIFE_TIME};
 impl Client<'_> {
     fn session(&mut self) -> &mut Session {
         self.session.get_or_insert_with(|| {
-            let history = self.work.around.transactions.clone();
+            let history = self.work.env.transactions.clone();
             history.lock().gc_life_time = Some(LIFE_TIME);
             Session::new(TxnClient::new(self.client.clone()), history, self.rng.random())
         })
@@ -20,25 +20,25 @@ impl Client<'_> {
 
     pub(super) async fn transact(&mut self, workload: Workload, pause_ms: u64) {
         let line = self.session().act(workload).await;
-        self.note(line);
+        self.trace(line);
         let pause = self.rng.random_range(0..=pause_ms);
         self.pause(pause).await;
     }
 
     pub(super) async fn collect(&mut self, pause_ms: u64) {
         let line = self.session().collect().await;
-        self.note(line);
+        self.trace(line);
         self.pause(pause_ms).await;
     }
 
     pub(super) async fn collect_carelessly(&mut self, pause_ms: u64) {
         let ahead = Duration::from_secs(self.rng.random_range(1..=3_600));
-        let (client, around) = (TxnClient::new(self.client.clone()), &self.work.around);
-        around.transactions.lock().gc_life_time = Some(LIFE_TIME);
-        let careless = Careless { client, around };
+        let (client, env) = (TxnClient::new(self.client.clone()), &self.work.env);
+        env.transactions.lock().gc_life_time = Some(LIFE_TIME);
+        let careless = Careless { client, env };
         let acted = careless.act(self.pause(pause_ms), ahead).await;
-        let audited = safe_points::audit(&careless.client, around, false).await;
-        self.note(format_args!("collects carelessly: {acted:?}; audit: {audited:?}"));
+        let audited = safe_points::audit(&careless.client, env, false).await;
+        self.trace(format_args!("collects carelessly: {acted:?}; audit: {audited:?}"));
     }
 
     /// Ends early when the actor is told to stop.

@@ -1,4 +1,4 @@
-//! A placement member on a machine: one of the founders, or one that an operator lets in later.
+//! A placement member on a machine: an initial member, or one that an operator lets in later.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use super::{Machine, Node, options};
-use crate::world::Surroundings;
+use crate::world::Environment;
 
 /// Ready when the member has learnt which one it is.
 pub(super) type Joining = oneshot::Receiver<Result<Box<Joined>, String>>;
@@ -37,17 +37,17 @@ fn said(error: &dyn Display) -> String {
 }
 
 impl Machine {
-    /// Starts the member. It comes up at once if it is a founder, or was in the group before.
+    /// Starts the member. It comes up at once if it is an initial member, or was in the group before.
     pub(super) fn start_member(
         &mut self,
-        around: &Surroundings,
+        env: &Environment,
         number: Option<u64>,
     ) -> Result<(), String> {
         let data = DataDir::open(&self.disk.path(), Kind::Member).map_err(|error| said(&error))?;
-        let members = self.members(around, number);
-        let dialer = Dialer::new(around.network.from(self.host));
+        let members = self.members(env, number);
+        let dialer = Dialer::new(env.network.from(self.host));
         let late = Arc::new(MemberSlot::new(members.clone(), dialer.clone()));
-        self.serve_member(around, &late, dialer.clone());
+        self.serve_member(env, &late, dialer.clone());
         let adoption = match (data.ident(), number) {
             (Some(ident), _) => {
                 let record = GroupRecord::read(&data).map_err(|error| said(&error))?;
@@ -62,13 +62,13 @@ impl Machine {
                     record: parts::initial_group(&members, &nonces),
                 }
             }
-            (None, _) => return self.look_for_group(data, members, late, dialer),
+            (None, _) => return self.await_join(data, members, late, dialer),
         };
-        self.open_member(around, Joined { data, adoption, members, late })
+        self.open_member(env, Joined { data, adoption, members, late })
     }
 
-    fn members(&self, around: &Surroundings, number: Option<u64>) -> Members {
-        let infos = around.members.iter().zip(1..).map(|(address, id)| MemberInfo {
+    fn members(&self, env: &Environment, number: Option<u64>) -> Members {
+        let infos = env.members.iter().zip(1..).map(|(address, id)| MemberInfo {
             id: MemberId(id),
             name: format!("member{id}"),
             address: address.clone(),
@@ -82,7 +82,7 @@ impl Machine {
         Members { me, all, tag: 1, may_move: false }
     }
 
-    fn serve_member(&mut self, around: &Surroundings, late: &Arc<MemberSlot>, dialer: Dialer) {
+    fn serve_member(&mut self, env: &Environment, late: &Arc<MemberSlot>, dialer: Dialer) {
         let mut config = PlacementConfig::new(late.name());
         config.dialer = dialer.clone();
         config.schedule.gc_life_time_ms = crate::safe_points::LIFE_TIME.as_millis() as u64;
@@ -97,9 +97,9 @@ impl Machine {
             .add_service(server.keyspace_service())
             .add_service(server.admin_service())
             .add_service(FoundingServer::new(MembershipService(Some(late.clone()))));
-        self.serve(around, routes);
+        self.serve(env, routes);
         self.tasks.spawn(server.collect_garbage(ClientResolver::new(dialer)));
-        let (running, journal, host) = (server.run(), around.journal.clone(), self.host);
+        let (running, journal, host) = (server.run(), env.journal.clone(), self.host);
         self.tasks.spawn(async move {
             if let Err(error) = running.await {
                 journal.violated("placement's state can be read", format!("{host}: {error}"));
@@ -108,7 +108,7 @@ impl Machine {
     }
 
     /// Waits until an operator adds the member, or has it replace the one that was here.
-    fn look_for_group(
+    fn await_join(
         &mut self,
         data: DataDir,
         members: Members,
@@ -117,7 +117,7 @@ impl Machine {
     ) -> Result<(), String> {
         let (nonce, _) = parts::nonce(&data).map_err(|error| said(&error))?;
         late.announce(nonce);
-        let (tell, joined) = oneshot::channel();
+        let (sender, joined) = oneshot::channel();
         self.tasks.spawn(async move {
             let directory = data.path().to_owned();
             let candidate = PendingMember {
@@ -129,7 +129,7 @@ impl Machine {
             };
             let settled = candidate.resolve(|| None).await;
             let joined = settled.map_err(|error| said(&error));
-            let _ = tell
+            let _ = sender
                 .send(joined.map(|adoption| Box::new(Joined { data, adoption, members, late })));
         });
         self.node = Node::Joining(joined);
@@ -137,16 +137,16 @@ impl Machine {
     }
 
     /// Opens the member if it has been let in.
-    pub(super) fn join(&mut self, around: &Surroundings) -> Result<(), String> {
+    pub(super) fn join(&mut self, env: &Environment) -> Result<(), String> {
         let Node::Joining(joined) = &mut self.node else { return Ok(()) };
         match joined.try_recv() {
-            Ok(joined) => self.open_member(around, *joined?),
+            Ok(joined) => self.open_member(env, *joined?),
             Err(oneshot::error::TryRecvError::Empty) => Ok(()),
             Err(oneshot::error::TryRecvError::Closed) => Err("it panicked".into()),
         }
     }
 
-    fn open_member(&mut self, around: &Surroundings, joined: Joined) -> Result<(), String> {
+    fn open_member(&mut self, env: &Environment, joined: Joined) -> Result<(), String> {
         let Joined { mut data, adoption: MemberIdentity { me, record }, members, late } = joined;
         let store = parts::store_of(me);
         let engines = data.open_engines(&options()).map_err(|error| said(&error))?;
@@ -170,13 +170,13 @@ impl Machine {
         };
         let audience = ReportSink::Member(leaders);
         let on = self
-            .open_parts(around, store, data, engines, audience, config)
+            .open_parts(env, store, data, engines, audience, config)
             .map_err(|error| said(&error))?;
         book.open(on.store.handle.clone());
         let state = MemberState::new(on.store.handle.clone(), book, leader).on_one_thread();
         late.open(Arc::new(state));
         self.replaces = false;
-        around.journal.note(self.host, format_args!("is placement member {me}"));
+        env.journal.trace(self.host, format_args!("is placement member {me}"));
         self.node = Node::On(on);
         Ok(())
     }

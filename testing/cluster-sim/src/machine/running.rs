@@ -17,7 +17,7 @@ pub struct Stalls {
     pub disk: Instant,
     pub apply: Instant,
     pub workers: Instant,
-    /// More requests come than there is room for.
+    /// More requests come than the store can admit.
     pub flood: Instant,
 }
 
@@ -120,7 +120,7 @@ impl On {
         Ok(())
     }
 
-    /// Leaves no worker room for a further request.
+    /// Leaves no worker capacity for a further request.
     fn flood(&self) {
         let handle = &self.store.handle;
         for worker in 0..self.store.workers.len() {

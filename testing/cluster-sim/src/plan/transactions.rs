@@ -6,7 +6,7 @@ use esker_histories::Workload;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Actor, LENGTH_MS, PEACE_MS, Plan};
+use super::{Actor, LENGTH_MS, Plan, WARM_UP_MS};
 use crate::fault::Fault;
 
 /// Enough for two to meet while a third one reads.
@@ -20,26 +20,27 @@ impl Plan {
         if rng.random_bool(0.5) {
             return;
         }
-        let places = self.add_workload(rng, 100);
+        let positions = self.add_workload(rng, 100);
         for _ in 0..rng.random_range(2..8) {
-            let at = rng.random_range(PEACE_MS..LENGTH_MS);
-            let (place, choice) = (rng.random_range(places.clone()), rng.random_range(0..1_000));
+            let at = rng.random_range(WARM_UP_MS..LENGTH_MS);
+            let (position, choice) =
+                (rng.random_range(positions.clone()), rng.random_range(0..1_000));
             let fault = match rng.random_range(0..7) {
-                0 => Fault::Split { place },
-                1 | 2 => Fault::Merge { place },
-                3 if self.stores > 3 => Fault::MoveReplicas { place, choice },
-                _ => Fault::Transfer { place, choice },
+                0 => Fault::Split { position },
+                1 | 2 => Fault::Merge { position },
+                3 if self.stores > 3 => Fault::MoveReplicas { position, choice },
+                _ => Fault::Transfer { position, choice },
             };
             self.faults.push((at, fault));
         }
     }
 
     /// Adds a slow one to a plan that lasts for minutes. Its regions are left alone once they are split.
-    pub(super) fn transact_at_peace(&mut self, seed: u64) {
+    pub(super) fn transact_slowly(&mut self, seed: u64) {
         self.add_workload(&mut ChaCha8Rng::seed_from_u64(seed ^ 0x7a45), 1_500);
     }
 
-    /// Returns the places of its keys.
+    /// Returns the positions of its keys.
     fn add_workload(&mut self, rng: &mut ChaCha8Rng, pause_ms: u64) -> Range<usize> {
         let workload = Workload::ALL[rng.random_range(0..Workload::ALL.len())];
         self.workloads.push(workload);
@@ -52,10 +53,11 @@ impl Plan {
             actors.push(Actor::CollectCarelessly { pause_ms });
         }
         self.actors.extend((self.actors.len()..).zip(actors));
-        let places = self.places..self.places + crate::transactions::places(&self.workloads).len();
+        let positions =
+            self.positions..self.positions + crate::transactions::positions(&self.workloads).len();
         for at in [2_200, 2_600] {
-            self.faults.push((at, Fault::Split { place: rng.random_range(places.clone()) }));
+            self.faults.push((at, Fault::Split { position: rng.random_range(positions.clone()) }));
         }
-        places
+        positions
     }
 }

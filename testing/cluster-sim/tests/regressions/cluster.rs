@@ -22,7 +22,7 @@ const START: Duration = Duration::from_secs(8);
 /// How long a machine is down.
 const DOWN: Duration = Duration::from_secs(2);
 /// How long an operation may take.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -53,9 +53,9 @@ fn within<T>(test: impl AsyncFnOnce(&mut World) -> T) -> T {
 }
 
 /// A client of placement at another place than all before.
-async fn placement(world: &mut World, place: u32) -> PlacementClient {
-    let around = world.around.clone();
-    world.drive(connect(&around, Host(CLIENTS + 50 + place))).await
+async fn placement(world: &mut World, position: u32) -> PlacementClient {
+    let env = world.env.clone();
+    world.drive(connect(&env, Host(CLIENTS + 50 + position))).await
 }
 
 /// From now on what is written there does not become durable.
@@ -70,7 +70,7 @@ fn an_epoch_error_corrects_the_clients_region_cache() {
     within(async |world: &mut World| {
         let placement = placement(world, 0).await;
         let asking = async {
-            let client = || KvClient::new(placement.clone(), []).with_deadline(PATIENCE);
+            let client = || KvClient::new(placement.clone(), []).with_deadline(REQUEST_TIMEOUT);
             let old = client();
             while old.put("k", "1").await.is_err() {
                 sleep(PAUSE).await;
@@ -89,7 +89,7 @@ const MANY: u32 = 600;
 
 /// Ids, if there are any in time.
 async fn ids(world: &mut World, placement: &PlacementClient) -> Option<Range<u64>> {
-    let drawn = world.drive(timeout(PATIENCE, placement.alloc_id(MANY))).await;
+    let drawn = world.drive(timeout(REQUEST_TIMEOUT, placement.alloc_id(MANY))).await;
     world.drive(sleep(PAUSE)).await;
     drawn.ok()?.ok()
 }
@@ -112,7 +112,7 @@ fn ids_are_not_reused_after_power_loss_on_a_stalled_disk() {
 
 /// A timestamp, if there is one in time.
 async fn timestamp(world: &mut World, placement: &PlacementClient) -> Option<u64> {
-    let drawn = world.drive(timeout(PATIENCE, placement.tso(1))).await;
+    let drawn = world.drive(timeout(REQUEST_TIMEOUT, placement.tso(1))).await;
     Some(drawn.ok()?.ok()?.0)
 }
 
@@ -140,7 +140,7 @@ fn disk(world: &World, host: Host) -> PathBuf {
 fn a_store_does_not_start_from_an_older_copy_of_its_directory() {
     within(async |world: &mut World| {
         let host = Host::store(1);
-        let aside = world.around.root.join("aside");
+        let aside = world.env.root.join("aside");
         assert!(world.machines[&host].on().is_some(), "it has started");
         world.crash(host, Crash::Process, DOWN);
         copy(&disk(world, host), &aside).expect("it is copied");

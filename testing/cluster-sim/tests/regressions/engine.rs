@@ -1,4 +1,4 @@
-//! A store's directory.
+//! Regression tests of a store's directory.
 
 use std::fs;
 use std::path::Path;

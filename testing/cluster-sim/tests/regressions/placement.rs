@@ -1,4 +1,4 @@
-//! What placement decides, by plain values.
+//! Regression tests of placement's decisions, on plain values.
 
 use esker_model::{
     Epoch, KeyRange, Peer, PeerId, Region, RegionId, RegionReport, StoreId, Time, Traffic,

@@ -1,4 +1,4 @@
-//! One store in a test's hands. Its parts get their turns here, and the test plays all others.
+//! Regression tests of one store. The test drives its components, and plays all other stores.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 const REGION: RegionId = RegionId(7);
 
-/// A clock that stands still until it is moved.
+/// A clock that is paused until it is moved.
 #[derive(Clone)]
 struct Noon(Arc<AtomicU64>);
 
@@ -146,21 +146,21 @@ impl Bench {
                 return Ok(());
             }
         }
-        panic!("the store does not come to rest");
+        panic!("the store does not converge");
     }
 
     fn write(&self, mutation: Mutation) -> Answer<WriteResult> {
         let context = RequestContext { epoch: self.region.epoch, ..RequestContext::default() };
         let writing = self.store.handle.write(self.region.id, context, vec![mutation]);
-        writing.start().expect("there is room")
+        writing.start().expect("the request is admitted")
     }
 
     /// Writes a value as it is stored.
     fn put(&mut self, key: &Bytes, value: Bytes) {
         let put = Mutation::Put { cf: Cf::Default, key: key.clone(), value };
-        let mut answer = self.write(put);
+        let mut response = self.write(put);
         self.settle().expect("it is written");
-        assert!(matches!(answer.try_recv(), Ok(Ok(_))), "it is answered");
+        assert!(matches!(response.try_recv(), Ok(Ok(_))), "it gets a response");
     }
 
     fn applied(&self) -> Applied {
@@ -240,7 +240,7 @@ fn an_uninitialized_peer_keeps_its_vote_across_a_restart() {
     assert!(bench.voted_for(PeerId(2)), "it has no reason to refuse");
     bench.restart();
     for _ in 0..2 {
-        // The first finds it loyal to a leader that there may have been.
+        // The first finds it in the lease of a leader that there may have been.
         bench.hear(asked_by(3), TERM, ask_for_vote(LogIndex(9), TERM.prev()), range());
         bench.settle().expect("it is asked");
         bench.wait(Duration::from_secs(60));
@@ -258,7 +258,7 @@ fn a_restarted_follower_honours_the_leaders_lease() {
     let stamp = Stamp { sent: bench.clock.now(), ..Stamp::default() };
     let commit = LogIndex(INITIAL_INDEX);
     bench.hear(heard_of(2), leads, MessageBody::Heartbeat { commit, stamp }, None);
-    bench.settle().expect("it answers");
+    bench.settle().expect("it responds");
     let is_acknowledgement =
         |body: &MessageBody| matches!(body, MessageBody::HeartbeatReply { .. });
     assert!(bench.has_sent(PeerId(2), is_acknowledgement), "it promises");
@@ -277,7 +277,7 @@ fn a_compare_and_swap_that_stops_the_store_is_not_applied() {
     let before = bench.applied();
     let swap =
         CompareAndSwap { cf: Cf::Default, key, expected: None, then: Swap::Delete, now_s: 1 };
-    let _answer = bench.write(Mutation::CompareAndSwap(swap));
+    let _response = bench.write(Mutation::CompareAndSwap(swap));
     bench.settle().expect_err("the value cannot be read");
     assert_eq!(bench.applied(), before);
 }
@@ -288,9 +288,9 @@ fn compare_and_swap_treats_an_expired_value_as_absent() {
     bench.put(&key, RawValue::new(Bytes::from_static(b"old"), Some(10)).encode());
     let then = Swap::Put { value: Bytes::from_static(b"new"), expires_at: None };
     let swap = CompareAndSwap { cf: Cf::Default, key, expected: None, then, now_s: 20 };
-    let mut answer = bench.write(Mutation::CompareAndSwap(swap));
+    let mut response = bench.write(Mutation::CompareAndSwap(swap));
     bench.settle().expect("it is decided");
-    let result = answer.try_recv().expect("it is answered").expect("it is carried out");
+    let result = response.try_recv().expect("it gets a response").expect("it is carried out");
     assert!(result.swap.expect("it was a swap").swapped);
 }
 
@@ -309,9 +309,9 @@ fn a_vote_request_that_precedes_the_split_gets_a_response() {
     let regions = vec![NewRegion { id: child, peers: vec![here.id] }];
     let split = Admin::Split { keys: vec![key], regions };
     let splitting = bench.store.handle.admin(REGION, bench.region.epoch, split).start();
-    let mut answer = splitting.expect("there is room");
+    let mut response = splitting.expect("the request is admitted");
     bench.settle().expect("it is split");
-    assert!(matches!(answer.try_recv(), Ok(Ok(_))), "it is answered");
+    assert!(matches!(response.try_recv(), Ok(Ok(_))), "it gets a response");
     let messages = bench.sent.messages.lock();
     assert!(messages.iter().any(|sent| sent.address.to.id == there.id));
 }

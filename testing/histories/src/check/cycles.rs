@@ -1,4 +1,5 @@
-//! Asks the published checker `adya`, which follows Elle (Kingsbury and Alvaro, VLDB 2020).
+//! The cycle check, by the published checker `adya`, which follows Elle (Kingsbury and Alvaro, VLDB
+//! 2020).
 //!
 //! It is told what was read and written, and what ended before what began. It is told no timestamp.
 
@@ -12,7 +13,7 @@ use crate::history::{History, Moment, Outcome, Record};
 use crate::workload::Workload;
 
 /// How long the search for one cycle may take. A search that gives up is a violation.
-const SEARCH: Duration = Duration::from_secs(60);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// What `adya` says of a history in which no transaction depends on another.
 const NO_DEPENDENCIES: &str = "empty-transaction-graph";
 
@@ -28,13 +29,13 @@ pub enum Level {
 /// # Errors
 /// The names of the anomalies, and the proof of one.
 pub fn check(history: &History, workload: Workload, level: Level) -> Result<(), Violation> {
-    let (model, promise) = match level {
+    let (model, invariant) = match level {
         Level::SnapshotIsolation => ("strong-snapshot-isolation", "snapshot isolation holds"),
         Level::Serializable => ("strict-serializable", "locks make transactions serializable"),
     };
     let options = Opts {
         models: vec![model.to_owned()],
-        timeout: SEARCH,
+        timeout: SEARCH_TIMEOUT,
         // The order of a key's versions follows from what their writers read. Where they read nothing,
         // it follows from real time.
         wfr_keys: true,
@@ -52,7 +53,7 @@ pub fn check(history: &History, workload: Workload, level: Level) -> Result<(), 
     let proof = report.anomalies.values().flatten().next();
     let proof = proof.map_or("", |anomaly| &anomaly.explanation);
     let what = format!("{}: {}\n{proof}", workload.name(), report.anomaly_types.join(", "));
-    Err(Violation { promise, what })
+    Err(Violation { invariant, what })
 }
 
 /// Each record is a process of its own, whose number is the record's id.

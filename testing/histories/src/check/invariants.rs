@@ -1,4 +1,5 @@
-//! What each workload means. These checks look at numbers, and not at who wrote them or at which timestamp.
+//! The invariants of each workload. These checks compare numbers, and ignore who wrote them or at
+//! which timestamp.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use crate::workload::{OFF_CALL, OPENING_BALANCE, Workload};
 /// # Errors
 /// The first records that break it.
 pub fn check(history: &History, workload: Workload) -> Result<(), Violation> {
-    let (promise, broken) = match workload {
+    let (invariant, broken) = match workload {
         Workload::Bank => ("the sum of all accounts stays", wrong_sum(history)),
         Workload::LongFork => ("all readers see one order of commits", fork(history)),
         Workload::Monotonic => ("a counter never goes back", step_back(history)),
@@ -23,7 +24,7 @@ pub fn check(history: &History, workload: Workload) -> Result<(), Violation> {
             return Ok(());
         }
     };
-    broken.map_or(Ok(()), |what| Err(Violation { promise, what }))
+    broken.map_or(Ok(()), |what| Err(Violation { invariant, what }))
 }
 
 /// The records that found no doctor on call.

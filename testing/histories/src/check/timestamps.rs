@@ -87,7 +87,7 @@ fn is_newest(
         let writer = history.records.iter().find(|record| record.id == found.writer);
         let writer = writer.map_or_else(|| "nobody wrote it".to_owned(), Record::to_string);
         let what = format!("{key}\n{reader}\n{writer}");
-        return Err(Violation { promise: "what is read was committed", what });
+        return Err(Violation { invariant: "what is read was committed", what });
     }
     // A pessimistic transaction sees at least what was committed at its start.
     let at_least = reader.read_ts().unwrap_or(reader.start_ts);
@@ -113,7 +113,7 @@ fn is_newest(
     for commit in sources().filter(|_| found.is_some()).chain(newest) {
         what += &format!("\n{} (by {})", commit.record, commit.latest);
     }
-    Err(Violation { promise: "a read has the newest commit at its timestamp", what })
+    Err(Violation { invariant: "a read has the newest commit at its timestamp", what })
 }
 
 /// Whether nobody else has committed the key while this transaction had it.
@@ -122,7 +122,10 @@ fn is_alone(record: &Record, key: &str, versions: &[Commit<'_>]) -> Result<(), V
         return Ok(());
     };
     if commit_ts <= record.start_ts {
-        return Err(Violation { promise: "a commit is after its start", what: record.to_string() });
+        return Err(Violation {
+            invariant: "a commit is after its start",
+            what: record.to_string(),
+        });
     }
     let is_between = |other: &&Commit<'_>| {
         other.record.id != record.id && other.earliest > read_ts && other.latest <= commit_ts
@@ -130,7 +133,7 @@ fn is_alone(record: &Record, key: &str, versions: &[Commit<'_>]) -> Result<(), V
     match versions.iter().find(is_between) {
         None => Ok(()),
         Some(other) => Err(Violation {
-            promise: "of two writers of a key at a time, one fails",
+            invariant: "of two writers of a key at a time, one fails",
             what: format!("{key}\n{record}\n{}", other.record),
         }),
     }
@@ -143,7 +146,7 @@ fn follows_real_time(history: &History) -> Result<(), Violation> {
         let before = peaks.partition_point(|(peak, _)| peak.ended < record.began);
         if let Some((peak, _)) = peaks[..before].last().filter(|(_, at)| *at > record.start_ts) {
             let what = format!("{record}\n{peak}");
-            return Err(Violation { promise: "what begins after a commit sees it", what });
+            return Err(Violation { invariant: "what begins after a commit sees it", what });
         }
         if let Outcome::Committed(commit_ts) = record.outcome
             && peaks.last().is_none_or(|(_, at)| *at < commit_ts)

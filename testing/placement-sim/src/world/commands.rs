@@ -1,22 +1,25 @@
-//! What the leaders of regions do when placement orders it.
+//! The execution of placement's commands by the regions' leaders.
 
 use esker_model::{Action, Peer, PeerId, PeerLocation, RegionId, Role, SchedulingCommand, StoreId};
 
-use super::{AGAIN, Event, JOINT_TAKES, MERGE_TAKES, ORDER_TAKES, SNAPSHOT_BEGINS, World, cuts};
+use super::{
+    COMMAND_MS, Event, JOINT_MS, MERGE_MS, RETRY_MS, SNAPSHOT_START_MS, World, split_keys,
+};
 use crate::region::Region;
 use crate::store::Store;
 
 impl World {
-    pub(super) fn send(&mut self, orders: impl IntoIterator<Item = SchedulingCommand>) {
-        for order in orders {
-            self.orders.push_back(order);
-            self.agenda.add(self.now + ORDER_TAKES, Event::SchedulingCommand);
+    pub(super) fn send(&mut self, commands: impl IntoIterator<Item = SchedulingCommand>) {
+        for command in commands {
+            self.commands.push_back(command);
+            self.events.add(self.now + COMMAND_MS, Event::SchedulingCommand);
         }
     }
 
-    /// A leader does what it was ordered to, unless its region has changed since.
-    pub(super) fn obey(&mut self) {
-        let Some(SchedulingCommand { region: id, epoch, leader, action }) = self.orders.pop_front()
+    /// A leader does what it was commanded to, unless its region has changed since.
+    pub(super) fn execute_command(&mut self) {
+        let Some(SchedulingCommand { region: id, epoch, leader, action }) =
+            self.commands.pop_front()
         else {
             return;
         };
@@ -28,9 +31,9 @@ impl World {
         match action {
             Action::TransferLeader(to) => {
                 let target = region.descriptor.peer(to.peer).copied();
-                let lives = self.stores.get(&to.store).is_some_and(Store::lives);
+                let is_alive = self.stores.get(&to.store).is_some_and(Store::is_alive);
                 let is_able = |peer: &Peer| {
-                    peer.role == Role::Voter && lives && !region.filling.contains(&peer.id)
+                    peer.role == Role::Voter && is_alive && !region.filling.contains(&peer.id)
                 };
                 let Some(target) = target.filter(is_able) else { return };
                 region.lead(target);
@@ -40,7 +43,7 @@ impl World {
                 let new = region.change(&changes);
                 region.filling.extend(new.iter().map(|location| location.peer));
                 if region.descriptor.in_joint() {
-                    self.agenda.add(self.now + JOINT_TAKES, Event::Settle(id));
+                    self.events.add(self.now + JOINT_MS, Event::Settle(id));
                 }
                 let bytes = region.bytes;
                 for location in new {
@@ -51,22 +54,22 @@ impl World {
                 let keys = match action {
                     Action::Split(keys) => keys,
                     // Requests are spread evenly over the keys of a region.
-                    _ => cuts(&region.descriptor.range, 2),
+                    _ => split_keys(&region.descriptor.range, 2),
                 };
                 let part = region.bytes / (keys.len() as u64 + 1);
-                return self.cut(id, &keys, &vec![part; keys.len()]);
+                return self.split(id, &keys, &vec![part; keys.len()]);
             }
             Action::Merge(into) => {
-                return self.agenda.add(self.now + MERGE_TAKES, Event::Merge(id, into));
+                return self.events.add(self.now + MERGE_MS, Event::Merge(id, into));
             }
         }
-        self.news(id, self.now);
+        self.report_change(id, self.now);
     }
 
     pub(super) fn settle(&mut self, id: RegionId) {
         if let Some(region) = self.regions.get_mut(id).filter(|known| known.descriptor.in_joint()) {
             region.settle();
-            self.news(id, self.now);
+            self.report_change(id, self.now);
         }
     }
 
@@ -76,28 +79,28 @@ impl World {
         let known = ends.map(|store| self.stores.get(&store));
         let [Some(sender), Some(receiver)] = known else { return };
         let begin = sender.sends_until.max(receiver.receives_until).max(self.now);
-        let end = begin + SNAPSHOT_BEGINS + bytes * 1_000 / sender.copies.min(receiver.copies);
+        let end = begin + SNAPSHOT_START_MS + bytes * 1_000 / sender.copies.min(receiver.copies);
         if let Some(sender) = self.stores.get_mut(&from) {
             sender.sends_until = end;
         }
         if let Some(receiver) = self.stores.get_mut(&to.store) {
             receiver.receives_until = end;
         }
-        self.agenda.add(end, Event::Filled(id, to.peer));
+        self.events.add(end, Event::Filled(id, to.peer));
     }
 
     pub(super) fn filled(&mut self, id: RegionId, peer: PeerId) {
         let Some(region) = self.regions.get(id) else { return };
         // It may have been removed meanwhile.
         let Some(replica) = region.descriptor.peer(peer).copied() else { return };
-        if region.leader.is_none() || !self.lives(replica.store) {
-            return self.agenda.add(self.now + AGAIN, Event::Filled(id, peer));
+        if region.leader.is_none() || !self.is_alive(replica.store) {
+            return self.events.add(self.now + RETRY_MS, Event::Filled(id, peer));
         }
         self.record.copied += region.bytes;
         if let Some(region) = self.regions.get_mut(id) {
             region.filling.retain(|filling| *filling != peer);
         }
-        self.news(id, self.now);
+        self.report_change(id, self.now);
     }
 
     pub(super) fn merge(&mut self, id: RegionId, into: RegionId) {
@@ -125,8 +128,8 @@ impl World {
         }
         let Some(source) = self.regions.remove(id) else { return };
         if let Some(target) = self.regions.get_mut(into) {
-            target.absorb(source, self.now);
+            target.commit_merge(source, self.now);
         }
-        self.news(into, self.now);
+        self.report_change(into, self.now);
     }
 }

@@ -1,4 +1,4 @@
-//! What a run is judged by.
+//! The counters and samples by which a run is judged.
 
 use super::{BEGIN, Event, SAMPLED_EVERY, SAMPLED_SELDOM, World};
 use crate::outcome::{Sample, Spread};
@@ -53,8 +53,11 @@ impl World {
         let part = self.stores.values().filter(|store| store.takes_part());
         let spread = |of: fn(&Store) -> f64| Spread::of(part.clone().map(of));
         let led = |of: fn(&Store) -> f64| {
-            let stray = part.clone().filter(|store| store.is_evicted()).map(of).sum();
-            Spread::with_stray(part.clone().filter(|store| !store.is_evicted()).map(of), stray)
+            let misplaced = part.clone().filter(|store| store.is_evicted()).map(of).sum();
+            Spread::with_misplaced(
+                part.clone().filter(|store| !store.is_evicted()).map(of),
+                misplaced,
+            )
         };
         let sample = Sample {
             second: self.now / 1_000,
@@ -68,6 +71,6 @@ impl World {
         self.record.samples.push(sample);
         let (many, seldom) = SAMPLED_SELDOM;
         let pause = if self.regions.count() > many { seldom } else { SAMPLED_EVERY };
-        self.agenda.add(self.now + pause, Event::Sample);
+        self.events.add(self.now + pause, Event::Sample);
     }
 }

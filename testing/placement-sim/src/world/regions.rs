@@ -4,7 +4,7 @@ use esker_model::RegionId;
 
 use crate::region::Region;
 
-/// Ids are given one after the other, so an id is a place in a list. To search a tree of a million regions for each
+/// Ids are given one after the other, so an id is an index into a list. To search a tree of a million regions for each
 /// report would take as long as placement takes for the report.
 #[derive(Debug, Default)]
 pub struct Regions {

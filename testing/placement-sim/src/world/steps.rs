@@ -1,4 +1,4 @@
-//! What happens to a cluster: its traffic changes, stores come and go.
+//! The steps of a scenario: traffic shifts, and stores that come and go.
 
 use esker_model::StoreId;
 use esker_placement::map::StoreState;
@@ -24,13 +24,13 @@ impl World {
             region.pass(self.now);
             let was_idle = std::mem::replace(&mut region.load, load) == Load::default();
             if was_idle && load != Load::default() {
-                region.reporting.is_used(self.now, id);
-                self.agenda.add(region.reporting.next(), Event::Report(id));
+                region.heartbeat_timer.on_use(self.now, id);
+                self.events.add(region.heartbeat_timer.next(), Event::Report(id));
             }
         }
         self.phase += 1;
         if traffic.moves_after > 0 {
-            self.agenda.add(self.now + traffic.moves_after * MINUTE, Event::Shift);
+            self.events.add(self.now + traffic.moves_after * MINUTE, Event::Shift);
         }
     }
 
@@ -76,7 +76,7 @@ impl World {
                 }
             }
             Step::Scatter { for_each_store } => {
-                self.cut_table(for_each_store * self.stores.len() as u64);
+                self.split_table(for_each_store * self.stores.len() as u64);
             }
         }
         self.tally();
@@ -94,8 +94,8 @@ impl World {
     pub(super) fn to_copy(&self) -> u64 {
         let all: u64 = self.regions.iter().map(|region| region.bytes * REPLICAS).sum();
         let part = self.stores.values().filter(|store| store.takes_part());
-        let room: u64 = part.clone().map(|store| store.capacity).sum();
-        let share = |store: &Store| all as f64 * store.capacity as f64 / room as f64;
+        let capacity: u64 = part.clone().map(|store| store.capacity).sum();
+        let share = |store: &Store| all as f64 * store.capacity as f64 / capacity as f64;
         part.map(|store| (share(store) as u64).saturating_sub(store.tally.bytes)).sum()
     }
 
@@ -111,16 +111,16 @@ impl World {
             if region.leader.is_some_and(|leader| leader.store == lost) {
                 region.leader = None;
                 let elected = ELECTION + self.random.random_range(0..ELECTION / 2);
-                self.agenda.add(self.now + elected, Event::Elect(id));
+                self.events.add(self.now + elected, Event::Elect(id));
             }
             let missed = self.now + DOWN_AFTER;
-            region.reporting.news_by(missed);
-            self.agenda.add(missed, Event::Report(id));
+            region.heartbeat_timer.report_change_by(missed);
+            self.events.add(missed, Event::Report(id));
         }
     }
 
     fn come_back(&mut self) {
-        let dead = self.stores.iter_mut().filter(|(_, store)| !store.lives());
+        let dead = self.stores.iter_mut().filter(|(_, store)| !store.is_alive());
         let mut back = Vec::new();
         for (id, store) in dead {
             store.dead_since = None;
@@ -130,8 +130,8 @@ impl World {
         for region in self.regions.iter_mut() {
             let id = region.descriptor.id;
             if back.iter().any(|store| region.descriptor.peer_on(*store).is_some()) {
-                region.reporting.news_by(soon);
-                self.agenda.add(soon, Event::Report(id));
+                region.heartbeat_timer.report_change_by(soon);
+                self.events.add(soon, Event::Report(id));
             }
         }
     }

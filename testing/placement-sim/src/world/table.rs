@@ -1,32 +1,32 @@
-//! A client that prepares a table: it cuts one region into many, and has them scattered.
+//! A client that prepares a table: it splits one region into many, and has them scattered.
 
 use esker_model::{PeerId, RegionId};
 use esker_placement::cluster::Cluster;
 use esker_placement::operator::OperatorKind;
 
-use super::{BEGIN, Event, World, cuts, next_id};
+use super::{BEGIN, Event, World, next_id, split_keys};
 use crate::event_queue::Millis;
 
 /// How soon the client asks again.
-const ASKS_AGAIN: Millis = 1_000;
+const SCATTER_RETRY_MS: Millis = 1_000;
 
 fn is_scattering(cluster: &Cluster) -> bool {
     cluster.operators.iter().any(|operator| operator.kind == OperatorKind::Scatter)
 }
 
 impl World {
-    /// Cuts the region that is used least into so many parts. All of them are on its stores.
-    pub(super) fn cut_table(&mut self, parts: u64) {
+    /// Splits the region that is used least into so many parts. All of them are on its stores.
+    pub(super) fn split_table(&mut self, parts: u64) {
         let quiet = self.regions.iter().min_by_key(|region| region.load.requests());
         let Some(region) = quiet else { return };
         let (id, last_id) = (region.descriptor.id, self.ids);
-        let keys = cuts(&region.descriptor.range, parts);
+        let keys = split_keys(&region.descriptor.range, parts);
         let sizes = vec![region.bytes / parts; keys.len()];
-        self.cut(id, &keys, &sizes);
+        self.split(id, &keys, &sizes);
         let all = self.regions.iter().map(|region| region.descriptor.id);
         let is_part = |part: &RegionId| *part == id || part.0 > last_id;
         self.table = all.filter(is_part).collect();
-        self.agenda.add(self.now + ASKS_AGAIN, Event::Scatter);
+        self.events.add(self.now + SCATTER_RETRY_MS, Event::Scatter);
     }
 
     /// Placement begins only as many moves as the stores' limits allow. So the client waits for those, and asks
@@ -34,14 +34,14 @@ impl World {
     pub(super) fn scatter(&mut self) {
         if !is_scattering(&self.cluster) {
             let (ids, time) = (&mut self.ids, BEGIN.plus_millis(self.now));
-            let (orders, refused) =
+            let (commands, refused) =
                 self.cluster.scatter(&self.table, time, &mut || Some(PeerId(next_id(ids))));
-            self.send(orders);
+            self.send(commands);
             if refused.is_empty() && !is_scattering(&self.cluster) {
                 return;
             }
         }
-        self.agenda.add(self.now + ASKS_AGAIN, Event::Scatter);
+        self.events.add(self.now + SCATTER_RETRY_MS, Event::Scatter);
     }
 
     /// Bytes that have to be copied at the least until each store has its share of the table.

@@ -1,4 +1,5 @@
-//! A rule that can be met is met: placement is compared with a search of all assignments.
+//! Tests that a satisfiable rule is satisfied: placement is compared with a search of all
+//! assignments.
 
 use bytes::Bytes;
 use esker_model::ReplicaKind::{self, Learner, Voter, Witness};
@@ -11,7 +12,7 @@ use esker_placement::schedule::replicas::audit::RuleAudit;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use crate::instant_cluster::{Obedient, one_of};
+use crate::instant_cluster::{InstantCluster, one_of};
 use crate::testing::{constraints, labels, peer_id, rule};
 
 const SEEDS: u64 = 3_000;
@@ -41,7 +42,7 @@ fn is_met(parts: &[Part], stores: &[&str], report: &RegionReport) -> bool {
     held.len() == replicas.len() && can_assign(&replicas, &held)
 }
 
-fn audit(world: &Obedient) -> RuleAudit {
+fn audit(world: &InstantCluster) -> RuleAudit {
     let (mut audit, mut from) = (RuleAudit::default(), Some(Bytes::new()));
     while let Some(key) = from {
         from = audit.audit_batch(&world.cluster.view(world.now), key);
@@ -50,7 +51,7 @@ fn audit(world: &Obedient) -> RuleAudit {
 }
 
 /// Sets a rule for all keys, and returns its parts.
-fn set_rule(world: &mut Obedient, parts: &[(ReplicaKind, usize, &str)]) -> Vec<Part> {
+fn set_rule(world: &mut InstantCluster, parts: &[(ReplicaKind, usize, &str)]) -> Vec<Part> {
     let on = |text: &str| if text.is_empty() { Vec::new() } else { constraints(text) };
     let parts: Vec<_> = parts.iter().map(|(kind, count, text)| (*kind, *count, on(text))).collect();
     let rule = rule("all", "", "", &parts);
@@ -59,8 +60,8 @@ fn set_rule(world: &mut Obedient, parts: &[(ReplicaKind, usize, &str)]) -> Vec<P
 }
 
 #[test]
-fn a_voter_makes_way_for_the_learner_that_only_its_store_can_hold() {
-    let mut world = Obedient::new(&ZONES, [one_of(1, 1).voters(&[5, 1, 3]).build()]);
+fn a_voter_moves_for_the_learner_that_only_its_store_can_hold() {
+    let mut world = InstantCluster::new(&ZONES, [one_of(1, 1).voters(&[5, 1, 3]).build()]);
     let parts = set_rule(&mut world, &[(Voter, 3, "disk!=ssd"), (Learner, 1, "zone=c")]);
     world.plan();
     assert_eq!(audit(&world), RuleAudit { changing: 1, ..RuleAudit::default() });
@@ -73,12 +74,13 @@ fn a_voter_makes_way_for_the_learner_that_only_its_store_can_hold() {
 }
 
 #[test]
-fn a_witness_and_a_voter_change_places_only_if_a_spare_store_can_vote_meanwhile() {
+fn a_witness_and_a_voter_swap_stores_only_if_a_spare_store_can_vote_meanwhile() {
     for (stores, is_possible) in [
         (&["zone=a", "zone=b", "zone=c"][..], false),
         (&["zone=a", "zone=b", "zone=c", "zone=a"], true),
     ] {
-        let mut world = Obedient::new(stores, [one_of(1, 1).voters(&[1, 3]).witness(2).build()]);
+        let mut world =
+            InstantCluster::new(stores, [one_of(1, 1).voters(&[1, 3]).witness(2).build()]);
         let parts = [(Voter, 1, "zone=a"), (Voter, 1, "zone=b"), (Witness, 1, "zone=c")];
         let parts = set_rule(&mut world, &parts);
         world.settle();
@@ -89,9 +91,9 @@ fn a_witness_and_a_voter_change_places_only_if_a_spare_store_can_vote_meanwhile(
 }
 
 #[test]
-fn a_witness_takes_the_place_of_a_lost_voter_if_the_rule_wants_one() {
+fn a_witness_replaces_a_lost_voter_if_the_rule_wants_one() {
     let stores = [""; 4];
-    let mut world = Obedient::new(&stores, [one_of(1, 1).voters(&[1, 2, 3]).build()]);
+    let mut world = InstantCluster::new(&stores, [one_of(1, 1).voters(&[1, 2, 3]).build()]);
     world.cluster.stores.set_state(StoreId(3), StoreState::Tombstone, Time(0));
     let parts = set_rule(&mut world, &[(Voter, 2, ""), (Witness, 1, "")]);
     world.settle();
@@ -104,7 +106,7 @@ fn balance_evens_out_the_stores_and_never_undoes_a_rule() {
     const REGIONS: u64 = 60;
     let stores = ["zone=a", "zone=a", "zone=b", "zone=b", "zone=c", "zone=a,disk=ssd", "zone=b"];
     let region = |id| one_of(id, REGIONS).voters(&[1, 3, 5]).size(100 << 20).build();
-    let mut world = Obedient::new(&stores, (1..=REGIONS).map(region));
+    let mut world = InstantCluster::new(&stores, (1..=REGIONS).map(region));
     let parts = set_rule(&mut world, &[(Voter, 3, "!disk"), (Learner, 1, "zone=c")]);
     let mut met = Vec::new();
     for _ in 0..100 {
@@ -183,7 +185,7 @@ fn run(seed: u64) -> Option<bool> {
             parts.push((kind, 1, pick(random, &ON)));
         }
     }
-    let mut world = Obedient::new(&stores, [report.clone()]);
+    let mut world = InstantCluster::new(&stores, [report.clone()]);
     let parts = set_rule(&mut world, &parts);
     for (store, state) in (1..).map(StoreId).zip(&states) {
         world.cluster.stores.set_state(store, *state, Time(0));
@@ -211,7 +213,7 @@ fn run(seed: u64) -> Option<bool> {
             })
         };
         assert!(had_witness || parts.iter().any(|part| part.kind == Witness), "{history}");
-        // A new witness cannot stand in for a lost voter, because it votes before it answers.
+        // A new witness cannot stand in for a lost voter, because it votes before it responds.
         let is_stuck = if had_lost_vote {
             !has_spare(end, |part| part.kind != Witness)
         } else {

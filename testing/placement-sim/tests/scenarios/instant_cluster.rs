@@ -1,4 +1,4 @@
-//! A small cluster whose regions carry out every order at once.
+//! A small cluster whose regions carry out every command at once.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use esker_placement::map::{StoreState, StoreStats};
 use esker_placement::operator::{OperatorKind, OperatorLimits};
 use esker_placement::schedule::ScheduleConfig;
 
-use crate::testing::{ReportBuilder, labelled, obey, report};
+use crate::testing::{ReportBuilder, execute_command, labelled, report};
 
 /// The time of one round.
 const ROUND_MS: u64 = 5_000;
 /// Far more orders in a row than any region needs.
-const MAX_ORDERS: usize = 200;
+const MAX_COMMANDS: usize = 200;
 
-pub struct Obedient {
+pub struct InstantCluster {
     pub cluster: Cluster,
     pub regions: BTreeMap<RegionId, RegionReport>,
     /// What the stores report, where it is not the default.
@@ -34,7 +34,7 @@ pub fn one_of(id: u64, count: u64) -> ReportBuilder {
     report(id, &key(id), &key(id + 1))
 }
 
-impl Obedient {
+impl InstantCluster {
     /// Stores from 1 on with these labels, which have been there for long.
     pub fn new(labels: &[&str], regions: impl IntoIterator<Item = RegionReport>) -> Self {
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
@@ -96,20 +96,21 @@ impl Obedient {
             self.cluster.stores.heartbeat(store, stats, self.now, 1);
         }
         let regions: Vec<_> = self.regions.keys().copied().collect();
-        let mut orders: Vec<_> = regions.into_iter().filter_map(|id| self.heartbeat(id)).collect();
+        let mut commands: Vec<_> =
+            regions.into_iter().filter_map(|id| self.heartbeat(id)).collect();
         let mut fresh = || {
             self.next_peer += 1;
             Some(PeerId(self.next_peer))
         };
-        orders.extend(self.cluster.tick(self.now, &mut fresh));
-        orders
+        commands.extend(self.cluster.tick(self.now, &mut fresh));
+        commands
     }
 
-    /// Carries out an order and all that follow from it. No operator may leave a region with fewer live voters than
+    /// Carries out a command and all that follow from it. No operator may leave a region with fewer live voters than
     /// it had before, unless as many remain as are wanted.
     fn follow(&mut self, first: SchedulingCommand) {
         let (region, mut action) = (first.region, first.action);
-        for _ in 0..MAX_ORDERS {
+        for _ in 0..MAX_COMMANDS {
             if !matches!(action, Action::ChangePeers(_) | Action::TransferLeader(_)) {
                 return;
             }
@@ -117,7 +118,7 @@ impl Obedient {
                 let wanted = self.cluster.config.wanted(&self.regions[&region].region.range);
                 self.floors.insert(region, self.live_voters(region).min(wanted.votes()));
             }
-            obey(self.regions.get_mut(&region).unwrap(), &action);
+            execute_command(self.regions.get_mut(&region).unwrap(), &action);
             let floor = self.floors.get(&region).copied().unwrap_or(0);
             assert!(self.live_voters(region) >= floor, "{action:?} after{}", self.history());
             let Some(next) = self.heartbeat(region) else { return };
@@ -128,10 +129,10 @@ impl Obedient {
 
     /// Runs one round. Returns whether anything was ordered.
     pub fn round(&mut self) -> bool {
-        let orders = self.plan();
-        let has_orders = !orders.is_empty();
-        orders.into_iter().for_each(|order| self.follow(order));
-        has_orders
+        let commands = self.plan();
+        let has_commands = !commands.is_empty();
+        commands.into_iter().for_each(|command| self.follow(command));
+        has_commands
     }
 
     /// Runs rounds until nothing has been ordered for longer than a new region keeps its surplus replicas.

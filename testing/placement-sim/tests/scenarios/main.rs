@@ -1,4 +1,4 @@
-//! Every scenario ends as it must, and a seed gives the same run again.
+//! Tests of the scenarios: each reaches its goals, and a seed replays exactly.
 //!
 //! ```text
 //! cargo test --release -p esker-placement-simulator a_large -- --ignored --nocapture
@@ -22,12 +22,12 @@ fn scenario(name: &str) -> Scenario {
     Scenario::named(name).expect("there is such a scenario")
 }
 
-/// Runs a scenario, and expects what it promises.
+/// Runs a scenario, and expects what its goals.
 fn run(name: &str) -> Outcome {
     let scenario = scenario(name);
-    let promises = scenario.promises;
+    let goals = scenario.goals;
     let outcome = World::new(scenario, Size::SMALL, 1).run();
-    let failures = outcome.failures(promises);
+    let failures = outcome.failures(goals);
     assert!(failures.is_empty(), "{name}: {failures:?}, with {:?}", outcome.operators);
     outcome
 }
@@ -65,7 +65,7 @@ fn a_store_is_emptied_and_the_others_have_its_data() {
 
 #[test]
 #[ignore = "long"]
-fn new_stores_and_larger_ones_get_their_shares_and_then_the_cluster_rests() {
+fn new_stores_and_larger_ones_get_their_shares_and_then_the_cluster_converges() {
     for name in ["growth", "sizes"] {
         run(name);
     }
@@ -78,12 +78,11 @@ fn regions_without_data_are_spread_over_new_stores_too() {
 
 #[test]
 #[ignore = "long"]
-fn no_store_is_much_busier_than_the_others_although_few_regions_have_most_requests_and_later_others()
- {
+fn skewed_and_shifting_load_is_balanced_over_the_stores() {
     let outcome = run("hot");
-    assert!(outcome.regions > Size::SMALL.regions as usize, "the busiest regions are cut");
+    assert!(outcome.regions > Size::SMALL.regions as usize, "the busiest regions are split");
     let outcome = run("appends");
-    assert!(outcome.regions > Size::SMALL.regions as usize, "the last region is cut");
+    assert!(outcome.regions > Size::SMALL.regions as usize, "the last region is split");
 }
 
 #[test]
@@ -96,7 +95,7 @@ fn small_regions_that_nobody_uses_are_merged_and_reported_seldom() {
 }
 
 #[test]
-fn a_store_that_is_to_lead_nothing_hands_all_over_within_minutes_and_nothing_is_copied() {
+fn a_store_that_is_to_lead_nothing_sheds_all_leaders_within_minutes_and_nothing_is_copied() {
     let outcome = run("evict");
     let after = outcome.leaders.after_seconds.expect("the others lead");
     assert!((1..=300).contains(&after), "after {after} s");
@@ -104,7 +103,7 @@ fn a_store_that_is_to_lead_nothing_hands_all_over_within_minutes_and_nothing_is_
 }
 
 #[test]
-fn a_store_that_is_slow_for_a_minute_is_written_down_and_loses_its_leaders() {
+fn a_store_that_is_slow_for_a_minute_is_flagged_and_loses_its_leaders() {
     let outcome = run("slow");
     let after = outcome.leaders.after_seconds.expect("the others lead");
     assert!((60..=60 + 300).contains(&after), "after {after} s");
@@ -142,7 +141,7 @@ fn a_seed_gives_the_same_run_every_time() {
 fn a_large_cluster_costs_placement_little() {
     const LONGEST_ROUND_MS: f64 = 50.0;
     let scenario = Scenario::large();
-    let promises = scenario.promises;
+    let goals = scenario.goals;
     let mut outcome = World::new(scenario, Size::FULL, 1).run();
     println!("second  leaders  data  requests  operators");
     for Sample { second, leaders, data, load, operators, .. } in outcome.samples.drain(..) {
@@ -150,6 +149,6 @@ fn a_large_cluster_costs_placement_little() {
         println!("{second:>6}  {leaders:>7.2}  {data:>4.2}  {load:>8.2}  {operators:>9}");
     }
     println!("{outcome:?}");
-    assert_eq!(outcome.failures(promises), [] as [String; 0]);
+    assert_eq!(outcome.failures(goals), [] as [String; 0]);
     assert!(outcome.effort.longest_round_ms <= LONGEST_ROUND_MS, "{:?}", outcome.effort);
 }

@@ -1,23 +1,23 @@
-//! The settings that users of `pd-ctl` know have their effects on the schedulers.
+//! Tests of the effects that the settings of `pd-ctl` have on the schedulers.
 
 use esker_model::{RegionId, RegionReport, Role, StoreId};
 use esker_placement::cluster::{Decision, StoreChange};
 use esker_placement::map::StoreStats;
 use esker_placement::operator::OperatorKind::{self, Hot, Leader, Merge, Region, Replica};
 
-use crate::instant_cluster::{Obedient, one_of};
+use crate::instant_cluster::{InstantCluster, one_of};
 use crate::testing::ReportBuilder;
 
 const REGIONS: u64 = 24;
 
 /// Five stores, and regions on the first three, all led by store 1.
-fn world(shape: impl Fn(u64, ReportBuilder) -> RegionReport) -> Obedient {
+fn world(shape: impl Fn(u64, ReportBuilder) -> RegionReport) -> InstantCluster {
     let region = |id| shape(id, one_of(id, REGIONS).voters(&[1, 2, 3]));
-    Obedient::new(&[""; 5], (1..=REGIONS).map(region))
+    InstantCluster::new(&[""; 5], (1..=REGIONS).map(region))
 }
 
 /// A cluster in which operators of a kind are due.
-fn needing(kind: OperatorKind) -> Obedient {
+fn needing(kind: OperatorKind) -> InstantCluster {
     let mut world = world(|id, region| match kind {
         Region => region.size(100 << 20).build(),
         Replica => region.voters(&[1, 2]).build(),
@@ -35,7 +35,7 @@ fn needing(kind: OperatorKind) -> Obedient {
 }
 
 /// The most operators of a kind that run at once, while no order is carried out.
-fn most_running(world: &mut Obedient, kind: OperatorKind) -> usize {
+fn most_running(world: &mut InstantCluster, kind: OperatorKind) -> usize {
     let running = |_| {
         world.plan();
         world.cluster.operators.iter().filter(|running| running.kind == kind).count()
@@ -70,8 +70,8 @@ fn no_limit_holds_back_a_merge_on_request_or_keeps_a_region_in_a_joint_configura
     }
     world.settle();
     assert!(!world.regions[&RegionId(9)].region.in_joint());
-    let order = world.cluster.merge(RegionId(1), RegionId(2), world.now, &mut || None);
-    assert!(order.unwrap().is_some());
+    let command = world.cluster.merge(RegionId(1), RegionId(2), world.now, &mut || None);
+    assert!(command.unwrap().is_some());
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn an_override_holds_for_its_time_and_is_not_shown_as_the_setting() {
     world.set(name, 2);
     let decision = Decision::Override { name: name.to_owned(), value: 0, for_ms: 61_000 };
     world.cluster.decide(&decision, world.now).unwrap();
-    let shown = world.cluster.settings().into_iter().find(|known| known.setting.name == name);
+    let shown = world.cluster.settings().into_iter().find(|known| known.setting.spec.name == name);
     assert_eq!(shown.unwrap().value, 2);
     assert_eq!(most_running(&mut world, Replica), 0);
     assert_eq!(most_running(&mut world, Replica), 2);
@@ -111,7 +111,7 @@ fn a_store_sends_no_more_snapshots_at_once_than_are_allowed() {
 fn a_store_with_too_many_pending_peers_gets_no_replica_until_they_have_caught_up() {
     let region = |id| one_of(id, 3).voters(&[1, 2]);
     let behind = |id| region(id).with(3, Role::Voter).pending(3).build();
-    let mut world = Obedient::new(&[""; 3], [behind(1), behind(2), region(3).build()]);
+    let mut world = InstantCluster::new(&[""; 3], [behind(1), behind(2), region(3).build()]);
     world.set("max-pending-peer-count", 2);
     world.settle();
     assert_eq!(world.begun(Replica), 0);
@@ -122,7 +122,7 @@ fn a_store_with_too_many_pending_peers_gets_no_replica_until_they_have_caught_up
 
 #[test]
 fn a_store_above_the_low_space_ratio_gets_no_replica() {
-    let mut world = Obedient::new(&[""; 3], [one_of(1, 1).voters(&[1, 2]).build()]);
+    let mut world = InstantCluster::new(&[""; 3], [one_of(1, 1).voters(&[1, 2]).build()]);
     let stats = StoreStats { capacity: 1_000, available: 150, ..StoreStats::default() };
     world.stats.insert(StoreId(3), stats);
     for (permille, repairs) in [(800, 0), (900, 1)] {
@@ -134,7 +134,7 @@ fn a_store_above_the_low_space_ratio_gets_no_replica() {
 
 #[test]
 fn a_store_of_weight_zero_gives_away_what_others_can_take_and_is_the_last_resort_of_repairs() {
-    let weigh = |world: &mut Obedient, leader_weight, data_weight| {
+    let weigh = |world: &mut InstantCluster, leader_weight, data_weight| {
         let change = StoreChange { leader_weight, data_weight, ..StoreChange::default() };
         world.cluster.decide(&Decision::Store { store: StoreId(1), change }, world.now).unwrap();
         for _ in 0..60 {
@@ -148,7 +148,8 @@ fn a_store_of_weight_zero_gives_away_what_others_can_take_and_is_the_last_resort
     assert_eq!(weigh(&mut five, Some(0), None).0, 0);
     assert_eq!(weigh(&mut five, None, Some(0)), (0, 0));
     for (stores, expected) in [(3, 1), (4, 0)] {
-        let mut few = Obedient::new(&vec![""; stores], [one_of(1, 1).voters(&[2, 3]).build()]);
+        let mut few =
+            InstantCluster::new(&vec![""; stores], [one_of(1, 1).voters(&[2, 3]).build()]);
         assert_eq!(weigh(&mut few, Some(0), Some(0)), (0, expected));
         assert_eq!(few.begun(Region), 0, "the replica went to its store at once");
     }
@@ -177,7 +178,7 @@ fn the_settings_of_single_schedulers_change_what_they_start() {
         let requests = |id: u64| if id.is_multiple_of(3) { 1_000 } else { 500 };
         let region = |id| one_of(id, REGIONS).voters(&[1, 2, 3]).leader(id % 3 + 1);
         let regions = (1..=REGIONS).map(|id| region(id).requests(requests(id)).build());
-        let mut world = Obedient::new(&[""; 3], regions);
+        let mut world = InstantCluster::new(&[""; 3], regions);
         world.set("hot-target-tolerance-percent", percent);
         assert_eq!(most_running(&mut world, Hot) > 0, moves, "{percent}");
     }
