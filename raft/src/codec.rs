@@ -406,10 +406,10 @@ impl MessageBody {
                 put_number(out, *node);
                 put_stamp(out, *stamp);
             }
-            MessageBody::QuiesceReply { node, number, stamp } => {
+            MessageBody::QuiesceReply { node, epoch, stamp } => {
                 out.push(15);
                 put_number(out, *node);
-                put_number(out, *number);
+                put_number(out, *epoch);
                 put_stamp(out, *stamp);
             }
         }
@@ -476,7 +476,7 @@ impl MessageBody {
             },
             15 => MessageBody::QuiesceReply {
                 node: input.number()?,
-                number: input.number()?,
+                epoch: input.number()?,
                 stamp: input.stamp()?,
             },
             kind => return Err(DecodeError::Value { field: "message", value: kind.into() }),
@@ -505,9 +505,9 @@ fn put_entries(out: &mut Vec<u8>, entries: &Entries) {
 
 fn take_entries(input: &mut Input, prev_index: LogIndex) -> Result<Vec<Entry>, DecodeError> {
     /// Term, length, version and kind: no entry is shorter on the wire.
-    const SHORTEST: usize = 4;
+    const MIN_ENTRY_BYTES: usize = 4;
     let count = input.count()?;
-    if count > input.0.len() / SHORTEST {
+    if count > input.0.len() / MIN_ENTRY_BYTES {
         return Err(DecodeError::Truncated);
     }
     if count > 0 {

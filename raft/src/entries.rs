@@ -158,11 +158,11 @@ impl Entries {
             return self;
         }
         let end = LogIndex(u64::MAX);
-        let mut rest = Entries::default();
+        let mut suffix = Entries::default();
         for segment in self.segments().filter_map(|segment| segment.within(low, end)) {
-            rest.push(segment);
+            suffix.push(segment);
         }
-        rest
+        suffix
     }
 
     fn push(&mut self, segment: Segment) {
@@ -268,8 +268,8 @@ impl Cache {
     /// The position of the segment that may hold `index`. It is usually near the end.
     #[inline]
     fn position(&self, index: LogIndex) -> Option<usize> {
-        const NEAR: usize = 4;
-        for position in (0..self.segments.len()).rev().take(NEAR) {
+        const MAX_SCANNED_SEGMENTS: usize = 4;
+        for position in (0..self.segments.len()).rev().take(MAX_SCANNED_SEGMENTS) {
             if self.segments[position].first <= index {
                 return Some(position);
             }

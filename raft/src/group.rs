@@ -3,7 +3,7 @@
 //! Inputs are methods that return at once. Their effects are collected and come out of
 //! [`Group::ready`]. The modules: `step` sorts messages by term, `election` campaigns and votes,
 //! `follower` handles a leader's messages, and `leader` replicates and commits. `membership`
-//! changes the members, `transfer` hands leadership over, `reads` serves ReadIndex, `rest` lets an
+//! changes the members, `transfer` hands leadership over, `reads` serves ReadIndex, `quiesce` lets an
 //! idle group send nothing, `timing` owns the deadlines, and `output` makes the Ready.
 
 mod election;
@@ -29,7 +29,7 @@ pub use step::StepError;
 pub use transfer::TransferError;
 
 use self::output::Outbox;
-use self::quiesce::Bond;
+use self::quiesce::SupportedLeader;
 use self::role::{Follower, Role};
 use crate::config::Config;
 use crate::configuration::{ConfigError, Configuration};
@@ -90,11 +90,11 @@ pub struct Group<R> {
     /// Until then this peer has promised a live leader to elect no other. That leader's lease rests
     /// on the promise. The field is not part of the role, so that no change of role forgets the
     /// promise.
-    loyal_until: Time,
+    in_lease_until: Time,
     /// Without one, this group never rests.
     liveness: Option<SharedLiveness>,
     /// What binds this peer to a leader at rest.
-    bond: Option<Box<Bond>>,
+    supported: Option<Box<SupportedLeader>>,
     random: Random,
     /// How often this peer has asked for pre-votes since it heard a leader.
     attempts: u8,
@@ -146,7 +146,7 @@ impl<R: LogReader> Group<R> {
             return Ok(group);
         }
         if !alone {
-            group.loyal_until = now + group.config.election_timeout;
+            group.in_lease_until = now + group.config.election_timeout;
         } else if let Role::Follower(follower) = &mut group.role {
             follower.deadline = now;
         }
@@ -211,9 +211,9 @@ impl<R: LogReader> Group<R> {
             vote,
             role: Role::Follower(Follower::new(None, now)),
             now,
-            loyal_until: now,
+            in_lease_until: now,
             liveness: None,
-            bond: None,
+            supported: None,
             random,
             attempts: 0,
             next_batch,
@@ -399,17 +399,17 @@ impl<R: LogReader> Group<R> {
 
     /// A leader's view of every member, itself included. On a peer that does not lead it is empty.
     pub fn progress(&self) -> impl Iterator<Item = (PeerId, Progress)> + '_ {
-        let follows = match &self.role {
-            Role::Leader(leader) => leader.follows.as_slice(),
+        let trackers = match &self.role {
+            Role::Leader(leader) => leader.trackers.as_slice(),
             _ => &[],
         };
-        follows.iter().map(|(peer, follow)| {
+        trackers.iter().map(|(peer, tracker)| {
             let own = *peer == self.me.peer;
-            let last_ack = if own { self.now } else { follow.last_ack() };
+            let last_ack = if own { self.now } else { tracker.last_ack() };
             let progress = Progress {
-                match_index: follow.match_index(),
-                next_index: follow.next_index(),
-                state: if own { ProgressState::Replicate } else { follow.state() },
+                match_index: tracker.match_index(),
+                next_index: tracker.next_index(),
+                state: if own { ProgressState::Replicate } else { tracker.state() },
                 last_ack,
                 recently_active: self.now - last_ack < self.config.election_timeout,
             };
@@ -440,7 +440,7 @@ impl<R: LogReader> Group<R> {
             Role::Candidate(_) => {}
             Role::Leader(leader) => {
                 leader.reads.shrink();
-                leader.follows.iter_mut().for_each(|(_, follow)| follow.shrink());
+                leader.trackers.iter_mut().for_each(|(_, tracker)| tracker.shrink());
             }
         }
     }
@@ -455,10 +455,10 @@ impl<R: LogReader> Group<R> {
     fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
         if bug!(KeepSupportAfterWake) {
-            return self.hear_nodes();
+            return self.poll_liveness();
         }
-        if self.is_quiescent() || self.bond.is_some() {
-            self.hear_nodes();
+        if self.is_quiescent() || self.supported.is_some() {
+            self.poll_liveness();
         }
     }
 

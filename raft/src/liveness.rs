@@ -15,7 +15,7 @@ use crate::types::Time;
 
 /// How long a node that does not answer is still sent beats, from when a driver last asked about it. Its
 /// answer tells the groups that are led here that it is back.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(60 * 60);
+const SILENT_NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
 /// The number under which a node keeps a promise to another: that none of its peers that are bound to
 /// a leader on the other elects anybody else for one election timeout after each beat. The number
@@ -25,7 +25,7 @@ pub struct Support {
     /// The other node: the one that promised to a leader, the one that was promised to a follower.
     pub node: u64,
     /// What it is called.
-    pub number: u64,
+    pub epoch: u64,
 }
 
 /// What became of a promise that this node gave.
@@ -48,10 +48,10 @@ pub trait Liveness: Debug + Send + Sync {
     fn support_for(&self, node: u64, now: Time) -> Option<u64>;
     /// What became of a promise that this node gave. One that is older than an election timeout at `now`
     /// is broken by this call, if not before.
-    fn support_status(&self, given: Support, now: Time) -> SupportStatus;
+    fn support_status(&self, granted: Support, now: Time) -> SupportStatus;
     /// When the newest beat was sent that was answered under this very promise. `None` if there is none,
     /// or if the newest answer has another number.
-    fn last_acked(&self, got: Support) -> Option<Time>;
+    fn last_acked(&self, received: Support) -> Option<Time>;
 }
 
 /// As all groups of a node share it. Thin, because there may be many thousands of them.
@@ -66,12 +66,12 @@ impl<T: Liveness> Liveness for Arc<T> {
         (**self).support_for(node, now)
     }
 
-    fn support_status(&self, given: Support, now: Time) -> SupportStatus {
-        (**self).support_status(given, now)
+    fn support_status(&self, granted: Support, now: Time) -> SupportStatus {
+        (**self).support_status(granted, now)
     }
 
-    fn last_acked(&self, got: Support) -> Option<Time> {
-        (**self).last_acked(got)
+    fn last_acked(&self, received: Support) -> Option<Time> {
+        (**self).last_acked(received)
     }
 }
 
@@ -99,48 +99,48 @@ impl<T: Liveness> Liveness for Arc<T> {
 pub struct SupportTracker {
     start: u64,
     timeout: Duration,
-    others: BTreeMap<u64, Other>,
+    remotes: BTreeMap<u64, Remote>,
     /// Promises that were given since the start.
-    given: u64,
+    granted: u64,
 }
 
 #[derive(Debug, Default)]
-struct Other {
+struct Remote {
     /// What this node promises it.
-    given: Option<Given>,
+    granted: Option<Granted>,
     /// When the last beat came under a promise that is broken.
     heard_until: Time,
     /// Followers here wait for its beats.
     is_missed: bool,
     /// What it promises this node. `None` while it wants no beats.
-    got: Option<Got>,
+    received: Option<Received>,
     /// A promise of or to it was broken, or it is back, and the groups do not know.
-    news: bool,
+    has_changed: bool,
 }
 
 #[derive(Debug)]
-struct Given {
+struct Granted {
     start: u64,
-    number: u64,
+    epoch: u64,
     heard: Time,
 }
 
 #[derive(Debug)]
-struct Got {
+struct Received {
     /// Zero before the first answer.
-    number: u64,
+    epoch: u64,
     /// When the newest beat was sent that was answered, and when the answer came.
     sent: Time,
-    answered: Time,
+    acked_at: Time,
     /// When a driver last asked whether it is silent.
-    asked: Time,
+    checked_at: Time,
     is_silent: bool,
 }
 
-impl Got {
+impl Received {
     /// Of a node that is to be sent beats from now on.
-    fn nothing(now: Time) -> Got {
-        Got { number: 0, sent: Time(0), answered: now, asked: Time(0), is_silent: false }
+    fn new(now: Time) -> Received {
+        Received { epoch: 0, sent: Time(0), acked_at: now, checked_at: Time(0), is_silent: false }
     }
 }
 
@@ -158,7 +158,7 @@ impl SupportTracker {
     /// the election timeout of all groups.
     #[must_use]
     pub fn new(start: u64, timeout: Duration) -> Self {
-        SupportTracker { start, timeout, others: BTreeMap::new(), given: 0 }
+        SupportTracker { start, timeout, remotes: BTreeMap::new(), granted: 0 }
     }
 
     /// The number of this start, which this node's beats name.
@@ -171,156 +171,157 @@ impl SupportTracker {
     /// `None` if a later start was heard before. `now` was read when the beat was here.
     pub fn on_heartbeat(&mut self, node: u64, start: u64, now: Time) -> Option<u64> {
         /// Promises of one start that have numbers of their own: one a second for a century.
-        const EACH: u64 = 1 << 32;
-        let other = self.others.entry(node).or_default();
-        if let Some(given) = &mut other.given {
-            if start < given.start {
+        const EPOCHS_PER_START: u64 = 1 << 32;
+        let remote = self.remotes.entry(node).or_default();
+        if let Some(granted) = &mut remote.granted {
+            if start < granted.start {
                 return None;
             }
-            if start == given.start && now < given.heard + self.timeout {
-                given.heard = given.heard.max(now);
-                return Some(given.number);
+            if start == granted.start && now < granted.heard + self.timeout {
+                granted.heard = granted.heard.max(now);
+                return Some(granted.epoch);
             }
-            other.break_promise();
+            remote.withdraw_support();
         }
-        self.given += 1;
+        self.granted += 1;
         if bug!(KeepSupportEpochAfterSilence) {
-            self.given -= 1;
+            self.granted -= 1;
         }
         let here = self.start;
         bug!(ReuseSupportEpochAfterRestart, here = 0);
-        let number = here.wrapping_mul(EACH).wrapping_add(self.given);
-        other.given = Some(Given { start, number, heard: now });
-        Some(number)
+        let epoch = here.wrapping_mul(EPOCHS_PER_START).wrapping_add(self.granted);
+        remote.granted = Some(Granted { start, epoch, heard: now });
+        Some(epoch)
     }
 
     /// Another node has answered the beat that this start of this node sent at `sent`.
-    pub fn on_heartbeat_reply(
-        &mut self,
-        node: u64,
-        start: u64,
-        sent: Time,
-        number: u64,
-        now: Time,
-    ) {
-        let Some(other) = self.others.get_mut(&node) else { return };
-        if let Some(got) = &mut other.got
+    pub fn on_heartbeat_reply(&mut self, node: u64, start: u64, sent: Time, epoch: u64, now: Time) {
+        let Some(remote) = self.remotes.get_mut(&node) else { return };
+        if let Some(received) = &mut remote.received
             && start == self.start
-            && sent > got.sent
+            && sent > received.sent
             && sent <= now
         {
-            other.news |= got.is_silent || got.number != number && got.number != 0;
-            *got = Got { number, sent, answered: now, is_silent: false, ..*got };
+            remote.has_changed |=
+                received.is_silent || received.epoch != epoch && received.epoch != 0;
+            *received = Received { epoch, sent, acked_at: now, is_silent: false, ..*received };
         }
     }
 
     /// Another node wants beats: leaders here would rest with followers there.
     pub fn add_recipient(&mut self, node: u64, now: Time) {
-        self.others.entry(node).or_default().got.get_or_insert(Got::nothing(now));
+        self.remotes.entry(node).or_default().received.get_or_insert(Received::new(now));
     }
 
     /// The nodes to send beats to.
     pub fn recipients(&self) -> impl Iterator<Item = u64> + '_ {
-        self.others.iter().filter(|(_, other)| other.got.is_some()).map(|(node, _)| *node)
+        self.remotes.iter().filter(|(_, remote)| remote.received.is_some()).map(|(node, _)| *node)
     }
 
     /// Whether another node does not answer beats any more, as of the last call of [`SupportTracker::take_changes`]. From
     /// now on it is sent some, although it has not asked: it may have been lost before this node started.
     pub fn check_silence(&mut self, node: u64, now: Time) -> bool {
-        let got = &mut self.others.entry(node).or_default().got;
-        let got = got.get_or_insert(Got::nothing(now));
-        got.asked = got.asked.max(now);
-        got.is_silent
+        let received = &mut self.remotes.entry(node).or_default().received;
+        let received = received.get_or_insert(Received::new(now));
+        received.checked_at = received.checked_at.max(now);
+        received.is_silent
     }
 
     /// The same for a node that is sent beats already. Nothing is known of any other.
     #[must_use]
     pub fn has_fallen_silent(&self, node: u64) -> bool {
-        self.others.get(&node).and_then(|other| other.got.as_ref()).is_some_and(|got| got.is_silent)
+        self.remotes
+            .get(&node)
+            .and_then(|remote| remote.received.as_ref())
+            .is_some_and(|received| received.is_silent)
     }
 
     /// What has changed since the last call. To be asked about as often as beats are sent.
     pub fn take_changes(&mut self, now: Time) -> LivenessChanges {
-        let mut news = LivenessChanges::default();
+        let mut changes = LivenessChanges::default();
         let timeout = self.timeout;
-        self.others.retain(|node, other| {
-            if other.given.as_ref().is_some_and(|given| now >= given.heard + timeout) {
-                other.break_promise();
+        self.remotes.retain(|node, remote| {
+            if remote.granted.as_ref().is_some_and(|granted| now >= granted.heard + timeout) {
+                remote.withdraw_support();
             }
-            if std::mem::take(&mut other.is_missed) {
-                news.missed.push(*node);
+            if std::mem::take(&mut remote.is_missed) {
+                changes.missed.push(*node);
             }
-            if let Some(got) = &mut other.got {
-                let silent = now >= got.answered + timeout;
-                other.news |= silent && !got.is_silent;
-                got.is_silent = silent;
-                if now >= got.answered.max(got.asked) + FORGOTTEN_AFTER {
-                    other.got = None;
+            if let Some(received) = &mut remote.received {
+                let silent = now >= received.acked_at + timeout;
+                remote.has_changed |= silent && !received.is_silent;
+                received.is_silent = silent;
+                if now >= received.acked_at.max(received.checked_at) + SILENT_NODE_RETENTION {
+                    remote.received = None;
                 }
             }
-            if std::mem::take(&mut other.news) {
-                news.changed.push(*node);
+            if std::mem::take(&mut remote.has_changed) {
+                changes.changed.push(*node);
             }
-            other.given.is_some()
-                || other.got.is_some()
-                || now < other.heard_until + FORGOTTEN_AFTER
+            remote.granted.is_some()
+                || remote.received.is_some()
+                || now < remote.heard_until + SILENT_NODE_RETENTION
         });
-        news
+        changes
     }
 
     /// When [`SupportTracker::take_changes`] will have some if no node says anything until then.
     #[must_use]
     pub fn next_change(&self) -> Option<Time> {
-        if self.others.values().any(|other| other.news) {
+        if self.remotes.values().any(|remote| remote.has_changed) {
             return Some(Time(0));
         }
-        let ends = self.others.values().flat_map(|other| {
-            let given = other.given.as_ref().map(|given| given.heard);
-            let got = other.got.as_ref().filter(|got| !got.is_silent).map(|got| got.answered);
-            [given, got]
+        let ends = self.remotes.values().flat_map(|remote| {
+            let granted = remote.granted.as_ref().map(|granted| granted.heard);
+            let received = remote
+                .received
+                .as_ref()
+                .filter(|received| !received.is_silent)
+                .map(|received| received.acked_at);
+            [granted, received]
         });
         ends.flatten().min().map(|last| last + self.timeout)
     }
 
     /// See [`Liveness::support_for`].
     pub fn support_for(&mut self, node: u64, now: Time) -> Option<u64> {
-        let other = self.others.entry(node).or_default();
-        let holds = |given: &&Given| now < given.heard + self.timeout;
-        let number = other.given.as_ref().filter(holds).map(|given| given.number);
-        other.is_missed |= number.is_none();
-        number
+        let remote = self.remotes.entry(node).or_default();
+        let holds = |granted: &&Granted| now < granted.heard + self.timeout;
+        let epoch = remote.granted.as_ref().filter(holds).map(|granted| granted.epoch);
+        remote.is_missed |= epoch.is_none();
+        epoch
     }
 
     /// See [`Liveness::support_status`].
-    pub fn support_status(&mut self, given: Support, now: Time) -> SupportStatus {
-        let Some(other) = self.others.get_mut(&given.node) else {
+    pub fn support_status(&mut self, granted: Support, now: Time) -> SupportStatus {
+        let Some(remote) = self.remotes.get_mut(&granted.node) else {
             return SupportStatus::Withdrawn(Time(0));
         };
-        if let Some(held) = other.given.as_ref().filter(|held| held.number == given.number) {
+        if let Some(held) = remote.granted.as_ref().filter(|held| held.epoch == granted.epoch) {
             if now < held.heard + self.timeout {
                 return SupportStatus::Active(held.heard);
             }
-            other.break_promise();
+            remote.withdraw_support();
         }
-        SupportStatus::Withdrawn(other.heard_until)
+        SupportStatus::Withdrawn(remote.heard_until)
     }
 
     /// See [`Liveness::last_acked`].
     #[must_use]
-    pub fn last_acked(&self, got: Support) -> Option<Time> {
-        let held = self.others.get(&got.node)?.got.as_ref()?;
+    pub fn last_acked(&self, received: Support) -> Option<Time> {
+        let held = self.remotes.get(&received.node)?.received.as_ref()?;
         if bug!(RenewLeaseAcrossSupportEpochs) {
             return Some(held.sent);
         }
-        (held.number == got.number).then_some(held.sent)
+        (held.epoch == received.epoch).then_some(held.sent)
     }
 }
 
-impl Other {
-    fn break_promise(&mut self) {
-        if let Some(given) = self.given.take() {
-            self.heard_until = self.heard_until.max(given.heard);
-            self.news = true;
+impl Remote {
+    fn withdraw_support(&mut self) {
+        if let Some(granted) = self.granted.take() {
+            self.heard_until = self.heard_until.max(granted.heard);
+            self.changes = true;
         }
     }
 }
@@ -331,25 +332,25 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(1);
 
-    fn second(number: u64) -> Time {
-        Time(number * 1_000_000_000)
+    fn second(epoch: u64) -> Time {
+        Time(epoch * 1_000_000_000)
     }
 
     #[test]
-    fn an_answer_to_an_earlier_start_or_from_the_future_hides_no_later_one() {
+    fn a_reply_for_an_earlier_start_or_from_the_future_is_ignored() {
         let mut node = SupportTracker::new(2, TIMEOUT);
         node.add_recipient(9, second(0));
         node.on_heartbeat_reply(9, 1, second(1), 7, second(1));
         node.on_heartbeat_reply(9, 2, second(500), 7, second(1));
         node.on_heartbeat_reply(9, 2, second(1), 8, second(1));
-        assert_eq!(node.last_acked(Support { node: 9, number: 7 }), None);
-        assert_eq!(node.last_acked(Support { node: 9, number: 8 }), Some(second(1)));
+        assert_eq!(node.last_acked(Support { node: 9, epoch: 7 }), None);
+        assert_eq!(node.last_acked(Support { node: 9, epoch: 8 }), Some(second(1)));
     }
 
     #[test]
-    fn a_node_that_fell_silent_is_news_once_and_is_forgotten_later() {
+    fn a_silent_node_is_reported_once_and_later_forgotten() {
         let mut node = SupportTracker::new(1, TIMEOUT);
-        let number = node.on_heartbeat(9, 1, second(0));
+        let epoch = node.on_heartbeat(9, 1, second(0));
         node.add_recipient(9, second(0));
         assert_eq!(node.take_changes(second(0)), LivenessChanges::default());
         assert_eq!(node.next_change(), Some(second(1)));
@@ -362,7 +363,7 @@ mod tests {
         );
         assert_eq!(node.support_for(9, second(2)), None);
         assert_eq!(node.take_changes(second(2)).missed, [9]);
-        assert_ne!(node.on_heartbeat(9, 1, second(3)), number);
+        assert_ne!(node.on_heartbeat(9, 1, second(3)), epoch);
         node.take_changes(second(10_000));
         assert_eq!(node.recipients().count(), 0);
     }

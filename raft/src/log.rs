@@ -103,12 +103,12 @@ pub(crate) struct Log<R> {
     cache: Cache,
     max_cache_bytes: usize,
     /// The last index that was handed out to be written.
-    handed: LogIndex,
+    submitted: LogIndex,
     /// The last index that is known to be durable.
     persisted: LogIndex,
     /// Nobody is sent the entries up to here from memory, as far as is known. Only a leader knows of
     /// anybody.
-    shared: LogIndex,
+    replicated: LogIndex,
     /// Writes that have not been reported as finished.
     writes: VecDeque<Write>,
     commit: LogIndex,
@@ -125,7 +125,7 @@ pub(crate) struct Log<R> {
 }
 
 /// Where a new term begins in a log, found by a search for each term.
-fn beginnings(
+fn term_starts(
     reader: &impl LogReader,
     compacted: (LogIndex, Term),
     last: (LogIndex, Term),
@@ -163,7 +163,7 @@ impl<R: LogReader> Log<R> {
         applied: LogIndex,
         max_cache_bytes: usize,
     ) -> Result<Self, LogReadError> {
-        let terms = beginnings(&reader, compacted, last)?;
+        let terms = term_starts(&reader, compacted, last)?;
         Ok(Log {
             reader,
             compacted,
@@ -171,9 +171,9 @@ impl<R: LogReader> Log<R> {
             terms,
             cache: Cache::default(),
             max_cache_bytes,
-            handed: last.0,
+            submitted: last.0,
             persisted: last.0,
-            shared: LogIndex(u64::MAX),
+            replicated: LogIndex(u64::MAX),
             writes: VecDeque::new(),
             commit,
             emitted: applied,
@@ -369,7 +369,7 @@ impl<R: LogReader> Log<R> {
         while self.terms.pop_if(|(first, _)| *first >= from).is_some() {}
         self.cache.truncate(from);
         self.last = (end, term);
-        self.handed = self.handed.min(end);
+        self.submitted = self.submitted.min(end);
         self.change_horizon = self.change_horizon.min(end);
         if bug!(KeepPersistedAfterTruncate) {
             return;
@@ -390,18 +390,18 @@ impl<R: LogReader> Log<R> {
     }
 
     pub fn has_unwritten(&self) -> bool {
-        self.handed < self.last.0
+        self.submitted < self.last.0
     }
 
     /// Puts into `unwritten` the entries that no Ready has carried yet, which must
     /// all be in memory.
     pub fn take_unwritten(&mut self, unwritten: &mut Entries) {
-        self.cache.slice(self.handed.next(), self.last.0.next(), usize::MAX, unwritten);
+        self.cache.slice(self.submitted.next(), self.last.0.next(), usize::MAX, unwritten);
         assert!(
             unwritten.last().map(|entry| entry.index) == Some(self.last.0),
             "what is not written yet is in memory"
         );
-        self.handed = self.last.0;
+        self.submitted = self.last.0;
     }
 
     /// Notes that Ready `number` carries the entries up to the log's end.
@@ -494,7 +494,7 @@ impl<R: LogReader> Log<R> {
         self.terms.clear();
         self.awaits_committed = false;
         self.cache.clear();
-        self.handed = index;
+        self.submitted = index;
         self.persisted = index;
         self.commit = self.commit.max(index);
         self.emitted = index;
@@ -506,8 +506,8 @@ impl<R: LogReader> Log<R> {
     }
 
     /// The followers that come along have all entries up to here.
-    pub fn followers_have(&mut self, index: LogIndex) {
-        self.shared = index;
+    pub fn set_replicated(&mut self, index: LogIndex) {
+        self.replicated = index;
         self.evict();
     }
 
@@ -517,7 +517,7 @@ impl<R: LogReader> Log<R> {
         let done = self.persisted.min(self.applied);
         // At once: memory that is used again soon is still in the processor's cache, and there may be
         // thousands of groups.
-        while self.cache.drop_first(done.min(self.shared)) {}
+        while self.cache.drop_first(done.min(self.replicated)) {}
         while self.cache.bytes() > self.max_cache_bytes && self.cache.drop_first(done) {}
         // If applying is slow, entries are dropped that can be read back from the disk.
         let durable = self.persisted.min(self.commit);

@@ -143,7 +143,7 @@ pub enum MessageBody {
         /// The follower's node.
         node: u64,
         /// The number of the promise that this node gives the leader's.
-        number: u64,
+        epoch: u64,
         /// The question's stamp.
         stamp: Stamp,
     },
@@ -190,7 +190,7 @@ impl MessageBody {
     }
 
     /// Whether it is a reply to something that was sent in its term.
-    pub(crate) fn is_answer(&self) -> bool {
+    pub(crate) fn is_reply(&self) -> bool {
         matches!(
             self,
             MessageBody::PreVoteReply { .. }

@@ -60,7 +60,7 @@ pub(crate) struct FlowLimits {
 
 /// The leader's record of one peer, itself included.
 #[derive(Clone, Debug)]
-pub(crate) struct Follow {
+pub(crate) struct Tracker {
     match_index: LogIndex,
     next_index: LogIndex,
     state: State,
@@ -79,12 +79,12 @@ pub(crate) struct Follow {
     /// An append without entries is due. The reply would reveal that earlier appends were lost.
     ping: bool,
     /// The peer gets no entries for now: see [`Group::pause_replication`](crate::Group::pause_replication).
-    spared: bool,
+    paused: bool,
 }
 
-impl Follow {
+impl Tracker {
     pub fn new(next_index: LogIndex, now: Time) -> Self {
-        Follow {
+        Tracker {
             match_index: LogIndex(0),
             next_index,
             state: State::Probe { waiting: false },
@@ -95,7 +95,7 @@ impl Follow {
             acked_sent: Time(0),
             acked_round: 0,
             ping: false,
-            spared: false,
+            paused: false,
         }
     }
 
@@ -112,7 +112,7 @@ impl Follow {
     }
 
     /// The peer is known to have been silent since then, unless it has answered in this term.
-    pub fn silent_since(&mut self, since: Time) {
+    pub fn mark_silent_since(&mut self, since: Time) {
         if self.acked_sent == Time(0) && self.match_index == LogIndex(0) {
             self.last_ack = self.last_ack.min(since);
         }
@@ -137,7 +137,7 @@ impl Follow {
     /// The peer replied to a message with this stamp. A reply to no particular message has the
     /// default stamp, which proves nothing about its age.
     #[inline]
-    pub fn heard(&mut self, now: Time, round: u64, stamp: Stamp) {
+    pub fn on_reply(&mut self, now: Time, round: u64, stamp: Stamp) {
         self.last_ack = self.last_ack.max(now);
         if stamp != Stamp::default() {
             // An echoed stamp cannot be later than now, nor name a later round.
@@ -150,13 +150,13 @@ impl Follow {
     }
 
     /// The peer rests with its leader, and its node has answered a beat that was sent at this time.
-    pub fn heard_beat(&mut self, sent: Time) {
+    pub fn on_liveness_ack(&mut self, sent: Time) {
         self.last_ack = self.last_ack.max(sent);
         self.acked_sent = self.acked_sent.max(sent);
     }
 
     /// Records the state of the leader's own disk, which counts like any other.
-    pub fn own_log(&mut self, persisted: LogIndex, last: LogIndex) {
+    pub fn update_own_log(&mut self, persisted: LogIndex, last: LogIndex) {
         self.match_index = self.match_index.max(persisted);
         self.next_index = last.next();
     }
@@ -190,13 +190,13 @@ impl Follow {
                 }
                 // Only in the pipeline: a probe may be refused, and then its commit index does not
                 // count.
-                self.told_commit(commit.min(self.next_index.prev()));
+                self.record_commit_sent(commit.min(self.next_index.prev()));
             }
             State::Snapshot { .. } => {}
         }
     }
 
-    pub fn told_commit(&mut self, commit: LogIndex) {
+    pub fn record_commit_sent(&mut self, commit: LogIndex) {
         self.commit_sent = self.commit_sent.max(commit);
     }
 
@@ -213,8 +213,8 @@ impl Follow {
     /// The peer's log agrees up to `index`. Returns whether that is further than known before.
     #[inline]
     pub fn accepted(&mut self, now: Time, index: LogIndex, first_index: LogIndex) -> bool {
-        let news = index > self.match_index;
-        if news {
+        let advanced = index > self.match_index;
+        if advanced {
             self.match_index = index;
             self.matched_at = now;
         }
@@ -222,25 +222,25 @@ impl Follow {
         match self.state {
             State::Probe { .. } => {
                 self.next_index = self.match_index.next();
-                self.pipeline();
+                self.become_replicate();
             }
             State::Replicate => {
                 if let Some(inflight) = &mut self.inflight {
-                    inflight.answered(index);
+                    inflight.free_to(index);
                 }
             }
             State::Snapshot { .. } => {
                 // However the peer got its entries, the log continues what it has now.
                 if self.match_index.next() >= first_index {
                     self.next_index = self.match_index.next();
-                    self.pipeline();
+                    self.become_replicate();
                 }
             }
         }
-        news
+        advanced
     }
 
-    fn pipeline(&mut self) {
+    fn become_replicate(&mut self) {
         self.state = State::Replicate;
         self.inflight = None;
     }
@@ -248,7 +248,7 @@ impl Follow {
     /// If the refusal of an append after `prev` proves that the peer has lost entries that it
     /// acknowledged, returns the last index that it acknowledged. A refusal proves that only if the
     /// append was sent after the acknowledgement had come.
-    pub fn has_lost(&self, prev: LogIndex, stamp: Stamp) -> Option<LogIndex> {
+    pub fn lost_entries(&self, prev: LogIndex, stamp: Stamp) -> Option<LogIndex> {
         let lost = prev <= self.match_index && stamp.sent > self.matched_at;
         lost.then_some(self.match_index)
     }
@@ -269,7 +269,12 @@ impl Follow {
     }
 
     /// The peer replied to a heartbeat, so a reply that the leader still waits for may be lost.
-    pub fn nudged(&mut self, first_index: LogIndex, last: LogIndex, limits: FlowLimits) {
+    pub fn on_heartbeat_reply(
+        &mut self,
+        first_index: LogIndex,
+        last: LogIndex,
+        limits: FlowLimits,
+    ) {
         match &mut self.state {
             State::Probe { waiting } => *waiting = false,
             State::Replicate => {
@@ -280,7 +285,7 @@ impl Follow {
                 }
                 self.ping = self.match_index < last;
             }
-            State::Snapshot { delivered: true } => self.probe(first_index),
+            State::Snapshot { delivered: true } => self.become_probe(first_index),
             State::Snapshot { delivered: false } => {}
         }
     }
@@ -290,23 +295,23 @@ impl Follow {
         std::mem::take(&mut self.ping) && matches!(self.state, State::Replicate)
     }
 
-    pub fn is_spared(&self) -> bool {
-        self.spared
+    pub fn is_paused(&self) -> bool {
+        self.paused
     }
 
-    pub fn set_paused(&mut self, spared: bool) {
-        self.spared = spared;
+    pub fn set_paused(&mut self, paused: bool) {
+        self.paused = paused;
     }
 
     /// An append was lost or the peer went away, so the pipeline stops.
-    pub fn lost(&mut self) {
+    pub fn on_unreachable(&mut self) {
         if matches!(self.state, State::Replicate) {
             self.next_index = self.match_index.next();
             self.state = State::Probe { waiting: false };
         }
     }
 
-    pub fn needs_snapshot(&mut self) {
+    pub fn become_snapshot(&mut self) {
         self.state = State::Snapshot { delivered: false };
     }
 
@@ -326,7 +331,7 @@ impl Follow {
         }
     }
 
-    fn probe(&mut self, first_index: LogIndex) {
+    fn become_probe(&mut self, first_index: LogIndex) {
         self.next_index = self.match_index.next().max(first_index);
         self.state = State::Probe { waiting: false };
     }
@@ -337,7 +342,7 @@ impl Follow {
 }
 
 impl Inflight {
-    fn answered(&mut self, index: LogIndex) {
+    fn free_to(&mut self, index: LogIndex) {
         while self.messages.front().is_some_and(|(last, _)| *last <= index) {
             self.free_first();
         }

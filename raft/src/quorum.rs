@@ -8,7 +8,7 @@ use crate::peer_set::PeerSet;
 use crate::types::PeerId;
 
 /// Voters whose values are sorted on the stack; larger sets use the heap.
-const ON_STACK: usize = 9;
+const MAX_VOTERS_ON_STACK: usize = 9;
 
 /// The outcome of counting votes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,9 +49,9 @@ fn majority<T: Ord + Copy + Default>(voters: &PeerSet, value: impl Fn(PeerId) ->
         let (a, b, c) = (value(*a), value(*b), value(*c));
         return Some(a.min(b).max(a.max(b).min(c)));
     }
-    let mut few = [T::default(); ON_STACK];
+    let mut few = [T::default(); MAX_VOTERS_ON_STACK];
     let mut many;
-    let values: &mut [T] = if voters.len() <= ON_STACK {
+    let values: &mut [T] = if voters.len() <= MAX_VOTERS_ON_STACK {
         &mut few[..voters.len()]
     } else {
         many = vec![T::default(); voters.len()];

@@ -47,9 +47,9 @@ pub enum ReadError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reader {
     /// The driver, under its own id.
-    Here(u64),
+    Local(u64),
     /// A batch of a follower's reads.
-    There { peer: PeerId, batch: u64 },
+    Forwarded { peer: PeerId, batch: u64 },
 }
 
 #[derive(Debug)]
@@ -66,7 +66,7 @@ pub(crate) struct ReadRounds(Option<Box<Rounds>>);
 #[derive(Debug, Default)]
 struct Rounds {
     waiting: Vec<Reader>,
-    under_way: VecDeque<Round>,
+    in_flight: VecDeque<Round>,
     pending: usize,
 }
 
@@ -88,33 +88,33 @@ impl ReadRounds {
     /// Whether reads wait for a new round and it may begin.
     pub fn may_begin(&self) -> bool {
         self.0.as_ref().is_some_and(|rounds| {
-            !rounds.waiting.is_empty() && rounds.under_way.len() < MAX_READ_ROUNDS
+            !rounds.waiting.is_empty() && rounds.in_flight.len() < MAX_READ_ROUNDS
         })
     }
 
     pub fn begin(&mut self, number: u64, index: LogIndex) {
         let rounds = self.0.get_or_insert_default();
         let readers = std::mem::take(&mut rounds.waiting);
-        rounds.under_way.push_back(Round { number, index, readers });
+        rounds.in_flight.push_back(Round { number, index, readers });
     }
 
     /// Ends round `number` and every earlier one, because a quorum has
     /// confirmed them.
-    pub fn confirmed(&mut self, number: u64, mut answer: impl FnMut(Reader, LogIndex)) {
+    pub fn confirmed(&mut self, number: u64, mut complete: impl FnMut(Reader, LogIndex)) {
         let Some(rounds) = &mut self.0 else { return };
-        while let Some(round) = rounds.under_way.pop_front_if(|round| round.number <= number) {
+        while let Some(round) = rounds.in_flight.pop_front_if(|round| round.number <= number) {
             rounds.pending -= round.readers.len();
-            round.readers.into_iter().for_each(|reader| answer(reader, round.index));
+            round.readers.into_iter().for_each(|reader| complete(reader, round.index));
         }
     }
 
     /// The ids of this peer's reads, when leadership is lost.
     pub fn into_ids(self) -> impl Iterator<Item = u64> {
         let rounds = self.0.map(|rounds| *rounds).unwrap_or_default();
-        let under_way = rounds.under_way.into_iter().flat_map(|round| round.readers);
-        under_way.chain(rounds.waiting).filter_map(|reader| match reader {
-            Reader::Here(id) => Some(id),
-            Reader::There { .. } => None,
+        let in_flight = rounds.in_flight.into_iter().flat_map(|round| round.readers);
+        in_flight.chain(rounds.waiting).filter_map(|reader| match reader {
+            Reader::Local(id) => Some(id),
+            Reader::Forwarded { .. } => None,
         })
     }
 
@@ -163,7 +163,7 @@ impl ForwardedReads {
     }
 
     /// The ids in batch `number`; empty if the batch was answered before.
-    pub fn answered(&mut self, number: u64) -> Vec<u64> {
+    pub fn take_batch(&mut self, number: u64) -> Vec<u64> {
         let Some(reads) = &mut self.0 else { return Vec::new() };
         let Some(at) = reads.batches.iter().position(|batch| batch.number == number) else {
             return Vec::new();

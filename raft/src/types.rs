@@ -162,14 +162,14 @@ pub struct Entry {
 }
 
 /// About what an entry costs beyond its payload, in bytes.
-const ENTRY_HEADER: usize = 32;
+const ENTRY_HEADER_BYTES: usize = 32;
 
 impl Payload {
     /// The bytes that an entry with this payload counts for in a message, in memory and in the
     /// uncommitted budget: the payload and a fixed share for the entry's header.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        ENTRY_HEADER
+        ENTRY_HEADER_BYTES
             + match self {
                 Payload::Noop => 0,
                 Payload::Command(command) => command.len(),

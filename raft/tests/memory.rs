@@ -42,7 +42,7 @@ static COUNTING: Counting = Counting;
 const TERM: Term = Term(3);
 
 /// The bytes that an idle peer may hold, on the heap and in the `Group` itself.
-const LIMIT: usize = 1024;
+const MAX_IDLE_BYTES: usize = 1024;
 
 struct Bench {
     /// Shared by all groups of a node, like the settings.
@@ -126,7 +126,7 @@ fn lead(group: &mut Group<Borrowed>, mut now: Time) -> Time {
 #[test]
 fn a_group_holds_little_when_it_is_idle_and_not_much_more_when_it_applies_slowly() {
     an_idle_group_of_three_costs_at_most_a_kibibyte_for_each_peer_and_allocates_nothing();
-    what_is_durable_and_not_applied_is_not_all_kept();
+    the_cache_of_unapplied_entries_is_bounded();
     a_small_entry_does_not_hold_the_batch_that_it_came_in();
 }
 
@@ -164,7 +164,7 @@ fn a_small_entry_does_not_hold_the_batch_that_it_came_in() {
 
 /// Entries that are durable are not all kept in memory, while a gibibyte is proposed and none of it
 /// is applied.
-fn what_is_durable_and_not_applied_is_not_all_kept() {
+fn the_cache_of_unapplied_entries_is_bounded() {
     const ENTRY: usize = 1 << 20;
     let bench = Bench {
         reader: Borrowed(Disk { machine: Machine::default(), ..Disk::default() }.shared()),
@@ -197,7 +197,7 @@ fn an_idle_group_of_three_costs_at_most_a_kibibyte_for_each_peer_and_allocates_n
     let mut follower = bench.group(Time(1));
     let cost = HELD.load(Ordering::Relaxed) - held + size_of::<Group<Borrowed>>();
     println!("an idle follower of three costs {cost} bytes");
-    assert!(cost <= LIMIT, "an idle follower costs {cost} bytes");
+    assert!(cost <= MAX_IDLE_BYTES, "an idle follower costs {cost} bytes");
 
     let allocations = ALLOCATIONS.load(Ordering::Relaxed);
     for millisecond in 0..900 {
@@ -225,7 +225,7 @@ fn an_idle_group_of_three_costs_at_most_a_kibibyte_for_each_peer_and_allocates_n
     }
     let cost = HELD.load(Ordering::Relaxed) - held + size_of::<Group<Borrowed>>();
     println!("a busy leader of three costs {busy} bytes, an idle one {cost} bytes");
-    assert!(cost <= LIMIT, "an idle leader of three costs {cost} bytes");
+    assert!(cost <= MAX_IDLE_BYTES, "an idle leader of three costs {cost} bytes");
 
     let allocations = ALLOCATIONS.load(Ordering::Relaxed);
     for millisecond in 0..90 {

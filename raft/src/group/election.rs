@@ -19,30 +19,30 @@ impl<R: LogReader> Group<R> {
     /// is bound by its promise to a live leader, or may not lead.
     pub fn campaign(&mut self, now: Time) {
         self.advance(now);
-        if !self.is_loyal() && self.is_electable() {
+        if !self.is_in_lease() && self.is_electable() {
             self.start_campaign();
         }
     }
 
     pub(super) fn start_campaign(&mut self) {
         if self.config.pre_vote {
-            self.ask_for_pre_votes();
+            self.request_pre_votes();
         } else {
-            self.ask_for_votes(false);
+            self.request_votes(false);
         }
     }
 
     /// Whether this peer follows a live leader, or is one, and so elects no other.
-    pub(super) fn is_loyal(&self) -> bool {
+    pub(super) fn is_in_lease(&self) -> bool {
         if bug!(VoteInLease) {
             return false;
         }
         self.config.check_quorum
-            && (self.now < self.loyal_until || matches!(self.role, Role::Leader(_)))
+            && (self.now < self.in_lease_until || matches!(self.role, Role::Leader(_)))
     }
 
     /// Whether this peer can ever become leader in its configuration.
-    pub(super) fn is_candidate_material(&self) -> bool {
+    pub(super) fn is_promotable(&self) -> bool {
         self.configuration.is_voter(self.me.peer)
     }
 
@@ -62,29 +62,29 @@ impl<R: LogReader> Group<R> {
         let changes_end = self.log.commit().min(self.log.change_horizon());
         let knows_members = self.log.applied() >= changes_end;
         bug!(CampaignBeforeConfChangeApplied, knows_members = true);
-        self.is_candidate_material() && self.installing.is_none() && knows_members
+        self.is_promotable() && self.installing.is_none() && knows_members
     }
 
-    fn ask_for_pre_votes(&mut self) {
+    fn request_pre_votes(&mut self) {
         let (last_index, last_term) = self.log.last();
-        self.stand(true, vec![(self.me.peer, true)]);
+        self.become_candidate(true, vec![(self.me.peer, true)]);
         let (term, commit) = (self.term.next(), self.commit_point());
-        for to in self.rivals() {
+        for to in self.other_voters() {
             let body = MessageBody::PreVote { last_index, last_term, commit };
             self.outbox.send(Message { term, ..self.message(to, body) });
         }
         self.count_votes();
     }
 
-    pub(super) fn ask_for_votes(&mut self, transfer: bool) {
+    pub(super) fn request_votes(&mut self, transfer: bool) {
         self.term = self.term.next();
         self.vote = Some(self.me.peer);
         // The candidate's own vote counts when it is durable, like any other.
         let votes = Vec::new();
         bug!(CampaignBeforeSync, votes = vec![(self.me.peer, true)]);
-        self.stand(false, votes);
+        self.become_candidate(false, votes);
         let ((last_index, last_term), commit) = (self.log.last(), self.commit_point());
-        for to in self.rivals() {
+        for to in self.other_voters() {
             let body = MessageBody::Vote { last_index, last_term, transfer, commit };
             let message = self.message(to, body);
             // The request promises that this log and this vote exist. If it were sent earlier, a
@@ -98,19 +98,19 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    fn stand(&mut self, pre: bool, votes: Vec<(PeerId, bool)>) {
+    fn become_candidate(&mut self, pre: bool, votes: Vec<(PeerId, bool)>) {
         let deadline = match (pre, self.is_witness()) {
-            (true, false) => self.ask_again_at(),
+            (true, false) => self.pre_vote_retry_deadline(),
             // Peers with a higher priority had their chance to go first, so a candidate waits the usual
             // time before its next attempt. Otherwise an impatient peer that cannot win could keep
             // ahead of a patient one.
             (false, false) => self.deadline_after(0),
             (_, true) => self.deadline_after(WITNESS_DELAY_TIMEOUTS),
         };
-        self.drop_role(Role::Candidate(Candidate { pre, votes, deadline }));
+        self.set_role(Role::Candidate(Candidate { pre, votes, deadline }));
     }
 
-    fn rivals(&self) -> Vec<PeerId> {
+    fn other_voters(&self) -> Vec<PeerId> {
         let own = self.me.peer;
         let peers = self.configuration.peers();
         peers.filter(|peer| *peer != own && self.configuration.is_voter(*peer)).collect()
@@ -146,8 +146,8 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn on_pre_vote(&mut self, from: PeerId, term: Term, last: (Term, LogIndex)) {
-        let granted = !self.is_loyal() && term > self.term && self.is_up_to_date(last);
-        if granted && self.lets_go_first(from, last) {
+        let granted = !self.is_in_lease() && term > self.term && self.is_up_to_date(last);
+        if granted && self.yields_to(from, last) {
             self.become_follower(self.term, None);
         }
         if let Role::Follower(follower) = &mut self.role
@@ -170,24 +170,24 @@ impl<R: LogReader> Group<R> {
     ///
     /// The two decide alike, because they compare the same. It is another one in each group that goes
     /// first. If it does not win, this peer asks again soon.
-    fn lets_go_first(&self, rival: PeerId, last: (Term, LogIndex)) -> bool {
-        if bug!(SplitCrossingPreVotes) {
+    fn yields_to(&self, rival: PeerId, last: (Term, LogIndex)) -> bool {
+        if bug!(SplitVoteOnCrossedPreVotes) {
             return false;
         }
 
         let Role::Candidate(Candidate { pre: true, votes, .. }) = &self.role else { return false };
         // It has answered this peer's request, so it asks for another reason.
-        let has_answered = votes.iter().any(|(peer, _)| *peer == rival);
+        let has_replied = votes.iter().any(|(peer, _)| *peer == rival);
         let (index, term) = self.log.last();
-        let order = |peer: PeerId| {
+        let rank = |peer: PeerId| {
             let number = mix::fibonacci(peer.0 ^ self.me.group.0);
             // A witness would only hand over.
             (!self.configuration.is_witness(peer), number)
         };
-        !has_answered
+        !has_replied
             && last == (term, index)
             && self.configuration.is_voter(rival)
-            && order(rival) > order(self.me.peer)
+            && rank(rival) > rank(self.me.peer)
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: PeerId, term: Term, granted: bool) {
@@ -200,7 +200,8 @@ impl<R: LogReader> Group<R> {
     pub(super) fn on_vote(&mut self, from: PeerId, last: (Term, LogIndex), transfer: bool) {
         let again = self.vote == Some(from);
         bug!(VoteTwiceInTerm, again = true);
-        let free = self.vote.is_none() && self.leader().is_none() && (transfer || !self.is_loyal());
+        let free =
+            self.vote.is_none() && self.leader().is_none() && (transfer || !self.is_in_lease());
         let commit = self.commit_point();
         if (again || free) && self.is_up_to_date(last) {
             if self.vote != Some(from) {
@@ -267,7 +268,7 @@ impl<R: LogReader> Group<R> {
             (Tally::Lost, _) => self.become_follower(self.term, None),
             // The members may have changed since this campaign began.
             (Tally::Won, _) if !self.is_electable() => self.become_follower(self.term, None),
-            (Tally::Won, true) => self.ask_for_votes(false),
+            (Tally::Won, true) => self.request_votes(false),
             (Tally::Won, false) => self.become_leader(),
         }
     }
@@ -292,13 +293,13 @@ impl<R: LogReader> Group<R> {
             Role::Candidate(candidate) => candidate.deadline,
             Role::Leader(_) => self.election_deadline(),
         };
-        self.drop_role(Role::Follower(Follower::new(leader, deadline)));
+        self.set_role(Role::Follower(Follower::new(leader, deadline)));
     }
 
     /// Takes another role. Reads that waited in the old role fail.
-    pub(super) fn drop_role(&mut self, next: Role) {
+    pub(super) fn set_role(&mut self, next: Role) {
         if !matches!(next, Role::Leader(_)) {
-            self.log.followers_have(LogIndex(u64::MAX));
+            self.log.set_replicated(LogIndex(u64::MAX));
         }
         match std::mem::replace(&mut self.role, next) {
             Role::Follower(follower) => self.outbox.fail_reads(follower.reads.into_ids()),
@@ -312,7 +313,7 @@ impl<R: LogReader> Group<R> {
         if let Role::Follower(Follower { asked_to_campaign: true, .. }) = self.role
             && self.is_electable()
         {
-            self.ask_for_votes(true);
+            self.request_votes(true);
         }
     }
 
@@ -327,7 +328,7 @@ impl<R: LogReader> Group<R> {
     /// When to ask for pre-votes again. They disturb nobody, and a voter that heard the lost leader a
     /// little later than this peer agrees soon. So the first attempts follow each other quickly, and
     /// the later ones, where there is perhaps no majority, do not.
-    fn ask_again_at(&mut self) -> Time {
+    fn pre_vote_retry_deadline(&mut self) -> Time {
         let Config { heartbeat_interval, election_timeout, .. } = *self.config;
         let wait = heartbeat_interval.saturating_mul(1 << self.attempts.min(16));
         let wait = wait.min(election_timeout);
@@ -338,9 +339,9 @@ impl<R: LogReader> Group<R> {
 
     /// Restarts the election timeout and promises to elect no other leader, because a message from
     /// the leader came.
-    pub(super) fn put_off_election(&mut self) {
+    pub(super) fn reset_election_timer(&mut self) {
         self.attempts = 0;
-        self.loyal_until = self.now + self.config.election_timeout;
+        self.in_lease_until = self.now + self.config.election_timeout;
         let deadline = self.election_deadline();
         if let Role::Follower(follower) = &mut self.role {
             follower.deadline = deadline;
@@ -348,20 +349,20 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn election_deadline(&mut self) -> Time {
-        let patience = self.priority.min(0).unsigned_abs().min(MAX_PRIORITY_DELAY_TIMEOUTS);
+        let delay = self.priority.min(0).unsigned_abs().min(MAX_PRIORITY_DELAY_TIMEOUTS);
         self.deadline_after(if self.is_witness() {
-            patience.max(WITNESS_DELAY_TIMEOUTS)
+            delay.max(WITNESS_DELAY_TIMEOUTS)
         } else {
-            patience
+            delay
         })
     }
 
-    /// A random deadline after one to one and a half election timeouts, plus `waits` more.
-    fn deadline_after(&mut self, waits: u32) -> Time {
+    /// A random deadline after one to one and a half election timeouts, plus `extra_timeouts` more.
+    fn deadline_after(&mut self, extra_timeouts: u32) -> Time {
         // Computed in whole nanoseconds, because it is needed with every message of a leader.
         let base = self.config.election_timeout;
         let base = base.as_secs() * 1_000_000_000 + u64::from(base.subsec_nanos());
         let random = self.random.below((base / 2).max(1));
-        Time(self.now.0.saturating_add(base + random + base * u64::from(waits)))
+        Time(self.now.0.saturating_add(base + random + base * u64::from(extra_timeouts)))
     }
 }

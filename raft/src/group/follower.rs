@@ -12,15 +12,15 @@ use crate::types::{LogIndex, Payload, PeerId, SnapshotMeta, Term, Time};
 
 impl<R: LogReader> Group<R> {
     /// Follows `from`, which sent a message as leader of the current term.
-    pub(super) fn hear_leader(&mut self, from: PeerId) -> Result<(), StepError> {
+    pub(super) fn follow_leader(&mut self, from: PeerId) -> Result<(), StepError> {
         if let Some(leader) = self.leader()
             && leader != from
         {
             return Err(StepError::TwoLeaders { from, leader, term: self.term });
         }
         self.become_follower(self.term, Some(from));
-        self.free_by_later_leader();
-        self.put_off_election();
+        self.end_support_of_older_term();
+        self.reset_election_timer();
         Ok(())
     }
 
@@ -59,7 +59,7 @@ impl<R: LogReader> Group<R> {
         {
             let (hint_index, hint_term) = self.log.last_at_most(prev_index, prev_term);
             let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
-            self.answer_as_follower(from, MessageBody::AppendReply { outcome, stamp });
+            self.reply_as_follower(from, MessageBody::AppendReply { outcome, stamp });
             return Ok(());
         }
         self.take_entries(entries, change);
@@ -130,7 +130,7 @@ impl<R: LogReader> Group<R> {
     ) -> Result<(), StepError> {
         self.learn_from_heartbeat(from, commit)?;
         self.shrink_if_idle();
-        self.answer_as_follower(from, MessageBody::HeartbeatReply { stamp });
+        self.reply_as_follower(from, MessageBody::HeartbeatReply { stamp });
         Ok(())
     }
 
@@ -158,7 +158,7 @@ impl<R: LogReader> Group<R> {
     /// A reply is a promise to elect no other leader for a while. After a restart, a peer without
     /// any record that it ever ran would not know of its promise. So the reply waits, if necessary,
     /// until there is such a record.
-    pub(super) fn answer_as_follower(&mut self, to: PeerId, body: MessageBody) {
+    pub(super) fn reply_as_follower(&mut self, to: PeerId, body: MessageBody) {
         let reply = self.message(to, body);
         if bug!(RespondBeforeFirstSync) {
             return self.outbox.send(reply);

@@ -11,7 +11,7 @@ use crate::configuration::ConfigError;
 use crate::entries::Entries;
 use crate::log::{LogReadError, LogReader};
 use crate::message::{AppendOutcome, CommitPoint, Message, MessageBody, Stamp};
-use crate::progress::{FlowLimits, Follow, ProgressState};
+use crate::progress::{FlowLimits, ProgressState, Tracker};
 use crate::quorum;
 use crate::read::ReadRounds;
 use crate::types::{Entry, Identity, LogIndex, Payload, PeerId, Term, Time};
@@ -137,16 +137,16 @@ impl<R: LogReader> Group<R> {
 
     pub(super) fn become_leader(&mut self) {
         let (now, last) = (self.now, self.log.last_index());
-        let follow = |peer| (peer, Follow::new(last.next(), now));
-        let mut follows: Vec<_> = self.configuration.peers().map(follow).collect();
-        follows.shrink_to_fit();
+        let tracker = |peer| (peer, Tracker::new(last.next(), now));
+        let mut trackers: Vec<_> = self.configuration.peers().map(tracker).collect();
+        trackers.shrink_to_fit();
         // Any entry in the tail may be a change of members.
         let pending_change = last;
         bug!(IgnoreConfChangeInTail, pending_change = LogIndex(0));
         let leader = Leader {
-            follows,
+            trackers,
             term_start: last.next(),
-            hand_over_by: now + self.config.election_timeout,
+            transfer_by: now + self.config.election_timeout,
             pending_change,
             uncommitted_bytes: 0,
             round: 0,
@@ -155,7 +155,7 @@ impl<R: LogReader> Group<R> {
             quorum_due: now + self.config.election_timeout,
             transfer: None,
             lease_void: false,
-            rest: None,
+            quiesce: None,
             replicate: true,
             announced: if self.config.prompt_commits { LogIndex(u64::MAX) } else { LogIndex(0) },
         };
@@ -166,8 +166,8 @@ impl<R: LogReader> Group<R> {
             self.term
         );
         self.attempts = 0;
-        self.free_by_later_leader();
-        self.drop_role(Role::Leader(Box::new(leader)));
+        self.end_support_of_older_term();
+        self.set_role(Role::Leader(Box::new(leader)));
         // Entries of earlier terms commit only together with an entry of this term (§5.4.2), so the
         // term begins with one.
         self.append_own(Payload::Noop);
@@ -181,16 +181,16 @@ impl<R: LogReader> Group<R> {
         let last = self.log.last_index();
         let durable = self.log.persisted();
         bug!(CountUnsyncedLeaderLog, durable = last);
-        if let Some(follow) = leader.follow_mut(self.me.peer) {
-            follow.own_log(durable, last);
+        if let Some(tracker) = leader.tracker_mut(self.me.peer) {
+            tracker.update_own_log(durable, last);
         }
-        self.commit_what_a_quorum_has();
+        self.advance_commit();
     }
 
-    pub(super) fn commit_what_a_quorum_has(&mut self) {
+    pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let index = quorum::reached(&self.configuration, |peer| {
-            leader.follow(peer).map_or(LogIndex(0), Follow::match_index)
+            leader.tracker(peer).map_or(LogIndex(0), Tracker::match_index)
         });
         let before = self.log.commit();
         // Everything from the first entry of this term on is of this term. Nothing older is
@@ -213,7 +213,7 @@ impl<R: LogReader> Group<R> {
     ) -> Result<(), StepError> {
         let Role::Leader(leader) = &mut self.role else { return Ok(()) };
         let round = leader.round;
-        let Some(follow) = leader.follow_mut(from) else { return Ok(()) };
+        let Some(tracker) = leader.tracker_mut(from) else { return Ok(()) };
         match outcome {
             AppendOutcome::Accepted { match_index } => {
                 let last = self.log.last_index();
@@ -223,32 +223,35 @@ impl<R: LogReader> Group<R> {
                     }
                     return Err(StepError::ImpossibleAck { from, index: match_index, last });
                 }
-                follow.heard(self.now, round, stamp);
-                let news = follow.accepted(self.now, match_index, self.log.first_index());
+                tracker.on_reply(self.now, round, stamp);
+                let advanced = tracker.accepted(self.now, match_index, self.log.first_index());
                 let members = &self.configuration;
-                let is_heir = members.is_voter(from) && !members.is_witness(from);
-                if news && members.is_witness(self.me.peer) && is_heir && leader.transfer.is_none()
+                let can_be_transferee = members.is_voter(from) && !members.is_witness(from);
+                if advanced
+                    && members.is_witness(self.me.peer)
+                    && can_be_transferee
+                    && leader.transfer.is_none()
                 {
                     // A witness leads on for as long as it brings somebody closer to taking over.
-                    leader.hand_over_by = self.now + self.config.election_timeout;
+                    leader.transfer_by = self.now + self.config.election_timeout;
                 }
-                if news && match_index > self.log.commit() {
-                    self.commit_what_a_quorum_has();
+                if advanced && match_index > self.log.commit() {
+                    self.advance_commit();
                 }
             }
             AppendOutcome::Rejected { prev_index, hint_index, hint_term } => {
-                if let Some(acknowledged) = follow.has_lost(prev_index, stamp) {
+                if let Some(acknowledged) = tracker.lost_entries(prev_index, stamp) {
                     let prev = prev_index;
                     return Err(StepError::PeerLostEntries { from, prev, acknowledged });
                 }
-                follow.heard(self.now, round, stamp);
+                tracker.on_reply(self.now, round, stamp);
                 let (agreed, _) = self.log.last_at_most(hint_index, hint_term);
-                follow.rejected(prev_index, agreed.min(hint_index));
+                tracker.rejected(prev_index, agreed.min(hint_index));
             }
         }
-        self.serve_again();
+        self.schedule_replication();
         self.confirm_reads();
-        self.hand_over_if_caught_up();
+        self.transfer_if_caught_up();
         Ok(())
     }
 
@@ -256,16 +259,16 @@ impl<R: LogReader> Group<R> {
         let limits = self.flow_limits();
         let Role::Leader(leader) = &mut self.role else { return };
         let round = leader.round;
-        let Some(follow) = leader.follow_mut(from) else { return };
-        follow.heard(self.now, round, stamp);
-        follow.nudged(self.log.first_index(), self.log.last_index(), limits);
-        self.serve_again();
+        let Some(tracker) = leader.tracker_mut(from) else { return };
+        tracker.on_reply(self.now, round, stamp);
+        tracker.on_heartbeat_reply(self.log.first_index(), self.log.last_index(), limits);
+        self.schedule_replication();
         self.confirm_reads();
         // A witness tries again if its order to campaign was lost.
-        self.hand_over_if_caught_up();
+        self.transfer_if_caught_up();
     }
 
-    fn serve_again(&mut self) {
+    fn schedule_replication(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
             leader.replicate = true;
         }
@@ -279,9 +282,9 @@ impl<R: LogReader> Group<R> {
     /// Reports that the driver could not reach a peer, so appends in flight may be lost.
     pub fn unreachable(&mut self, peer: PeerId) {
         if let Role::Leader(leader) = &mut self.role
-            && let Some(follow) = leader.follow_mut(peer)
+            && let Some(tracker) = leader.tracker_mut(peer)
         {
-            follow.lost();
+            tracker.on_unreachable();
         }
     }
 
@@ -290,29 +293,29 @@ impl<R: LogReader> Group<R> {
     /// driver has to leave enough others to decide: see [`quorum::tally`]. A new leader spares nobody.
     pub fn pause_replication(&mut self, peers: &[PeerId]) {
         let Role::Leader(leader) = &mut self.role else { return };
-        let mut is_any_free = false;
-        for (peer, follow) in &mut leader.follows {
-            let is_spared = peers.contains(peer);
-            is_any_free |= follow.is_spared() && !is_spared;
-            follow.set_paused(is_spared);
+        let mut is_any_resumed = false;
+        for (peer, tracker) in &mut leader.trackers {
+            let is_paused = peers.contains(peer);
+            is_any_resumed |= tracker.is_paused() && !is_paused;
+            tracker.set_paused(is_paused);
         }
-        leader.replicate |= is_any_free;
+        leader.replicate |= is_any_resumed;
     }
 
     /// Reports how the sending of a snapshot ended that [`crate::Ready::snapshots_wanted`] asked
     /// for. Appends to `to` resume only after this call, or after a reply from `to`.
     pub fn snapshot_sent(&mut self, to: PeerId, outcome: SnapshotOutcome) {
         let Role::Leader(leader) = &mut self.role else { return };
-        let Some(follow) = leader.follow_mut(to) else { return };
+        let Some(tracker) = leader.tracker_mut(to) else { return };
         match outcome {
-            SnapshotOutcome::Delivered => follow.snapshot_delivered(),
-            SnapshotOutcome::Failed => follow.snapshot_failed(),
+            SnapshotOutcome::Delivered => tracker.snapshot_delivered(),
+            SnapshotOutcome::Failed => tracker.snapshot_failed(),
         }
     }
 
     pub(super) fn send_heartbeats(&mut self) {
         self.shrink_if_idle();
-        if self.ask_to_rest() {
+        if self.request_quiesce() {
             return;
         }
         self.wake();
@@ -320,12 +323,12 @@ impl<R: LogReader> Group<R> {
         let (term, sent) = (self.term, self.now);
         let Role::Leader(leader) = &mut self.role else { return };
         let stamp = Stamp { round: leader.round, sent };
-        for (to, follow) in leader.follows.iter_mut().filter(|(to, _)| *to != from) {
+        for (to, tracker) in leader.trackers.iter_mut().filter(|(to, _)| *to != from) {
             // Beyond the prefix that this follower is known to share, its log may differ.
-            let known = follow.match_index();
+            let known = tracker.match_index();
             let commit = self.log.commit().min(known);
             bug!(CommitPastMatchIndex, commit = self.log.commit());
-            follow.told_commit(commit);
+            tracker.record_commit_sent(commit);
             let body = MessageBody::Heartbeat { commit, stamp };
             self.outbox.send(Message { group, from, to: *to, term, body });
         }
@@ -355,21 +358,21 @@ impl<R: LogReader> Group<R> {
             outbox: &mut self.outbox,
             has_appended: false,
         };
-        let mut shared = LogIndex(u64::MAX);
-        for (to, follow) in leader.follows.iter_mut().filter(|(to, _)| *to != own) {
-            if self.now - follow.last_ack() < self.config.election_timeout {
-                shared = shared.min(follow.match_index());
+        let mut replicated = LogIndex(u64::MAX);
+        for (to, tracker) in leader.trackers.iter_mut().filter(|(to, _)| *to != own) {
+            if self.now - tracker.last_ack() < self.config.election_timeout {
+                replicated = replicated.min(tracker.match_index());
             }
-            match replication.serve(*to, follow) {
+            match replication.serve(*to, tracker) {
                 Ok(()) => {}
-                Err(LogReadError::Compacted { .. }) if follow.is_spared() => {}
+                Err(LogReadError::Compacted { .. }) if tracker.is_paused() => {}
                 Err(LogReadError::Compacted { .. }) => {
-                    follow.needs_snapshot();
+                    tracker.become_snapshot();
                     if has_data {
                         replication.outbox.want_snapshot(*to);
                     } else {
                         // Another leader may have data, or a log that goes back further.
-                        follow.snapshot_failed();
+                        tracker.snapshot_failed();
                     }
                 }
                 // They are sent when the driver has read them.
@@ -378,10 +381,10 @@ impl<R: LogReader> Group<R> {
             }
         }
         let has_appended = replication.has_appended;
-        if let Some(follow) = leader.follow_mut(own) {
-            follow.own_log(self.log.persisted(), self.log.last_index());
+        if let Some(tracker) = leader.tracker_mut(own) {
+            tracker.update_own_log(self.log.persisted(), self.log.last_index());
         }
-        self.log.followers_have(shared);
+        self.log.set_replicated(replicated);
         if has_appended {
             self.wake();
         }
@@ -415,11 +418,11 @@ impl<R: LogReader> Group<R> {
             if peer == own {
                 return self.now;
             }
-            leader.follow(peer).map_or(Time(0), |follow| {
+            leader.tracker(peer).map_or(Time(0), |tracker| {
                 if bug!(LeaseFromResponseTime) {
-                    return follow.last_ack();
+                    return tracker.last_ack();
                 }
-                follow.acked_sent()
+                tracker.acked_sent()
             })
         });
         if sent == Time(0) {
@@ -445,28 +448,28 @@ struct Replication<'a, R> {
 }
 
 impl<R: LogReader> Replication<'_, R> {
-    fn serve(&mut self, to: PeerId, follow: &mut Follow) -> Result<(), LogReadError> {
+    fn serve(&mut self, to: PeerId, tracker: &mut Tracker) -> Result<(), LogReadError> {
         // This loop ends, because each append uses up a probe's turn, fills the pipeline, or comes
         // closer to the log's end.
-        while follow.may_send(self.limits) {
-            let probing = follow.state() == ProgressState::Probe;
-            let has_all = follow.next_index() > self.log.last_index();
-            if !probing && (has_all || follow.is_spared()) {
+        while tracker.may_send(self.limits) {
+            let probing = tracker.state() == ProgressState::Probe;
+            let has_all = tracker.next_index() > self.log.last_index();
+            if !probing && (has_all || tracker.is_paused()) {
                 break;
             }
             // A peer that is spared is only asked where its log agrees.
-            let max_bytes = if follow.is_spared() { 0 } else { self.max_bytes };
-            self.append_to(to, follow, max_bytes)?;
+            let max_bytes = if tracker.is_paused() { 0 } else { self.max_bytes };
+            self.append_to(to, tracker, max_bytes)?;
         }
-        if follow.take_ping() {
-            self.append_to(to, follow, 0)?;
+        if tracker.take_ping() {
+            self.append_to(to, tracker, 0)?;
         }
         let index = self.log.commit();
-        if follow.lacks_commit(index)
-            && follow.lacks_commit(index.min(self.announced))
+        if tracker.lacks_commit(index)
+            && tracker.lacks_commit(index.min(self.announced))
             && let Some(term) = self.log.term(index)
         {
-            follow.told_commit(index);
+            tracker.record_commit_sent(index);
             self.send(to, MessageBody::Commit { commit: CommitPoint { index, term } });
         }
         Ok(())
@@ -482,10 +485,10 @@ impl<R: LogReader> Replication<'_, R> {
     fn append_to(
         &mut self,
         to: PeerId,
-        follow: &mut Follow,
+        tracker: &mut Tracker,
         max_bytes: usize,
     ) -> Result<(), LogReadError> {
-        let next = follow.next_index();
+        let next = tracker.next_index();
         let prev_index = next.prev();
         let Some(prev_term) = self.log.term(prev_index) else {
             return Err(LogReadError::Compacted { index: prev_index });
@@ -495,7 +498,7 @@ impl<R: LogReader> Replication<'_, R> {
         self.log.slice(next, high, max_bytes, &mut entries)?;
         let bytes = entries.bytes();
         let commit = self.log.commit();
-        follow.sent(entries.last().map(|entry| entry.index), bytes, commit);
+        tracker.sent(entries.last().map(|entry| entry.index), bytes, commit);
         self.has_appended = true;
         let stamp = self.stamp;
         self.send(to, MessageBody::Append { prev_index, prev_term, entries, commit, stamp });

@@ -23,7 +23,7 @@ use super::role::Role;
 use crate::configuration::{ConfigError, Configuration};
 use crate::log::LogReader;
 use crate::message::MessageBody;
-use crate::progress::Follow;
+use crate::progress::Tracker;
 use crate::types::{ConfChange, LogIndex, Payload, Term, Time};
 
 impl<R: LogReader> Group<R> {
@@ -45,7 +45,7 @@ impl<R: LogReader> Group<R> {
             return Err(ProposeError::ChangePending { index: leader.pending_change });
         }
         let next = self.configuration.changed(&change)?;
-        if !self.keeps_the_data(&next) {
+        if !self.preserves_data(&next) {
             return Err(ProposeError::DataWouldBeLost);
         }
         let payload = Payload::Change(Box::new(change));
@@ -57,7 +57,7 @@ impl<R: LogReader> Group<R> {
     /// Otherwise a witness could be left that can give no snapshot to the others. A joint
     /// configuration needs no check: it is left only by a majority that got the data from the old
     /// voters.
-    fn keeps_the_data(&self, next: &Configuration) -> bool {
+    fn preserves_data(&self, next: &Configuration) -> bool {
         let first = self.log.first_index();
         let has = |peer, match_index: LogIndex| {
             next.voters.contains(&peer)
@@ -100,7 +100,7 @@ impl<R: LogReader> Group<R> {
     ) -> Result<Configuration, ConfigError> {
         self.advance(now);
         self.configuration = self.configuration.changed(change)?;
-        self.follow_members();
+        self.update_trackers();
         Ok(self.configuration.clone())
     }
 
@@ -111,7 +111,7 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Adapts a leader's records to the new members.
-    fn follow_members(&mut self) {
+    fn update_trackers(&mut self) {
         let (now, next) = (self.now, self.log.last_index().next());
         let (own, witness) = (self.me.peer, self.is_witness());
         if witness {
@@ -120,15 +120,15 @@ impl<R: LogReader> Group<R> {
         let Role::Leader(leader) = &mut self.role else { return };
         let members = &self.configuration;
         if witness {
-            leader.hand_over_by = now + self.config.election_timeout;
+            leader.transfer_by = now + self.config.election_timeout;
         }
-        leader.follows.retain(|(peer, _)| members.contains(*peer) || *peer == own);
+        leader.trackers.retain(|(peer, _)| members.contains(*peer) || *peer == own);
         for peer in members.peers() {
-            if leader.follow(peer).is_none() {
-                leader.follows.push((peer, Follow::new(next, now)));
+            if leader.tracker(peer).is_none() {
+                leader.trackers.push((peer, Tracker::new(next, now)));
             }
         }
-        leader.follows.shrink_to_fit();
+        leader.trackers.shrink_to_fit();
         leader.replicate = true;
         if let Some(transfer) = &leader.transfer
             && !members.is_voter(transfer.target)
@@ -137,9 +137,9 @@ impl<R: LogReader> Group<R> {
         }
         if members.is_voter(own) {
             // A smaller quorum may already hold entries that a larger quorum lacked.
-            self.commit_what_a_quorum_has();
+            self.advance_commit();
             self.confirm_reads();
-            self.hand_over_if_caught_up();
+            self.transfer_if_caught_up();
         } else {
             self.resign();
         }
@@ -162,8 +162,8 @@ impl<R: LogReader> Group<R> {
         self.replicate();
         let Role::Leader(leader) = &mut self.role else { return };
         leader.lease_void = true;
-        if let Some(heir) = self.best_successor(false) {
-            let message = self.message(heir, MessageBody::TimeoutNow);
+        if let Some(transferee) = self.best_transferee(false) {
+            let message = self.message(transferee, MessageBody::TimeoutNow);
             self.outbox.send(message);
         }
         self.become_follower(self.term, None);

@@ -51,7 +51,7 @@ impl Outbox {
         after_persist.push(reply);
     }
 
-    pub fn answer_read(&mut self, id: u64, index: LogIndex) {
+    pub fn complete_read(&mut self, id: u64, index: LogIndex) {
         self.pending().reads.push((id, index));
     }
 
@@ -76,7 +76,7 @@ impl Outbox {
 
     /// Moves everything into `ready`. With `keep`, keeps the capacity that `ready` had, because
     /// more will soon follow.
-    fn hand_over(&mut self, ready: &mut Ready, keep: bool) {
+    fn drain_into(&mut self, ready: &mut Ready, keep: bool) {
         let Some(pending) = self.0.as_deref_mut() else { return };
         std::mem::swap(&mut ready.messages, &mut pending.messages);
         std::mem::swap(&mut ready.messages_after_persist, &mut pending.after_persist);
@@ -192,7 +192,7 @@ impl<R: LogReader> Group<R> {
         if emittable && let Err(failure) = self.log.take_committed(&mut ready.committed) {
             self.outbox.log_failed(failure);
         }
-        self.outbox.hand_over(ready, self.busy);
+        self.outbox.drain_into(ready, self.busy);
         self.busy |= unwritten || emittable;
         true
     }

@@ -6,7 +6,7 @@ use super::Group;
 use super::role::{Leader, Role};
 use crate::log::LogReader;
 use crate::message::MessageBody;
-use crate::progress::Follow;
+use crate::progress::Tracker;
 use crate::quorum;
 use crate::read::{ReadError, Reader};
 use crate::types::{Identity, LogIndex, PeerId, Time};
@@ -29,7 +29,7 @@ impl<R: LogReader> Group<R> {
         match &mut self.role {
             Role::Leader(leader) if leader.reads.is_full() => Err(ReadError::TooMany { peer }),
             Role::Leader(leader) => {
-                leader.reads.add(Reader::Here(id));
+                leader.reads.add(Reader::Local(id));
                 Ok(())
             }
             Role::Follower(follower) if follower.leader.is_some() => {
@@ -47,15 +47,15 @@ impl<R: LogReader> Group<R> {
         if let Role::Leader(leader) = &mut self.role
             && !leader.reads.is_full()
         {
-            leader.reads.add(Reader::There { peer, batch });
+            leader.reads.add(Reader::Forwarded { peer, batch });
         }
     }
 
     pub(super) fn on_read_index_reply(&mut self, from: PeerId, batch: u64, index: LogIndex) {
         let Role::Follower(follower) = &mut self.role else { return };
         if follower.leader == Some(from) {
-            for id in follower.reads.answered(batch) {
-                self.outbox.answer_read(id, index);
+            for id in follower.reads.take_batch(batch) {
+                self.outbox.complete_read(id, index);
             }
         }
     }
@@ -120,13 +120,13 @@ impl<R: LogReader> Group<R> {
             if bug!(ReadIndexWithoutQuorum) {
                 return round;
             }
-            if peer == own { round } else { leader.follow(peer).map_or(0, Follow::acked_round) }
+            if peer == own { round } else { leader.tracker(peer).map_or(0, Tracker::acked_round) }
         });
         let outbox = &mut self.outbox;
         let Leader { reads, announced, replicate, .. } = &mut **leader;
         reads.confirmed(confirmed, |reader, index| match reader {
-            Reader::Here(id) => outbox.answer_read(id, index),
-            Reader::There { peer, batch } => {
+            Reader::Local(id) => outbox.complete_read(id, index),
+            Reader::Forwarded { peer, batch } => {
                 // The follower's read waits until the entry is applied there.
                 if *announced < index {
                     (*announced, *replicate) = (index, true);

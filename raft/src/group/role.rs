@@ -1,7 +1,7 @@
 //! The roles of a peer, each with the state that only a peer in that role has.
 
-use super::quiesce::AskedToRest;
-use crate::progress::Follow;
+use super::quiesce::QuiesceRound;
+use crate::progress::Tracker;
 use crate::read::{ForwardedReads, ReadRounds};
 use crate::ready::RoleKind;
 use crate::types::{LogIndex, PeerId, Time};
@@ -39,13 +39,13 @@ pub(super) struct Candidate {
 #[derive(Debug)]
 pub(super) struct Leader {
     /// Every member, itself included.
-    pub follows: Vec<(PeerId, Follow)>,
+    pub trackers: Vec<(PeerId, Tracker)>,
     /// The index of the leader's first entry. It may count replicas for a
     /// commit only from there on.
     pub term_start: LogIndex,
     /// When a leading witness steps down that has begun no handover, and has brought no voter with data
     /// further since.
-    pub hand_over_by: Time,
+    pub transfer_by: Time,
     /// A change of members may lie at this index or before. No other is
     /// proposed until this index is applied.
     pub pending_change: LogIndex,
@@ -63,7 +63,7 @@ pub(super) struct Leader {
     /// this term.
     pub lease_void: bool,
     /// Since the followers were asked to rest, if nothing was sent to them since.
-    pub rest: Option<Box<AskedToRest>>,
+    pub quiesce: Option<Box<QuiesceRound>>,
     /// Whether something may have to be sent to a peer.
     pub replicate: bool,
     /// Followers are told at once of commits up to this index.
@@ -77,7 +77,7 @@ pub(super) struct Transfer {
     /// When the leader gives the transfer up and goes on leading.
     pub deadline: Time,
     /// Whether the order to campaign was sent to the target.
-    pub told: bool,
+    pub timeout_now_sent: bool,
 }
 
 impl Role {
@@ -99,16 +99,16 @@ impl Follower {
 }
 
 impl Leader {
-    pub fn follow(&self, peer: PeerId) -> Option<&Follow> {
-        self.follows.iter().find(|(other, _)| *other == peer).map(|(_, follow)| follow)
+    pub fn tracker(&self, peer: PeerId) -> Option<&Tracker> {
+        self.trackers.iter().find(|(other, _)| *other == peer).map(|(_, tracker)| tracker)
     }
 
     /// Whether this leader rests, and not only wants to.
-    pub fn rests(&self) -> bool {
-        self.rest.as_ref().is_some_and(|rest| rest.has_begun)
+    pub fn is_quiescent(&self) -> bool {
+        self.quiesce.as_ref().is_some_and(|quiesce| quiesce.is_complete)
     }
 
-    pub fn follow_mut(&mut self, peer: PeerId) -> Option<&mut Follow> {
-        self.follows.iter_mut().find(|(other, _)| *other == peer).map(|(_, follow)| follow)
+    pub fn tracker_mut(&mut self, peer: PeerId) -> Option<&mut Tracker> {
+        self.trackers.iter_mut().find(|(other, _)| *other == peer).map(|(_, tracker)| tracker)
     }
 }

@@ -145,16 +145,16 @@ impl<R: LogReader> Group<R> {
         if let Some((what, value)) = message.out_of_range((self.term, self.log.last_index())) {
             return Err(StepError::OutOfRange { from, what, value });
         }
-        self.free_by(&message);
-        if !message.body.is_answer() {
+        self.end_support_on(&message);
+        if !message.body.is_reply() {
             self.wake();
         }
         let sender = message.sender_term();
         let known = message.body.commit_point();
-        let deserves_a_look = match message.term.cmp(&self.term) {
-            Ordering::Less if bug!(AcceptStaleTermResponse) && message.body.is_answer() => true,
+        let should_dispatch = match message.term.cmp(&self.term) {
+            Ordering::Less if bug!(AcceptStaleTermResponse) && message.body.is_reply() => true,
             Ordering::Less => {
-                self.answer_older_term(&message);
+                self.reply_to_older_term(&message);
                 false
             }
             Ordering::Equal => true,
@@ -170,13 +170,13 @@ impl<R: LogReader> Group<R> {
         {
             self.learn_commit(commit);
         }
-        if deserves_a_look { self.dispatch(message) } else { Ok(()) }
+        if should_dispatch { self.dispatch(message) } else { Ok(()) }
     }
 
     /// A message of an older term has no effect, but its sender may need a reply to learn that it
     /// is behind. Otherwise a leader that was deposed without noticing would go on forever when no
     /// follower is in its term any more.
-    fn answer_older_term(&mut self, message: &Message) {
+    fn reply_to_older_term(&mut self, message: &Message) {
         let body = match message.body {
             MessageBody::Append { .. }
             | MessageBody::Commit { .. }
@@ -205,7 +205,7 @@ impl<R: LogReader> Group<R> {
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true, .. } => true,
             // A peer that merely cannot hear a live leader, or that was removed, must not depose
             // that leader, not even by raising the term (dissertation §4.2.3).
-            MessageBody::Vote { transfer: false, .. } if self.is_loyal() => false,
+            MessageBody::Vote { transfer: false, .. } if self.is_in_lease() => false,
             MessageBody::Append { .. }
             | MessageBody::Commit { .. }
             | MessageBody::Heartbeat { .. }
@@ -237,7 +237,7 @@ impl<R: LogReader> Group<R> {
                 self.on_vote_reply(from, granted);
             }
             MessageBody::Append { prev_index, prev_term, entries, commit, stamp } => {
-                self.hear_leader(from)?;
+                self.follow_leader(from)?;
                 self.on_append(from, (prev_index, prev_term), entries, commit, stamp)?;
             }
             MessageBody::AppendReply { outcome, stamp } => {
@@ -245,11 +245,11 @@ impl<R: LogReader> Group<R> {
                 self.wake_for(from);
             }
             MessageBody::Commit { commit } => {
-                self.hear_leader(from)?;
+                self.follow_leader(from)?;
                 self.on_commit(commit);
             }
             MessageBody::Heartbeat { commit, stamp } => {
-                self.hear_leader(from)?;
+                self.follow_leader(from)?;
                 self.on_heartbeat(from, commit, stamp)?;
             }
             MessageBody::HeartbeatReply { stamp } => {
@@ -257,14 +257,14 @@ impl<R: LogReader> Group<R> {
                 self.wake_for(from);
             }
             MessageBody::Quiesce { last, last_term, node, stamp } => {
-                self.hear_leader(from)?;
-                self.on_rest(from, (last, last_term), node, stamp)?;
+                self.follow_leader(from)?;
+                self.on_quiesce(from, (last, last_term), node, stamp)?;
             }
-            MessageBody::QuiesceReply { node, number, stamp } => {
-                self.on_rest_reply(from, Support { node, number }, stamp);
+            MessageBody::QuiesceReply { node, epoch, stamp } => {
+                self.on_quiesce_reply(from, Support { node, epoch }, stamp);
             }
             MessageBody::InstallSnapshot { meta, data } => {
-                self.hear_leader(from)?;
+                self.follow_leader(from)?;
                 self.on_install_snapshot(from, meta, data)?;
             }
             MessageBody::TimeoutNow => self.on_timeout_now(from),

@@ -29,19 +29,19 @@ impl<R: LogReader> Group<R> {
     pub fn next_deadline(&self) -> Option<Time> {
         match &self.role {
             Role::Follower(follower) => {
-                let waits = self.is_candidate_material() && self.bond.is_none();
+                let waits = self.is_promotable() && self.supported.is_none();
                 let election = waits.then_some(follower.deadline);
                 [election, follower.reads.deadline()].into_iter().flatten().min()
             }
             Role::Candidate(candidate) => Some(candidate.deadline),
-            Role::Leader(leader) if leader.rests() => None,
+            Role::Leader(leader) if leader.is_quiescent() => None,
             Role::Leader(leader) => {
                 let transfer = leader.transfer.as_ref().map(|transfer| transfer.deadline);
                 let quorum = self.config.check_quorum.then_some(leader.quorum_due);
                 let heartbeat = Some(leader.heartbeat_due);
                 let waits = self.is_witness() && leader.transfer.is_none();
-                let handover = waits.then_some(leader.hand_over_by);
-                [transfer, quorum, heartbeat, handover].into_iter().flatten().min()
+                let witness_deadline = waits.then_some(leader.transfer_by);
+                [transfer, quorum, heartbeat, witness_deadline].into_iter().flatten().min()
             }
         }
     }
@@ -51,14 +51,14 @@ impl<R: LogReader> Group<R> {
         if follower.reads.deadline().is_some_and(|deadline| deadline <= self.now) {
             self.outbox.fail_reads(follower.reads.expired(self.now).into_iter());
         }
-        if self.now >= follower.deadline && self.is_candidate_material() && self.bond.is_none() {
+        if self.now >= follower.deadline && self.is_promotable() && self.supported.is_none() {
             self.campaign_or_wait();
         }
     }
 
     fn campaign_or_wait(&mut self) {
-        let deadline = if self.is_loyal() {
-            self.loyal_until
+        let deadline = if self.is_in_lease() {
+            self.in_lease_until
         } else if self.is_electable() {
             return self.start_campaign();
         } else {
@@ -71,7 +71,7 @@ impl<R: LogReader> Group<R> {
     }
 
     fn tick_leader(&mut self) {
-        if self.rests_on() {
+        if self.stay_quiescent_or_wake() {
             return;
         }
         // This check comes first, so that a leader that was suspended sends nothing as a leader.
@@ -83,7 +83,7 @@ impl<R: LogReader> Group<R> {
         if leader.transfer.as_ref().is_some_and(|transfer| transfer.deadline <= self.now) {
             leader.transfer = None;
         }
-        if witness && leader.transfer.is_none() && self.now >= leader.hand_over_by {
+        if witness && leader.transfer.is_none() && self.now >= leader.transfer_by {
             // This witness reaches no peer that it can bring up to date, or no peer took over. It
             // steps down, so that a peer with the data gets a chance.
             return self.become_follower(self.term, None);
@@ -104,7 +104,7 @@ impl<R: LogReader> Group<R> {
         }
         let (own, now) = (self.me.peer, self.now);
         let heard = quorum::reached(&self.configuration, |peer| {
-            if peer == own { now } else { leader.follow(peer).map_or(Time(0), |f| f.last_ack()) }
+            if peer == own { now } else { leader.tracker(peer).map_or(Time(0), |f| f.last_ack()) }
         });
         let due = heard + self.config.election_timeout;
         if due <= now {

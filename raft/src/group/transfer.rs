@@ -66,13 +66,13 @@ impl<R: LogReader> Group<R> {
             if target == leader {
                 return Err(TransferError::AlreadyLeader { peer: target });
             }
-            let wish = self.message(leader, MessageBody::TransferRequest { target });
-            self.outbox.send(wish);
+            let request = self.message(leader, MessageBody::TransferRequest { target });
+            self.outbox.send(request);
             return Ok(target);
         }
         let target = match to {
             Some(target) => target,
-            None => self.best_successor(true).ok_or(TransferError::NoTarget)?,
+            None => self.best_transferee(true).ok_or(TransferError::NoTarget)?,
         };
         self.begin_transfer(target)?;
         Ok(target)
@@ -100,32 +100,36 @@ impl<R: LogReader> Group<R> {
         match &leader.transfer {
             Some(transfer) if transfer.target == target => return Ok(()),
             Some(transfer) => return Err(TransferError::InProgress { target: transfer.target }),
-            None => leader.transfer = Some(Box::new(Transfer { target, deadline, told: false })),
+            None => {
+                leader.transfer =
+                    Some(Box::new(Transfer { target, deadline, timeout_now_sent: false }))
+            }
         }
         leader.replicate = true;
-        self.hand_over_if_caught_up();
+        self.transfer_if_caught_up();
         Ok(())
     }
 
     /// Orders the target to campaign, if it has the whole log.
-    pub(super) fn hand_over_if_caught_up(&mut self) {
+    pub(super) fn transfer_if_caught_up(&mut self) {
         if self.is_witness() {
-            self.choose_heir();
+            self.choose_transferee();
         }
         let Role::Leader(leader) = &mut self.role else { return };
         let last = self.log.last_index();
-        let Some((target, false)) = leader.transfer.as_ref().map(|one| (one.target, one.told))
+        let Some((target, false)) =
+            leader.transfer.as_ref().map(|one| (one.target, one.timeout_now_sent))
         else {
             return;
         };
-        if leader.follow(target).is_none_or(|follow| follow.match_index() < last) {
+        if leader.tracker(target).is_none_or(|tracker| tracker.match_index() < last) {
             return;
         }
         // From here on the promises that a lease rests on are void. They stay void, because the
         // message may be delivered long after the transfer was given up.
         leader.lease_void = true;
         if let Some(transfer) = &mut leader.transfer {
-            transfer.told = true;
+            transfer.timeout_now_sent = true;
         }
         let message = self.message(target, MessageBody::TimeoutNow);
         self.outbox.send(message);
@@ -134,24 +138,27 @@ impl<R: LogReader> Group<R> {
     /// Lets a witness hand over to the first voter with data that has caught up. In a joint
     /// configuration that may be one of the old voters, because perhaps no other peer has the data
     /// that the new voters need.
-    fn choose_heir(&mut self) {
+    fn choose_transferee(&mut self) {
         let last = self.log.last_index();
         let deadline = self.now + self.config.election_timeout;
-        let heir = self.furthest(true, |peer| self.configuration.is_voter(peer));
+        let transferee = self.most_up_to_date(true, |peer| self.configuration.is_voter(peer));
         let Role::Leader(leader) = &mut self.role else { return };
-        let ready = |target| leader.follow(target).is_some_and(|f| f.match_index() == last);
-        if let (None, Some(target)) = (&leader.transfer, heir.filter(|heir| ready(*heir))) {
-            leader.transfer = Some(Box::new(Transfer { target, deadline, told: false }));
+        let ready = |target| leader.tracker(target).is_some_and(|f| f.match_index() == last);
+        if let (None, Some(target)) =
+            (&leader.transfer, transferee.filter(|transferee| ready(*transferee)))
+        {
+            leader.transfer =
+                Some(Box::new(Transfer { target, deadline, timeout_now_sent: false }));
         }
     }
 
     /// The voter with the furthest log among those that were heard from recently. If there is none,
     /// and voters need not be `alive`, among all voters.
-    pub(super) fn best_successor(&self, alive: bool) -> Option<PeerId> {
-        self.furthest(alive, |peer| self.configuration.voters.contains(&peer))
+    pub(super) fn best_transferee(&self, alive: bool) -> Option<PeerId> {
+        self.most_up_to_date(alive, |peer| self.configuration.voters.contains(&peer))
     }
 
-    fn furthest(&self, alive: bool, is_voter: impl Fn(PeerId) -> bool) -> Option<PeerId> {
+    fn most_up_to_date(&self, alive: bool, is_voter: impl Fn(PeerId) -> bool) -> Option<PeerId> {
         let witnesses = &self.configuration.witnesses;
         let fit = |peer| peer != self.me.peer && is_voter(peer) && !witnesses.contains(&peer);
         let known = self.progress().filter(|(peer, p)| fit(*peer) && (p.recently_active || !alive));

@@ -107,10 +107,10 @@ fn refusal(group: &mut Group<Borrowed>, message: Message) -> String {
 }
 
 #[test]
-fn messages_that_went_astray_are_refused() {
+fn misrouted_messages_are_refused() {
     let heartbeat = MessageBody::Heartbeat { commit: LogIndex(5), stamp: Stamp::default() };
     let right = message(heartbeat, 4);
-    let astray = [
+    let misrouted = [
         (
             Message { group: GroupId(9), ..right.clone() },
             "a message of group 9 was given to peer 1 of group 1",
@@ -119,7 +119,7 @@ fn messages_that_went_astray_are_refused() {
         (Message { from: PeerId(1), ..right.clone() }, "peer 1 was given a message from itself"),
         (Message { from: PeerId(0), ..right.clone() }, "peer 0 sent a malformed sender"),
     ];
-    for (message, reason) in astray {
+    for (message, reason) in misrouted {
         assert_eq!(refusal(&mut follower(), message), reason);
     }
     follower().step(NOW, right).expect("what is for this peer is taken");
@@ -157,15 +157,15 @@ fn numbers_that_would_overflow_are_refused() {
         },
     ];
     for body in bodies {
-        let said = refusal(&mut follower(), message(body, 4));
-        assert_eq!(said, format!("peer 2 sent the impossible index {huge}"));
+        let error = refusal(&mut follower(), message(body, 4));
+        assert_eq!(error, format!("peer 2 sent the impossible index {huge}"));
     }
-    let said = refusal(&mut follower(), message(MessageBody::TimeoutNow, huge));
-    assert_eq!(said, format!("peer 2 sent the impossible term {huge}"));
+    let error = refusal(&mut follower(), message(MessageBody::TimeoutNow, huge));
+    assert_eq!(error, format!("peer 2 sent the impossible term {huge}"));
 }
 
 #[test]
-fn a_term_that_no_election_can_have_reached_ends_no_group() {
+fn an_impossibly_high_term_is_refused_and_the_group_survives() {
     let furthest = TERM.0 + MAX_TERM_JUMP;
     let of_every_kind = |term: u64| {
         let (last_term, commit) = (TERM, CommitPoint::default());
@@ -180,15 +180,15 @@ fn a_term_that_no_election_can_have_reached_ends_no_group() {
             MessageBody::TimeoutNow,
             MessageBody::HeartbeatReply { stamp: Stamp::default() },
             MessageBody::Quiesce { last: LogIndex(5), last_term, node: 2, stamp: Stamp::default() },
-            MessageBody::QuiesceReply { node: 2, number: 1, stamp: Stamp::default() },
+            MessageBody::QuiesceReply { node: 2, epoch: 1, stamp: Stamp::default() },
         ]
         .map(|body| message(body, term))
     };
     for term in [furthest + 1, 1 << 62, Term::MAX.0, 1 << 63, u64::MAX] {
         for message in of_every_kind(term) {
             let mut group = follower();
-            let said = refusal(&mut group, message);
-            assert_eq!(said, format!("peer 2 sent the impossible term {term}"));
+            let error = refusal(&mut group, message);
+            assert_eq!(error, format!("peer 2 sent the impossible term {term}"));
             assert_eq!(group.term(), TERM);
         }
     }
@@ -201,8 +201,8 @@ fn a_term_that_no_election_can_have_reached_ends_no_group() {
     carry_out(&mut misled);
     assert_eq!(misled.role(), RoleKind::PreCandidate);
     let mut behind = leader();
-    let answer = MessageBody::HeartbeatReply { stamp: Stamp::default() };
-    behind.step(NOW, message(answer, furthest)).expect("it is believed");
+    let reply = MessageBody::HeartbeatReply { stamp: Stamp::default() };
+    behind.step(NOW, message(reply, furthest)).expect("it is believed");
     assert_eq!((behind.role(), behind.term()), (RoleKind::Follower, Term(furthest)));
 }
 
@@ -211,16 +211,17 @@ fn an_index_that_no_log_can_have_reached_is_refused() {
     let furthest = 5 + MAX_INDEX_JUMP;
     for index in [furthest + 1, LogIndex::MAX.0, u64::MAX] {
         let heartbeat = MessageBody::Heartbeat { commit: LogIndex(index), stamp: Stamp::default() };
-        let rest = MessageBody::Quiesce {
+        let quiesce = MessageBody::Quiesce {
             last: LogIndex(index),
             last_term: TERM,
             node: 2,
             stamp: Stamp::default(),
         };
-        for body in [heartbeat, rest, snapshot(index, members(&[1, 2])), append((index, 4), vec![])]
+        for body in
+            [heartbeat, quiesce, snapshot(index, members(&[1, 2])), append((index, 4), vec![])]
         {
-            let said = refusal(&mut follower(), message(body, 4));
-            assert_eq!(said, format!("peer 2 sent the impossible index {index}"));
+            let error = refusal(&mut follower(), message(body, 4));
+            assert_eq!(error, format!("peer 2 sent the impossible index {index}"));
         }
     }
     let far = message(snapshot(furthest, members(&[1, 2])), 4);
@@ -238,8 +239,8 @@ fn entries_with_a_gap_or_out_of_order_are_refused() {
         vec![entry(6, 9)],
     ];
     for entries in malformed {
-        let said = refusal(&mut follower(), message(append((5, 2), entries), 4));
-        assert_eq!(said, "peer 2 sent a malformed append");
+        let error = refusal(&mut follower(), message(append((5, 2), entries), 4));
+        assert_eq!(error, "peer 2 sent a malformed append");
     }
 }
 
@@ -256,11 +257,11 @@ fn snapshots_of_impossible_groups_are_refused() {
         Configuration::of_voters((1..=65).map(PeerId)),
     ];
     for configuration in configurations {
-        let said = refusal(&mut follower(), message(snapshot(9, configuration), 4));
-        assert_eq!(said, "peer 2 sent a malformed snapshot");
+        let error = refusal(&mut follower(), message(snapshot(9, configuration), 4));
+        assert_eq!(error, "peer 2 sent a malformed snapshot");
     }
-    let said = refusal(&mut follower(), message(snapshot(0, members(&[1])), 4));
-    assert_eq!(said, "peer 2 sent a malformed snapshot");
+    let error = refusal(&mut follower(), message(snapshot(0, members(&[1])), 4));
+    assert_eq!(error, "peer 2 sent a malformed snapshot");
 }
 
 #[test]
@@ -272,7 +273,7 @@ fn a_second_leader_of_a_term_is_not_followed() {
 }
 
 #[test]
-fn what_contradicts_committed_entries_is_refused() {
+fn an_append_that_contradicts_committed_entries_is_refused() {
     let mut group = follower();
     let body = append((5, 2), vec![entry(6, 4)]);
     group.step(NOW, message(body, 4)).expect("it fits");
@@ -285,18 +286,18 @@ fn what_contradicts_committed_entries_is_refused() {
 }
 
 #[test]
-fn a_leader_believes_no_impossible_acknowledgement_and_counts_no_stranger() {
+fn a_leader_counts_no_impossible_acknowledgement_and_no_unknown_peer() {
     let accepted = |index| MessageBody::AppendReply {
         outcome: AppendOutcome::Accepted { match_index: LogIndex(index) },
         stamp: Stamp { round: 0, sent: NOW },
     };
     let mut group = leader();
-    let said = refusal(&mut group, message(accepted(7), 5));
-    assert_eq!(said, "peer 2 acknowledges entry 7, but the log ends at 6");
+    let error = refusal(&mut group, message(accepted(7), 5));
+    assert_eq!(error, "peer 2 acknowledges entry 7, but the log ends at 6");
     group.propose(NOW, Bytes::from_static(b"y")).expect("a leader proposes");
     carry_out(&mut group);
-    for stranger in [8, 9, u64::MAX] {
-        let reply = Message { from: PeerId(stranger), ..message(accepted(7), 5) };
+    for unknown in [8, 9, u64::MAX] {
+        let reply = Message { from: PeerId(unknown), ..message(accepted(7), 5) };
         group.step(NOW, reply).expect("strangers are ignored");
     }
     assert_eq!(group.commit_index(), LogIndex(6), "two strangers were counted as a quorum");
@@ -305,7 +306,7 @@ fn a_leader_believes_no_impossible_acknowledgement_and_counts_no_stranger() {
 }
 
 #[test]
-fn changes_that_cannot_be_are_refused() {
+fn invalid_configuration_changes_are_refused() {
     let change = |steps: Vec<ChangeStep>| ConfChange { steps, ..ConfChange::default() };
     let peers = |from: u64, to: u64| (from..=to).map(|id| ChangeStep::AddLearner(PeerId(id)));
     let refused = [
@@ -346,16 +347,16 @@ fn a_proposal_over_the_limit_is_refused_and_one_at_the_limit_is_not() {
 }
 
 #[test]
-fn a_disk_that_lost_what_it_promised_is_found_out() {
+fn a_disk_that_lost_acknowledged_entries_is_detected() {
     // At the start, if the log ends before an index that was known to be committed …
     let lost = Restored { applied: LogIndex(7), ..restored() };
     let error = create(Config::default(), lost).expect_err("the log ends too early");
     assert_eq!(error.to_string(), "peer 1 restored applied index 7 but its log ends at 5");
     // … by its leader's heartbeat, if the lost entries are committed …
     let heartbeat = MessageBody::Heartbeat { commit: LogIndex(9), stamp: Stamp::default() };
-    let said = refusal(&mut follower(), message(heartbeat, 4));
+    let error = refusal(&mut follower(), message(heartbeat, 4));
     assert_eq!(
-        said,
+        error,
         "peer 1 acknowledged entries up to 9 to leader 2, but its log ends at 5: its disk has \
          lost data; remove the peer and add a new one"
     );
@@ -371,9 +372,9 @@ fn a_disk_that_lost_what_it_promised_is_found_out() {
     };
     let mut group = leader();
     group.step(NOW, message(rejected(NOW), 5)).expect("it may be an old one");
-    let said = refusal(&mut group, message(rejected(NOW + Duration::from_millis(1)), 5));
+    let error = refusal(&mut group, message(rejected(NOW + Duration::from_millis(1)), 5));
     assert_eq!(
-        said,
+        error,
         "peer 2 refuses entries after 6, but has acknowledged all up to 6: its disk has lost \
          data; remove the peer and add a new one"
     );

@@ -32,7 +32,7 @@ enum Near {
 }
 
 #[derive(Clone, Debug)]
-enum Lie {
+enum Forged {
     PreVote { last: (Near, Near), commit: (Near, Near) },
     PreVoteReply { granted: bool, commit: (Near, Near) },
     Vote { last: (Near, Near), transfer: bool, commit: (Near, Near) },
@@ -44,7 +44,7 @@ enum Lie {
     Heartbeat { commit: Near, sent: i64, round: u64 },
     HeartbeatReply { sent: i64, round: u64 },
     Quiesce { last: (Near, Near), sent: i64 },
-    QuiesceReply { number: u64, sent: i64 },
+    QuiesceReply { epoch: u64, sent: i64 },
     Snapshot { index: (Near, Near), members: Configuration },
     TimeoutNow,
     ReadIndex { batch: u64 },
@@ -53,8 +53,8 @@ enum Lie {
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
-    Said { group: u64, from: u64, to: u64, term: Near, lie: Lie },
+enum Action {
+    Receive { group: u64, from: u64, to: u64, term: Near, forged: Forged },
     TimePasses(u64),
     Propose(usize),
     Change(ConfChange),
@@ -149,61 +149,61 @@ fn payload() -> impl Strategy<Value = Payload> {
     ]
 }
 
-fn lie() -> impl Strategy<Value = Lie> {
+fn forged() -> impl Strategy<Value = Forged> {
     let sent = || -300..50i64;
     prop_oneof![
-        2 => (point(), point()).prop_map(|(last, commit)| Lie::PreVote { last, commit }),
-        3 => (any::<bool>(), point()).prop_map(|(granted, commit)| Lie::PreVoteReply { granted, commit }),
+        2 => (point(), point()).prop_map(|(last, commit)| Forged::PreVote { last, commit }),
+        3 => (any::<bool>(), point()).prop_map(|(granted, commit)| Forged::PreVoteReply { granted, commit }),
         3 => (point(), any::<bool>(), point())
-            .prop_map(|(last, transfer, commit)| Lie::Vote { last, transfer, commit }),
-        6 => (prop::bool::weighted(0.8), point()).prop_map(|(granted, commit)| Lie::VoteReply { granted, commit }),
+            .prop_map(|(last, transfer, commit)| Forged::Vote { last, transfer, commit }),
+        6 => (prop::bool::weighted(0.8), point()).prop_map(|(granted, commit)| Forged::VoteReply { granted, commit }),
         8 => (point(), vec((term(), payload()), 0..5), near(), sent())
-            .prop_map(|(prev, terms, commit, sent)| Lie::Append { prev, terms, commit, sent }),
-        6 => (near(), sent(), 0..4u64).prop_map(|(index, sent, round)| Lie::Accepted { index, sent, round }),
-        3 => (near(), point(), sent()).prop_map(|(prev, hint, sent)| Lie::Rejected { prev, hint, sent }),
-        2 => point().prop_map(|commit| Lie::Commit { commit }),
-        3 => (near(), sent(), 0..4u64).prop_map(|(commit, sent, round)| Lie::Heartbeat { commit, sent, round }),
-        3 => (sent(), 0..4u64).prop_map(|(sent, round)| Lie::HeartbeatReply { sent, round }),
-        2 => (point(), sent()).prop_map(|(last, sent)| Lie::Quiesce { last, sent }),
-        2 => (0..3u64, sent()).prop_map(|(number, sent)| Lie::QuiesceReply { number, sent }),
-        2 => (point(), members()).prop_map(|(index, members)| Lie::Snapshot { index, members }),
-        1 => Just(Lie::TimeoutNow),
-        1 => (0..3u64).prop_map(|batch| Lie::ReadIndex { batch }),
-        1 => (any::<u64>(), near()).prop_map(|(batch, index)| Lie::ReadIndexReply { batch, index }),
-        1 => peer().prop_map(|target| Lie::TransferRequest { target }),
+            .prop_map(|(prev, terms, commit, sent)| Forged::Append { prev, terms, commit, sent }),
+        6 => (near(), sent(), 0..4u64).prop_map(|(index, sent, round)| Forged::Accepted { index, sent, round }),
+        3 => (near(), point(), sent()).prop_map(|(prev, hint, sent)| Forged::Rejected { prev, hint, sent }),
+        2 => point().prop_map(|commit| Forged::Commit { commit }),
+        3 => (near(), sent(), 0..4u64).prop_map(|(commit, sent, round)| Forged::Heartbeat { commit, sent, round }),
+        3 => (sent(), 0..4u64).prop_map(|(sent, round)| Forged::HeartbeatReply { sent, round }),
+        2 => (point(), sent()).prop_map(|(last, sent)| Forged::Quiesce { last, sent }),
+        2 => (0..3u64, sent()).prop_map(|(epoch, sent)| Forged::QuiesceReply { epoch, sent }),
+        2 => (point(), members()).prop_map(|(index, members)| Forged::Snapshot { index, members }),
+        1 => Just(Forged::TimeoutNow),
+        1 => (0..3u64).prop_map(|batch| Forged::ReadIndex { batch }),
+        1 => (any::<u64>(), near()).prop_map(|(batch, index)| Forged::ReadIndexReply { batch, index }),
+        1 => peer().prop_map(|target| Forged::TransferRequest { target }),
     ]
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
-    let said = (
+fn action() -> impl Strategy<Value = Action> {
+    let message = (
         prop_oneof![60 => Just(1), 1 => any::<u64>()],
         peer(),
         term(),
-        lie(),
+        forged(),
         prop::bool::weighted(0.01),
     );
     prop_oneof![
-        20 => said.prop_map(|(group, from, term, lie, astray)| Deed::Said {
-            group, from, to: if astray { 2 } else { 1 }, term, lie
+        20 => message.prop_map(|(group, from, term, forged, misrouted)| Action::Receive {
+            group, from, to: if misrouted { 2 } else { 1 }, term, forged
         }),
-        3 => (0..250u64).prop_map(Deed::TimePasses),
-        2 => (0..200usize).prop_map(Deed::Propose),
-        2 => change().prop_map(Deed::Change),
-        1 => (0..1000u64).prop_map(Deed::Read),
-        1 => proptest::option::of(peer()).prop_map(Deed::Transfer),
-        3 => Just(Deed::Campaign),
-        6 => (1..5usize).prop_map(Deed::Sync),
-        6 => (1..5usize).prop_map(Deed::Apply),
-        3 => Just(Deed::Install),
-        1 => (0..30u64).prop_map(Deed::Compact),
-        1 => peer().prop_map(Deed::Unreachable),
-        1 => (peer(), any::<bool>()).prop_map(|(peer, delivered)| Deed::SnapshotSent(peer, delivered)),
-        1 => (0..4usize).prop_map(Deed::Crash),
+        3 => (0..250u64).prop_map(Action::TimePasses),
+        2 => (0..200usize).prop_map(Action::Propose),
+        2 => change().prop_map(Action::Change),
+        1 => (0..1000u64).prop_map(Action::Read),
+        1 => proptest::option::of(peer()).prop_map(Action::Transfer),
+        3 => Just(Action::Campaign),
+        6 => (1..5usize).prop_map(Action::Sync),
+        6 => (1..5usize).prop_map(Action::Apply),
+        3 => Just(Action::Install),
+        1 => (0..30u64).prop_map(Action::Compact),
+        1 => peer().prop_map(Action::Unreachable),
+        1 => (peer(), any::<bool>()).prop_map(|(peer, delivered)| Action::SnapshotSent(peer, delivered)),
+        1 => (0..4usize).prop_map(Action::Crash),
     ]
 }
 
 /// The peer, its messages and actions, and the promises that follow from them.
-struct Witnessed {
+struct CheckedPeer {
     node: Node,
     now: Time,
     term: Term,
@@ -212,16 +212,16 @@ struct Witnessed {
     votes: BTreeMap<Term, PeerId>,
 }
 
-impl Witnessed {
-    fn new(founders: Configuration, settings: Settings) -> Witnessed {
+impl CheckedPeer {
+    fn new(initial_members: Configuration, settings: Settings) -> CheckedPeer {
         let now = Time(1_000_000_000);
         let start = (LogIndex(1), Term(1));
         let (index, term) = start;
-        let configuration = founders;
+        let configuration = initial_members;
         let machine = Machine { index, term, digest: 0, has_data: true, configuration };
         let hard_state = HardState { term: start.1, vote: None, commit: start.0 };
         let disk = Disk { hard_state, log: EntryLog::after(start), machine, ..Disk::default() };
-        Witnessed {
+        CheckedPeer {
             node: Node::create(PeerId(1), settings, disk, now),
             now,
             term: start.1,
@@ -258,24 +258,24 @@ impl Witnessed {
         Stamp { round, sent: Time(self.now.0.saturating_add_signed(sent * 1_000_000)) }
     }
 
-    fn body(&mut self, lie: Lie) -> MessageBody {
-        match lie {
-            Lie::PreVote { last, commit } => {
+    fn body(&mut self, forged: Forged) -> MessageBody {
+        match forged {
+            Forged::PreVote { last, commit } => {
                 let CommitPoint { index: last_index, term: last_term } = self.point_of(last);
                 MessageBody::PreVote { last_index, last_term, commit: self.point_of(commit) }
             }
-            Lie::PreVoteReply { granted, commit } => {
+            Forged::PreVoteReply { granted, commit } => {
                 MessageBody::PreVoteReply { granted, commit: self.point_of(commit) }
             }
-            Lie::Vote { last, transfer, commit } => {
+            Forged::Vote { last, transfer, commit } => {
                 let CommitPoint { index: last_index, term: last_term } = self.point_of(last);
                 let commit = self.point_of(commit);
                 MessageBody::Vote { last_index, last_term, transfer, commit }
             }
-            Lie::VoteReply { granted, commit } => {
+            Forged::VoteReply { granted, commit } => {
                 MessageBody::VoteReply { granted, commit: self.point_of(commit) }
             }
-            Lie::Append { prev, terms, commit, sent } => {
+            Forged::Append { prev, terms, commit, sent } => {
                 let CommitPoint { index: prev_index, term: prev_term } = self.point_of(prev);
                 let entries = terms.into_iter().zip(1..).map(|((term, payload), offset)| Entry {
                     term: self.term_of(term),
@@ -286,95 +286,95 @@ impl Witnessed {
                 let (commit, stamp) = (self.index_of(commit), self.stamp(sent, 0));
                 MessageBody::Append { prev_index, prev_term, entries, commit, stamp }
             }
-            Lie::Accepted { index, sent, round } => {
+            Forged::Accepted { index, sent, round } => {
                 let outcome = AppendOutcome::Accepted { match_index: self.index_of(index) };
                 MessageBody::AppendReply { outcome, stamp: self.stamp(sent, round) }
             }
-            Lie::Rejected { prev, hint, sent } => {
+            Forged::Rejected { prev, hint, sent } => {
                 let CommitPoint { index: hint_index, term: hint_term } = self.point_of(hint);
                 let prev_index = self.index_of(prev);
                 let outcome = AppendOutcome::Rejected { prev_index, hint_index, hint_term };
                 MessageBody::AppendReply { outcome, stamp: self.stamp(sent, 0) }
             }
-            Lie::Commit { commit } => MessageBody::Commit { commit: self.point_of(commit) },
-            Lie::Heartbeat { commit, sent, round } => {
+            Forged::Commit { commit } => MessageBody::Commit { commit: self.point_of(commit) },
+            Forged::Heartbeat { commit, sent, round } => {
                 let commit = self.index_of(commit);
                 MessageBody::Heartbeat { commit, stamp: self.stamp(sent, round) }
             }
-            Lie::HeartbeatReply { sent, round } => {
+            Forged::HeartbeatReply { sent, round } => {
                 MessageBody::HeartbeatReply { stamp: self.stamp(sent, round) }
             }
-            Lie::Quiesce { last, sent } => {
+            Forged::Quiesce { last, sent } => {
                 let CommitPoint { index: last, term: last_term } = self.point_of(last);
                 MessageBody::Quiesce { last, last_term, node: 2, stamp: self.stamp(sent, 0) }
             }
-            Lie::QuiesceReply { number, sent } => {
-                MessageBody::QuiesceReply { node: 2, number, stamp: self.stamp(sent, 0) }
+            Forged::QuiesceReply { epoch, sent } => {
+                MessageBody::QuiesceReply { node: 2, epoch, stamp: self.stamp(sent, 0) }
             }
-            Lie::Snapshot { index, members: configuration } => {
+            Forged::Snapshot { index, members: configuration } => {
                 let CommitPoint { index, term } = self.point_of(index);
                 let meta = Box::new(SnapshotMeta { index, term, configuration });
                 MessageBody::InstallSnapshot { meta, data: Machine::default().encode() }
             }
-            Lie::TimeoutNow => MessageBody::TimeoutNow,
-            Lie::ReadIndex { batch } => MessageBody::ReadIndex { batch },
-            Lie::ReadIndexReply { batch, index } => {
+            Forged::TimeoutNow => MessageBody::TimeoutNow,
+            Forged::ReadIndex { batch } => MessageBody::ReadIndex { batch },
+            Forged::ReadIndexReply { batch, index } => {
                 MessageBody::ReadIndexReply { batch, index: self.index_of(index) }
             }
-            Lie::TransferRequest { target } => {
+            Forged::TransferRequest { target } => {
                 MessageBody::TransferRequest { target: PeerId(target) }
             }
         }
     }
 
-    fn happens(&mut self, deed: Deed, reached: &Reached) {
+    fn perform(&mut self, action: Action, coverage: &Coverage) {
         let now = self.now;
-        match deed {
-            Deed::Said { group, from, to, term, lie } => {
-                let (term, body) = (self.term_of(term), self.body(lie));
+        match action {
+            Action::Receive { group, from, to, term, forged } => {
+                let (term, body) = (self.term_of(term), self.body(forged));
                 let (group, from, to) = (GroupId(group), PeerId(from), PeerId(to));
                 // The peer may refuse the message or accept it. Both must keep its promises.
                 let message = Message { group, from, to, term, body };
                 let taken = self.node.group().step(now, message).is_ok();
-                count(if taken { &reached.taken } else { &reached.refused }, true);
+                count(if taken { &coverage.taken } else { &coverage.refused }, true);
             }
-            Deed::TimePasses(milliseconds) => {
+            Action::TimePasses(milliseconds) => {
                 self.now = now + Duration::from_millis(milliseconds);
                 self.node.group().tick(self.now);
             }
-            Deed::Propose(size) => {
+            Action::Propose(size) => {
                 let _ = self.node.group().propose(now, Bytes::from(vec![1; size]));
             }
-            Deed::Change(change) => {
+            Action::Change(change) => {
                 let _ = self.node.group().propose_change(now, change);
             }
-            Deed::Read(id) => {
+            Action::Read(id) => {
                 let _ = self.node.group().read_index(now, id);
             }
-            Deed::Transfer(to) => {
+            Action::Transfer(to) => {
                 let _ = self.node.group().transfer_leader(now, to.map(PeerId));
             }
-            Deed::Campaign => self.node.group().campaign(now),
-            Deed::Sync(count) => {
+            Action::Campaign => self.node.group().campaign(now),
+            Action::Sync(count) => {
                 let written = std::iter::from_fn(|| self.node.finish_write()).take(count).last();
                 if let Some(number) = written {
                     self.node.report_written(now, number);
                 }
             }
-            Deed::Apply(count) => {
+            Action::Apply(count) => {
                 for _ in 0..count {
                     self.node.apply(now);
                 }
             }
-            Deed::Install => self.node.install(now),
-            Deed::Compact(index) => self.node.compact(LogIndex(index)),
-            Deed::Unreachable(peer) => self.node.group().unreachable(PeerId(peer)),
-            Deed::SnapshotSent(peer, delivered) => {
+            Action::Install => self.node.install(now),
+            Action::Compact(index) => self.node.compact(LogIndex(index)),
+            Action::Unreachable(peer) => self.node.group().unreachable(PeerId(peer)),
+            Action::SnapshotSent(peer, delivered) => {
                 let failed = SnapshotOutcome::Failed;
                 let outcome = if delivered { SnapshotOutcome::Delivered } else { failed };
                 self.node.group().snapshot_sent(PeerId(peer), outcome);
             }
-            Deed::Crash(kept) => {
+            Action::Crash(kept) => {
                 self.node.crash(kept);
                 self.node.restart(now);
                 // What was not durable bound nobody. After a crash, an entry is known to be
@@ -387,10 +387,10 @@ impl Witnessed {
             }
         }
         self.node.collect();
-        self.holds(reached);
+        self.check(coverage);
     }
 
-    fn holds(&mut self, reached: &Reached) {
+    fn check(&mut self, coverage: &Coverage) {
         let group = self.node.group();
         let (term, commit, last) = (group.term(), group.commit_index(), group.last_index());
         assert!(group.applied_index() <= commit && commit <= last, "applied, commit, last");
@@ -398,9 +398,9 @@ impl Witnessed {
         assert!(term >= self.term, "the term fell from {} to {term}", self.term);
         assert!(commit >= self.commit, "the commit index fell to {commit}");
         assert!(group.configuration().is_empty() || group.configuration().validate().is_ok());
-        count(&reached.led, group.role() == RoleKind::Leader);
-        count(&reached.joint, group.configuration().is_joint());
-        count(&reached.leases, group.lease_until().is_some());
+        count(&coverage.led, group.role() == RoleKind::Leader);
+        count(&coverage.joint, group.configuration().is_joint());
+        count(&coverage.leases, group.lease_until().is_some());
         if group.role() == RoleKind::Leader {
             assert!(group.configuration().is_voter(PeerId(1)), "a leader that does not vote");
             assert_eq!(group.hard_state().vote, Some(PeerId(1)), "a leader without its own vote");
@@ -413,22 +413,22 @@ impl Witnessed {
                 Event::Applied(entry) => {
                     let known = *self.committed.entry(entry.index).or_insert(entry.term);
                     assert_eq!(known, entry.term, "{} was committed twice", entry.index);
-                    count(&reached.applied, true);
+                    count(&coverage.applied, true);
                 }
                 // A snapshot is trusted for what is committed, below and above its index.
                 Event::Installed(_) => {
                     self.committed.clear();
-                    count(&reached.installed, true);
+                    count(&coverage.installed, true);
                 }
                 _ => {}
             }
         }
         for message in std::mem::take(&mut self.node.outgoing) {
-            self.may_be_said(&message);
+            self.check_sent(&message);
         }
     }
 
-    fn may_be_said(&mut self, message: &Message) {
+    fn check_sent(&mut self, message: &Message) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         assert_eq!(Message::decode(Bytes::from(bytes)).as_ref(), Ok(message));
@@ -454,7 +454,7 @@ impl Witnessed {
 
 /// Counts the effects of the false messages. If all of them were refused, nothing would be tested.
 #[derive(Default, Debug)]
-struct Reached {
+struct Coverage {
     taken: Cell<u32>,
     refused: Cell<u32>,
     led: Cell<u32>,
@@ -468,8 +468,8 @@ fn count(cell: &Cell<u32>, happened: bool) {
     cell.set(cell.get() + u32::from(happened));
 }
 
-fn scene() -> impl Strategy<Value = (Configuration, Config, u64)> {
-    let founders = prop_oneof![
+fn setup() -> impl Strategy<Value = (Configuration, Config, u64)> {
+    let initial_members = prop_oneof![
         Just(vec![1u64]),
         Just(vec![1, 2, 3]),
         Just(vec![1, 2, 3, 4, 5]),
@@ -478,10 +478,10 @@ fn scene() -> impl Strategy<Value = (Configuration, Config, u64)> {
     ];
     let cache = prop_oneof![Just(0usize), Just(100), Just(1 << 20)];
     let append = prop_oneof![Just(1usize), Just(1 << 20)];
-    let rest = (prop::bool::weighted(0.2), any::<bool>(), any::<bool>(), cache, append);
-    (founders, rest, any::<u64>()).prop_map(|(founders, rest, seed)| {
-        let (witness, pre_vote, check_quorum, max_entry_cache_bytes, max_append_bytes) = rest;
-        let mut members = Configuration::of_voters(founders.into_iter().map(PeerId));
+    let options = (prop::bool::weighted(0.2), any::<bool>(), any::<bool>(), cache, append);
+    (initial_members, options, any::<u64>()).prop_map(|(initial_members, options, seed)| {
+        let (witness, pre_vote, check_quorum, max_entry_cache_bytes, max_append_bytes) = options;
+        let mut members = Configuration::of_voters(initial_members.into_iter().map(PeerId));
         if witness && members.voters.len() > 1 && members.is_voter(PeerId(1)) {
             members.witnesses = [PeerId(1)].into_iter().collect();
         }
@@ -501,27 +501,27 @@ fn scene() -> impl Strategy<Value = (Configuration, Config, u64)> {
 }
 
 #[test]
-fn no_lie_makes_a_peer_panic_or_break_its_word() {
-    let reached = Reached::default();
+fn no_forged_message_causes_a_panic_or_breaks_an_invariant() {
+    let coverage = Coverage::default();
     let mut runner = TestRunner::new(ProptestConfig {
         cases: cases(),
         failure_persistence: None,
         ..ProptestConfig::default()
     });
-    let story = (scene(), vec(deed(), 1..250));
-    let outcome = runner.run(&story, |((members, config, seed), deeds)| {
-        let mut peer = Witnessed::new(
+    let inputs = (setup(), vec(action(), 1..250));
+    let outcome = runner.run(&inputs, |((members, config, seed), actions)| {
+        let mut peer = CheckedPeer::new(
             members,
-            Settings { config, priority: 0, seed, lazy_sync: false, rests: true },
+            Settings { config, priority: 0, seed, lazy_sync: false, quiesce: true },
         );
-        for deed in deeds {
-            peer.happens(deed, &reached);
+        for action in actions {
+            peer.perform(action, &coverage);
         }
         Ok(())
     });
     outcome.unwrap_or_else(|failure| panic!("{failure}"));
-    println!("{reached:?}");
-    let Reached { taken, refused, led, applied, installed, joint, leases } = reached;
+    println!("{coverage:?}");
+    let Coverage { taken, refused, led, applied, installed, joint, leases } = coverage;
     for (what, cell) in [
         ("taken", taken),
         ("refused", refused),

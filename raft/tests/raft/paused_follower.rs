@@ -32,7 +32,7 @@ impl Leader {
         let mut leader = Leader(group.expect("a sensible group"));
         leader.0.campaign(NOW);
         leader.appends();
-        leader.hear(2, MessageBody::VoteReply { granted: true, commit: CommitPoint::default() });
+        leader.receive(2, MessageBody::VoteReply { granted: true, commit: CommitPoint::default() });
         assert_eq!(leader.0.role(), RoleKind::Leader);
         assert_eq!(leader.appends(), [(2, 1), (3, 1)]);
         leader.accepts(2, 6);
@@ -41,7 +41,7 @@ impl Leader {
         leader
     }
 
-    fn hear(&mut self, from: u64, body: MessageBody) {
+    fn receive(&mut self, from: u64, body: MessageBody) {
         let message =
             Message { group: GROUP, from: PeerId(from), to: PeerId(1), term: Term(5), body };
         self.0.step(NOW, message).expect("it is taken");
@@ -49,7 +49,7 @@ impl Leader {
 
     fn accepts(&mut self, peer: u64, index: u64) {
         let outcome = AppendOutcome::Accepted { match_index: LogIndex(index) };
-        self.hear(peer, MessageBody::AppendReply { outcome, stamp: STAMP });
+        self.receive(peer, MessageBody::AppendReply { outcome, stamp: STAMP });
     }
 
     /// Carries out what the group wants. Returns to whom it sent appends, and of how many entries.
@@ -71,7 +71,7 @@ impl Leader {
 }
 
 #[test]
-fn a_peer_that_is_spared_gets_no_entries_and_all_that_it_lacks_afterwards() {
+fn a_paused_follower_gets_no_entries_and_catches_up_when_resumed() {
     let mut leader = Leader::new();
     leader.0.pause_replication(&[PeerId(3)]);
     for index in 7..10 {
@@ -81,7 +81,7 @@ fn a_peer_that_is_spared_gets_no_entries_and_all_that_it_lacks_afterwards() {
         assert!(leader.appends().is_empty());
     }
     assert_eq!(leader.0.commit_index(), LogIndex(9), "the others decide");
-    leader.hear(3, MessageBody::HeartbeatReply { stamp: STAMP });
+    leader.receive(3, MessageBody::HeartbeatReply { stamp: STAMP });
     assert_eq!(leader.appends(), [(3, 0)], "it is asked, and gets nothing");
     leader.0.pause_replication(&[]);
     assert_eq!(leader.appends(), [(3, 3)]);

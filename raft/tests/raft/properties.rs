@@ -129,7 +129,7 @@ fn body() -> impl Strategy<Value = MessageBody> {
             MessageBody::Quiesce { last, last_term, node, stamp }
         }),
         (any::<u64>(), any::<u64>(), stamp())
-            .prop_map(|(node, number, stamp)| MessageBody::QuiesceReply { node, number, stamp }),
+            .prop_map(|(node, epoch, stamp)| MessageBody::QuiesceReply { node, epoch, stamp }),
         (index(), term(), configuration(), bytes()).prop_map(
             |(index, term, configuration, data)| MessageBody::InstallSnapshot {
                 meta: Box::new(SnapshotMeta { index, term, configuration }),
@@ -170,25 +170,25 @@ fn reached_slowly(voters: &PeerSet, value: impl Fn(PeerId) -> u64) -> Option<u64
 
 proptest! {
     #[test]
-    fn a_message_survives_its_journey(message in message()) {
+    fn a_message_round_trips(message in message()) {
         let bytes = encoded(|out| message.encode(out));
         prop_assert_eq!(Message::decode(bytes), Ok(message));
     }
 
     #[test]
-    fn a_payload_survives_its_storage(payload in payload()) {
+    fn a_payload_round_trips(payload in payload()) {
         let bytes = encoded(|out| payload.encode(out));
         prop_assert_eq!(Payload::decode(bytes), Ok(payload));
     }
 
     #[test]
-    fn members_survive_their_storage(members in configuration()) {
+    fn a_configuration_round_trips(members in configuration()) {
         let bytes = encoded(|out| members.encode(out));
         prop_assert_eq!(Configuration::decode(bytes), Ok(members));
     }
 
     #[test]
-    fn a_hard_state_survives_its_storage(term in term(), vote in proptest::option::of(peer()),
+    fn a_hard_state_round_trips(term in term(), vote in proptest::option::of(peer()),
                                          commit in index()) {
         let vote = vote.filter(|peer| peer.0 != 0);
         let state = HardState { term, vote, commit };
@@ -197,7 +197,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_and_does_no_harm(garbage in vec(any::<u8>(), 0..200), version in any::<bool>()) {
+    fn decoding_garbage_never_panics(garbage in vec(any::<u8>(), 0..200), version in any::<bool>()) {
         let mut garbage = garbage;
         if version && !garbage.is_empty() {
             garbage[0] = 1 + (garbage.len() % 2) as u8;
@@ -210,18 +210,18 @@ proptest! {
     }
 
     #[test]
-    fn damaged_messages_never_panic(message in message(), at in any::<prop::sample::Index>(),
-                                    bit in 0..8u32, cut in any::<prop::sample::Index>()) {
+    fn decoding_a_corrupt_message_never_panics(message in message(), at in any::<prop::sample::Index>(),
+                                    bit in 0..8u32, length in any::<prop::sample::Index>()) {
         let mut bytes = encoded(|out| message.encode(out)).to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         let _ = Message::decode(Bytes::from(bytes.clone()));
-        bytes.truncate(cut.index(bytes.len()));
+        bytes.truncate(length.index(bytes.len()));
         prop_assert!(Message::decode(Bytes::from(bytes)) != Ok(message));
     }
 
     #[test]
-    fn a_quorum_is_what_counting_by_hand_says(voters in some(1..20, 1..14),
+    fn the_quorum_value_matches_a_naive_count(voters in some(1..20, 1..14),
                                               outgoing in few(),
                                               values in vec(0..10u64, 20)) {
         let members = Configuration {
@@ -236,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn an_election_ends_when_counting_by_hand_says(voters in some(1..8, 1..7),
+    fn the_vote_tally_matches_a_naive_count(voters in some(1..8, 1..7),
                                                    outgoing in few(),
                                                    votes in vec(proptest::option::of(any::<bool>()), 8)) {
         let vote = |peer: PeerId| votes[usize::try_from(peer.0).unwrap_or(0)];

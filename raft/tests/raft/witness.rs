@@ -48,18 +48,18 @@ impl Witness {
             commit: LogIndex(5),
             stamp: Stamp::default(),
         };
-        witness.hear(3, 4, append);
+        witness.receive(3, 4, append);
         // The promise to that leader has run out.
         witness.now = START + STEP + STEP;
         witness.group.campaign(witness.now);
         witness.carry_out();
         let commit = CommitPoint::default();
-        witness.hear(2, 5, MessageBody::VoteReply { granted: true, commit });
+        witness.receive(2, 5, MessageBody::VoteReply { granted: true, commit });
         assert!(witness.leads());
         witness
     }
 
-    fn hear(&mut self, from: u64, term: u64, body: MessageBody) {
+    fn receive(&mut self, from: u64, term: u64, body: MessageBody) {
         let (from, to) = (PeerId(from), PeerId(1));
         let message = Message { group: GROUP, from, to, term: Term(term), body };
         self.group.step(self.now, message).expect("it is taken");
@@ -73,9 +73,9 @@ impl Witness {
     }
 
     /// Peer 2 says this a while later.
-    fn hear_later(&mut self, body: impl FnOnce(Stamp) -> MessageBody) {
+    fn receive_later(&mut self, body: impl FnOnce(Stamp) -> MessageBody) {
         self.now = self.now + STEP;
-        self.hear(2, 5, body(Stamp { round: 0, sent: self.now }));
+        self.receive(2, 5, body(Stamp { round: 0, sent: self.now }));
         self.group.tick(self.now);
         self.carry_out();
     }
@@ -86,15 +86,15 @@ impl Witness {
 }
 
 #[test]
-fn a_witness_leads_on_while_a_voter_with_data_catches_up_and_no_longer() {
+fn a_witness_leads_only_while_a_voter_with_data_catches_up() {
     let mut witness = Witness::new();
     for index in 6..16 {
         let outcome = AppendOutcome::Accepted { match_index: LogIndex(index) };
-        witness.hear_later(|stamp| MessageBody::AppendReply { outcome, stamp });
+        witness.receive_later(|stamp| MessageBody::AppendReply { outcome, stamp });
         assert!(witness.leads(), "peer 2 has everything up to {index} and gets the rest");
     }
-    witness.hear_later(|stamp| MessageBody::HeartbeatReply { stamp });
+    witness.receive_later(|stamp| MessageBody::HeartbeatReply { stamp });
     assert!(witness.leads());
-    witness.hear_later(|stamp| MessageBody::HeartbeatReply { stamp });
+    witness.receive_later(|stamp| MessageBody::HeartbeatReply { stamp });
     assert!(!witness.leads(), "nobody comes closer");
 }

@@ -42,7 +42,7 @@ bugs! {
     VoteForStaleLog,
     /// Two candidates whose requests for pre-votes cross each other go on, and take the votes from
     /// each other.
-    SplitCrossingPreVotes,
+    SplitVoteOnCrossedPreVotes,
     /// Entries of older terms are committed by counting (figure 8).
     CommitOlderTermByCount,
     /// An append is taken without a look at the entry before it.

@@ -52,18 +52,18 @@ pub enum Action {
     /// The peer's driver reports that it cannot reach another peer.
     Unreachable { peer: PeerId, other: PeerId },
     /// A node tells another that it lives.
-    Beat { from: PeerId, to: PeerId, step: BeatStep },
+    LivenessHeartbeat { from: PeerId, to: PeerId, step: LivenessStep },
 }
 
 /// How far a beat is. Of each pair of nodes only the newest counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum BeatStep {
+pub enum LivenessStep {
     /// It was sent.
     Sent,
     /// It has arrived, and was answered.
-    Heard,
+    Received,
     /// The answer has arrived.
-    Answered,
+    Acked,
 }
 
 impl Action {
@@ -89,8 +89,8 @@ impl Action {
             | Action::Crash { peer, .. }
             | Action::Restart(peer)
             | Action::Unreachable { peer, .. }
-            | Action::Beat { to: peer, step: BeatStep::Heard, .. }
-            | Action::Beat { from: peer, .. } => Some(peer),
+            | Action::LivenessHeartbeat { to: peer, step: LivenessStep::Received, .. }
+            | Action::LivenessHeartbeat { from: peer, .. } => Some(peer),
             Action::Drop { from, .. } | Action::Again { from, .. } => Some(from),
         }
     }
@@ -101,7 +101,7 @@ impl Action {
             Action::Deliver { from, to, .. }
             | Action::Drop { from, to, .. }
             | Action::Again { from, to, .. }
-            | Action::Beat { from, to, .. } => from == peer || to == peer,
+            | Action::LivenessHeartbeat { from, to, .. } => from == peer || to == peer,
             _ => self.peer() == Some(peer),
         }
     }

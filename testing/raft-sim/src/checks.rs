@@ -19,7 +19,7 @@ pub use members::is_majority;
 
 use super::driver::{Event, Node};
 use super::summary::Summary;
-use super::violation::{Checked, Promise, ensure};
+use super::violation::{Checked, Property, ensure};
 use super::world::Clocks;
 
 /// The record of everything that was ever seen.
@@ -35,13 +35,13 @@ pub struct Checks {
 }
 
 impl Checks {
-    pub fn new(nodes: &[Node], founders: &Configuration) -> Checks {
+    pub fn new(nodes: &[Node], initial_members: &Configuration) -> Checks {
         let start = nodes.iter().map(|node| node.machine.index).max().unwrap_or_default();
         let term = nodes.iter().map(|node| node.machine.term).max().unwrap_or_default();
         Checks {
             elections: election::Elections::new(nodes.len()),
             logs: log::Logs::new(nodes.len(), start, term),
-            members: members::Members::new(start, founders),
+            members: members::Members::new(start, initial_members),
             history: history::History::new(nodes.len()),
             suspended: false,
             summary: Summary::default(),
@@ -112,7 +112,7 @@ impl Checks {
                 self.members.candidate(node)?;
                 self.members.rivals(nodes, at, &self.logs)
             }
-            Event::Handed(index, term) => self.logs.handed(node, *index, *term),
+            Event::Emitted(index, term) => self.logs.emitted(node, *index, *term),
             Event::Read(id, index) => {
                 self.history.read_allowed(node, at, *id, *index, &mut self.summary)
             }
@@ -178,7 +178,7 @@ impl Checks {
         }
         if commit > highest {
             if fresh {
-                self.logs.counted_well(nodes, at, commit)?;
+                self.logs.check_first_commit(nodes, at, commit)?;
             }
             self.logs.other_leaders_have_it(nodes, at, commit)?;
             let others = nodes.iter().enumerate().filter(|(other, _)| *other != at);
@@ -196,7 +196,7 @@ impl Checks {
         let Some(group) = &node.group else { return Ok(()) };
         ensure(
             !node.leads() || group.commit_index() >= highest || !node.has_lease(now),
-            Promise::LeaseExcludesOthers,
+            Property::LeaseExcludesOthers,
             || {
                 format!(
                     "peer {} holds a lease in term {} and has committed {}, but elsewhere {highest} \

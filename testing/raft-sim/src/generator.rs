@@ -15,7 +15,7 @@ use esker_raft::{Configuration, LogIndex, PeerId};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::action::{Action, BeatStep};
+use super::action::{Action, LivenessStep};
 use super::setup::{Setup, TRUE_RATE};
 use super::trace::padded;
 use super::world::{Kind, Posted, World};
@@ -53,7 +53,7 @@ enum Due {
     Heal(u64),
     /// A later act of a trap.
     LeaseTrap(usize),
-    LoyaltyTrap {
+    StickinessTrap {
         leader: usize,
         candidate: usize,
         act: u8,
@@ -62,8 +62,8 @@ enum Due {
     /// The end of this broken link.
     Mend(u64),
     /// A node tells all others that it lives.
-    Beats(usize),
-    Beat(usize, usize, BeatStep),
+    LivenessRound(usize),
+    LivenessHeartbeat(usize, usize, LivenessStep),
 }
 
 /// The peers in the scheme of [`fault::Fault::DeposedTrap`].
@@ -112,7 +112,7 @@ pub struct Generator {
     agenda: BinaryHeap<Reverse<(u64, u64, Due)>>,
     entered: u64,
     /// What happens now, before anything else.
-    at_once: VecDeque<Action>,
+    immediate: VecDeque<Action>,
     work: Vec<Work>,
     /// Whether messages from each node to each are cut off.
     cut: Vec<bool>,
@@ -120,7 +120,7 @@ pub struct Generator {
     partition: u64,
     heals_at: u64,
     /// Messages that meet a partition wait for its end.
-    hoard: bool,
+    delays_across_partition: bool,
     /// A link that is cut for long, beside any partition, and the number of such links so far.
     broken: Option<(usize, usize)>,
     broken_links: u64,
@@ -166,12 +166,12 @@ impl Generator {
             profile,
             agenda: BinaryHeap::new(),
             entered: 0,
-            at_once: VecDeque::new(),
+            immediate: VecDeque::new(),
             work: vec![Work::default(); nodes],
             cut: vec![false; nodes * nodes],
             partition: 0,
             heals_at: 0,
-            hoard: false,
+            delays_across_partition: false,
             broken: None,
             broken_links: 0,
             late_appends: vec![0; nodes * nodes],
@@ -189,7 +189,7 @@ impl Generator {
         };
         generator.enter(0, Due::Clients);
         generator.enter(30 * MILLISECOND, Due::Fault);
-        generator.begin_beats(0);
+        generator.schedule_liveness(0);
         generator
     }
 
@@ -206,8 +206,8 @@ impl Generator {
         let mut profile = profile::profile(&mut random, Theme::Leases, nodes);
         profile.loss = 0;
         profile.doubled = 0;
-        profile.late_answers = 0;
-        profile.greeting = 0;
+        profile.late_replies = 0;
+        profile.new_leader_faults = 0;
         profile.tick_lateness = 1;
         profile.machine.fill((10, 150));
         profile.compacts = 0;
@@ -216,46 +216,46 @@ impl Generator {
         calm.recovering = true;
         calm.broken = broken;
         calm.agenda.clear();
-        calm.begin_beats(world.now());
+        calm.schedule_liveness(world.now());
         for from in 0..nodes {
             for to in 0..nodes {
-                for parcel in world.queue(from, to) {
+                for packet in world.queue(from, to) {
                     let fate = Fate::Arrives { twice: false, from_leader: false };
                     let due = calm.soon(world, MILLISECOND);
-                    calm.enter(due, Due::Arrive { from, to, serial: parcel.serial, fate });
+                    calm.enter(due, Due::Arrive { from, to, serial: packet.serial, fate });
                 }
             }
             if !world.nodes[from].is_up() {
-                calm.at_once.push_back(Action::Restart(world.nodes[from].id));
+                calm.immediate.push_back(Action::Restart(world.nodes[from].id));
             }
             if world.is_held(from) {
-                calm.at_once.push_back(Action::Release(world.nodes[from].id));
+                calm.immediate.push_back(Action::Release(world.nodes[from].id));
             }
-            calm.look(world, from);
+            calm.schedule_work(world, from);
         }
         calm
     }
 
-    fn begin_beats(&mut self, now: u64) {
-        if self.setup.rests {
-            (0..self.work.len()).for_each(|at| self.enter(now, Due::Beats(at)));
+    fn schedule_liveness(&mut self, now: u64) {
+        if self.setup.quiesce {
+            (0..self.work.len()).for_each(|at| self.enter(now, Due::LivenessRound(at)));
         }
     }
 
-    fn beats(&mut self, world: &World, from: usize) {
+    fn liveness_round(&mut self, world: &World, from: usize) {
         let every = self.setup.config.heartbeat_interval.as_nanos() as u64;
-        self.enter(world.now() + every, Due::Beats(from));
+        self.enter(world.now() + every, Due::LivenessRound(from));
         for to in (0..self.work.len()).filter(|to| *to != from) {
-            self.beat(world, from, to, BeatStep::Sent);
+            self.exchange_liveness(world, from, to, LivenessStep::Sent);
         }
     }
 
     /// Carries out one step of a beat, and plans the next.
-    fn beat(&mut self, world: &World, from: usize, to: usize, step: BeatStep) {
+    fn exchange_liveness(&mut self, world: &World, from: usize, to: usize, step: LivenessStep) {
         let (by, after) = match step {
-            BeatStep::Sent => (None, Some(BeatStep::Heard)),
-            BeatStep::Heard => (Some((from, to)), Some(BeatStep::Answered)),
-            BeatStep::Answered => (Some((to, from)), None),
+            LivenessStep::Sent => (None, Some(LivenessStep::Received)),
+            LivenessStep::Received => (Some((from, to)), Some(LivenessStep::Acked)),
+            LivenessStep::Acked => (Some((to, from)), None),
         };
         if let Some((from, to)) = by
             && (self.cut[from * self.work.len() + to]
@@ -264,14 +264,18 @@ impl Generator {
         {
             return;
         }
-        self.at_once.push_back(Action::Beat { from: self.id(from), to: self.id(to), step });
+        self.immediate.push_back(Action::LivenessHeartbeat {
+            from: self.id(from),
+            to: self.id(to),
+            step,
+        });
         if let Some(after) = after {
-            let late = self.chance(self.profile.late + self.profile.late_answers);
+            let late = self.chance(self.profile.late + self.profile.late_replies);
             let delay = match late {
                 true => self.random.random_range(0..self.profile.latest * 1000) * MICROSECOND,
                 false => self.among(self.profile.delay),
             };
-            self.enter(world.now() + delay, Due::Beat(from, to, after));
+            self.enter(world.now() + delay, Due::LivenessHeartbeat(from, to, after));
         }
     }
 
@@ -304,7 +308,7 @@ impl Generator {
     /// Chooses what happens next.
     pub fn next(&mut self, world: &World) -> Action {
         loop {
-            if let Some(action) = self.at_once.pop_front() {
+            if let Some(action) = self.immediate.pop_front() {
                 return action;
             }
             let ticks = self.work.iter().enumerate();
@@ -344,11 +348,11 @@ impl Generator {
             let incarnation = self.work[at].incarnation + 1;
             self.work[at] = Work { incarnation, ..Work::default() };
         }
-        self.look(world, at);
+        self.schedule_work(world, at);
         if let Action::Deliver { from, .. } = action
             && let Some(from) = world.at(*from)
         {
-            self.look(world, from);
+            self.schedule_work(world, from);
         }
     }
 
@@ -356,7 +360,7 @@ impl Generator {
     fn after_applying(&mut self, world: &World, at: usize) {
         if self.chance(self.profile.compacts) {
             let index = world.nodes[at].machine.index;
-            self.at_once.push_back(Action::Compact { peer: self.id(at), index });
+            self.immediate.push_back(Action::Compact { peer: self.id(at), index });
         }
         let members = &world.nodes[at].machine.configuration;
         if self.known[at] == *members {
@@ -365,16 +369,16 @@ impl Generator {
         self.known[at] = members.clone();
         if self.chance(self.profile.change_restarts * 10) {
             if self.random.random_bool(0.7) {
-                self.at_once.push_back(Action::Save(self.id(at)));
+                self.immediate.push_back(Action::Save(self.id(at)));
             }
             self.crash(world, at);
-            self.at_once.push_back(Action::Restart(self.id(at)));
-            self.at_once.push_back(Action::Campaign(self.id(at)));
+            self.immediate.push_back(Action::Restart(self.id(at)));
+            self.immediate.push_back(Action::Campaign(self.id(at)));
         }
     }
 
     /// Plans what a node has to do.
-    fn look(&mut self, world: &World, at: usize) {
+    fn schedule_work(&mut self, world: &World, at: usize) {
         let node = &world.nodes[at];
         if !node.is_up() {
             self.work[at].tick_at = None;
@@ -382,13 +386,13 @@ impl Generator {
             return;
         }
         let incarnation = self.work[at].incarnation;
-        if node.writes_under_way() > 0 && !self.work[at].disk {
+        if node.writes_in_flight() > 0 && !self.work[at].disk {
             self.work[at].disk = true;
             let due = world.now() + self.among(self.profile.disk[at]);
             let due = due.max(self.work[at].disk_stalled);
             self.enter(due, Due::Disk(at, incarnation));
         }
-        if node.applies_under_way() > 0 && !self.work[at].machine {
+        if node.applies_in_flight() > 0 && !self.work[at].machine {
             self.work[at].machine = true;
             let due = world.now() + self.among(self.profile.machine[at]);
             let due = due.max(self.work[at].machine_stalled);
@@ -411,8 +415,10 @@ impl Generator {
             let scheme = self.deposed.filter(|scheme| scheme.deposed == at);
             if let Some(scheme) = scheme {
                 self.depose(world, scheme);
-            } else if world.now() >= self.scheming && self.chance(self.profile.greeting * 10) {
-                self.greet(world, at);
+            } else if world.now() >= self.scheming
+                && self.chance(self.profile.new_leader_faults * 10)
+            {
+                self.disturb_new_leader(world, at);
             }
         }
         self.work[at].led = leads;
@@ -421,7 +427,7 @@ impl Generator {
     /// Decides what becomes of a message that was just sent.
     fn dispatch(&mut self, world: &World, posted: &Posted) {
         let (Some(from), Some(to)) = (world.at(posted.from), world.at(posted.to)) else { return };
-        let answers = matches!(
+        let is_reply = matches!(
             posted.kind,
             Kind::Vote
                 | Kind::VoteGranted
@@ -429,7 +435,7 @@ impl Generator {
                 | Kind::HeartbeatReply
                 | Kind::TimeoutNow
         );
-        let late = self.profile.late + if answers { self.profile.late_answers } else { 0 };
+        let late = self.profile.late + if is_reply { self.profile.late_replies } else { 0 };
         let delay = if self.chance(late) {
             self.random.random_range(0..self.profile.latest * 1000) * MICROSECOND
         } else {
@@ -482,19 +488,19 @@ impl Generator {
             }
             Due::Disk(at, incarnation) if incarnation == self.work[at].incarnation => {
                 self.work[at].disk = false;
-                let all = world.nodes[at].writes_under_way();
+                let all = world.nodes[at].writes_in_flight();
                 let count = if self.chance(700) { all } else { self.some(all) };
-                self.at_once.push_back(Action::Sync { peer: self.id(at), count });
+                self.immediate.push_back(Action::Sync { peer: self.id(at), count });
             }
             Due::Machine(at, incarnation) if incarnation == self.work[at].incarnation => {
                 self.work[at].machine = false;
-                let all = world.nodes[at].applies_under_way();
+                let all = world.nodes[at].applies_in_flight();
                 let count = if self.chance(700) { all } else { self.some(all) };
-                self.at_once.push_back(Action::Apply { peer: self.id(at), count });
+                self.immediate.push_back(Action::Apply { peer: self.id(at), count });
             }
             Due::Install(at, incarnation) if incarnation == self.work[at].incarnation => {
                 self.work[at].install = false;
-                self.at_once.push_back(Action::Install(self.id(at)));
+                self.immediate.push_back(Action::Install(self.id(at)));
             }
             Due::Disk(..) | Due::Machine(..) | Due::Install(..) => {}
             Due::Clients => {
@@ -508,14 +514,14 @@ impl Generator {
                 let next = self.soon(world, self.profile.faults * MILLISECOND);
                 self.enter(next + MICROSECOND, Due::Fault);
                 if world.now() >= self.scheming {
-                    self.misfortune(world);
+                    self.inject_fault(world);
                 }
             }
             Due::Crash(at) => self.crash(world, at),
             Due::CrashEmpty(at) => self.crash_empty(at),
-            Due::Restart(at) => self.at_once.push_back(Action::Restart(self.id(at))),
-            Due::Release(at) => self.at_once.push_back(Action::Release(self.id(at))),
-            Due::Campaign(at) => self.at_once.push_back(Action::Campaign(self.id(at))),
+            Due::Restart(at) => self.immediate.push_back(Action::Restart(self.id(at))),
+            Due::Release(at) => self.immediate.push_back(Action::Release(self.id(at))),
+            Due::Campaign(at) => self.immediate.push_back(Action::Campaign(self.id(at))),
             Due::Write(count) => {
                 if let Some(at) = world.leader() {
                     (0..count).for_each(|_| self.write(at));
@@ -528,14 +534,14 @@ impl Generator {
                 }
             }
             Due::LeaseTrap(leader) => self.spring_lease_trap(world, leader),
-            Due::LoyaltyTrap { leader, candidate, act: 0 } => {
-                self.begin_loyalty_trap(world, leader, candidate);
+            Due::StickinessTrap { leader, candidate, act: 0 } => {
+                self.begin_stickiness_trap(world, leader, candidate);
             }
-            Due::LoyaltyTrap { leader, candidate, .. } => {
-                self.spring_loyalty_trap(world, leader, candidate);
+            Due::StickinessTrap { leader, candidate, .. } => {
+                self.spring_stickiness_trap(world, leader, candidate);
             }
-            Due::Beats(at) => self.beats(world, at),
-            Due::Beat(from, to, step) => self.beat(world, from, to, step),
+            Due::LivenessRound(at) => self.liveness_round(world, at),
+            Due::LivenessHeartbeat(from, to, step) => self.exchange_liveness(world, from, to, step),
             Due::DeposedTrap(scheme, act) => self.deposed_trap_goes_on(world, scheme, act),
             Due::Mend(link) => {
                 if link == self.broken_links {
@@ -551,49 +557,49 @@ impl Generator {
 
     fn arrive(&mut self, world: &World, from: usize, to: usize, serial: u64, fate: Fate) {
         let queue = world.queue(from, to);
-        let Ok(at) = queue.binary_search_by_key(&serial, |parcel| parcel.serial) else { return };
+        let Ok(at) = queue.binary_search_by_key(&serial, |packet| packet.serial) else { return };
         let (from_id, to_id) = (self.id(from), self.id(to));
         let lost = Action::Drop { from: from_id, to: to_id, at };
         let Fate::Arrives { twice, from_leader } = fate else {
-            self.at_once.push_back(lost);
+            self.immediate.push_back(lost);
             return;
         };
         let broken = self.broken == Some((from.min(to), from.max(to)));
         if broken || self.cut[from * self.work.len() + to] {
-            if self.hoard && !broken {
+            if self.delays_across_partition && !broken {
                 // Messages that are this late arrive soon after the partition ends, and out of
                 // order.
                 let wait = self.random.random_range(1..20_000) * MICROSECOND;
                 let due = self.heals_at.max(world.now()) + wait;
                 self.enter(due, Due::Arrive { from, to, serial, fate });
             } else {
-                self.at_once.push_back(lost);
+                self.immediate.push_back(lost);
             }
             return;
         }
         if twice {
-            self.at_once.push_back(Action::Again { from: from_id, to: to_id, at });
+            self.immediate.push_back(Action::Again { from: from_id, to: to_id, at });
         }
         if from_leader {
             self.work[to].heard = world.now();
         }
-        self.at_once.push_back(Action::Deliver { from: from_id, to: to_id, at });
+        self.immediate.push_back(Action::Deliver { from: from_id, to: to_id, at });
     }
 
     fn write(&mut self, at: usize) {
         self.ids += 1;
         let size = if self.random.random_bool(0.5) { 0 } else { self.random.random_range(0..200) };
         let command = padded(&format!("w{}", self.ids), size);
-        self.at_once.push_back(Action::Propose { peer: self.id(at), command });
+        self.immediate.push_back(Action::Propose { peer: self.id(at), command });
     }
 
     fn read(&mut self, at: usize) {
         self.ids += 1;
-        self.at_once.push_back(Action::Read { peer: self.id(at), id: self.ids });
+        self.immediate.push_back(Action::Read { peer: self.id(at), id: self.ids });
     }
 
     fn lease_read(&mut self, at: usize) {
-        self.at_once.push_back(Action::LeaseRead(self.id(at)));
+        self.immediate.push_back(Action::LeaseRead(self.id(at)));
     }
 
     fn clients(&mut self, world: &World) {
@@ -623,7 +629,7 @@ impl Generator {
     }
 
     /// When a node's promise ends to the leader that it last heard from.
-    fn loyal_until(&self, at: usize) -> u64 {
+    fn in_lease_until(&self, at: usize) -> u64 {
         let timeout = self.setup.config.election_timeout.as_nanos() as u64;
         let rate = self.setup.peers[at].rate;
         (self.work[at].heard + timeout * TRUE_RATE / rate) / MICROSECOND * MICROSECOND + MICROSECOND

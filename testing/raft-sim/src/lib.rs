@@ -37,7 +37,7 @@
 //!   randomness. A generator has one source of randomness, and decides nothing by the order of a
 //!   hash map.
 //! - A run that breaks a promise is cut down, and printed as a story that replays
-//!   it ([`Story`], the language of `raft/tests/traces`).
+//!   it ([`Trace`], the language of `raft/tests/traces`).
 //! - A deliberate bug in the core is found: `tests/mutants.rs` plants them all, one at a time.
 
 mod action;
@@ -56,12 +56,12 @@ mod world;
 
 pub use action::Action;
 pub use generator::{Generator, Theme};
-pub use recovery::RECOVERY_LIMIT;
+pub use recovery::MAX_RECOVERY_MS;
 pub use run::{Recording, Run};
-pub use runner::Fleet;
+pub use runner::SeedRunner;
 pub use setup::{PeerSetup, Setup};
 pub use shrink::shrink;
 pub use summary::Summary;
-pub use trace::{Story, tell_action};
-pub use violation::{Checked, Promise, Violation, catching};
+pub use trace::{Trace, format_action};
+pub use violation::{Checked, Property, Violation, catching};
 pub use world::World;

@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use esker_raft_simulator::{Fleet, Run, Story, Theme, Violation, catching, shrink, tell_action};
+use esker_raft_simulator::{
+    Run, SeedRunner, Theme, Trace, Violation, catching, format_action, shrink,
+};
 
 /// Simulates Raft groups under every fault that a seed can produce, and compares what they do with
 /// what Raft promises.
@@ -76,11 +78,11 @@ fn main() -> ExitCode {
 
 fn run_many(arguments: &Arguments) -> io::Result<bool> {
     let Arguments { from, seeds, steps, profile: theme, .. } = *arguments;
-    let threads = arguments.threads.unwrap_or_else(Fleet::cores);
-    let fleet = Fleet { from, seeds, steps, theme, threads };
+    let threads = arguments.threads.unwrap_or_else(SeedRunner::cores);
+    let runner = SeedRunner { from, seeds, steps, theme, threads };
     let begin = Instant::now();
     let progress = Progress::new(seeds);
-    let result = fleet.run(|| {}, |done| progress.show(done));
+    let result = runner.run(|| {}, |done| progress.show(done));
     progress.end();
     let mut out = io::stdout().lock();
     match result {
@@ -134,9 +136,9 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
     if arguments.trace {
         let mut out = io::BufWriter::new(io::stdout().lock());
         let mut failed = Ok(());
-        run.follow(|setup, action, story| {
-            let line = action.map_or_else(|| setup.to_owned(), tell_action);
-            failed = writeln!(out, "> {line}").and_then(|()| write!(out, "{story}"));
+        run.follow(|setup, action, trace| {
+            let line = action.map_or_else(|| setup.to_owned(), format_action);
+            failed = writeln!(out, "> {line}").and_then(|()| write!(out, "{trace}"));
             failed.is_ok()
         });
         out.flush()?;
@@ -157,18 +159,18 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
 /// Runs a script, and ignores what it records as the expected effects.
 fn run_script(path: &Path) -> io::Result<bool> {
     let script = std::fs::read_to_string(path).map_err(|error| about(path, &error))?;
-    let mut story = Story::default();
-    let told = catching(|| Ok(goldenscript::generate(&mut story, &script)));
-    let broken = match told {
-        Ok(Ok(told)) => {
-            write!(io::stdout().lock(), "{told}")?;
+    let mut trace = Trace::default();
+    let output = catching(|| Ok(goldenscript::generate(&mut trace, &script)));
+    let broken = match output {
+        Ok(Ok(output)) => {
+            write!(io::stdout().lock(), "{output}")?;
             return Ok(true);
         }
-        Ok(Err(error)) => story.violation.take().ok_or(error)?,
+        Ok(Err(error)) => trace.violation.take().ok_or(error)?,
         Err(panic) => panic,
     };
     let mut out = io::stdout().lock();
-    write!(out, "{}", story.so_far())?;
+    write!(out, "{}", trace.so_far())?;
     writeln!(out, "a promise is broken: {broken}")?;
     Ok(false)
 }

@@ -10,19 +10,19 @@ use super::checks::is_majority;
 use super::generator::{Generator, MILLISECOND};
 use super::setup::Setup;
 use super::trace::{members, padded};
-use super::violation::{Checked, Promise, Violation};
+use super::violation::{Checked, Property, Violation};
 use super::world::{Effect, World};
 
 /// The longest that a recovery may take, in virtual milliseconds. This is sixty election timeouts,
 /// about twice the worst that was seen in forty thousand seeds. Slow recoveries have no pre-votes,
 /// and removed peers that go on campaigning.
-pub const RECOVERY_LIMIT: u64 = 6_000;
+pub const MAX_RECOVERY_MS: u64 = 6_000;
 
 /// How often the group is checked, in virtual time.
-const INTERVAL: u64 = 2 * MILLISECOND;
+const CHECK_INTERVAL_NANOS: u64 = 2 * MILLISECOND;
 
 /// The first id of the reads that a recovery makes, above all other ids.
-const OURS: u64 = 1 << 40;
+const FIRST_READ_ID: u64 = 1 << 40;
 
 /// What the recovery has seen so far.
 #[derive(Default)]
@@ -39,7 +39,7 @@ struct Progress {
 /// Lets the world recover. Returns how much virtual time that took.
 ///
 /// # Errors
-/// [`Promise::Recovers`] if it took too long, or another promise that was broken.
+/// [`Property::Recovers`] if it took too long, or another promise that was broken.
 pub fn recover(
     world: &mut World,
     setup: &Setup,
@@ -50,11 +50,11 @@ pub fn recover(
     world.checks.summary.around += u64::from(broken.is_some());
     let mut generator = Generator::calm(seed, setup, world, broken);
     let begin = world.now();
-    let mut look_at = begin;
+    let mut check_at = begin;
     let mut progress = Progress { around: broken.is_some(), ..Progress::default() };
-    while world.now() - begin < RECOVERY_LIMIT * MILLISECOND {
-        let action = if world.now() >= look_at {
-            look_at = world.now() + INTERVAL;
+    while world.now() - begin < MAX_RECOVERY_MS * MILLISECOND {
+        let action = if world.now() >= check_at {
+            check_at = world.now() + CHECK_INTERVAL_NANOS;
             match progress.next(world) {
                 Some(Step::Done) => return Ok(world.now() - begin),
                 Some(Step::Do(action)) => action,
@@ -68,16 +68,16 @@ pub fn recover(
         progress.learn(&action, &effect);
         generator.observe(world, &action);
     }
-    if is_hopeless(world) {
-        world.checks.summary.hopeless += 1;
+    if is_unrecoverable(world) {
+        world.checks.summary.unrecoverable += 1;
         return Ok(0);
     }
     let states: Vec<_> = world.nodes.iter().map(describe).collect();
     let cut = broken.map(|(one, other)| (world.nodes[one].id, world.nodes[other].id));
     let cut = cut.map(|(one, other)| format!(", the link between {one} and {other} cut"));
     let (cut, states) = (cut.unwrap_or_default(), states.join("; "));
-    let sentence = format!("the group did not recover in {RECOVERY_LIMIT} ms{cut}: {states}");
-    Err(Violation { promise: Promise::Recovers, sentence })
+    let message = format!("the group did not recover in {MAX_RECOVERY_MS} ms{cut}: {states}");
+    Err(Violation { property: Property::Recovers, message })
 }
 
 /// A link that stays cut, or none. Without one of its ends, the others are still a majority and
@@ -121,7 +121,7 @@ fn broken_link(world: &World, seed: u64) -> Option<(usize, usize)> {
 /// witness that has it has dropped the entries that they lack. So they need a snapshot, and only a
 /// peer that cannot lead, if any, could give one. That happens if the voter that had the data is
 /// removed before another has caught up.
-pub fn is_hopeless(world: &World) -> bool {
+pub fn is_unrecoverable(world: &World) -> bool {
     let Some(latest) = world.nodes.iter().max_by_key(|node| node.machine.index) else {
         return true;
     };
@@ -154,9 +154,9 @@ impl Progress {
         }
         if members.is_joint() {
             // A group that does not leave the joint configuration by itself is asked to.
-            let told = members.auto_leave || group.has_pending_change();
+            let is_leaving = members.auto_leave || group.has_pending_change();
             let change = ConfChange::default();
-            return (!told).then_some(Step::Do(Action::Change { peer, change }));
+            return (!is_leaving).then_some(Step::Do(Action::Change { peer, change }));
         }
         self.tries += 1;
         let Some((proposer, index, term)) = self.write else {
@@ -174,7 +174,7 @@ impl Progress {
             // The read is asked again until it is answered, because a change of leader may lose
             // one.
             let again = self.tries % 10 == 2;
-            let read = Action::Read { peer, id: OURS + self.tries };
+            let read = Action::Read { peer, id: FIRST_READ_ID + self.tries };
             return again.then_some(Step::Do(read));
         }
         let there = |peer| world.node(peer).is_some_and(|other| other.machine.index >= index);

@@ -5,8 +5,8 @@ use super::generator::{self, MILLISECOND, Theme};
 use super::recovery;
 use super::setup::Setup;
 use super::summary::Summary;
-use super::trace::{Story, tell_setup};
-use super::violation::{Checked, Promise, Violation, catching};
+use super::trace::{Trace, format_setup};
+use super::violation::{Checked, Property, Violation, catching};
 use super::world::World;
 
 /// A seed, with the length and the theme of its run.
@@ -20,7 +20,7 @@ pub struct Run {
 }
 
 /// What happened in a run that broke a promise: its cluster and all actions, up to the one that
-/// broke the promise. If that was [`Promise::Recovers`], the recovery follows.
+/// broke the promise. If that was [`Property::Recovers`], the recovery follows.
 #[derive(Clone, Debug)]
 pub struct Recording {
     pub setup: Setup,
@@ -53,28 +53,28 @@ impl Run {
             )
         });
         let violation = result.err()?;
-        if violation.promise == Promise::Recovers {
+        if violation.property == Property::Recovers {
             actions.truncate(count.unwrap_or(actions.len()));
         }
         let (setup, _) = generator::begin(self.seed, self.theme);
         Some(Recording { setup, actions, violation, seed: self.seed })
     }
 
-    /// Runs the seed once more as a story. `tell` gets the line that founds the cluster, then every
+    /// Runs the seed once more as a story. `print` gets the line that founds the cluster, then every
     /// action and its effects, until it returns `false`.
-    pub fn follow(self, mut tell: impl FnMut(&str, Option<&Action>, &str) -> bool) {
+    pub fn follow(self, mut print: impl FnMut(&str, Option<&Action>, &str) -> bool) {
         let mut actions = Vec::new();
         let _ = catching(|| self.drive(|action| actions.push(action.clone()), |()| {}));
         let (setup, _) = generator::begin(self.seed, self.theme);
-        let (mut story, founding) = (Story::of(&setup), tell_setup(&setup));
-        if !tell(&founding, None, "") {
+        let (mut trace, setup_line) = (Trace::of(&setup), format_setup(&setup));
+        if !print(&setup_line, None, "") {
             return;
         }
         for action in &actions {
-            let told = catching(|| story.perform(action));
-            let broken = told.is_err();
-            let told = told.unwrap_or_else(|violation| format!("{violation}\n"));
-            if !tell(&founding, Some(action), &told) || broken {
+            let output = catching(|| trace.perform(action));
+            let broken = output.is_err();
+            let output = output.unwrap_or_else(|violation| format!("{violation}\n"));
+            if !print(&setup_line, Some(action), &output) || broken {
                 return;
             }
         }

@@ -11,7 +11,7 @@ use super::violation::Violation;
 
 /// Which seeds to run.
 #[derive(Clone, Copy, Debug)]
-pub struct Fleet {
+pub struct SeedRunner {
     pub from: u64,
     pub seeds: u64,
     pub steps: u64,
@@ -19,7 +19,7 @@ pub struct Fleet {
     pub threads: usize,
 }
 
-impl Fleet {
+impl SeedRunner {
     /// As many threads as there are cores.
     pub fn cores() -> usize {
         thread::available_parallelism().map_or(1, usize::from)

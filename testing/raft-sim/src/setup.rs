@@ -48,7 +48,7 @@ pub struct Setup {
     /// other peer can join.
     pub fresh: bool,
     /// The group may rest on what the nodes say to each other.
-    pub rests: bool,
+    pub quiesce: bool,
 }
 
 impl Default for Setup {
@@ -66,7 +66,7 @@ impl Default for Setup {
             lazy_sync: false,
             slow_reads: false,
             fresh: false,
-            rests: false,
+            quiesce: false,
         }
     }
 }
@@ -97,7 +97,7 @@ impl Setup {
             priority: peer.priority,
             seed: peer.seed,
             lazy_sync: self.lazy_sync,
-            rests: self.rests,
+            quiesce: self.quiesce,
         }
     }
 }

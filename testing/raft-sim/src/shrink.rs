@@ -15,8 +15,8 @@ use esker_raft::{AppendOutcome, Message, MessageBody};
 use super::action::Action;
 use super::recovery;
 use super::run::Recording;
-use super::trace::{tell_action, tell_setup};
-use super::violation::{Promise, Violation, catching};
+use super::trace::{format_action, format_setup};
+use super::violation::{Property, Violation, catching};
 use super::world::{Effect, World};
 
 /// The most runs that one cut may take.
@@ -26,7 +26,7 @@ pub const MAX_RUNS: u32 = 50_000;
 pub const MAX_TIME: Duration = Duration::from_secs(60);
 
 /// A hash of a message's content, with its term and without.
-type Said = (u64, u64);
+type Fingerprint = (u64, u64);
 
 /// A recorded step, and the number of the message among those that the step sent.
 type Origin = (usize, u64);
@@ -35,7 +35,7 @@ type Origin = (usize, u64);
 #[derive(Clone, Copy, Debug)]
 struct About {
     origin: Origin,
-    said: Said,
+    fingerprint: Fingerprint,
 }
 
 #[derive(Clone, Debug)]
@@ -63,7 +63,7 @@ impl Origins {
     }
 }
 
-fn said(message: &Message) -> Said {
+fn fingerprint(message: &Message) -> Fingerprint {
     let mut hasher = DefaultHasher::new();
     discriminant(&message.body).hash(&mut hasher);
     match &message.body {
@@ -86,24 +86,24 @@ fn said(message: &Message) -> Said {
 }
 
 /// The action with the position that its message has now, if there is such a message.
-fn place(world: &World, origins: &Origins, step: &Step) -> Option<Action> {
+fn locate(world: &World, origins: &Origins, step: &Step) -> Option<Action> {
     let mut action = step.action.clone();
     if let (
         Action::Deliver { from, to, at }
         | Action::Drop { from, to, at }
         | Action::Again { from, to, at },
-        Some(About { origin, said: (exactly, loosely) }),
+        Some(About { origin, fingerprint: (exactly, loosely) }),
     ) = (&mut action, step.about)
     {
         let queue = world.queue(world.at(*from)?, world.at(*to)?);
         let serial = origins.serials.get(&origin);
-        let same = serial.and_then(|it| queue.iter().position(|parcel| parcel.serial == *it));
-        let find = |wanted: &dyn Fn(Said) -> bool| {
-            queue.iter().position(|parcel| wanted(said(&parcel.message)))
+        let same = serial.and_then(|it| queue.iter().position(|packet| packet.serial == *it));
+        let find = |wanted: &dyn Fn(Fingerprint) -> bool| {
+            queue.iter().position(|packet| wanted(fingerprint(&packet.message)))
         };
         *at = same
-            .or_else(|| find(&|said| said.0 == exactly))
-            .or_else(|| find(&|said| said.1 == loosely))?;
+            .or_else(|| find(&|fingerprint| fingerprint.0 == exactly))
+            .or_else(|| find(&|fingerprint| fingerprint.1 == loosely))?;
     }
     Some(action)
 }
@@ -117,14 +117,14 @@ fn replay(recording: &Recording, steps: &[Step]) -> (Option<Violation>, usize, V
         let mut origins = Origins::default();
         for step in steps {
             taken += 1;
-            let Some(action) = place(&world, &origins, step) else { continue };
+            let Some(action) = locate(&world, &origins, step) else { continue };
             done.push(action.clone());
             if world.execute(&action)? == Effect::Nothing {
                 done.pop();
             }
             origins.note(&mut world, step.number);
         }
-        if recording.violation.promise == Promise::Recovers {
+        if recording.violation.property == Property::Recovers {
             recovery::recover(&mut world, &recording.setup, recording.seed, |_| {})?;
         }
         Ok(())
@@ -145,10 +145,10 @@ fn steps_of(recording: &Recording) -> Vec<Step> {
                 | Action::Drop { from, to, at }
                 | Action::Again { from, to, at } => {
                     let pair = world.at(from).zip(world.at(to));
-                    let parcel = pair.and_then(|(from, to)| world.queue(from, to).get(at));
-                    parcel.and_then(|parcel| {
-                        let origin = *origins.origins.get(&parcel.serial)?;
-                        Some(About { origin, said: said(&parcel.message) })
+                    let packet = pair.and_then(|(from, to)| world.queue(from, to).get(at));
+                    packet.and_then(|packet| {
+                        let origin = *origins.origins.get(&packet.serial)?;
+                        Some(About { origin, fingerprint: fingerprint(&packet.message) })
                     })
                 }
                 _ => None,
@@ -165,45 +165,45 @@ fn steps_of(recording: &Recording) -> Vec<Step> {
 /// Returns the shortest run that was found to break the same promise.
 pub fn shrink(recording: &Recording) -> Recording {
     let until = Instant::now() + MAX_TIME;
-    let mut cut = Cut { recording, steps: steps_of(recording), runs: 0, until };
+    let mut shrinker = Shrinker { recording, steps: steps_of(recording), runs: 0, until };
     loop {
-        let before = cut.steps.len();
-        cut.drop_peers();
-        cut.drop_kinds();
-        cut.drop_chunks();
-        cut.join_waits();
-        if cut.steps.len() == before || cut.exhausted() {
+        let before = shrinker.steps.len();
+        shrinker.drop_peers();
+        shrinker.drop_kinds();
+        shrinker.drop_chunks();
+        shrinker.join_waits();
+        if shrinker.steps.len() == before || shrinker.exhausted() {
             break;
         }
     }
-    let (violation, _, actions) = replay(recording, &cut.steps);
+    let (violation, _, actions) = replay(recording, &shrinker.steps);
     let mut short = recording.clone();
     short.actions = actions;
     short.violation = violation.unwrap_or(short.violation);
-    drop_strangers(&mut short);
+    drop_unused_peers(&mut short);
     short
 }
 
 /// Leaves out peers that never belong to the group, and to which nothing happens.
-fn drop_strangers(recording: &mut Recording) {
-    let lines: Vec<_> = recording.actions.iter().map(tell_action).collect();
+fn drop_unused_peers(recording: &mut Recording) {
+    let lines: Vec<_> = recording.actions.iter().map(format_action).collect();
     let named = |id: String| lines.iter().any(|line| line.split([' ', '=']).any(|it| it == id));
     let mut fewer = recording.clone();
     let members = &recording.setup.members;
     fewer.setup.peers.retain(|peer| members.contains(peer.id) || named(peer.id.to_string()));
-    if fewer.breaks().is_some_and(|violation| violation.promise == fewer.violation.promise) {
+    if fewer.breaks().is_some_and(|violation| violation.property == fewer.violation.property) {
         *recording = fewer;
     }
 }
 
-struct Cut<'a> {
+struct Shrinker<'a> {
     recording: &'a Recording,
     steps: Vec<Step>,
     runs: u32,
     until: Instant,
 }
 
-impl Cut<'_> {
+impl Shrinker<'_> {
     fn exhausted(&self) -> bool {
         self.runs >= MAX_RUNS || Instant::now() >= self.until
     }
@@ -215,9 +215,9 @@ impl Cut<'_> {
             return false;
         }
         self.runs += 1;
-        let promise = &self.recording.violation.promise;
+        let property = &self.recording.violation.property;
         let (violation, taken, _) = replay(self.recording, &steps);
-        let same = violation.is_some_and(|violation| violation.promise == *promise);
+        let same = violation.is_some_and(|violation| violation.property == *property);
         if same {
             steps.truncate(taken);
             self.steps = steps;
@@ -226,9 +226,9 @@ impl Cut<'_> {
     }
 
     fn keep_without(&mut self, leave_out: impl Fn(&Action) -> bool) -> bool {
-        let rest: Vec<_> =
+        let remaining: Vec<_> =
             self.steps.iter().filter(|step| !leave_out(&step.action)).cloned().collect();
-        rest.len() < self.steps.len() && self.keep_if_broken(rest)
+        remaining.len() < self.steps.len() && self.keep_if_broken(remaining)
     }
 
     /// Leaves out everything that involves one peer, or else everything that happens to it.
@@ -261,9 +261,9 @@ impl Cut<'_> {
             let mut end = self.steps.len();
             while end > 0 && !self.exhausted() {
                 let begin = end.saturating_sub(size);
-                let mut rest = self.steps[..begin].to_vec();
-                rest.extend_from_slice(&self.steps[end..]);
-                self.keep_if_broken(rest);
+                let mut remaining = self.steps[..begin].to_vec();
+                remaining.extend_from_slice(&self.steps[end..]);
+                self.keep_if_broken(remaining);
                 end = begin.min(self.steps.len());
             }
             size /= 2;
@@ -299,13 +299,13 @@ impl Recording {
     /// The script that breaks the same promise, in the language of stories.
     pub fn script(&self) -> String {
         let mut script = format!("# Seed {}: {}\n\n", self.seed, self.violation);
-        script += &tell_setup(&self.setup);
+        script += &format_setup(&self.setup);
         script.push('\n');
         for action in &self.actions {
-            script += &tell_action(action);
+            script += &format_action(action);
             script.push('\n');
         }
-        if self.violation.promise == Promise::Recovers {
+        if self.violation.property == Property::Recovers {
             script += &format!("recover {}\n", self.seed);
         }
         script + "---\n"

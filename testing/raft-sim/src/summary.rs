@@ -19,8 +19,8 @@ pub struct Summary {
     pub lease_reads_begun: u64,
     pub lease_reads: u64,
     /// How often a leader came to rest, and lease reads that were allowed meanwhile.
-    pub rests: u64,
-    pub reads_at_rest: u64,
+    pub quiesced: u64,
+    pub quiescent_reads: u64,
     pub changes: u64,
     pub joint: u64,
     pub snapshots: u64,
@@ -35,8 +35,8 @@ pub struct Summary {
     /// Recoveries in spite of a link that stays cut.
     pub around: u64,
     /// Runs with a group that no protocol could have helped: see
-    /// `recovery::is_hopeless`.
-    pub hopeless: u64,
+    /// `recovery::is_unrecoverable`.
+    pub unrecoverable: u64,
     /// The longest recovery, in virtual milliseconds, and its seed.
     pub worst_recovery_ms: u64,
     pub worst_seed: u64,
@@ -75,8 +75,8 @@ impl Summary {
             ("reads given up", &mut self.reads_failed),
             ("lease reads allowed", &mut self.lease_reads_begun),
             ("lease reads answered", &mut self.lease_reads),
-            ("leaders at rest", &mut self.rests),
-            ("lease reads at rest", &mut self.reads_at_rest),
+            ("leaders at rest", &mut self.quiesced),
+            ("lease reads at rest", &mut self.quiescent_reads),
             ("changes of members applied", &mut self.changes),
             ("  of them into joint", &mut self.joint),
             ("snapshots installed", &mut self.snapshots),
@@ -89,7 +89,7 @@ impl Summary {
             ("messages reordered", &mut self.reordered),
             ("recoveries", &mut self.recoveries),
             ("  of them around a cut link", &mut self.around),
-            ("  of them hopeless", &mut self.hopeless),
+            ("  of them hopeless", &mut self.unrecoverable),
         ]
     }
 }

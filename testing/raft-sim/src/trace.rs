@@ -20,14 +20,14 @@ use super::world::{Effect, World};
 
 pub use format::members;
 use script::{duration, peer};
-pub use script::{padded, tell_action, tell_setup};
+pub use script::{format_action, format_setup, padded};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 /// A cluster and the story so far. The network keeps the order of messages between two peers, and
 /// delivers them only on command.
 #[derive(Default)]
-pub struct Story {
+pub struct Trace {
     world: Option<World>,
     setup: Setup,
     cut: BTreeSet<(PeerId, PeerId)>,
@@ -38,7 +38,7 @@ pub struct Story {
     slow_disks: BTreeSet<PeerId>,
     /// Peers with a state machine that applies entries only on command.
     slow_machines: BTreeSet<PeerId>,
-    told: String,
+    output: String,
     /// The output of earlier commands.
     before: String,
     quiet: bool,
@@ -46,14 +46,14 @@ pub struct Story {
     pub violation: Option<Violation>,
 }
 
-impl Runner for Story {
+impl Runner for Trace {
     type Command = Command;
 
     fn run(&mut self, command: &Command, _: &Context) -> Outcome<String> {
-        self.told.clear();
+        self.output.clear();
         self.command(command)?;
-        self.before += &self.told;
-        Ok(std::mem::take(&mut self.told))
+        self.before += &self.output;
+        Ok(std::mem::take(&mut self.output))
     }
 
     fn start_block(&mut self, _: &Block) -> Outcome<String> {
@@ -62,17 +62,17 @@ impl Runner for Story {
     }
 }
 
-impl Story {
+impl Trace {
     /// A story that begins with this cluster, in manual mode.
-    pub fn of(setup: &Setup) -> Story {
-        let mut story = Story::default();
-        story.found(setup.clone(), true);
-        story
+    pub fn of(setup: &Setup) -> Trace {
+        let mut trace = Trace::default();
+        trace.start(setup.clone(), true);
+        trace
     }
 
     /// All output so far, up to where the story broke off.
     pub fn so_far(&self) -> String {
-        format!("{}{}", self.before, self.told)
+        format!("{}{}", self.before, self.output)
     }
 
     /// Performs one action. Returns its effects as text.
@@ -80,9 +80,9 @@ impl Story {
     /// # Errors
     /// If it broke a promise.
     pub fn perform(&mut self, action: &Action) -> Result<String, Violation> {
-        self.told.clear();
+        self.output.clear();
         match self.act(action) {
-            Ok(_) => Ok(std::mem::take(&mut self.told)),
+            Ok(_) => Ok(std::mem::take(&mut self.output)),
             Err(error) => match self.violation.take() {
                 Some(violation) => Err(violation),
                 None => panic!("an action failed without breaking a promise: {error}"),
@@ -96,7 +96,7 @@ impl Story {
     ///   term 1; `new` peers are empty. Settings: `append=BYTES entry=BYTES inflight=N
     ///   inflightbytes=BYTES uncommitted=BYTES cache=BYTES heartbeat=20ms prevote=no checkquorum=no
     ///   promptcommits=no lazysync=yes slowreads=yes`, `fresh=yes` (founders begin in term 0 before
-    ///   index 1), `rests=yes` (the group may rest), and of single peers `priority=2/-1 seed=2/7`, `rate=2/1050` (of its clock, true is
+    ///   index 1), `quiesce=yes` (the group may rest), and of single peers `priority=2/-1 seed=2/7`, `rate=2/1050` (of its clock, true is
     ///   1000), `ahead=2/1.5ms` (its clock, at the beginning). Election timeout 100 ms, heartbeats
     ///   every 20 ms. `cluster manual …`: disks and machines work only on command, `wait` ticks no
     ///   peer, and messages outlive a crash of their sender
@@ -115,7 +115,7 @@ impl Story {
     ///   (its driver is busy), `release N`
     /// - `slowdisk N` / `sync N [COUNT]` / `fastdisk N`, `slowapply N` / `apply N [COUNT]` /
     ///   `fastapply N`, `install N` installs a snapshot, `save N` syncs the machine
-    /// - `beat N M [sent|heard|answered]`: N tells M that it lives, and M answers, or one step of that.
+    /// - `heartbeat N M [sent|recorded|answered]`: N tells M that it lives, and M answers, or one step of that.
     ///   With `run` all do so with every heartbeat
     /// - `recover SEED`: faults end; the group must work again before long
     /// - `status`, `log N`, `progress N`, `lease N`, `members N`
@@ -123,7 +123,7 @@ impl Story {
         match command.name.as_str() {
             "cluster" => {
                 let (setup, manual) = script::setup(command)?;
-                self.found(setup, manual);
+                self.start(setup, manual);
                 return Ok(());
             }
             "change" => {
@@ -175,7 +175,7 @@ impl Story {
                 let recovery = recovery::recover(&mut world, &self.setup, seed, |_| {});
                 self.world = Some(world);
                 let time = recovery.inspect_err(|broken| self.violation = Some(broken.clone()))?;
-                self.tell(format!("the group has recovered after {} ms", time / 1_000_000));
+                self.print(format!("the group has recovered after {} ms", time / 1_000_000));
             }
             "slowdisk" => self.slow_disks.extend([peer(word()?)?]),
             "fastdisk" => {
@@ -189,34 +189,34 @@ impl Story {
                 self.slow_machines.remove(&id);
                 self.work(id)?;
             }
-            "status" => self.ids().into_iter().for_each(|id| self.tell_status(id)),
+            "status" => self.ids().into_iter().for_each(|id| self.print_status(id)),
             "log" => {
                 let id = peer(word()?)?;
                 let node = self.world()?.node(id).ok_or("there is no such peer")?;
                 let entries: Vec<_> = node.mirror.iter().map(format::entry).collect();
-                self.tell(format!("{id}: {}", entries.join(" ")));
+                self.print(format!("{id}: {}", entries.join(" ")));
             }
             "progress" => {
                 let group = self.running(peer(word()?)?)?.group.as_ref();
                 let lines = group.into_iter().flat_map(|group| group.progress());
                 let lines: Vec<_> = lines.map(|(id, it)| format::progress(id, &it)).collect();
-                lines.into_iter().for_each(|line| self.tell(line));
+                lines.into_iter().for_each(|line| self.print(line));
             }
             "beat" => {
                 let (from, to) = (peer(word()?)?, peer(word()?)?);
                 let only = word().ok();
-                for (name, step) in script::BEAT_STEPS {
+                for (name, step) in script::LIVENESS_STEPS {
                     if only.is_none_or(|only| only == name) {
-                        self.act(&Action::Beat { from, to, step })?;
+                        self.act(&Action::LivenessHeartbeat { from, to, step })?;
                     }
                 }
             }
-            "lease" => self.tell_lease(peer(word()?)?)?,
+            "lease" => self.print_lease(peer(word()?)?)?,
             "members" => {
                 let id = peer(word()?)?;
                 let group = self.running(id)?.group.as_ref();
                 let members = group.map(|group| format::members(group.configuration()));
-                self.tell(format!("{id}: {}", members.unwrap_or_default()));
+                self.print(format!("{id}: {}", members.unwrap_or_default()));
             }
             name => {
                 let id = peer(word()?)?;
@@ -275,16 +275,16 @@ impl Story {
             "compact" => {
                 let group = self.running(id).ok().and_then(|node| node.group.as_ref());
                 if let Some(first) = group.map(|group| group.first_index()) {
-                    self.tell(format!("{id} keeps its log from {first} on"));
+                    self.print(format!("{id} keeps its log from {first} on"));
                 }
             }
             "crash" if !self.manual => {
-                for serial in self.under_way(|message| message.from == id) {
+                for serial in self.in_flight(|message| message.from == id) {
                     self.lose(serial, false)?;
                 }
             }
             "restart" if self.running(id).is_ok() => {
-                self.tell_status(id);
+                self.print_status(id);
                 self.work(id)?;
             }
             _ => {}
@@ -292,11 +292,11 @@ impl Story {
         Ok(())
     }
 
-    fn found(&mut self, setup: Setup, manual: bool) {
+    fn start(&mut self, setup: Setup, manual: bool) {
         let mut world = World::new(&setup);
-        world.heard = Some(Vec::new());
+        world.recorded = Some(Vec::new());
         world.strict = manual;
-        *self = Story { world: Some(world), setup, manual, ..Story::default() };
+        *self = Trace { world: Some(world), setup, manual, ..Trace::default() };
     }
 
     fn world(&self) -> Outcome<&World> {
@@ -313,27 +313,27 @@ impl Story {
         if node.is_up() { Ok(node) } else { Err(format!("{id} is down").into()) }
     }
 
-    fn tell(&mut self, line: String) {
-        writeln!(self.told, "{line}").expect("a string takes everything");
+    fn print(&mut self, line: String) {
+        writeln!(self.output, "{line}").expect("a string takes everything");
     }
 
-    fn tell_status(&mut self, id: PeerId) {
+    fn print_status(&mut self, id: PeerId) {
         let node = self.world.as_ref().and_then(|world| world.node(id));
         let line = match node.and_then(|node| node.group.as_ref()) {
             Some(group) => format::status(group),
             None => format!("{id}: down"),
         };
-        self.tell(line);
+        self.print(line);
     }
 
-    fn tell_lease(&mut self, id: PeerId) -> Outcome {
+    fn print_lease(&mut self, id: PeerId) -> Outcome {
         let group = self.running(id)?.group.as_ref();
-        let at_rest =
-            group.and_then(|group| group.quiescent_lease()).map(|rest| rest.lease_until());
-        let lease = group.and_then(|group| group.lease_until()).max(at_rest);
+        let quiescent =
+            group.and_then(|group| group.quiescent_lease()).map(|lease| lease.lease_until());
+        let lease = group.and_then(|group| group.lease_until()).max(quiescent);
         let world = self.world()?;
         let now = world.at(id).map_or_else(Default::default, |at| world.local(at));
-        self.tell(match lease {
+        self.print(match lease {
             Some(until) if until > now => {
                 format!("{id} may read alone for {:?}", until - now)
             }
@@ -354,21 +354,21 @@ impl Story {
             }
         };
         world.posted.clear();
-        let heard = world.heard.as_mut().map(std::mem::take).unwrap_or_default();
+        let recorded = world.recorded.as_mut().map(std::mem::take).unwrap_or_default();
         if let Some(line) = format::effect(action, &effect) {
-            self.tell(line);
+            self.print(line);
         }
         if let Effect::Delivered(message, taken) = &effect {
             if !self.quiet {
-                self.tell(format::message(message));
+                self.print(format::message(message));
             }
             if let Err(error) = taken {
-                self.tell(format!("{} refuses: {error}", message.to));
+                self.print(format!("{} refuses: {error}", message.to));
             }
         }
-        for (id, event) in heard {
+        for (id, event) in recorded {
             if let Some(line) = format::event(id, &event) {
-                self.tell(line);
+                self.print(line);
             }
         }
         Ok(effect)
@@ -436,7 +436,7 @@ impl Story {
                 _ => Action::Again { from, to, at },
             })?;
             if let Effect::Lost(message) = effect {
-                self.tell(format!("{} (lost)", format::message(&message)));
+                self.print(format!("{} (lost)", format::message(&message)));
             }
             return Ok(());
         }
@@ -444,11 +444,11 @@ impl Story {
         match name {
             "deliver" => self.deliver(wanted, count),
             "drop" => {
-                self.under_way(wanted).into_iter().try_for_each(|serial| self.lose(serial, true))
+                self.in_flight(wanted).into_iter().try_for_each(|serial| self.lose(serial, true))
             }
             _ => {
-                for serial in self.under_way(wanted) {
-                    if let Some((from, to, at)) = self.place(serial) {
+                for serial in self.in_flight(wanted) {
+                    if let Some((from, to, at)) = self.locate(serial) {
                         self.act(&Action::Again { from, to, at })?;
                     }
                 }
@@ -458,35 +458,35 @@ impl Story {
     }
 
     /// The serials of messages under way, in the order in which they were sent.
-    fn under_way(&self, wanted: impl Fn(&Message) -> bool) -> Vec<u64> {
+    fn in_flight(&self, wanted: impl Fn(&Message) -> bool) -> Vec<u64> {
         let Some(world) = &self.world else { return Vec::new() };
         let pairs = (0..world.nodes.len())
             .flat_map(|from| (0..world.nodes.len()).map(move |to| (from, to)));
-        let parcels = pairs.flat_map(|(from, to)| world.queue(from, to));
-        let wanted = parcels.filter(|parcel| wanted(&parcel.message));
-        let mut serials: Vec<_> = wanted.map(|parcel| parcel.serial).collect();
+        let packets = pairs.flat_map(|(from, to)| world.queue(from, to));
+        let wanted = packets.filter(|packet| wanted(&packet.message));
+        let mut serials: Vec<_> = wanted.map(|packet| packet.serial).collect();
         serials.sort_unstable();
         serials
     }
 
     /// Where a message is.
-    fn place(&self, serial: u64) -> Option<(PeerId, PeerId, usize)> {
+    fn locate(&self, serial: u64) -> Option<(PeerId, PeerId, usize)> {
         let world = self.world.as_ref()?;
         let count = world.nodes.len();
         (0..count * count).find_map(|pair| {
             let (from, to) = (pair / count, pair % count);
-            let mut parcels = world.queue(from, to).iter();
-            let at = parcels.position(|parcel| parcel.serial == serial)?;
+            let mut packets = world.queue(from, to).iter();
+            let at = packets.position(|packet| packet.serial == serial)?;
             Some((world.nodes[from].id, world.nodes[to].id, at))
         })
     }
 
-    fn lose(&mut self, serial: u64, tell: bool) -> Outcome {
-        let Some((from, to, at)) = self.place(serial) else { return Ok(()) };
+    fn lose(&mut self, serial: u64, print: bool) -> Outcome {
+        let Some((from, to, at)) = self.locate(serial) else { return Ok(()) };
         if let Effect::Lost(message) = self.act(&Action::Drop { from, to, at })?
-            && tell
+            && print
         {
-            self.tell(format!("{} (lost)", format::message(&message)));
+            self.print(format!("{} (lost)", format::message(&message)));
         }
         Ok(())
     }
@@ -500,9 +500,9 @@ impl Story {
             let Ok(node) = self.running(id) else { return Ok(()) };
             let fast_disk = !self.slow_disks.contains(&id);
             let fast_machine = !self.slow_machines.contains(&id);
-            let action = if fast_disk && node.writes_under_way() > 0 {
+            let action = if fast_disk && node.writes_in_flight() > 0 {
                 Action::Sync { peer: id, count: usize::MAX }
-            } else if fast_machine && node.applies_under_way() > 0 {
+            } else if fast_machine && node.applies_in_flight() > 0 {
                 Action::Apply { peer: id, count: usize::MAX }
             } else if fast_disk && fast_machine && node.may_install() {
                 Action::Install(id)
@@ -518,8 +518,8 @@ impl Story {
         for id in self.ids() {
             self.work(id)?;
         }
-        for serial in self.under_way(wanted).into_iter().take(count) {
-            let Some((from, to, at)) = self.place(serial) else { continue };
+        for serial in self.in_flight(wanted).into_iter().take(count) {
+            let Some((from, to, at)) = self.locate(serial) else { continue };
             if self.running(to).is_err() || self.cut.contains(&(from, to)) {
                 self.lose(serial, false)?;
             } else {
@@ -531,10 +531,10 @@ impl Story {
     }
 
     fn settle(&mut self) -> Outcome {
-        const ROUNDS: usize = 1000;
-        for _ in 0..ROUNDS {
+        const MAX_ROUNDS: usize = 1000;
+        for _ in 0..MAX_ROUNDS {
             self.deliver(|_| true, usize::MAX)?;
-            if self.under_way(|_| true).is_empty() {
+            if self.in_flight(|_| true).is_empty() {
                 return Ok(());
             }
         }
@@ -542,9 +542,9 @@ impl Story {
     }
 
     /// Lets all nodes that reach each other say that they live, with every heartbeat.
-    fn beat(&mut self) -> Outcome {
+    fn exchange_liveness(&mut self) -> Outcome {
         let (now, every) = (self.world()?.now(), self.setup.config.heartbeat_interval);
-        if !self.setup.rests || !u128::from(now).is_multiple_of(every.as_nanos()) {
+        if !self.setup.quiesce || !u128::from(now).is_multiple_of(every.as_nanos()) {
             return Ok(());
         }
         for from in self.ids() {
@@ -552,8 +552,8 @@ impl Story {
                 if self.cut.contains(&(from, to)) || self.cut.contains(&(to, from)) {
                     continue;
                 }
-                for (_, step) in script::BEAT_STEPS {
-                    self.act(&Action::Beat { from, to, step })?;
+                for (_, step) in script::LIVENESS_STEPS {
+                    self.act(&Action::LivenessHeartbeat { from, to, step })?;
                 }
             }
         }
@@ -584,7 +584,7 @@ impl Story {
                 }
             }
             if how == "run" {
-                self.beat()?;
+                self.exchange_liveness()?;
                 self.settle()?;
             }
         }

@@ -7,7 +7,7 @@ use std::sync::Once;
 
 /// A promise of the protocol, or of this core.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Promise {
+pub enum Property {
     /// A term has at most one leader.
     OneLeaderPerTerm,
     /// A leader has the durable votes of every majority it needs.
@@ -52,7 +52,7 @@ pub enum Promise {
     /// A snapshot stands for committed state.
     SnapshotsAreCommitted,
     /// A peer accepts every message of a correct peer.
-    MessagesAreTaken,
+    MessagesAreAccepted,
     /// Every message that is sent can be decoded.
     MessagesAreReadable,
     /// When faults stop, the group works again within a bounded time.
@@ -64,7 +64,7 @@ pub enum Promise {
     },
 }
 
-impl Promise {
+impl Property {
     /// The promise's name, without the place of a panic.
     pub fn name(&self) -> String {
         let name = format!("{self:?}");
@@ -75,13 +75,13 @@ impl Promise {
 /// A broken promise, in a sentence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    pub promise: Promise,
-    pub sentence: String,
+    pub property: Property,
+    pub message: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.promise.name(), self.sentence)
+        write!(f, "{}: {}", self.property.name(), self.message)
     }
 }
 
@@ -91,8 +91,8 @@ impl std::error::Error for Violation {}
 pub type Checked<T = ()> = Result<T, Violation>;
 
 /// Returns a violation with this sentence unless the promise is kept.
-pub fn ensure(kept: bool, promise: Promise, sentence: impl FnOnce() -> String) -> Checked {
-    if kept { Ok(()) } else { Err(Violation { promise, sentence: sentence() }) }
+pub fn ensure(kept: bool, property: Property, message: impl FnOnce() -> String) -> Checked {
+    if kept { Ok(()) } else { Err(Violation { property, message: message() }) }
 }
 
 thread_local! {
@@ -124,18 +124,18 @@ pub fn catching<T>(body: impl FnOnce() -> Checked<T>) -> Checked<T> {
     let caught = CAUGHT.replace(before).flatten();
     result.unwrap_or_else(|_| {
         let place = "an unknown place".into();
-        let unknown = Violation { promise: Promise::NoPanic { place }, sentence: "?".into() };
+        let unknown = Violation { property: Property::NoPanic { place }, message: "?".into() };
         Err(caught.unwrap_or(unknown))
     })
 }
 
 fn panicked(info: &panic::PanicHookInfo<'_>) -> Violation {
-    let said = info.payload();
-    let said = said.downcast_ref::<&str>().copied().map(str::to_owned);
-    let said = said.or_else(|| info.payload().downcast_ref::<String>().cloned());
-    let said = said.unwrap_or_default();
-    let sentence = said.lines().next().unwrap_or_default().to_owned();
+    let text = info.payload();
+    let text = text.downcast_ref::<&str>().copied().map(str::to_owned);
+    let text = text.or_else(|| info.payload().downcast_ref::<String>().cloned());
+    let text = text.unwrap_or_default();
+    let message = text.lines().next().unwrap_or_default().to_owned();
     let place = info.location().map(ToString::to_string).unwrap_or_default();
-    let sentence = format!("{sentence} ({place})");
-    Violation { promise: Promise::NoPanic { place }, sentence }
+    let message = format!("{message} ({place})");
+    Violation { property: Property::NoPanic { place }, message }
 }

@@ -9,18 +9,18 @@ use esker_raft::{
     StepError, Term, Time, TransferError,
 };
 
-use super::action::{Action, BeatStep};
+use super::action::{Action, LivenessStep};
 use super::checks::Checks;
 use super::driver::{Event, Node};
 use super::setup::{EPOCH, Setup, TRUE_RATE};
-use super::violation::{Checked, Promise, Violation, ensure};
+use super::violation::{Checked, Property, Violation, ensure};
 
 /// One in this many messages is encoded and decoded on its way. That tests the codec as well as all
 /// messages would, and is cheaper.
-const ENCODED: u64 = 16;
+const ENCODE_ONE_IN: u64 = 16;
 
 /// A message under way.
-pub struct Parcel {
+pub struct Packet {
     /// A number that rises with every message of a world.
     pub serial: u64,
     pub message: Message,
@@ -116,11 +116,11 @@ pub enum Effect {
 
 /// What one node says to another.
 #[derive(Clone, Copy, Default)]
-struct Beat {
+struct LivenessHeartbeat {
     /// The start of the sender, and its time.
     sent: Option<(u64, Time)>,
     /// The same, and the number of the promise.
-    answer: Option<(u64, Time, u64)>,
+    reply: Option<(u64, Time, u64)>,
 }
 
 /// A cluster.
@@ -130,14 +130,14 @@ pub struct World {
     /// Peers with a busy driver, and the term that each led when that began.
     held: Vec<Option<Option<Term>>>,
     /// The messages under way from each peer to each, in the order of sending.
-    queues: Vec<VecDeque<Parcel>>,
+    queues: Vec<VecDeque<Packet>>,
     serials: u64,
     /// The newest beat from each node to each, and the newest answer.
-    beats: Vec<Beat>,
+    liveness: Vec<LivenessHeartbeat>,
     /// The messages that were sent since this was last emptied.
     pub posted: Vec<Posted>,
     /// The events since this was last emptied, if they are recorded.
-    pub heard: Option<Vec<(PeerId, Event)>>,
+    pub recorded: Option<Vec<(PeerId, Event)>>,
     /// Whether a message that is refused breaks a promise. A story may send messages that no
     /// correct peer would send.
     pub strict: bool,
@@ -161,9 +161,9 @@ impl World {
             held: vec![None; count],
             queues: (0..count * count).map(|_| VecDeque::new()).collect(),
             serials: 0,
-            beats: vec![Beat::default(); count * count],
+            liveness: vec![LivenessHeartbeat::default(); count * count],
             posted: Vec::new(),
-            heard: None,
+            recorded: None,
             strict: true,
         }
     }
@@ -225,11 +225,11 @@ impl World {
     }
 
     /// The messages under way between two nodes.
-    pub fn queue(&self, from: usize, to: usize) -> &VecDeque<Parcel> {
+    pub fn queue(&self, from: usize, to: usize) -> &VecDeque<Packet> {
         &self.queues[from * self.nodes.len() + to]
     }
 
-    fn queue_mut(&mut self, from: PeerId, to: PeerId) -> Option<&mut VecDeque<Parcel>> {
+    fn queue_mut(&mut self, from: PeerId, to: PeerId) -> Option<&mut VecDeque<Packet>> {
         let (from, to) = (self.at(from)?, self.at(to)?);
         let count = self.nodes.len();
         self.queues.get_mut(from * count + to)
@@ -261,7 +261,7 @@ impl World {
         }
         let Some(at) = self.running(peer) else { return Ok(Effect::Nothing) };
         let effect = self.act(at, action)?;
-        self.look(at)?;
+        self.collect_and_check(at)?;
         Ok(effect)
     }
 
@@ -301,7 +301,7 @@ impl World {
                     return Ok(Effect::Nothing);
                 }
                 let index = node.group().commit_index();
-                self.checks.summary.reads_at_rest += u64::from(node.rests);
+                self.checks.summary.quiescent_reads += u64::from(node.quiesce);
                 self.checks.lease_read(&self.nodes, at, index)?;
                 return Ok(Effect::Leased(index));
             }
@@ -324,7 +324,9 @@ impl World {
                 self.checks.crashed(at);
             }
             Action::Unreachable { other, .. } => node.unreachable(*other),
-            Action::Beat { from, to, step } => self.beat(at, *from, *to, *step),
+            Action::LivenessHeartbeat { from, to, step } => {
+                self.exchange_liveness(at, *from, *to, *step)
+            }
             Action::Pass(_)
             | Action::Deliver { .. }
             | Action::Drop { .. }
@@ -334,27 +336,27 @@ impl World {
         Ok(Effect::None)
     }
 
-    fn beat(&mut self, at: usize, from: PeerId, to: PeerId, step: BeatStep) {
+    fn exchange_liveness(&mut self, at: usize, from: PeerId, to: PeerId, step: LivenessStep) {
         let now = self.local(at);
         let (Some(one), Some(other)) = (self.at(from), self.at(to)) else { return };
-        let beat = &mut self.beats[one * self.nodes.len() + other];
-        let Some(beats) = &self.nodes[at].beats else { return };
-        let mut promises = beats.promises();
+        let heartbeat = &mut self.liveness[one * self.nodes.len() + other];
+        let Some(liveness) = &self.nodes[at].liveness else { return };
+        let mut tracker = liveness.tracker();
         match step {
             // One whose driver is busy does not live, as far as others can tell.
-            BeatStep::Sent if self.held[at].is_none() => {
-                promises.add_recipient(to.0, now);
-                beat.sent = Some((promises.start(), now));
+            LivenessStep::Sent if self.held[at].is_none() => {
+                tracker.add_recipient(to.0, now);
+                heartbeat.sent = Some((tracker.start(), now));
             }
-            BeatStep::Sent => {}
-            BeatStep::Heard => {
-                let Some((start, sent)) = beat.sent else { return };
-                let number = promises.on_heartbeat(from.0, start, now);
-                beat.answer = number.map(|number| (start, sent, number));
+            LivenessStep::Sent => {}
+            LivenessStep::Received => {
+                let Some((start, sent)) = heartbeat.sent else { return };
+                let number = tracker.on_heartbeat(from.0, start, now);
+                heartbeat.reply = number.map(|number| (start, sent, number));
             }
-            BeatStep::Answered => {
-                if let Some((start, sent, number)) = beat.answer {
-                    promises.on_heartbeat_reply(to.0, start, sent, number, now);
+            LivenessStep::Acked => {
+                if let Some((start, sent, number)) = heartbeat.reply {
+                    tracker.on_heartbeat_reply(to.0, start, sent, number, now);
                 }
             }
         }
@@ -412,7 +414,7 @@ impl World {
             self.nodes[at].restart(now);
         }
         self.checks.restarted(&self.nodes[at], at)?;
-        self.look(at)?;
+        self.collect_and_check(at)?;
         Ok(Effect::None)
     }
 
@@ -439,19 +441,19 @@ impl World {
         let snapshot = matches!(message.body, MessageBody::InstallSnapshot { .. });
         self.checks.summary.delivered += 1;
         self.checks.summary.reordered += u64::from(position > 0);
-        let listening = self.heard.is_some();
+        let listening = self.recorded.is_some();
         let copy = listening.then(|| message.clone());
         let taken = self.nodes[at].step(now, message);
         if let Err(refusal) = &taken
             && self.strict
         {
-            let sentence = format!("peer {to} refused a message of {from}: {refusal}");
-            return Err(Violation { promise: Promise::MessagesAreTaken, sentence });
+            let message = format!("peer {to} refused a message of {from}: {refusal}");
+            return Err(Violation { property: Property::MessagesAreAccepted, message });
         }
         if snapshot {
             self.report_snapshot(from, to, SnapshotOutcome::Delivered);
         }
-        self.look(at)?;
+        self.collect_and_check(at)?;
         Ok(copy.map_or(Effect::None, |message| Effect::Delivered(message, taken)))
     }
 
@@ -466,7 +468,7 @@ impl World {
 
     fn double(&mut self, from: PeerId, to: PeerId, position: usize) -> Effect {
         let message = self.queue_mut(from, to).and_then(|queue| queue.get(position));
-        let Some(message) = message.map(|parcel| parcel.message.clone()) else {
+        let Some(message) = message.map(|packet| packet.message.clone()) else {
             return Effect::Nothing;
         };
         self.checks.summary.doubled += 1;
@@ -481,11 +483,11 @@ impl World {
     }
 
     /// Takes a peer's output, and checks the peer.
-    fn look(&mut self, at: usize) -> Checked {
+    fn collect_and_check(&mut self, at: usize) -> Checked {
         if !self.nodes[at].is_up() {
             return Ok(());
         }
-        self.checks.summary.rests += u64::from(self.nodes[at].has_come_to_rest());
+        self.checks.summary.quiesced += u64::from(self.nodes[at].take_quiesced());
         match self.held[at] {
             None => self.collect(at, true),
             Some(_) if self.is_known(at) => self.checks.inspect(&self.nodes, at, &self.time, true),
@@ -514,8 +516,10 @@ impl World {
                 self.post(at)?;
             }
         }
-        match &mut self.heard {
-            Some(heard) => heard.extend(events.drain(..).map(|event| (self.nodes[at].id, event))),
+        match &mut self.recorded {
+            Some(recorded) => {
+                recorded.extend(events.drain(..).map(|event| (self.nodes[at].id, event)))
+            }
             None => events.clear(),
         }
         self.nodes[at].events = events;
@@ -530,7 +534,7 @@ impl World {
         let mut outgoing = std::mem::take(&mut self.nodes[at].outgoing);
         for message in outgoing.drain(..) {
             self.checks.sent(&self.nodes, at, &message)?;
-            let message = match self.serials.is_multiple_of(ENCODED) {
+            let message = match self.serials.is_multiple_of(ENCODE_ONE_IN) {
                 true => encoded(message)?,
                 false => message,
             };
@@ -546,7 +550,7 @@ impl World {
         let kind = Kind::of(&message.body);
         // A message to a peer that this world does not have is dropped.
         let Some(queue) = self.queue_mut(from, to) else { return };
-        queue.push_back(Parcel { serial, message });
+        queue.push_back(Packet { serial, message });
         self.serials += 1;
         self.posted.push(Posted { from, to, serial, kind });
     }
@@ -556,7 +560,7 @@ fn encoded(message: Message) -> Checked<Message> {
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     let decoded = Message::decode(Bytes::from(bytes));
-    ensure(decoded.as_ref() == Ok(&message), Promise::MessagesAreReadable, || {
+    ensure(decoded.as_ref() == Ok(&message), Property::MessagesAreReadable, || {
         format!("{message:?} was encoded, and decoded as {decoded:?}")
     })?;
     Ok(message)

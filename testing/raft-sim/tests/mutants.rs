@@ -9,7 +9,7 @@ use esker_raft::{
 };
 use esker_raft_simulator as simulator;
 use simulator::driver::{Disk, EntryLog, GROUP, Machine, Node, Settings};
-use simulator::{Fleet, Run, Theme, Violation, shrink};
+use simulator::{Run, SeedRunner, Theme, Violation, shrink};
 
 /// As many steps as the simulator's program takes by default.
 const STEPS: u64 = 10_000;
@@ -35,7 +35,7 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
         Bug::SendVoteBeforeSync => (By(Theme::Elections, 4), &["VotesAreDurable"]),
         Bug::CampaignBeforeSync => (By(Theme::Elections, 4), &["VotesAreDurable"]),
         Bug::VoteForStaleLog => (By(Theme::Elections, 20), &["LeaderIsComplete"]),
-        Bug::SplitCrossingPreVotes => (Trace("crossed_pre_votes"), &[]),
+        Bug::SplitVoteOnCrossedPreVotes => (Trace("crossed_pre_votes"), &[]),
         Bug::CommitOlderTermByCount => (By(Theme::Elections, 20), &["CommitsOwnTermOnly"]),
         Bug::SkipLogMatchCheck => (By(Theme::Partitions, 20), &["LogsMatch", "NoPanic"]),
         Bug::TruncateOnEveryAppend => {
@@ -79,20 +79,20 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
         Bug::AssumeSoleVoterBeforeApply => (Trace("lone_voter_that_has_not_applied"), &[]),
         Bug::RenewLeaseOnUnstampedAck => (Trace("snapshot_acknowledged_late"), &[]),
         Bug::QuiesceWithoutSupport => {
-            (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
+            (By(Theme::Quiescence, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }
         Bug::KeepSupportAfterWake => {
-            (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
+            (By(Theme::Quiescence, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }
         Bug::EndSupportOnOldMessage => {
-            (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
+            (By(Theme::Quiescence, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }
         Bug::KeepSupportEpochAfterSilence => (Trace("quiesce"), &[]),
         Bug::ReuseSupportEpochAfterRestart => {
-            (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
+            (By(Theme::Quiescence, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }
         Bug::RenewLeaseAcrossSupportEpochs => {
-            (By(Theme::Rest, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
+            (By(Theme::Quiescence, 2_000), &["LeaseExcludesOthers", "ReadsAreFresh"])
         }
         Bug::VoteInLease => (By(Theme::Leases, 10), &["LeaseExcludesOthers"]),
         _ => panic!("{bug:?} is not in the core"),
@@ -100,12 +100,12 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
 }
 
 /// Whether a trace differs from its record.
-fn ends_otherwise(name: &str) -> bool {
+fn differs_from_recording(name: &str) -> bool {
     let path = format!("{}/../../raft/tests/traces/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let recorded = std::fs::read_to_string(path).expect("the trace is there");
-    let mut story = simulator::Story::default();
-    let told = simulator::catching(|| Ok(goldenscript::generate(&mut story, &recorded)));
-    !matches!(told, Ok(Ok(told)) if told == recorded)
+    let mut trace = simulator::Trace::default();
+    let output = simulator::catching(|| Ok(goldenscript::generate(&mut trace, &recorded)));
+    !matches!(output, Ok(Ok(output)) if output == recorded)
 }
 
 /// A follower has 2, 3 and 4 of a leader of term 2. Another, of term 3, shares 2 and 3 with it, has
@@ -123,7 +123,7 @@ fn a_follower_commits_what_was_not_verified() -> bool {
         priority: 0,
         seed: 1,
         lazy_sync: false,
-        rests: false,
+        quiesce: false,
     };
     let mut follower = Node::create(PeerId(1), settings, disk, Time(1));
     let mut append =
@@ -148,9 +148,9 @@ fn a_follower_commits_what_was_not_verified() -> bool {
 
 /// Runs a theme's first seeds on all cores, with a bug or with none.
 fn seek(theme: Theme, seeds: u64, bug: Option<Bug>) -> Option<(Run, Violation)> {
-    let threads = Fleet::cores();
-    let fleet = Fleet { from: 0, seeds, steps: STEPS, theme: Some(theme), threads };
-    fleet.run(|| plant(bug), |_| {}).err()
+    let threads = SeedRunner::cores();
+    let runner = SeedRunner { from: 0, seeds, steps: STEPS, theme: Some(theme), threads };
+    runner.run(|| plant(bug), |_| {}).err()
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn every_bug_is_found() {
             (found, _) => {
                 let breaks = || match found {
                     Hand(breaks) => breaks(),
-                    Trace(name) => ends_otherwise(name),
+                    Trace(name) => differs_from_recording(name),
                     By(..) => false,
                 };
                 assert!(!breaks(), "{bug:?} is not planted, and something breaks");
@@ -180,8 +180,8 @@ fn every_bug_is_found() {
         match seek(theme, seeds, Some(bug)) {
             Some((run, violation)) => {
                 println!("{bug:?}: seed {} of {}: {violation}", run.seed, theme.name());
-                if !expected.contains(&violation.promise.name().as_str()) {
-                    missed.push(format!("{bug:?} broke {}", violation.promise.name()));
+                if !expected.contains(&violation.property.name().as_str()) {
+                    missed.push(format!("{bug:?} broke {}", violation.property.name()));
                 }
             }
             None => missed.push(format!("{bug:?} was not found in {seeds} seeds")),
@@ -196,7 +196,7 @@ fn every_bug_is_found() {
 }
 
 #[test]
-fn a_run_that_breaks_a_promise_is_cut_down_to_a_script_that_replays_it() {
+fn a_failing_run_shrinks_to_a_script_that_replays_it() {
     // Each run takes thousands of actions. How many are left depends on the run, too, so each bug has
     // the first seed that is tried, and the most that the shortened run may have.
     let cases = [
@@ -214,15 +214,15 @@ fn a_run_that_breaks_a_promise_is_cut_down_to_a_script_that_replays_it() {
         let short = shrink(&recording);
         let (before, after) = (recording.actions.len(), short.actions.len());
         println!("{bug:?}: {before} actions became {after}");
-        assert_eq!(short.violation.promise, recording.violation.promise);
+        assert_eq!(short.violation.property, recording.violation.property);
         assert!(after <= most, "{after} actions are too many to read for {bug:?}");
 
-        let mut story = simulator::Story::default();
+        let mut trace = simulator::Trace::default();
         let script = short.script();
-        let ended = simulator::catching(|| Ok(goldenscript::generate(&mut story, &script)));
-        let broken = story.violation.or(ended.err());
-        let promise = broken.map(|violation| violation.promise);
-        assert_eq!(promise, Some(short.violation.promise), "{bug:?}:\n{script}");
+        let ended = simulator::catching(|| Ok(goldenscript::generate(&mut trace, &script)));
+        let broken = trace.violation.or(ended.err());
+        let property = broken.map(|violation| violation.property);
+        assert_eq!(property, Some(short.violation.property), "{bug:?}:\n{script}");
         plant(None);
     }
 }

@@ -1,7 +1,7 @@
 //! A thousand clusters under every fault that a seed can produce. The program
 //! runs any number of them: `cargo run --release -p esker-raft-simulator`.
 
-use esker_raft_simulator::{Fleet, Run, Story, Summary, Theme, tell_action};
+use esker_raft_simulator::{Run, SeedRunner, Summary, Theme, Trace, format_action};
 
 const SEEDS: u64 = 1_000;
 const STEPS: u64 = 10_000;
@@ -9,8 +9,8 @@ const STEPS: u64 = 10_000;
 fn run(theme: Option<Theme>, seeds: u64) -> Summary {
     let seeds = esker_testing::seeds(seeds);
     let (from, seeds) = (seeds.start, seeds.end - seeds.start);
-    let fleet = Fleet { from, seeds, steps: STEPS, theme, threads: Fleet::cores() };
-    let summary = fleet.run(|| {}, |_| {}).unwrap_or_else(|(run, violation)| {
+    let runner = SeedRunner { from, seeds, steps: STEPS, theme, threads: SeedRunner::cores() };
+    let summary = runner.run(|| {}, |_| {}).unwrap_or_else(|(run, violation)| {
         let theme = run.theme.map(|theme| format!(" --profile {}", theme.name()));
         panic!(
             "seed {} broke a promise: {violation}\ncut it down with: cargo run --release -p \
@@ -25,7 +25,7 @@ fn run(theme: Option<Theme>, seeds: u64) -> Summary {
 }
 
 #[test]
-fn no_fault_breaks_a_promise_and_every_kind_of_thing_happens() {
+fn no_fault_violates_a_property_and_every_kind_of_event_occurs() {
     let summary = run(None, SEEDS);
     let runs = esker_testing::seeds(SEEDS).count() as u64;
     assert_eq!((summary.runs, summary.steps), (runs, runs * STEPS));
@@ -53,9 +53,9 @@ fn no_fault_breaks_a_promise_and_every_kind_of_thing_happens() {
         assert!(count >= least, "only {count} {what}, and {least} are the least");
     }
     assert!(
-        summary.hopeless * 20 <= runs.max(SEEDS),
+        summary.unrecoverable * 20 <= runs.max(SEEDS),
         "{} groups were beyond help",
-        summary.hopeless
+        summary.unrecoverable
     );
 }
 
@@ -75,24 +75,24 @@ fn a_seed_gives_the_same_run_every_time() {
 }
 
 #[test]
-fn a_run_told_as_a_script_happens_again_word_for_word() {
+fn a_run_replayed_as_a_script_gives_the_same_output() {
     for seed in 0..44 {
         let run = Run { seed, steps: 1_000, theme: None };
-        let (mut script, mut told) = (String::new(), String::new());
-        run.follow(|founding, action, what| {
-            script += &action.map_or_else(|| founding.to_owned(), tell_action);
+        let (mut script, mut output) = (String::new(), String::new());
+        run.follow(|setup_line, action, what| {
+            script += &action.map_or_else(|| setup_line.to_owned(), format_action);
             script.push('\n');
-            told += what;
+            output += what;
             true
         });
-        let mut story = Story::default();
-        goldenscript::generate(&mut story, &(script + "---\n")).expect("the script runs");
-        let again = story.so_far();
+        let mut trace = Trace::default();
+        goldenscript::generate(&mut trace, &(script + "---\n")).expect("the script runs");
+        let again = trace.so_far();
         // Commands print a little more than the effects.
         let more = ["keeps its log from", ", durable ", "(lost)"];
         let shown = |line: &&str| more.into_iter().any(|more| line.contains(more));
         let mut again = again.lines().filter(|line| !shown(line));
-        for line in told.lines() {
+        for line in output.lines() {
             assert_eq!(again.next(), Some(line), "seed {seed}");
         }
         assert_eq!(again.next(), None, "seed {seed} tells more");

@@ -3,7 +3,7 @@
 use esker_raft::{LogIndex, PeerId, RoleKind, Term};
 
 use super::super::driver::Node;
-use super::super::violation::{Checked, Promise, ensure};
+use super::super::violation::{Checked, Property, ensure};
 
 /// The leader, and every peer's vote, in every term.
 pub struct Elections {
@@ -40,7 +40,7 @@ impl Elections {
         // have no effect. With the term on its disk, the peer never asks for votes in that term
         // again.
         let stands = node.role() == Some(RoleKind::Candidate) && disk.hard_state.term == term;
-        ensure(!stands || there == Some(last.1), Promise::VotesAreDurable, || {
+        ensure(!stands || there == Some(last.1), Property::VotesAreDurable, || {
             format!("peer {} asks for votes with {}@{} not on its disk", node.id, last.0, last.1)
         })?;
         self.voted(node, at, term, node.id)
@@ -57,7 +57,7 @@ impl Elections {
         let durable = node.disk.borrow().hard_state;
         ensure(
             durable.term > term || (durable.term, durable.vote) == (term, Some(to)),
-            Promise::VotesAreDurable,
+            Property::VotesAreDurable,
             || {
                 let id = node.id;
                 format!(
@@ -69,7 +69,7 @@ impl Elections {
 
     fn voted(&mut self, node: &Node, at: usize, term: Term, to: PeerId) -> Checked {
         let known = *slot(&mut self.votes[at], term).get_or_insert(to);
-        ensure(known == to, Promise::OneVotePerTerm, || {
+        ensure(known == to, Property::OneVotePerTerm, || {
             format!("peer {} voted for {known} and for {to} in term {term}", node.id)
         })
     }
@@ -89,15 +89,15 @@ impl Elections {
     pub fn elected(&mut self, nodes: &[Node], at: usize, term: Term, fresh: bool) -> Checked<bool> {
         let node = &nodes[at];
         let leader = slot(&mut self.leaders, term);
-        let news = leader.is_none();
+        let is_new = leader.is_none();
         let known = *leader.get_or_insert(node.id);
-        ensure(known == node.id, Promise::OneLeaderPerTerm, || {
+        ensure(known == node.id, Property::OneLeaderPerTerm, || {
             format!("term {term} has two leaders, {known} and {}", node.id)
         })?;
-        if news && fresh {
+        if is_new && fresh {
             self.has_majorities(nodes, at, term)?;
         }
-        Ok(news)
+        Ok(is_new)
     }
 
     /// Whether the peer has the votes of all majorities in the configuration that it has applied.
@@ -115,7 +115,7 @@ impl Elections {
             let vote = votes.and_then(|votes| votes.get(term.0 as usize)).copied().flatten();
             vote == Some(node.id)
         };
-        ensure(super::members::is_majority(members, voted), Promise::ElectedByMajorities, || {
+        ensure(super::members::is_majority(members, voted), Property::ElectedByMajorities, || {
             format!("peer {} leads term {term} without the durable votes for it", node.id)
         })
     }

@@ -7,7 +7,7 @@ use esker_raft::{Entry, LogIndex, Payload, Term};
 
 use super::super::driver::Node;
 use super::super::summary::Summary;
-use super::super::violation::{Checked, Promise, ensure};
+use super::super::violation::{Checked, Property, ensure};
 
 /// A write that waits until the peer that proposed it has applied it.
 struct Write {
@@ -66,7 +66,7 @@ impl History {
         committed: LogIndex,
         summary: &mut Summary,
     ) -> Checked {
-        ensure(index >= committed, Promise::ReadsAreFresh, || {
+        ensure(index >= committed, Property::ReadsAreFresh, || {
             format!(
                 "peer {} reads by its lease at {index}, but {committed} is committed elsewhere",
                 node.id
@@ -74,7 +74,7 @@ impl History {
         })?;
         let (id, floor, index) = (None, self.ended, Some(index));
         self.reads[at].push(Read { id, committed, floor, index });
-        self.answer_reads(node, at, summary)
+        self.complete_reads(node, at, summary)
     }
 
     /// Checks the index from which on a read may be served, as ReadIndex
@@ -90,18 +90,18 @@ impl History {
         let mut reads = self.reads[at].iter_mut();
         let waiting = reads.find(|read| read.id == Some(id) && read.index.is_none());
         let Some(read) = waiting else {
-            let (promise, id) = (Promise::Linearizable, node.id);
-            return ensure(false, promise, || format!("a read at peer {id} was answered twice"));
+            let (property, id) = (Property::Linearizable, node.id);
+            return ensure(false, property, || format!("a read at peer {id} was answered twice"));
         };
         let committed = read.committed;
         read.index = Some(index);
-        ensure(index >= committed, Promise::ReadsAreFresh, || {
+        ensure(index >= committed, Property::ReadsAreFresh, || {
             let at = node.id;
             format!(
                 "read {id} at peer {at} may be served at {index}, but {committed} was committed when it began"
             )
         })?;
-        self.answer_reads(node, at, summary)
+        self.complete_reads(node, at, summary)
     }
 
     pub fn read_failed(&mut self, at: usize, id: u64) {
@@ -128,12 +128,12 @@ impl History {
         if !self.writes[at].is_empty() {
             self.acknowledge_writes(node, at, entry, summary)?;
         }
-        self.answer_reads(node, at, summary)
+        self.complete_reads(node, at, summary)
     }
 
     fn stays(&self, node: &Node, entry: &Entry) -> Checked {
         let known = self.acknowledged.get(entry.index.0 as usize).copied().flatten();
-        ensure(known.is_none_or(|term| term == entry.term), Promise::AcknowledgedStays, || {
+        ensure(known.is_none_or(|term| term == entry.term), Property::AcknowledgedStays, || {
             let (index, term) = (entry.index, entry.term);
             format!(
                 "the write at {index} was acknowledged, and peer {} applied {index}@{term}",
@@ -169,7 +169,7 @@ impl History {
         }
         self.acknowledged[place] = Some(term);
         self.ended = self.ended.max(index);
-        ensure(index > floor, Promise::Linearizable, || {
+        ensure(index > floor, Property::Linearizable, || {
             format!(
                 "a write at peer {} took effect at {index}, but {floor} was seen before it began",
                 node.id
@@ -177,7 +177,7 @@ impl History {
         })
     }
 
-    fn answer_reads(&mut self, node: &Node, at: usize, summary: &mut Summary) -> Checked {
+    fn complete_reads(&mut self, node: &Node, at: usize, summary: &mut Summary) -> Checked {
         if self.reads[at].is_empty() {
             return Ok(());
         }
@@ -206,7 +206,7 @@ impl History {
         if ended {
             self.ended = self.ended.max(result);
         }
-        ensure(broken.is_none(), Promise::Linearizable, || {
+        ensure(broken.is_none(), Property::Linearizable, || {
             let floor = broken.unwrap_or_default();
             format!("a read at peer {} saw {result}, but {floor} was seen before it began", node.id)
         })

@@ -5,7 +5,7 @@ use esker_raft::{Entry, LogIndex, Payload, PeerId, Term};
 
 use super::super::driver::Node;
 use super::super::summary::Summary;
-use super::super::violation::{Checked, Promise, ensure};
+use super::super::violation::{Checked, Property, ensure};
 use super::members::is_majority;
 
 /// An entry that was in some log, and the term of the entry before it.
@@ -88,14 +88,14 @@ impl Logs {
             known.push(Appended { term, payload: payload.clone(), before });
             return Ok(());
         };
-        ensure(known.payload == entry.payload, Promise::LogsMatch, || {
+        ensure(known.payload == entry.payload, Property::LogsMatch, || {
             format!(
                 "two entries are called {}@{}, one at peer {}",
                 entry.index, entry.term, node.id
             )
         })?;
         let agree = known.before.is_none() || before.is_none() || known.before == before;
-        ensure(agree, Promise::LogsMatch, || {
+        ensure(agree, Property::LogsMatch, || {
             let name = format!("{}@{}", entry.index, entry.term);
             format!("entry {name} follows different entries, one of them at peer {}", node.id)
         })
@@ -110,7 +110,7 @@ impl Logs {
         summary: &mut Summary,
     ) -> Checked {
         let before = std::mem::replace(&mut self.commits[at], commit);
-        ensure(commit >= before, Promise::CommitNeverFalls, || {
+        ensure(commit >= before, Property::CommitNeverFalls, || {
             format!("the commit index of peer {} fell from {before} to {commit}", node.id)
         })?;
         // The first peer to know of a commit is the leader, which counts only entries of its own
@@ -124,7 +124,7 @@ impl Logs {
                 summary.committed += 1;
             }
             let known = known.get_or_insert(Committed { term, by }).term;
-            ensure(known == term, Promise::OneEntryCommitted, || {
+            ensure(known == term, Property::OneEntryCommitted, || {
                 let id = node.id;
                 format!("{index}@{known} is committed, and at peer {id} {index}@{term} is")
             })?;
@@ -135,11 +135,11 @@ impl Logs {
 
     /// Checks the node that is the first to know that `commit` is committed. It must lead, and the
     /// entry must be of its own term and durable on every majority.
-    pub fn counted_well(&self, nodes: &[Node], at: usize, commit: LogIndex) -> Checked {
+    pub fn check_first_commit(&self, nodes: &[Node], at: usize, commit: LogIndex) -> Checked {
         let node = &nodes[at];
         let (id, term) = (node.id, self.committed(commit).unwrap_or_default());
         let own = node.leads() && node.group.as_ref().is_some_and(|group| group.term() == term);
-        ensure(own, Promise::CommitsOwnTermOnly, || {
+        ensure(own, Property::CommitsOwnTermOnly, || {
             format!(
                 "{commit}@{term} was first committed by peer {id}, which did not lead that term"
             )
@@ -150,7 +150,7 @@ impl Logs {
         };
         ensure(
             is_majority(&node.machine.configuration, has),
-            Promise::CommittedIsOnMajorities,
+            Property::CommittedIsOnMajorities,
             || format!("peer {id} committed {commit}@{term}, which no majority has on its disks"),
         )
     }
@@ -184,7 +184,7 @@ impl Logs {
             None if index <= node.machine.index => return Ok(()),
             here => here,
         };
-        ensure(here == Some(known), Promise::LeaderIsComplete, || {
+        ensure(here == Some(known), Property::LeaderIsComplete, || {
             format!(
                 "peer {} leads term {term} without {index}@{known}, which is committed",
                 node.id
@@ -226,33 +226,33 @@ impl Logs {
             return Ok(());
         }
         let here = disk.log.term(index);
-        ensure(here.is_some(), Promise::AcknowledgedIsDurable, || {
+        ensure(here.is_some(), Property::AcknowledgedIsDurable, || {
             format!("peer {id} acknowledges {index}, but its disk ends at {}", disk.log.last().0)
         })?;
         let leads = |leader: &&Node| {
             leader.leads() && leader.group.as_ref().is_some_and(|group| group.term() == term)
         };
         let there = leader.filter(leads).and_then(|leader| leader.mirror.term(index));
-        ensure(there.is_none() || there == here, Promise::AcknowledgedIsDurable, || {
+        ensure(there.is_none() || there == here, Property::AcknowledgedIsDurable, || {
             let (here, there) = (here.unwrap_or_default(), there.unwrap_or_default());
             format!("peer {id} acknowledges {index}@{there}, but its disk has {index}@{here}")
         })
     }
 
     /// Checks an entry that is handed out to be applied.
-    pub fn handed(&self, node: &Node, index: LogIndex, term: Term) -> Checked {
+    pub fn emitted(&self, node: &Node, index: LogIndex, term: Term) -> Checked {
         let durable = node.disk.borrow().log.term(index);
         // By now the entry may already be applied and dropped.
         let durable = durable.is_none_or(|durable| durable == term)
             && (durable.is_some() || index <= node.disk.borrow().log.compacted().0);
-        ensure(durable, Promise::AppliedIsDurable, || {
+        ensure(durable, Property::AppliedIsDurable, || {
             format!("peer {} is to apply {index}@{term}, which is not on its disk", node.id)
         })?;
         self.is_committed(index, term)
     }
 
     pub fn is_committed(&self, index: LogIndex, term: Term) -> Checked {
-        ensure(self.committed(index) == Some(term), Promise::SnapshotsAreCommitted, || {
+        ensure(self.committed(index) == Some(term), Property::SnapshotsAreCommitted, || {
             format!("{index}@{term} is taken for committed, and is not")
         })
     }
@@ -273,7 +273,7 @@ impl Logs {
             return Ok(());
         }
         let known = *slot(&mut self.digests, machine.index).get_or_insert(machine.digest);
-        ensure(known == machine.digest, Promise::OneHistory, || {
+        ensure(known == machine.digest, Property::OneHistory, || {
             format!("peer {} applied another history up to {}", node.id, machine.index)
         })
     }

@@ -5,7 +5,7 @@ use esker_raft::{Configuration, Entry, LogIndex, Payload, PeerId, SnapshotMeta, 
 
 use super::super::driver::Node;
 use super::super::summary::Summary;
-use super::super::violation::{Checked, Promise, ensure};
+use super::super::violation::{Checked, Property, ensure};
 use super::log::Logs;
 
 /// Every configuration that was applied, and every change that was committed.
@@ -47,8 +47,8 @@ fn overlap(one: &Configuration, other: &Configuration) -> bool {
 }
 
 impl Members {
-    pub fn new(start: LogIndex, founders: &Configuration) -> Self {
-        Members { configurations: vec![(start, founders.clone())], changes: Vec::new() }
+    pub fn new(start: LogIndex, initial_members: &Configuration) -> Self {
+        Members { configurations: vec![(start, initial_members.clone())], changes: Vec::new() }
     }
 
     /// How many changes a peer has applied.
@@ -68,7 +68,7 @@ impl Members {
             entry.is_some_and(|entry| matches!(entry.payload, Payload::Change(_)))
         });
         let earlier = pending.next();
-        ensure(earlier.is_none(), Promise::OneChangeAtATime, || {
+        ensure(earlier.is_none(), Property::OneChangeAtATime, || {
             format!(
                 "leader {} appends a change as {}, and has not applied the one at {}",
                 node.id,
@@ -96,7 +96,7 @@ impl Members {
             return self.adopted(node);
         }
         let members = &node.machine.configuration;
-        ensure(overlap(before, members), Promise::ConfigurationsOverlap, || {
+        ensure(overlap(before, members), Property::ConfigurationsOverlap, || {
             format!(
                 "the configuration at {index} and the one before it can decide apart: \
                  {before:?}, {members:?}"
@@ -116,17 +116,17 @@ impl Members {
 
     /// Checks a configuration that a peer has from a change or a snapshot.
     pub fn adopted(&self, node: &Node) -> Checked {
-        self.is_the_one(node.machine.index, &node.machine.configuration, node.id)
+        self.check_configuration(node.machine.index, &node.machine.configuration, node.id)
     }
 
     /// Checks a snapshot that is sent.
     pub fn snapshot(&self, meta: &SnapshotMeta) -> Checked {
-        self.is_the_one(meta.index, &meta.configuration, PeerId(0))
+        self.check_configuration(meta.index, &meta.configuration, PeerId(0))
     }
 
-    fn is_the_one(&self, index: LogIndex, members: &Configuration, id: PeerId) -> Checked {
+    fn check_configuration(&self, index: LogIndex, members: &Configuration, id: PeerId) -> Checked {
         let known = self.as_of(index);
-        ensure(known == members, Promise::ConfigurationsOverlap, || {
+        ensure(known == members, Property::ConfigurationsOverlap, || {
             format!("as of {index} the members are {known:?}, but peer {id} has {members:?}")
         })
     }
@@ -137,7 +137,7 @@ impl Members {
         let Some(group) = &node.group else { return Ok(()) };
         let commit = group.commit_index();
         let (known, applied) = (self.known(commit), self.known(node.machine.index));
-        ensure(known <= applied, Promise::CandidatesKnowMembers, || {
+        ensure(known <= applied, Property::CandidatesKnowMembers, || {
             format!(
                 "peer {} campaigns with {known} changes committed and {applied} applied",
                 node.id
@@ -148,7 +148,7 @@ impl Members {
     /// Checks a peer that leads: it must be at most one change behind.
     pub fn elected(&self, node: &Node, term: Term) -> Checked {
         let (all, known) = (self.changes.len(), self.known(node.machine.index));
-        ensure(known + 1 >= all, Promise::CandidatesKnowMembers, || {
+        ensure(known + 1 >= all, Property::CandidatesKnowMembers, || {
             format!(
                 "peer {} leads term {term} with {known} of {all} committed changes applied",
                 node.id
@@ -170,7 +170,7 @@ impl Members {
         let others = nodes.iter().enumerate().filter(|(other, node)| *other != at && stands(node));
         for (_, other) in others {
             let (here, there) = (&one.machine.configuration, &other.machine.configuration);
-            ensure(here == there || overlap(here, there), Promise::ConfigurationsOverlap, || {
+            ensure(here == there || overlap(here, there), Property::ConfigurationsOverlap, || {
                 format!("peers {} and {} can both win: {here:?}, {there:?}", one.id, other.id)
             })?;
         }

@@ -161,7 +161,7 @@ pub struct Disk {
 }
 
 /// Entries that come with the first one that is read.
-const READ_AHEAD: u64 = 64;
+const READ_AHEAD_ENTRIES: u64 = 64;
 
 /// What the core reads back, by the first index of each read.
 #[derive(Clone, Debug, Default)]
@@ -227,7 +227,7 @@ impl LogReader for Borrowed {
             return Err(LogReadError::Compacted { index: low });
         }
         let mut reading = disk.reading.borrow_mut();
-        let is_near = |from: &LogIndex| (from.0..from.0 + READ_AHEAD).contains(&low.0);
+        let is_near = |from: &LogIndex| (from.0..from.0 + READ_AHEAD_ENTRIES).contains(&low.0);
         if disk.reads_later && !reading.done.iter().any(is_near) {
             reading.wanted.push(low);
             return Err(LogReadError::Pending { index: low });

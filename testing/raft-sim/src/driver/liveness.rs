@@ -7,36 +7,36 @@ use esker_raft::{Liveness, PeerId, Support, SupportStatus, SupportTracker, Time}
 
 /// One node's part.
 #[derive(Debug)]
-pub struct Beats {
+pub struct NodeLiveness {
     node: PeerId,
-    promises: Mutex<SupportTracker>,
+    tracker: Mutex<SupportTracker>,
 }
 
-impl Beats {
-    pub fn new(node: PeerId, start: u64, timeout: Duration) -> Beats {
-        Beats { node, promises: Mutex::new(SupportTracker::new(start, timeout)) }
+impl NodeLiveness {
+    pub fn new(node: PeerId, start: u64, timeout: Duration) -> NodeLiveness {
+        NodeLiveness { node, tracker: Mutex::new(SupportTracker::new(start, timeout)) }
     }
 
-    pub fn promises(&self) -> MutexGuard<'_, SupportTracker> {
+    pub fn tracker(&self) -> MutexGuard<'_, SupportTracker> {
         // A violated promise of the core panics, and is told as such.
-        self.promises.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Liveness for Beats {
+impl Liveness for NodeLiveness {
     fn node(&self) -> u64 {
         self.node.0
     }
 
     fn support_for(&self, node: u64, now: Time) -> Option<u64> {
-        self.promises().support_for(node, now)
+        self.tracker().support_for(node, now)
     }
 
     fn support_status(&self, given: Support, now: Time) -> SupportStatus {
-        self.promises().support_status(given, now)
+        self.tracker().support_status(given, now)
     }
 
     fn last_acked(&self, got: Support) -> Option<Time> {
-        self.promises().last_acked(got)
+        self.tracker().last_acked(got)
     }
 }

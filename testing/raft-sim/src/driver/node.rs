@@ -14,7 +14,7 @@ use esker_raft::{
 };
 
 use super::disk::{Borrowed, Disk, EntryLog, Machine, Reading};
-use super::liveness::Beats;
+use super::liveness::NodeLiveness;
 
 /// The group of every peer here.
 pub const GROUP: GroupId = GroupId(1);
@@ -32,7 +32,7 @@ pub struct Settings {
     /// came after them.
     pub lazy_sync: bool,
     /// Whether the group may rest.
-    pub rests: bool,
+    pub quiesce: bool,
 }
 
 /// An event at a peer that a story might report.
@@ -43,7 +43,7 @@ pub enum Event {
     /// An entry was added to the peer's log, and is on its way to the disk.
     Appended(Entry),
     /// A committed entry was handed out to be applied.
-    Handed(LogIndex, Term),
+    Emitted(LogIndex, Term),
     /// The peer's state machine applied an entry.
     Applied(Entry),
     /// The read with this id may be served once this index is applied.
@@ -73,9 +73,9 @@ pub struct Node {
     /// `None` while the peer is down.
     pub group: Option<Group<Borrowed>>,
     /// What this peer's node and the others say to each other, if the group may rest.
-    pub beats: Option<Arc<Beats>>,
+    pub liveness: Option<Arc<NodeLiveness>>,
     /// Whether this peer led and was at rest at the last look.
-    pub rests: bool,
+    pub quiesce: bool,
     pub machine: Machine,
     /// The log including the writes under way, as the core must see it.
     pub mirror: EntryLog,
@@ -100,8 +100,8 @@ impl Node {
             mirror: disk.log.clone(),
             disk: disk.shared(),
             group: None,
-            beats: None,
-            rests: false,
+            liveness: None,
+            quiesce: false,
             writes: VecDeque::new(),
             unsynced: Vec::new(),
             to_apply: VecDeque::new(),
@@ -116,16 +116,16 @@ impl Node {
         let mut group = group.expect("a new peer's disk makes sense");
         group.set_priority(node.settings.priority);
         node.group = Some(group);
-        node.begin_to_beat();
+        node.start_liveness();
         node
     }
 
-    fn begin_to_beat(&mut self) {
-        if let (true, Some(group)) = (self.settings.rests, &mut self.group) {
+    fn start_liveness(&mut self) {
+        if let (true, Some(group)) = (self.settings.quiesce, &mut self.group) {
             let timeout = self.settings.config.election_timeout;
-            let beats = Arc::new(Beats::new(self.id, self.incarnations + 1, timeout));
-            group.enable_quiescence(Arc::new(Box::new(beats.clone())));
-            self.beats = Some(beats);
+            let liveness = Arc::new(NodeLiveness::new(self.id, self.incarnations + 1, timeout));
+            group.enable_quiescence(Arc::new(Box::new(liveness.clone())));
+            self.liveness = Some(liveness);
         }
     }
 
@@ -147,8 +147,8 @@ impl Node {
     pub fn crash(&mut self, kept: usize) {
         let mut disk = self.disk.borrow_mut();
         let reported = self.unsynced.drain(..).map(|state| (Some(state), Entries::default()));
-        let under_way = self.writes.drain(..).map(|write| (write.hard_state, write.entries));
-        for (hard_state, entries) in reported.chain(under_way).take(kept) {
+        let in_flight = self.writes.drain(..).map(|write| (write.hard_state, write.entries));
+        for (hard_state, entries) in reported.chain(in_flight).take(kept) {
             disk.write(hard_state, &entries);
         }
         drop(disk);
@@ -159,7 +159,7 @@ impl Node {
         self.outgoing.clear();
         self.events.clear();
         self.group = None;
-        self.beats = None;
+        self.liveness = None;
     }
 
     /// Starts the peer again.
@@ -180,7 +180,7 @@ impl Node {
         let mut group = Group::new(self.identity(), self.config(), reader, restored, now)?;
         group.set_priority(self.settings.priority);
         self.group = Some(group);
-        self.begin_to_beat();
+        self.start_liveness();
         Ok(())
     }
 
@@ -201,8 +201,8 @@ impl Node {
     }
 
     pub fn tick(&mut self, now: Time) {
-        if let Some(beats) = &self.beats {
-            beats.promises().take_changes(now);
+        if let Some(liveness) = &self.liveness {
+            liveness.tracker().take_changes(now);
         }
         self.group().tick(now);
     }
@@ -238,21 +238,22 @@ impl Node {
     /// Whether the peer may serve a read without a message at this moment.
     pub fn has_lease(&self, now: Time) -> bool {
         let Some(group) = &self.group else { return false };
-        let at_rest = group.quiescent_lease().is_some_and(|rest| now < rest.lease_until());
-        at_rest || group.lease_until().is_some_and(|until| now < until)
+        let quiescent = group.quiescent_lease().is_some_and(|lease| now < lease.lease_until());
+        quiescent || group.lease_until().is_some_and(|until| now < until)
     }
 
     /// Whether this peer leads, and has come to rest since the last call.
-    pub fn has_come_to_rest(&mut self) -> bool {
-        let rests = self.leads() && self.group.as_ref().is_some_and(Group::is_quiescent);
-        let rested = std::mem::replace(&mut self.rests, rests);
-        rests && !rested
+    pub fn take_quiesced(&mut self) -> bool {
+        let quiesce = self.leads() && self.group.as_ref().is_some_and(Group::is_quiescent);
+        let rested = std::mem::replace(&mut self.quiesce, quiesce);
+        quiesce && !rested
     }
 
     /// When this peer needs its next tick.
     pub fn next_deadline(&self) -> Option<Time> {
-        let news = self.beats.as_ref().and_then(|beats| beats.promises().next_change());
-        [self.group.as_ref()?.next_deadline(), news].into_iter().flatten().min()
+        let next_change =
+            self.liveness.as_ref().and_then(|liveness| liveness.tracker().next_change());
+        [self.group.as_ref()?.next_deadline(), next_change].into_iter().flatten().min()
     }
 
     pub fn unreachable(&mut self, peer: PeerId) {
@@ -301,8 +302,8 @@ impl Node {
         if !(nothing && write.then_send.is_empty()) {
             self.writes.push_back(write);
         }
-        let handed = ready.committed.iter().map(|entry| Event::Handed(entry.index, entry.term));
-        self.events.extend(handed);
+        let emitted = ready.committed.iter().map(|entry| Event::Emitted(entry.index, entry.term));
+        self.events.extend(emitted);
         self.to_apply.extend(ready.committed.iter().cloned());
         if let Some(snapshot) = ready.snapshot {
             self.to_install = Some(snapshot);
@@ -314,7 +315,7 @@ impl Node {
     }
 
     /// Writes that the disk has not finished.
-    pub fn writes_under_way(&self) -> usize {
+    pub fn writes_in_flight(&self) -> usize {
         self.writes.len()
     }
 
@@ -340,7 +341,7 @@ impl Node {
     }
 
     /// Entries that were handed out and are not applied.
-    pub fn applies_under_way(&self) -> usize {
+    pub fn applies_in_flight(&self) -> usize {
         self.to_apply.len()
     }
 

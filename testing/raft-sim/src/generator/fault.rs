@@ -51,12 +51,12 @@ pub enum Fault {
     /// Elects another leader at the first possible moment.
     LeaseTrap,
     /// Makes voters restart while they are bound by a promise.
-    LoyaltyTrap,
+    StickinessTrap,
     /// The next peer that sends some kind of message crashes at once, before anything of the same
     /// step is on its disk.
     CrashSender,
     /// A leader is to be removed, and is slow to apply that.
-    Farewell,
+    RemoveLeader,
     /// A link is cut for very long.
     LongLink,
     /// A leader that was deposed keeps one follower, and its appends reach that follower late.
@@ -64,7 +64,7 @@ pub enum Fault {
 }
 
 impl Generator {
-    pub(super) fn misfortune(&mut self, world: &World) {
+    pub(super) fn inject_fault(&mut self, world: &World) {
         let sum: u32 = self.profile.weights.iter().map(|(_, weight)| weight).sum();
         let mut choice = self.random.random_range(0..sum);
         let chosen = self.profile.weights.iter().find(|(_, weight)| {
@@ -87,7 +87,7 @@ impl Generator {
                 self.begin_partition(world, (100, 800));
                 self.cut_off(&[at], true, true);
                 let compact = Action::Compact { peer: self.id(at), index: self.behind(world, at) };
-                self.at_once.push_back(compact);
+                self.immediate.push_back(compact);
             }
             Fault::IsolateLeader => self.isolate_leader(world),
             Fault::Heal => self.heal(),
@@ -104,17 +104,17 @@ impl Generator {
                 }
             }
             Fault::CrashVoter => self.crash_voter = true,
-            Fault::Campaign => self.at_once.push_back(Action::Campaign(self.id(at))),
+            Fault::Campaign => self.immediate.push_back(Action::Campaign(self.id(at))),
             Fault::CampaignTwo => {
                 let other = self.any();
-                self.at_once.push_back(Action::Campaign(self.id(at)));
-                self.at_once.push_back(Action::Campaign(self.id(other)));
+                self.immediate.push_back(Action::Campaign(self.id(at)));
+                self.immediate.push_back(Action::Campaign(self.id(other)));
             }
             Fault::Transfer => {
                 let to = self.any();
                 let to = self.random.random_bool(0.8).then(|| self.id(to));
                 let peer = self.id(leader.unwrap_or(at));
-                self.at_once.push_back(Action::Transfer { peer, to });
+                self.immediate.push_back(Action::Transfer { peer, to });
             }
             Fault::TransferTrap => self.transfer_trap(world),
             Fault::Change => self.change(world),
@@ -124,12 +124,12 @@ impl Generator {
             }
             Fault::Compact => {
                 let index = self.behind(world, at);
-                self.at_once.push_back(Action::Compact { peer: self.id(at), index });
+                self.immediate.push_back(Action::Compact { peer: self.id(at), index });
             }
-            Fault::Save => self.at_once.push_back(Action::Save(self.id(at))),
+            Fault::Save => self.immediate.push_back(Action::Save(self.id(at))),
             Fault::Hold => {
                 let at = leader.filter(|_| self.random.random_bool(0.4)).unwrap_or(at);
-                self.at_once.push_back(Action::Hold(self.id(at)));
+                self.immediate.push_back(Action::Hold(self.id(at)));
                 let end = self.soon(world, 30 * MILLISECOND);
                 self.enter(end, Due::Release(at));
             }
@@ -137,21 +137,21 @@ impl Generator {
                 let at = leader.filter(|_| self.random.random_bool(0.6)).unwrap_or(at);
                 self.work[at].stalled = self.soon(world, 250 * MILLISECOND);
                 self.work[at].deadline = None;
-                self.look(world, at);
+                self.schedule_work(world, at);
             }
             Fault::Slow => self.change_speed(at),
             Fault::Unreachable => {
                 let other = self.any();
                 let (peer, other) = (self.id(at), self.id(other));
-                self.at_once.push_back(Action::Unreachable { peer, other });
+                self.immediate.push_back(Action::Unreachable { peer, other });
             }
             Fault::LeaseTrap => self.lease_trap(world),
-            Fault::LoyaltyTrap => self.loyalty_trap(world),
+            Fault::StickinessTrap => self.stickiness_trap(world),
             Fault::CrashSender => {
                 let kinds = [Kind::HeartbeatReply, Kind::Accepted, Kind::VoteGranted, Kind::Other];
                 self.crash_sender = Some(pick(&mut self.random, &kinds));
             }
-            Fault::Farewell => self.farewell(world),
+            Fault::RemoveLeader => self.remove_leader(world),
             Fault::LongLink => {
                 // One end is often a witness, because it suffers most from a missing link.
                 let witness = self.setup.members.witnesses.iter().next();
@@ -171,7 +171,7 @@ impl Generator {
         self.cut.fill(false);
         self.partition += 1;
         self.partitions += 1;
-        self.hoard = self.random.random_bool(0.4);
+        self.delays_across_partition = self.random.random_bool(0.4);
         self.heals_at = world.now() + self.random.random_range(low..high) * MILLISECOND;
         self.enter(self.heals_at, Due::Heal(self.partition));
     }
@@ -231,21 +231,21 @@ impl Generator {
         if self.random.random_bool(0.4) {
             // Peers on the other side campaign as soon as they may.
             for at in (0..nodes).filter(|at| !side.contains(at)) {
-                let due = self.loyal_until(at).max(world.now());
+                let due = self.in_lease_until(at).max(world.now());
                 self.enter(due, Due::Campaign(at));
             }
         }
     }
 
     pub(super) fn crash(&mut self, world: &World, at: usize) {
-        let under_way = world.nodes[at].writes_under_way() + 1;
+        let in_flight = world.nodes[at].writes_in_flight() + 1;
         let kept =
-            if self.random.random_bool(0.5) { 0 } else { self.random.random_range(0..=under_way) };
-        self.at_once.push_back(Action::Crash { peer: self.id(at), kept });
+            if self.random.random_bool(0.5) { 0 } else { self.random.random_range(0..=in_flight) };
+        self.immediate.push_back(Action::Crash { peer: self.id(at), kept });
     }
 
     pub(super) fn crash_empty(&mut self, at: usize) {
-        self.at_once.push_back(Action::Crash { peer: self.id(at), kept: 0 });
+        self.immediate.push_back(Action::Crash { peer: self.id(at), kept: 0 });
     }
 
     fn crash_for_a_while(&mut self, world: &World, at: usize, within: u64) {
@@ -267,7 +267,7 @@ impl Generator {
     }
 
     /// Asks a new leader for things that it must not do yet.
-    pub(super) fn greet(&mut self, world: &World, at: usize) {
+    pub(super) fn disturb_new_leader(&mut self, world: &World, at: usize) {
         match self.random.random_range(0..6) {
             0 => {
                 self.read(at);
@@ -291,7 +291,7 @@ impl Generator {
             _ => {
                 let to = self.any();
                 let to = Some(self.id(to));
-                self.at_once.push_back(Action::Transfer { peer: self.id(at), to });
+                self.immediate.push_back(Action::Transfer { peer: self.id(at), to });
             }
         }
     }
@@ -304,7 +304,7 @@ impl Generator {
         if self.random.random_bool(0.5) {
             self.scheming = world.now() + 180 * MILLISECOND;
         }
-        self.hoard = self.random.random_bool(0.3);
+        self.delays_across_partition = self.random.random_bool(0.3);
         let deaf = self.random.random_bool(0.7);
         self.cut_off(&[leader], true, deaf);
         self.silent = world.now() + 150 * MILLISECOND;
@@ -319,10 +319,10 @@ impl Generator {
         if others.is_empty() {
             return;
         }
-        let mut ends: Vec<_> = others.iter().map(|at| self.loyal_until(*at)).collect();
+        let mut ends: Vec<_> = others.iter().map(|at| self.in_lease_until(*at)).collect();
         ends.sort_unstable();
         // The peer whose own promise ends first. No peer campaigns before that.
-        let first = others.iter().copied().min_by_key(|at| self.loyal_until(*at));
+        let first = others.iter().copied().min_by_key(|at| self.in_lease_until(*at));
         let candidate = first.filter(|_| self.random.random_bool(0.7));
         let candidate = candidate.unwrap_or_else(|| pick(&mut self.random, &others));
         for end in ends {
@@ -335,7 +335,7 @@ impl Generator {
 
     /// Keeps one peer from hearing the leader until that peer is free to campaign, while the others
     /// renew their promises.
-    fn loyalty_trap(&mut self, world: &World) {
+    fn stickiness_trap(&mut self, world: &World) {
         let Some(leader) = world.leader() else { return };
         let candidate = self.any();
         if candidate == leader {
@@ -345,18 +345,19 @@ impl Generator {
         let nodes = &world.nodes;
         let term = |at: usize| nodes[at].group.as_ref().map_or(Term(0), |group| group.term());
         let members = &nodes[leader].machine.configuration;
-        let strange = |at: &usize| term(*at) == Term(0) && !members.contains(nodes[*at].id);
-        let newcomer = (0..nodes.len()).filter(|at| !self.tainted[*at]).find(strange);
+        let is_uninitialized =
+            |at: &usize| term(*at) == Term(0) && !members.contains(nodes[*at].id);
+        let joining = (0..nodes.len()).filter(|at| !self.tainted[*at]).find(is_uninitialized);
         let mut wait = 0;
-        if let Some(newcomer) = newcomer.filter(|_| self.random.random_bool(0.7)) {
+        if let Some(joining) = joining.filter(|_| self.random.random_bool(0.7)) {
             // A peer that never heard of the group becomes a voter, and has no time to write
             // anything to its disk.
             let change = ConfChange {
-                steps: vec![ChangeStep::AddVoter(self.id(newcomer))],
+                steps: vec![ChangeStep::AddVoter(self.id(joining))],
                 ..ConfChange::default()
             };
-            self.at_once.push_back(Action::Change { peer: self.id(leader), change });
-            self.work[newcomer].disk_stalled = world.now() + 300 * MILLISECOND;
+            self.immediate.push_back(Action::Change { peer: self.id(leader), change });
+            self.work[joining].disk_stalled = world.now() + 300 * MILLISECOND;
             wait = self.random.random_range(1..20);
         } else if self.random.random_bool(0.3) {
             for at in (0..self.work.len()).filter(|at| *at != leader && *at != candidate) {
@@ -365,24 +366,29 @@ impl Generator {
         }
         self.scheming = world.now() + (wait + 200) * MILLISECOND;
         let due = world.now() + wait * MILLISECOND;
-        self.enter(due, Due::LoyaltyTrap { leader, candidate, act: 0 });
+        self.enter(due, Due::StickinessTrap { leader, candidate, act: 0 });
     }
 
-    pub(super) fn begin_loyalty_trap(&mut self, world: &World, leader: usize, candidate: usize) {
+    pub(super) fn begin_stickiness_trap(&mut self, world: &World, leader: usize, candidate: usize) {
         self.begin_partition(world, (190, 250));
-        self.hoard = false;
+        self.delays_across_partition = false;
         self.cut_link(leader, candidate, true);
         self.silent = world.now() + 180 * MILLISECOND;
         let due = world.now() + self.random.random_range(112_000..150_000) * MICROSECOND;
-        self.enter(due, Due::LoyaltyTrap { leader, candidate, act: 1 });
+        self.enter(due, Due::StickinessTrap { leader, candidate, act: 1 });
     }
 
     /// Restarts all others at once, and asks for their votes.
-    pub(super) fn spring_loyalty_trap(&mut self, world: &World, leader: usize, candidate: usize) {
+    pub(super) fn spring_stickiness_trap(
+        &mut self,
+        world: &World,
+        leader: usize,
+        candidate: usize,
+    ) {
         for at in (0..self.work.len()).filter(|at| *at != leader && *at != candidate) {
             if self.random.random_bool(0.8) {
                 self.crash(world, at);
-                self.at_once.push_back(Action::Restart(self.id(at)));
+                self.immediate.push_back(Action::Restart(self.id(at)));
             }
         }
         if self.random.random_bool(0.5) {
@@ -396,7 +402,7 @@ impl Generator {
 
     /// The leader removes or demotes itself, and is the last to apply that. A leader that is the
     /// only voter adds another.
-    fn farewell(&mut self, world: &World) {
+    fn remove_leader(&mut self, world: &World) {
         let Some(leader) = world.leader() else { return };
         let members = &world.nodes[leader].machine.configuration;
         let peer = self.id(leader);
@@ -424,7 +430,7 @@ impl Generator {
         self.schemes += 1;
         self.work[leader].machine_stalled =
             world.now() + self.random.random_range(0..120) * MILLISECOND;
-        self.at_once.push_back(Action::Change { peer, change });
+        self.immediate.push_back(Action::Change { peer, change });
         if self.random.random_bool(0.5) {
             for late in [1, 3, 10, 30, 60, 90] {
                 self.enter(world.now() + late * MILLISECOND, Due::Read(leader));
@@ -453,11 +459,11 @@ impl Generator {
         self.schemes += 1;
         self.begin_partition(world, (400, 450));
         self.scheming = self.heals_at;
-        self.hoard = self.random.random_bool(0.3);
+        self.delays_across_partition = self.random.random_bool(0.3);
         self.cut_off(&[first, follower], true, true);
         (0..self.random.random_range(1..4)).for_each(|_| self.write(first));
         self.deposed = Some(scheme);
-        let free = (0..self.work.len()).map(|at| self.loyal_until(at)).max().unwrap_or_default();
+        let free = (0..self.work.len()).map(|at| self.in_lease_until(at)).max().unwrap_or_default();
         self.enter(free.max(world.now()) + MILLISECOND, Due::DeposedTrap(scheme, 0));
     }
 
@@ -475,21 +481,21 @@ impl Generator {
         }
         // A peer that knows how far the rest has committed is cut off, too, and asks the follower
         // for a vote.
-        let rest = (0..nodes).filter(|at| ![first, deposed, follower].contains(at));
-        let rest: Vec<_> = rest.collect();
-        let envoy = pick(&mut self.random, &rest);
+        let remaining = (0..nodes).filter(|at| ![first, deposed, follower].contains(at));
+        let remaining: Vec<_> = remaining.collect();
+        let envoy = pick(&mut self.random, &remaining);
         self.cut_off(&[envoy], true, true);
         self.cut[envoy * nodes + follower] = false;
         self.cut[follower * nodes + envoy] = false;
-        let mut free = self.loyal_until(envoy).max(world.now());
-        let applies = world.nodes[envoy].applies_under_way();
+        let mut free = self.in_lease_until(envoy).max(world.now());
+        let applies = world.nodes[envoy].applies_in_flight();
         if self.random.random_bool(0.7) {
             // After a crash, that peer remembers only a part of the commits.
             let (peer, count) = (self.id(envoy), self.some(applies.saturating_sub(1)));
-            self.at_once.push_back(Action::Apply { peer, count });
-            self.at_once.push_back(Action::Save(peer));
+            self.immediate.push_back(Action::Apply { peer, count });
+            self.immediate.push_back(Action::Save(peer));
             self.crash_empty(envoy);
-            self.at_once.push_back(Action::Restart(peer));
+            self.immediate.push_back(Action::Restart(peer));
             free = world.now() + 106 * MILLISECOND;
         }
         for late in [0, 1, 5, 15] {
@@ -533,10 +539,10 @@ impl Generator {
         }
         self.schemes += 1;
         self.begin_partition(world, (20, 150));
-        self.hoard = self.random.random_bool(0.7);
+        self.delays_across_partition = self.random.random_bool(0.7);
         let (peer, to) = (self.id(leader), Some(self.id(target)));
         self.read(leader);
-        self.at_once.push_back(Action::Transfer { peer, to });
+        self.immediate.push_back(Action::Transfer { peer, to });
         // Messages of the others no longer reach the old leader, or it gets only old replies.
         for from in (0..self.work.len()).filter(|from| *from != leader) {
             if self.random.random_bool(0.8) {
@@ -598,7 +604,7 @@ impl Generator {
         for (whom, peer) in self.setup.peers.iter().enumerate() {
             self.tainted[whom] |= next.is_witness(peer.id);
         }
-        self.at_once.push_back(Action::Change { peer: self.id(at), change });
+        self.immediate.push_back(Action::Change { peer: self.id(at), change });
     }
 }
 

@@ -36,7 +36,7 @@ pub enum Theme {
     Transfers,
     Disks,
     /// Clients are silent most of the time, and the group rests.
-    Rest,
+    Quiescence,
     Everything,
 }
 
@@ -53,7 +53,7 @@ impl Theme {
         Theme::Transfers,
         Theme::Network,
         Theme::Calm,
-        Theme::Rest,
+        Theme::Quiescence,
     ];
 
     /// The name on the command line.
@@ -79,7 +79,7 @@ pub struct Profile {
     /// Messages that take very long, out of a thousand.
     pub late: u32,
     /// Votes and replies that take very long, out of a thousand.
-    pub late_answers: u32,
+    pub late_replies: u32,
     /// The longest that such a message takes, in milliseconds.
     pub latest: u64,
     /// How long a write takes, in microseconds, by node.
@@ -95,7 +95,7 @@ pub struct Profile {
     /// The weights of the faults.
     pub weights: Vec<(Fault, u32)>,
     /// How often a new leader gets a request or a fault at once, out of a hundred.
-    pub greeting: u32,
+    pub new_leader_faults: u32,
     /// How often the log is compacted right after an application, out of a thousand.
     pub compacts: u32,
     /// How often a peer restarts right after it applied a change of members, out of a hundred.
@@ -125,21 +125,21 @@ pub fn may_form(members: &Configuration) -> bool {
 pub fn setup(random: &mut ChaCha8Rng, theme: Theme) -> Setup {
     let voters: u64 = match theme {
         Theme::Members => pick(random, &[1, 2, 3, 3, 3, 4, 5]),
-        Theme::Leases | Theme::Rest => pick(random, &[1, 2, 2, 3, 3, 3, 3, 3, 3, 5]),
+        Theme::Leases | Theme::Quiescence => pick(random, &[1, 2, 2, 3, 3, 3, 3, 3, 3, 5]),
         Theme::Transfers => pick(random, &[2, 3, 3, 3, 5]),
         Theme::Elections | Theme::Partitions => pick(random, &[2, 3, 3, 3, 4, 5, 5, 5, 6, 7]),
         _ => pick(random, &[1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7]),
     };
-    let spare = MAX_NODES - voters;
-    let learners = if random.random_bool(0.2) { random.random_range(0..=spare.min(2)) } else { 0 };
-    let spare = spare - learners;
+    let unused = MAX_NODES - voters;
+    let learners = if random.random_bool(0.2) { random.random_range(0..=unused.min(2)) } else { 0 };
+    let unused = unused - learners;
     let fresh = random.random_bool(0.2);
     let new = match theme {
         _ if fresh => 0,
         Theme::Members | Theme::Everything | Theme::Snapshots => {
-            random.random_range(spare.min(1)..=spare.min(4))
+            random.random_range(unused.min(1)..=unused.min(4))
         }
-        Theme::Leases => random.random_range(0..=spare.min(2)),
+        Theme::Leases => random.random_range(0..=unused.min(2)),
         _ => 0,
     };
     let mut members = Configuration::of_voters((1..=voters).map(PeerId));
@@ -157,7 +157,8 @@ pub fn setup(random: &mut ChaCha8Rng, theme: Theme) -> Setup {
     config.max_entry_cache_bytes = pick(random, &[0, 300, 1 << 20]);
     config.max_uncommitted_bytes = pick(random, &[100, 4000, 1 << 20]);
     config.pre_vote = random.random_bool(0.75);
-    config.check_quorum = matches!(theme, Theme::Leases | Theme::Rest) || random.random_bool(0.8);
+    config.check_quorum =
+        matches!(theme, Theme::Leases | Theme::Quiescence) || random.random_bool(0.8);
     setup.lazy_sync = random.random_bool(0.5);
     let exact = random.random_bool(0.2);
     setup.peers = (1..=voters + learners + new)
@@ -184,7 +185,7 @@ pub fn setup(random: &mut ChaCha8Rng, theme: Theme) -> Setup {
     // Drawn from what is drawn already, so that all else of a seed stays as it was.
     setup.config.prompt_commits = setup.peers[0].seed.is_multiple_of(2);
     setup.slow_reads = (setup.peers[0].seed / 2).is_multiple_of(2);
-    setup.rests = theme == Theme::Rest;
+    setup.quiesce = theme == Theme::Quiescence;
     setup
 }
 
@@ -223,7 +224,7 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
         loss: pick(random, &[0, 0, 10, 40]),
         doubled: pick(random, &[0, 20]),
         late: pick(random, &[0, 0, 10]),
-        late_answers: pick(random, &[0, 0, 20]),
+        late_replies: pick(random, &[0, 0, 20]),
         latest: pick(random, &[30, 150, 400]),
         disk,
         machine,
@@ -231,7 +232,7 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
         reads: pick(random, &[20, 50]),
         faults: pick(random, &[40, 100]),
         weights: vec![(Compact, 1), (Save, 1), (Slow, 1)],
-        greeting: 30,
+        new_leader_faults: 30,
         compacts: pick(random, &[0, 0, 0, 20, 300]),
         change_restarts: pick(random, &[0, 10, 30]),
         tick_lateness: pick(random, &[1, 1_000, 20_000]),
@@ -240,7 +241,7 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
         Theme::Calm => {
             profile.loss = 0;
             profile.late = 0;
-            profile.greeting = 0;
+            profile.new_leader_faults = 0;
             profile.change_restarts = 0;
             &[(Transfer, 1)]
         }
@@ -260,7 +261,7 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
             (DeposedTrap, 3),
         ],
         Theme::Elections => {
-            profile.late_answers = pick(random, &[0, 100, 300]);
+            profile.late_replies = pick(random, &[0, 100, 300]);
             profile.faults = pick(random, &[20, 50]);
             &[
                 (CampaignTwo, 4),
@@ -285,7 +286,7 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
             &[
                 (Change, 12),
                 (ChangeTwice, 4),
-                (Farewell, 2),
+                (RemoveLeader, 2),
                 (IsolateLeader, 2),
                 (Crash, 1),
                 (Campaign, 2),
@@ -301,14 +302,14 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
             profile.faults = 100;
             profile.tick_lateness = pick(random, &[1, 200]);
             if random.random_bool(0.5) {
-                profile.weights.extend([(Change, 6), (Farewell, 4), (CrashSender, 2)]);
+                profile.weights.extend([(Change, 6), (RemoveLeader, 4), (CrashSender, 2)]);
             } else {
                 profile.change_restarts = 0;
                 profile.machine.fill((10, 150));
             }
             &[
                 (LeaseTrap, 8),
-                (LoyaltyTrap, 8),
+                (StickinessTrap, 8),
                 (TransferTrap, 4),
                 (Campaign, 2),
                 (Transfer, 1),
@@ -327,10 +328,10 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
                 (Change, 2),
             ]
         }
-        Theme::Rest => {
+        Theme::Quiescence => {
             profile.clients = pick(random, &[50_000, 150_000, 400_000]);
             profile.reads = 80;
-            profile.greeting = 5;
+            profile.new_leader_faults = 5;
             &[
                 (Partition, 2),
                 (CutLink, 3),
@@ -344,7 +345,7 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
                 (TransferTrap, 1),
                 (Change, 1),
                 (LeaseTrap, 4),
-                (LoyaltyTrap, 4),
+                (StickinessTrap, 4),
                 (Hold, 2),
                 (Stall, 2),
                 (Unreachable, 1),
@@ -378,9 +379,9 @@ pub fn profile(random: &mut ChaCha8Rng, theme: Theme, nodes: usize) -> Profile {
             (LongCut, 1),
             (Hold, 2),
             (LeaseTrap, 1),
-            (LoyaltyTrap, 1),
+            (StickinessTrap, 1),
             (DeposedTrap, 1),
-            (Farewell, 1),
+            (RemoveLeader, 1),
             (CrashSender, 1),
             (LongLink, 1),
             (Unreachable, 1),

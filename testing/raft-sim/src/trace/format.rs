@@ -97,7 +97,7 @@ pub fn event(id: PeerId, event: &Event) -> Option<String> {
             None => format!("{id} follows nobody in term {}", change.term),
         },
         Event::Role(change) => format!("{id} is {} in term {}", role(change.role), change.term),
-        Event::Appended(_) | Event::Handed(..) => return None,
+        Event::Appended(_) | Event::Emitted(..) => return None,
         Event::Applied(applied) => format!("{id} applies {}", entry(applied)),
         Event::Read(read, index) => format!("{id} may serve read {read} at {index}"),
         Event::ReadFailed(read) => format!("{id} gives up read {read}"),
@@ -139,7 +139,7 @@ fn granted(granted: bool) -> &'static str {
 
 pub fn message(message: &Message) -> String {
     let Message { from, to, term, body, .. } = message;
-    let said = match body {
+    let text = match body {
         MessageBody::PreVote { last_index, last_term, .. } => {
             format!("would you vote for me? My log ends at {last_index}@{last_term}")
         }
@@ -164,8 +164,8 @@ pub fn message(message: &Message) -> String {
         MessageBody::Commit { commit } => format!("committed {}@{}", commit.index, commit.term),
         MessageBody::HeartbeatReply { .. } => "still with you".into(),
         MessageBody::Quiesce { last, .. } => format!("rest, committed {last}"),
-        MessageBody::QuiesceReply { number, .. } => {
-            format!("at rest, promise {}.{}", number >> 32, *number as u32)
+        MessageBody::QuiesceReply { epoch, .. } => {
+            format!("at rest, promise {}.{}", epoch >> 32, *epoch as u32)
         }
         MessageBody::InstallSnapshot { meta, .. } => {
             format!("snapshot at {}@{}", meta.index, meta.term)
@@ -175,5 +175,5 @@ pub fn message(message: &Message) -> String {
         MessageBody::ReadIndexReply { index, .. } => format!("read at {index}"),
         MessageBody::TransferRequest { target } => format!("make {target} the leader"),
     };
-    format!("  {from} → {to} [{term}] {said}")
+    format!("  {from} → {to} [{term}] {text}")
 }

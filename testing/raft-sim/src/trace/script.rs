@@ -8,7 +8,7 @@ use bytes::Bytes;
 use esker_raft::{ChangeStep, ConfChange, Config, LeaveJoint, PeerId};
 use goldenscript::Command;
 
-use super::super::action::{Action, BeatStep};
+use super::super::action::{Action, LivenessStep};
 use super::super::setup::{PeerSetup, Setup, TRUE_RATE};
 use super::format;
 
@@ -43,7 +43,7 @@ pub fn duration(text: &str) -> Parsed<Duration> {
 }
 
 /// Writes a duration in its shortest exact form.
-pub fn tell_duration(nanos: u64) -> String {
+pub fn format_duration(nanos: u64) -> String {
     let (whole, part) = (nanos / 1_000_000, nanos % 1_000_000);
     let digits = format!("{part:06}");
     let digits = digits.trim_end_matches('0');
@@ -76,7 +76,7 @@ pub fn setup(command: &Command) -> Parsed<(Setup, bool)> {
     };
     let (mut empty, mut own_settings) = (Vec::new(), Vec::new());
     let yes = |value: &str| value != "no";
-    let Setup { members, config, lazy_sync, slow_reads, fresh, rests, .. } = &mut setup;
+    let Setup { members, config, lazy_sync, slow_reads, fresh, quiesce, .. } = &mut setup;
     while let Some((key, value)) = arguments.next_key() {
         match key {
             "voters" => members.voters = peers(value)?.into_iter().collect(),
@@ -96,13 +96,13 @@ pub fn setup(command: &Command) -> Parsed<(Setup, bool)> {
             "lazysync" => *lazy_sync = yes(value),
             "slowreads" => *slow_reads = yes(value),
             "fresh" => *fresh = yes(value),
-            "rests" => *rests = yes(value),
+            "rests" => *quiesce = yes(value),
             "priority" | "seed" | "rate" | "ahead" => own_settings.push((key, value)),
             other => return Err(format!("there is no setting {other}").into()),
         }
     }
-    let founders = setup.members.peers();
-    setup.peers = founders.chain(empty.iter().copied()).map(PeerSetup::plain).collect();
+    let initial_members = setup.members.peers();
+    setup.peers = initial_members.chain(empty.iter().copied()).map(PeerSetup::plain).collect();
     setup.peers.sort_by_key(|peer| peer.id);
     for (key, value) in own_settings {
         let (id, _) = value.split_once('/').ok_or("PEER/VALUE")?;
@@ -122,12 +122,12 @@ pub fn setup(command: &Command) -> Parsed<(Setup, bool)> {
 
 /// The `cluster` line that founds this cluster, in manual mode: nothing happens
 /// without a command.
-pub fn tell_setup(setup: &Setup) -> String {
+pub fn format_setup(setup: &Setup) -> String {
     let mut line = String::from("cluster manual");
-    let mut tell = |key: &str, value: String| {
+    let mut print = |key: &str, value: String| {
         write!(line, " {key}={value}").expect("a string takes everything");
     };
-    let Setup { members, peers, config, lazy_sync, slow_reads, fresh, rests } = setup;
+    let Setup { members, peers, config, lazy_sync, slow_reads, fresh, quiesce } = setup;
     let usual = Setup::default().config;
     let lists = [
         ("voters", list(&members.voters)),
@@ -136,7 +136,7 @@ pub fn tell_setup(setup: &Setup) -> String {
         ("new", list(peers.iter().map(|peer| &peer.id).filter(|peer| !members.contains(**peer)))),
     ];
     for (key, value) in lists.into_iter().filter(|(_, value)| !value.is_empty()) {
-        tell(key, value);
+        print(key, value);
     }
     let sizes = |config: &Config| {
         [
@@ -150,11 +150,11 @@ pub fn tell_setup(setup: &Setup) -> String {
     };
     for ((key, value), (_, usual)) in sizes(config).into_iter().zip(sizes(&usual)) {
         if value != usual {
-            tell(key, value.to_string());
+            print(key, value.to_string());
         }
     }
     if config.heartbeat_interval != usual.heartbeat_interval {
-        tell("heartbeat", tell_duration(config.heartbeat_interval.as_nanos() as u64));
+        print("heartbeat", format_duration(config.heartbeat_interval.as_nanos() as u64));
     }
     let switches = [
         ("prevote", config.pre_vote),
@@ -163,34 +163,34 @@ pub fn tell_setup(setup: &Setup) -> String {
     ];
     for (key, on) in switches {
         if !on {
-            tell(key, "no".into());
+            print(key, "no".into());
         }
     }
     if *lazy_sync {
-        tell("lazysync", "yes".into());
+        print("lazysync", "yes".into());
     }
     if *slow_reads {
-        tell("slowreads", "yes".into());
+        print("slowreads", "yes".into());
     }
     if *fresh {
-        tell("fresh", "yes".into());
+        print("fresh", "yes".into());
     }
-    if *rests {
-        tell("rests", "yes".into());
+    if *quiesce {
+        print("rests", "yes".into());
     }
     for peer in peers {
         let PeerSetup { id, priority, seed, rate, ahead } = peer;
         if *priority != 0 {
-            tell("priority", format!("{id}/{priority}"));
+            print("priority", format!("{id}/{priority}"));
         }
         if *seed != id.0 {
-            tell("seed", format!("{id}/{seed}"));
+            print("seed", format!("{id}/{seed}"));
         }
         if *rate != TRUE_RATE {
-            tell("rate", format!("{id}/{rate}"));
+            print("rate", format!("{id}/{rate}"));
         }
         if *ahead != 0 {
-            tell("ahead", format!("{id}/{}", tell_duration(*ahead)));
+            print("ahead", format!("{id}/{}", format_duration(*ahead)));
         }
     }
     line
@@ -219,7 +219,7 @@ pub fn change(command: &Command) -> Parsed<(PeerId, ConfChange)> {
     Ok((id, change))
 }
 
-fn tell_change(peer: PeerId, change: &ConfChange) -> String {
+fn format_change(peer: PeerId, change: &ConfChange) -> String {
     let mut line = format!("change {peer}");
     for step in &change.steps {
         let (key, peer) = match step {
@@ -244,11 +244,11 @@ pub fn padded(text: &str, size: usize) -> Bytes {
 }
 
 /// The line that makes this action happen in a cluster of manual peers.
-pub fn tell_action(action: &Action) -> String {
+pub fn format_action(action: &Action) -> String {
     let queue =
         |word: &str, from: PeerId, to: PeerId, at: usize| format!("{word} {from} {to} at={at}");
     match action {
-        Action::Pass(nanos) => format!("wait {}", tell_duration(*nanos)),
+        Action::Pass(nanos) => format!("wait {}", format_duration(*nanos)),
         Action::Tick(peer) => format!("tick {peer}"),
         Action::Deliver { from, to, at } => queue("deliver", *from, *to, *at),
         Action::Drop { from, to, at } => queue("drop", *from, *to, *at),
@@ -268,21 +268,26 @@ pub fn tell_action(action: &Action) -> String {
         }
         Action::Read { peer, id } => format!("read {peer} {id}"),
         Action::LeaseRead(peer) => format!("leaseread {peer}"),
-        Action::Change { peer, change } => tell_change(*peer, change),
+        Action::Change { peer, change } => format_change(*peer, change),
         Action::Transfer { peer, to: Some(to) } => format!("transfer {peer} {to}"),
         Action::Transfer { peer, to: None } => format!("transfer {peer}"),
         Action::Campaign(peer) => format!("campaign {peer}"),
         Action::Crash { peer, kept } => format!("crash {peer} {kept}"),
         Action::Restart(peer) => format!("restart {peer}"),
         Action::Unreachable { peer, other } => format!("unreachable {peer} {other}"),
-        Action::Beat { from, to, step } => format!("beat {from} {to} {}", step_name(*step)),
+        Action::LivenessHeartbeat { from, to, step } => {
+            format!("beat {from} {to} {}", step_name(*step))
+        }
     }
 }
 
 /// The steps of a beat, by name.
-pub const BEAT_STEPS: [(&str, BeatStep); 3] =
-    [("sent", BeatStep::Sent), ("heard", BeatStep::Heard), ("answered", BeatStep::Answered)];
+pub const LIVENESS_STEPS: [(&str, LivenessStep); 3] = [
+    ("sent", LivenessStep::Sent),
+    ("heard", LivenessStep::Received),
+    ("answered", LivenessStep::Acked),
+];
 
-fn step_name(step: BeatStep) -> &'static str {
-    BEAT_STEPS.iter().find(|(_, other)| *other == step).map_or("", |(name, _)| name)
+fn step_name(step: LivenessStep) -> &'static str {
+    LIVENESS_STEPS.iter().find(|(_, other)| *other == step).map_or("", |(name, _)| name)
 }
