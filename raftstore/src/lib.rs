@@ -67,7 +67,7 @@ pub use read::{
 pub use region::configuration;
 pub use router::envelope::Envelope;
 pub use router::outbox::Outbox;
-pub use router::validation as door;
+
 pub use router::{Call, Request, StoreHandle};
 pub use router::{envelope, validation};
 pub use snapshot::installer::Installer;

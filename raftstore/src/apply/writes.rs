@@ -4,7 +4,7 @@ use esker_model::Epoch;
 use esker_mutants::bug;
 use esker_rpc::display_key;
 
-use super::remembered::Verdict;
+use super::dedup::Verdict;
 use super::{Applier, PendingResponse, Progress};
 use crate::command::{CompareAndSwap, Mutation, Swap, TaggedCommand, Write};
 use crate::error::{RequestError, StoreError};
@@ -39,7 +39,7 @@ impl Applier {
     }
 
     /// As the rest of [`Self::apply_write`], for an entry with commands that must not take
-    /// effect twice: see [`super::remembered`].
+    /// effect twice: see [`super::dedup`].
     fn apply_tagged(
         &mut self,
         progress: &mut Progress,

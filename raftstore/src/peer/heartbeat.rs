@@ -6,8 +6,8 @@ use std::time::Duration;
 use esker_model::{DownPeer, Peer as PeerMeta, Region, RegionId, RegionReport, Traffic};
 use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
 
-use super::log_reader::GroupLog;
 use crate::config::{ABSORBED_IS_TOLD, DOWN_AFTER, MAX_ABSORBED, REST_ROUND};
+use crate::log::reader::GroupLog;
 use crate::message::AppliedNotice;
 use crate::quiesce::timers::{next_moment, next_second};
 use crate::split::size::RegionSize;

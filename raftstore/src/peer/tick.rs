@@ -4,7 +4,7 @@
 use esker_model::{Peer as PeerMeta, RegionReport, StoreId};
 use esker_raft::{LogIndex, PeerId, Progress, ProgressState, Time};
 
-use super::reports::Led;
+use super::heartbeat::Led;
 use super::{Outputs, Peer};
 use crate::command::Body;
 use crate::config::StoreConfig;

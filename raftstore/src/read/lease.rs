@@ -60,7 +60,7 @@ pub struct ReadDelegate {
 /// The lease of a leader at rest, which goes on without its worker.
 #[derive(Debug)]
 pub(super) struct LeaseAtRest {
-    rest: QuiescentLease,
+    pub(super) rest: QuiescentLease,
     /// The end of the lease at the last look. Nanoseconds on the store's clock.
     until: AtomicU64,
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 use super::StoreHandle;
-use super::hold::{Held, Kept};
+use super::retry::{Held, Kept};
 use crate::command::{Keys, Mutation};
 use crate::consistency::RegionCheck;
 use crate::error::{Passing, RequestError};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use esker_model::{Epoch, RegionId};
 use esker_raft::Time;
 
-use super::divide::divide;
+use super::split_key::divide;
 use crate::config::{
     LOAD_LOOK, LOAD_SETTLES, LoadLimits, QUIET_LOOK, QUIET_LOOKS, REQUESTS_KEPT_FOR,
     UNDIVIDED_RESTS,
