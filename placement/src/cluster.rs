@@ -134,9 +134,10 @@ impl Cluster {
         let is_recorded = known
             .is_some_and(|known| known.region == report.region && known.leader == report.leader);
         let whole = self.has_split(&report.region);
-        let displaced = match self.may_merge(id, now) {
-            true => self.regions.report_merging(report)?,
-            false => self.regions.report(report)?,
+        let displaced = if self.may_merge(id, now) {
+            self.regions.report_merging(report)?
+        } else {
+            self.regions.report(report)?
         };
         if !is_recorded {
             self.region_cache.mark_dirty(id);
@@ -215,10 +216,7 @@ impl Cluster {
             && self.operators.may_schedule(OperatorKind::Replica);
         let mut fresh = || if may_send { fresh() } else { None };
         let proposed = replicas::check(&self.view(now), &report, &mut fresh)?;
-        match self.is_early(&proposed, now) {
-            true => None,
-            false => self.start(proposed, now),
-        }
+        if self.is_early(&proposed, now) { None } else { self.start(proposed, now) }
     }
 
     /// Whether an operator would remove a replica that may be wanted: see [`REMOVAL_GRACE_MS`].

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use esker_model::Timestamp;
+use esker_rpc::backoff::Backoff;
 
 /// The interval between two ticks.
 pub const TICK: Duration = Duration::from_secs(1);
@@ -118,9 +119,9 @@ pub fn pause(life_time_ms: u64, took: Duration, is_urgent: bool) -> Duration {
     interval.clamp(TICK, MAX_INTERVAL).max((took * PAUSE_FACTOR).min(life_time))
 }
 
-/// The pause after so many rounds in a row have failed. Each begins again at the first region.
-pub fn retry_pause(failed: u32) -> Duration {
-    TICK.saturating_mul(2_u32.saturating_pow(failed.saturating_sub(1))).min(MAX_RETRY_PAUSE)
+/// The pauses between rounds that fail in a row. Each begins again at the first region.
+pub fn retry_backoff() -> Backoff {
+    Backoff::new(TICK, MAX_RETRY_PAUSE)
 }
 
 #[cfg(test)]
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn rounds_that_keep_failing_back_off() {
-        assert_eq!([1, 2, 3, u32::MAX].map(|failed| retry_pause(failed).as_secs()), [1, 2, 4, 30]);
+        let mut backoff = retry_backoff();
+        assert_eq!([(); 7].map(|()| backoff.step_exact().as_secs()), [1, 2, 4, 8, 16, 30, 30]);
     }
 
     #[test]

@@ -154,6 +154,10 @@ impl GlobalConfig {
                 None => self.items.remove(&change.name),
             };
             self.bytes -= old.map_or(0, |old| change.name.len() + old.len());
+            debug_assert!(
+                self.changes.back().is_none_or(|(last, _)| *last <= self.revision),
+                "changes are oldest first"
+            );
             self.changes.push_back((self.revision, change));
         }
         while self.changes.len() > MAX_HISTORY_CHANGES

@@ -75,6 +75,7 @@ impl IdAllocator {
         if self.least <= self.durable {
             self.next = self.next.max(self.least);
         }
+        assert!(self.next <= self.durable, "ids advance only within the durable window");
     }
 
     /// Draws `count` consecutive ids (zero counts as one) and returns the last.

@@ -110,9 +110,10 @@ fn check_settings(settings: &HashMap<String, String>) -> Result<(), KeyspaceErro
     let is_long = |text: &String| text.len() > MAX_SETTING_BYTES;
     let fits =
         |(name, value): (&String, &String)| !name.is_empty() && !is_long(name) && !is_long(value);
-    match settings.len() <= MAX_SETTINGS && settings.iter().all(fits) {
-        true => Ok(()),
-        false => Err(KeyspaceError::BadSettings),
+    if settings.len() <= MAX_SETTINGS && settings.iter().all(fits) {
+        Ok(())
+    } else {
+        Err(KeyspaceError::BadSettings)
     }
 }
 
@@ -180,10 +181,7 @@ impl Keyspaces {
     fn check_capacity(&self, new: KeyspaceMeta) -> Result<KeyspaceMeta, KeyspaceError> {
         let known = new.id.and_then(|id| self.get(id)).map_or(0, KeyspaceMeta::encoded_len);
         let grows = new.encoded_len().saturating_sub(known);
-        match grows > 0 && self.bytes + grows > MAX_BYTES {
-            true => Err(KeyspaceError::Full),
-            false => Ok(new),
-        }
+        if grows > 0 && self.bytes + grows > MAX_BYTES { Err(KeyspaceError::Full) } else { Ok(new) }
     }
 
     /// A new key space, as it is to be stored.

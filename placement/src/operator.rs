@@ -435,9 +435,10 @@ impl Operator {
         // Another operator may have begun to copy what this one waits for.
         let waits = |step: &Step| matches!(step, Step::CatchUp(_) | Step::Promote(_));
         let within = if copies { COPY_TIMEOUT_MS } else { self.kind.timeout_ms() };
-        match copies || self.steps.iter().any(waits) {
-            true => within.saturating_add(self.size / COPY_BYTES_PER_MS),
-            false => within,
+        if copies || self.steps.iter().any(waits) {
+            within.saturating_add(self.size / COPY_BYTES_PER_MS)
+        } else {
+            within
         }
     }
 

@@ -186,7 +186,12 @@ fn transferee_on(report: &RegionReport, store: StoreId) -> Option<Peer> {
     is_able.then_some(peer)
 }
 
-/// Everything that a scheduler may look at.
+/// The id of a new replica in a plan that is only examined. No command comes of it, so the id does not matter.
+fn placeholder_peer() -> Option<PeerId> {
+    Some(PeerId(0))
+}
+
+/// Everything that a scheduler may read.
 pub struct View<'a> {
     pub stores: &'a StoreMap,
     pub regions: &'a RegionMap,
@@ -246,10 +251,9 @@ impl View<'_> {
         if self.operators.is_at_work(kind, self.now) { gap / 2.0 } else { gap }
     }
 
-    /// Whether the replica checker has nothing to do for a region. No order comes of the question, so the
-    /// id in it does not matter.
+    /// Whether the replica checker has nothing to do for a region.
     pub fn is_whole(&self, report: &RegionReport) -> bool {
-        replicas::check(self, report, &mut || Some(PeerId(0))).is_none()
+        replicas::check(self, report, &mut placeholder_peer).is_none()
     }
 
     /// Whether something was done to a region so lately that balance leaves it alone for now.

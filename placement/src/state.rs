@@ -290,9 +290,10 @@ impl Fact {
             }
             Self::StoreSettings(store, settings) => {
                 let key = [STORE_SETTINGS, &store.to_be_bytes()].concat();
-                match settings == wire::StoredStoreSettings::default() {
-                    true => StateWrite::Delete { key },
-                    false => put(&key, &settings.encode_to_vec()),
+                if settings == wire::StoredStoreSettings::default() {
+                    StateWrite::Delete { key }
+                } else {
+                    put(&key, &settings.encode_to_vec())
                 }
             }
             Self::Rules(rules) => put(RULES, &rules.encode_to_vec()),

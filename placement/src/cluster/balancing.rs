@@ -67,9 +67,10 @@ impl Cluster {
         for (store, is_slow) in changed {
             let known = self.config.tuning.store(store);
             self.config.tuning.decide(store, StorePolicy { is_slow, ..known });
-            match is_slow {
-                true => warn!(%store, "the store is slow, and leads no regions until it is well"),
-                false => info!(%store, "the store is well again, and may lead regions"),
+            if is_slow {
+                warn!(%store, "the store is slow, and leads no regions until it is well")
+            } else {
+                info!(%store, "the store is well again, and may lead regions")
             }
         }
     }

@@ -1,5 +1,7 @@
 //! The setting `gc-life-time`: for how long old versions are kept. Its value is in milliseconds.
 
+use esker_rpc::setting::parse_duration;
+
 /// The setting's name.
 pub const NAME: &str = "gc-life-time";
 /// The value that disables automatic collection.
@@ -9,27 +11,17 @@ const MIN_MS: u64 = 1_000;
 pub const MAX_MS: u64 = 3_650 * DAY_MS;
 
 const DAY_MS: u64 = 86_400_000;
-/// `ms` comes before `m`, which is its prefix.
-const UNITS: [(&str, u64); 5] =
-    [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
+/// The units in which a value is shown. Go's durations, which tools parse it as, have no days.
+const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// Reads `off` or a duration such as `1h30m`. A number without a unit is refused: `3600`, meant as
 /// seconds and read as milliseconds, would destroy history.
 pub fn parse(typed: &str) -> Option<u64> {
-    let typed = typed.trim().to_ascii_lowercase();
-    if typed == "off" {
+    if typed.trim().eq_ignore_ascii_case("off") {
         return Some(OFF);
     }
-    let (mut rest, mut total) = (typed.as_str(), 0_u64);
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let (tail, unit_ms) = UNITS
-            .iter()
-            .find_map(|(unit, ms)| Some((tail.trim_start().strip_prefix(unit)?, ms)))?;
-        total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(*unit_ms)?)?;
-        rest = tail.trim_start();
-    }
-    (MIN_MS..=MAX_MS).contains(&total).then_some(total)
+    let ms = u64::try_from(parse_duration(typed)?.as_millis()).ok()?;
+    (MIN_MS..=MAX_MS).contains(&ms).then_some(ms)
 }
 
 /// A value in the form that [`parse`] reads.
@@ -37,12 +29,11 @@ pub fn text(ms: u64) -> String {
     if ms == OFF {
         return "off".to_owned();
     }
-    // Without days, which Go's durations lack.
-    let (mut text, mut rest) = (String::new(), ms);
-    for (unit, unit_ms) in UNITS.iter().rev().skip(1) {
-        if rest >= *unit_ms {
-            text += &format!("{}{unit}", rest / unit_ms);
-            rest %= unit_ms;
+    let (mut text, mut remainder) = (String::new(), ms);
+    for (unit, unit_ms) in UNITS {
+        if remainder >= unit_ms {
+            text += &format!("{}{unit}", remainder / unit_ms);
+            remainder %= unit_ms;
         }
     }
     text

@@ -336,9 +336,10 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
         if is_alone && at.now.millis_since(since) < LONE_JUMP_CONFIRM_MS {
             continue;
         }
-        let is_right = match is_alone {
-            true => is_time_of_stores(at.wall_ms, &clocks_of_stores(leader_state)),
-            false => is_shared(at.wall_ms, &others, members),
+        let is_right = if is_alone {
+            is_time_of_stores(at.wall_ms, &clocks_of_stores(leader_state))
+        } else {
+            is_shared(at.wall_ms, &others, members)
         };
         let seconds = ahead_ms / 1_000;
         if is_right {

@@ -274,10 +274,7 @@ fn averaged(before: Flow, report: &RegionReport, millis: u64) -> Flow {
     let average = |before: u64, since: u64| {
         let sum = before.saturating_mul(AVERAGING_WINDOW_MS).saturating_add(since);
         // Towards what is new. Otherwise many regions with few requests each would seem to have none.
-        match since > before.saturating_mul(millis) {
-            true => sum.div_ceil(all),
-            false => sum / all,
-        }
+        if since > before.saturating_mul(millis) { sum.div_ceil(all) } else { sum / all }
     };
     let counted = |before: u64, since: u64| average(before, since.saturating_mul(1_000));
     // This one comes as an average.

@@ -79,6 +79,10 @@ impl RegionCache {
             self.forget(other);
             self.unsaved.insert(other);
         }
+        debug_assert!(
+            self.overlapping(&report.region.range).next().is_none(),
+            "cached regions never overlap"
+        );
         let start = report.region.range.start().clone();
         self.starts.insert(id, start.clone());
         self.by_start.insert(start, Arc::new(report));

@@ -122,10 +122,7 @@ impl RegionMap {
 
     /// Whether a region was reported so recently that its report counts against others.
     fn holds(&self, known: &Known) -> bool {
-        let claim = match known.report.rests {
-            true => QUIESCENT_REPORT_TTL_MS,
-            false => CLAIM_MS,
-        };
+        let claim = if known.report.rests { QUIESCENT_REPORT_TTL_MS } else { CLAIM_MS };
         let is_recent = self.now.millis_since(known.history.heard) < claim;
         is_recent && !known.is_released
     }
@@ -292,14 +289,12 @@ impl RegionMap {
         // The bounds that are there share their memory with the neighbours'.
         std::mem::swap(&mut held.region, &mut report.region);
         *held = report;
-        match has_moved {
-            true => self.loads.add(held),
-            false => self.loads.change(held, size_before),
-        }
+        if has_moved { self.loads.add(held) } else { self.loads.change(held, size_before) }
     }
 
     fn insert(&mut self, mut report: RegionReport, history: History) {
         let id = report.region.id;
+        debug_assert!(self.overlapping(&report.region.range).is_empty(), "regions never overlap");
         report.region.range = self.with_known_bounds(&report.region.range);
         self.loads.add(&report);
         let range = &report.region.range;
@@ -310,6 +305,7 @@ impl RegionMap {
         }
         let known = Known { report: Arc::new(report), history, is_released: false };
         self.by_id.insert(id, known);
+        debug_assert_eq!(self.by_id.len(), self.by_start.len(), "both indexes hold every region");
     }
 
     /// The same range, with the bytes of its bounds that are in memory already.
@@ -514,10 +510,7 @@ fn covers(range: &KeyRange, found: &[Arc<RegionReport>], limit: usize) -> Result
             _ => return Ok(()),
         }
     }
-    match range.is_above(reached) {
-        true => Err(Gap { from: reached.clone() }),
-        false => Ok(()),
-    }
+    if range.is_above(reached) { Err(Gap { from: reached.clone() }) } else { Ok(()) }
 }
 
 #[cfg(test)]

@@ -433,9 +433,10 @@ impl StoreMap {
         let known = self.stores.get(&id).map_or_else(StoreStamp::default, |s| s.descriptor.stamp);
         let differ = known.start != 0 && stats.start != 0 && known.start != stats.start;
         // If this placement driver's own memory went back, it may know only an earlier start.
-        match differ && known.generation >= stats.generation {
-            true => Err(PutStoreError::OtherStart { id }),
-            false => Ok(()),
+        if differ && known.generation >= stats.generation {
+            Err(PutStoreError::OtherStart { id })
+        } else {
+            Ok(())
         }
     }
 

@@ -247,9 +247,10 @@ impl OperatorSet {
     pub fn taken_over(&mut self, region: RegionId, by: RegionId, now: Time) -> bool {
         let is_done =
             |running: &Operator| running.merges_into() == Some(by) || running.splits_by_load();
-        let status = match self.get(region).is_some_and(is_done) {
-            true => Status::Success,
-            false => Status::Cancelled("another region holds its range".to_owned()),
+        let status = if self.get(region).is_some_and(is_done) {
+            Status::Success
+        } else {
+            Status::Cancelled("another region holds its range".to_owned())
         };
         self.end(region, status, now)
     }
@@ -289,6 +290,12 @@ impl OperatorSet {
             self.last_settled.insert(region, number);
         }
         self.finished.push_back(Finished { operator, status, at: now });
+        assert!(self.finished.len() <= MAX_FINISHED_OPERATORS, "the history is bounded");
+        debug_assert_eq!(
+            self.by_kind.values().sum::<usize>(),
+            self.running.len(),
+            "running operators are counted by kind"
+        );
         true
     }
 }

@@ -272,10 +272,7 @@ impl Layers {
             return Err(LayerError::Name);
         }
         self.layers.insert(layer.name(), layer);
-        match self.layers.len() > MAX_LAYERS {
-            true => Err(LayerError::TooMany),
-            false => Ok(()),
-        }
+        if self.layers.len() > MAX_LAYERS { Err(LayerError::TooMany) } else { Ok(()) }
     }
 
     /// Takes out the layers of a group that are meant. Returns how many there were.
@@ -290,14 +287,12 @@ impl Layers {
         if !(1..=MAX_ID_BYTES).contains(&group.len()) {
             return Err(LayerError::Name);
         }
-        match rank == Rank::default() {
-            true => drop(self.groups.remove(group)),
-            false => drop(self.groups.insert(group.to_owned(), rank)),
+        if rank == Rank::default() {
+            drop(self.groups.remove(group))
+        } else {
+            drop(self.groups.insert(group.to_owned(), rank))
         }
-        match self.groups.len() > MAX_LAYERS {
-            true => Err(LayerError::TooMany),
-            false => Ok(()),
-        }
+        if self.groups.len() > MAX_LAYERS { Err(LayerError::TooMany) } else { Ok(()) }
     }
 
     /// All layers in the order in which they are applied.

@@ -95,6 +95,7 @@ impl<T: Clone> RangeMap<T> {
 
     /// Adds one that shares no key with any other.
     fn insert(&mut self, range: KeyRange, value: T) {
+        debug_assert!(self.overlapping(&range).next().is_none(), "ranges never overlap");
         self.bytes += Self::size(&range);
         self.ranges.insert(range.start().clone(), (range, value));
     }

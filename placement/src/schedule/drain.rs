@@ -4,10 +4,10 @@
 //! [`super::replicas`]. It leaves when nothing is on it any more. What could never end, or would lose data, is refused
 //! with the reason.
 
-use esker_model::{PeerId, RegionId, ReplicaKind, StoreId};
+use esker_model::{RegionId, ReplicaKind, StoreId};
 use thiserror::Error;
 
-use super::{View, replicas};
+use super::{View, placeholder_peer, replicas};
 use crate::map::{PutStoreError, Store, StoreState};
 use crate::operator::{OperatorLimits, OperatorSet};
 
@@ -194,8 +194,7 @@ pub fn stranded(view: &View<'_>, store: StoreId, most: usize) -> Option<RegionId
     regions.iter().copied().step_by(every).find(|region| {
         view.regions.get(*region).is_some_and(|report| {
             let is_whole = report.pending.is_empty() && report.down.is_empty();
-            // No order comes of the question, so the id in it does not matter.
-            is_whole && replicas::check(&later, report, &mut || Some(PeerId(0))).is_none()
+            is_whole && replicas::check(&later, report, &mut placeholder_peer).is_none()
         })
     })
 }

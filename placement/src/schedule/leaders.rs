@@ -105,9 +105,10 @@ impl Spent {
         }
         let gives = most.1.filter(|_| most.0 - bottom > gap + ROUNDING).map(End::Gives);
         let gets = least.1.filter(|_| top - least.0 > gap + ROUNDING).map(End::Gets);
-        match (least.0 - middle).abs() > (most.0 - middle).abs() {
-            true => gets.or(gives),
-            false => gives.or(gets),
+        if (least.0 - middle).abs() > (most.0 - middle).abs() {
+            gets.or(gives)
+        } else {
+            gives.or(gets)
         }
     }
 

@@ -136,10 +136,7 @@ fn check_ready(view: &View<'_>, report: &RegionReport) -> Result<(), MergeError>
     if let Some(Peer { store, .. }) = report.region.peers.iter().find(is_away).copied() {
         return Err(MergeError::ReplicaAway { region, store });
     }
-    match view.is_whole(report) {
-        true => Ok(()),
-        false => Err(MergeError::Incomplete { region }),
-    }
+    if view.is_whole(report) { Ok(()) } else { Err(MergeError::Incomplete { region }) }
 }
 
 /// Checks that a region has no learner. One that somebody asked for has no place in the neighbour.

@@ -433,9 +433,10 @@ impl<'a> Change<'a> {
         let new = self.added.iter().filter(|new| new.kind != ReplicaKind::Learner).count();
         let left = present + self.promoted.len() + new - gone;
         let wanted = self.view.config.usual(&self.report.region.range).votes();
-        match left < present && left * 2 <= wanted {
-            true => Err(MoveError::TooFewLeft { left, wanted }),
-            false => Ok(()),
+        if left < present && left * 2 <= wanted {
+            Err(MoveError::TooFewLeft { left, wanted })
+        } else {
+            Ok(())
         }
     }
 

@@ -34,7 +34,7 @@ use esker_mutants::bug;
 
 use self::target::Target;
 use super::fit::{Fit, Held, Standing};
-use super::{View, moves};
+use super::{View, moves, placeholder_peer};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 
@@ -96,8 +96,7 @@ pub fn misplaced(
     report: &RegionReport,
     fresh_peer: &mut dyn FnMut() -> Option<PeerId>,
 ) -> Option<Operator> {
-    // No order comes of the question, so the id in it does not matter.
-    if check(view, report, &mut || Some(PeerId(0))).is_some() {
+    if check(view, report, &mut placeholder_peer).is_some() {
         return None;
     }
     let replicas = Replicas::of(view, report);
@@ -220,9 +219,10 @@ impl<'a> Replicas<'a> {
 
     /// Whether there are more voters of this one's kind, with data or without, than there are to be.
     fn is_of_surplus_kind(&self, replica: &Replica) -> bool {
-        match replica.peer.witness {
-            true => self.witnesses() > self.wanted_witnesses,
-            false => self.voters.len() - self.witnesses() > self.wanted - self.wanted_witnesses,
+        if replica.peer.witness {
+            self.witnesses() > self.wanted_witnesses
+        } else {
+            self.voters.len() - self.witnesses() > self.wanted - self.wanted_witnesses
         }
     }
 
@@ -539,12 +539,10 @@ impl<'a> Replicas<'a> {
 
     fn why_misplaced(&self, worse: &Replica) -> String {
         let store = worse.peer.store;
-        match self.lying(worse).0 {
-            true => format!(
-                "the rule `{}` wants it elsewhere than on store {store}",
-                self.fit.rule_name()
-            ),
-            false => format!("store {store} is nearer to its other replicas than it could be"),
+        if self.lying(worse).0 {
+            format!("the rule `{}` wants it elsewhere than on store {store}", self.fit.rule_name())
+        } else {
+            format!("store {store} is nearer to its other replicas than it could be")
         }
     }
 

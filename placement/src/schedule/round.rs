@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use esker_model::mix::splitmix64;
 use esker_model::{
     Peer, PeerId, PeerLocation, RegionId, RegionReport, ReplicaChanges, ReplicaKind, StoreId,
 };
@@ -80,7 +81,7 @@ impl<'a> Round<'a> {
     pub fn skipped_stores(&self, budget: usize) -> Vec<bool> {
         let groups = self.shares.count().div_ceil(budget).max(1) as u64;
         let number = |at: usize| self.view.now.0 ^ self.shares.store(at).0;
-        let is_selected = |at: usize| scattered(number(at)).is_multiple_of(groups);
+        let is_selected = |at: usize| splitmix64(number(at)).is_multiple_of(groups);
         (0..self.shares.count()).map(|at| !is_selected(at)).collect()
     }
 
@@ -313,7 +314,7 @@ impl<'a> Round<'a> {
 /// first and the last one is cut in two until one is left, and both halves have the same chance.
 fn any(regions: &BTreeSet<RegionId>, number: u64) -> Option<RegionId> {
     let (mut first, mut last) = (*regions.first()?, *regions.last()?);
-    let mut choices = scattered(number);
+    let mut choices = splitmix64(number);
     while first < last {
         let middle = RegionId(first.0 + (last.0 - first.0) / 2);
         match choices % 2 {
@@ -323,15 +324,6 @@ fn any(regions: &BTreeSet<RegionId>, number: u64) -> Option<RegionId> {
         choices >>= 1;
     }
     Some(first)
-}
-
-/// A number without a pattern, for each number.
-fn scattered(number: u64) -> u64 {
-    // The mixer of the generator SplitMix64.
-    let mixed = number.wrapping_add(0x9E37_79B9_7F4A_7C15);
-    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]

@@ -91,10 +91,7 @@ pub fn plan(view: &View<'_>, regions: &[RegionId]) -> Result<Scattering, RegionI
     let mut unsettled = Vec::new();
     for region in regions {
         let report: &RegionReport = view.regions.get(*region).ok_or(*region)?;
-        match view.is_whole(report) {
-            true => settled.push(report),
-            false => unsettled.push(*region),
-        }
+        if view.is_whole(report) { settled.push(report) } else { unsettled.push(*region) }
     }
     // The caller asks again, every moment until they are settled.
     let changes = if unsettled.is_empty() { changes_of(view, settled) } else { Vec::new() };

@@ -1,10 +1,9 @@
-//! Placement's settings: what a person changes by command while placement runs. They are durable, and hold
-//! under every leader of placement.
+//! The cluster settings, which an operator changes while placement runs. They are durable, and hold under every
+//! leader of placement. Values are parsed by [`esker_rpc::setting`], like those of a node's settings.
 //!
 //! [`SETTINGS`] is the one table of them. `docs/reference/configuration.md` is checked against it.
 
-use std::ops::RangeInclusive;
-
+use esker_rpc::setting::{OutOfRange, Spec, Unit};
 use thiserror::Error;
 
 use super::ScheduleConfig;
@@ -15,8 +14,6 @@ use crate::operator::{MAX_OPERATORS, OperatorLimits};
 pub const MAX_REPLICAS: &str = "max-replicas";
 /// What takes a setting back.
 const DEFAULT: &str = "default";
-/// Characters of a wrong value that are repeated in the refusal.
-const MAX_SHOWN: usize = 64;
 
 /// The largest count. Backup tools lift a limit by setting it to 2³¹ − 1.
 const MAX_COUNT: u64 = u32::MAX as u64;
@@ -24,13 +21,7 @@ const MAX_COUNT: u64 = u32::MAX as u64;
 /// One setting.
 #[derive(Clone, Debug)]
 pub struct Setting {
-    /// The end names the unit: `-mib` is 2²⁰ bytes, `-ms` milliseconds, `-percent` hundredths, `-permille`
-    /// thousandths. Without such an end it is a number of things.
-    pub name: &'static str,
-    /// The values that are accepted.
-    pub range: RangeInclusive<u64>,
-    /// For people, in one sentence.
-    pub meaning: &'static str,
+    pub spec: Spec,
     read: fn(&ScheduleConfig, &OperatorLimits) -> u64,
     write: fn(&mut ScheduleConfig, &mut OperatorLimits, u64),
 }
@@ -38,212 +29,152 @@ pub struct Setting {
 /// All settings, in the order in which they are documented.
 pub const SETTINGS: &[Setting] = &[
     Setting {
-        name: MAX_REPLICAS,
-        range: 1..=9,
-        meaning: "voters per region, unless a rule or a command says otherwise",
+        spec: Spec::new(MAX_REPLICAS, Unit::Count, 1..=9, "voters per region, unless a rule or a command says otherwise"),
         read: |config, _| config.max_replicas as u64,
         write: |config, _, value| config.max_replicas = value as usize,
     },
     Setting {
-        name: "store-down-after-ms",
-        range: 60_000..=2_592_000_000,
-        meaning: "silence after which a store is down and its replicas are replaced",
+        spec: Spec::new("store-down-after-ms", Unit::Millis, 60_000..=2_592_000_000, "silence after which a store is down and its replicas are replaced"),
         read: |config, _| config.stores.down_after_ms,
         write: |config, _, value| config.stores.down_after_ms = value,
     },
     Setting {
-        name: "leader-tolerance-percent",
-        range: 1..=100,
-        meaning: "difference between stores, relative to their shares, at which leaders move",
+        spec: Spec::new("leader-tolerance-percent", Unit::Count, 1..=100, "difference between stores, relative to their shares, at which leaders move"),
         read: |config, _| config.leader_tolerance,
         write: |config, _, value| config.leader_tolerance = value,
     },
     Setting {
-        name: "data-tolerance-percent",
-        range: 1..=100,
-        meaning: "difference in data at which replicas move",
+        spec: Spec::new("data-tolerance-percent", Unit::Count, 1..=100, "difference in data at which replicas move"),
         read: |config, _| config.data_tolerance,
         write: |config, _, value| config.data_tolerance = value,
     },
     Setting {
-        name: "region-tolerance-percent",
-        range: 1..=100,
-        meaning: "difference in the number of replicas, empty ones included, at which replicas move",
+        spec: Spec::new("region-tolerance-percent", Unit::Count, 1..=100, "difference in the number of replicas, empty ones included, at which replicas move"),
         read: |config, _| config.region_tolerance,
         write: |config, _, value| config.region_tolerance = value,
     },
     Setting {
-        name: "hot-tolerance-percent",
-        range: 1..=100,
-        meaning: "load above the average store's at which a store's hot regions move",
+        spec: Spec::new("hot-tolerance-percent", Unit::Count, 1..=100, "load above the average store's at which a store's hot regions move"),
         read: |config, _| config.hot_tolerance,
         write: |config, _, value| config.hot_tolerance = value,
     },
     Setting {
-        name: "region-rest-ms",
-        range: 0..=86_400_000,
-        meaning: "cooldown before balance moves a region's replicas again",
+        spec: Spec::new("region-cooldown-ms", Unit::Millis, 0..=86_400_000, "cooldown before balance moves a region's replicas again").with_aliases(&["region-rest-ms"]),
         read: |config, _| config.region_cooldown_ms,
         write: |config, _, value| config.region_cooldown_ms = value,
     },
     Setting {
-        name: "merge-below-mib",
-        range: 0..=1_048_576,
-        meaning: "size below which a quiet region is merged into a neighbour. 0: only on request",
+        spec: Spec::new("merge-below-mib", Unit::Mib, 0..=1_048_576, "size below which a quiet region is merged into a neighbour. 0: only on request"),
         read: |config, _| config.merge_below >> 20,
         write: |config, _, value| config.merge_below = value << 20,
     },
     Setting {
-        name: "merge-rest-ms",
-        range: 0..=2_592_000_000,
-        meaning: "cooldown before a merge after either range changed, and before balance undoes a manual move",
+        spec: Spec::new("merge-cooldown-ms", Unit::Millis, 0..=2_592_000_000, "cooldown before a merge after either range changed, and before balance undoes a manual move").with_aliases(&["merge-rest-ms"]),
         read: |config, _| config.merge_cooldown_ms,
         write: |config, _, value| config.merge_cooldown_ms = value,
     },
     Setting {
-        name: "leader-schedule-limit",
-        range: 0..=MAX_COUNT,
-        meaning: "concurrent leader transfers for balance, eviction and rules. 0 stops them",
+        spec: Spec::new("leader-schedule-limit", Unit::Count, 0..=MAX_COUNT, "concurrent leader transfers for balance, eviction and rules. 0 stops them"),
         read: |_, limits| limits.schedule.leader as u64,
         write: |_, limits, value| limits.schedule.leader = value as usize,
     },
     Setting {
-        name: "region-schedule-limit",
-        range: 0..=MAX_COUNT,
-        meaning: "concurrent replica moves for balance",
+        spec: Spec::new("region-schedule-limit", Unit::Count, 0..=MAX_COUNT, "concurrent replica moves for balance"),
         read: |_, limits| limits.schedule.region as u64,
         write: |_, limits, value| limits.schedule.region = value as usize,
     },
     Setting {
-        name: "replica-schedule-limit",
-        range: 0..=MAX_COUNT,
-        meaning: "concurrent repairs, and moves for rules and labels. At 0 no lost replica is replaced",
+        spec: Spec::new("replica-schedule-limit", Unit::Count, 0..=MAX_COUNT, "concurrent repairs, and moves for rules and labels. At 0 no lost replica is replaced"),
         read: |_, limits| limits.schedule.replica as u64,
         write: |_, limits, value| limits.schedule.replica = value as usize,
     },
     Setting {
-        name: "merge-schedule-limit",
-        range: 0..=MAX_COUNT,
-        meaning: "concurrent merges of small regions",
+        spec: Spec::new("merge-schedule-limit", Unit::Count, 0..=MAX_COUNT, "concurrent merges of small regions"),
         read: |_, limits| limits.schedule.merge as u64,
         write: |_, limits, value| limits.schedule.merge = value as usize,
     },
     Setting {
-        name: "hot-region-schedule-limit",
-        range: 0..=MAX_COUNT,
-        meaning: "concurrent moves and splits of hot regions",
+        spec: Spec::new("hot-region-schedule-limit", Unit::Count, 0..=MAX_COUNT, "concurrent moves and splits of hot regions"),
         read: |_, limits| limits.schedule.hot as u64,
         write: |_, limits, value| limits.schedule.hot = value as usize,
     },
     Setting {
-        name: "max-merge-region-keys",
-        range: 0..=MAX_COUNT,
-        meaning: "a region with more keys is not merged. 0: only on request",
+        spec: Spec::new("max-merge-region-keys", Unit::Count, 0..=MAX_COUNT, "a region with more keys is not merged. 0: only on request"),
         read: |config, _| config.max_merge_keys,
         write: |config, _, value| config.max_merge_keys = value,
     },
     Setting {
-        name: "max-snapshot-count",
-        range: 0..=MAX_COUNT,
-        meaning: "cap on concurrent replica copies to and from any store. 0 counts as 1",
+        spec: Spec::new("max-snapshot-count", Unit::Count, 0..=MAX_COUNT, "cap on concurrent replica copies to and from any store. 0 counts as 1"),
         read: |_, limits| limits.max_snapshots as u64,
         write: |_, limits, value| limits.max_snapshots = value as usize,
     },
     Setting {
-        name: "max-pending-peer-count",
-        range: 0..=MAX_COUNT,
-        meaning: "a store with this many lagging replicas gets no new one. 0: no limit",
+        spec: Spec::new("max-pending-peer-count", Unit::Count, 0..=MAX_COUNT, "a store with this many lagging replicas gets no new one. 0: no limit"),
         read: |config, _| config.max_pending_peers,
         write: |config, _, value| config.max_pending_peers = value,
     },
     Setting {
-        name: "low-space-permille",
-        range: 0..=1_000,
-        meaning: "disk usage above which a store gets no new replica",
+        spec: Spec::new("low-space-permille", Unit::Count, 0..=1_000, "disk usage above which a store gets no new replica"),
         read: |config, _| config.low_space_permille,
         write: |config, _, value| config.low_space_permille = value,
     },
     Setting {
-        name: "balance-leader-batch",
-        range: 1..=4_096,
-        meaning: "leader transfers that one round of balance may start",
+        spec: Spec::new("balance-leader-batch", Unit::Count, 1..=4_096, "leader transfers that one round of balance may start"),
         read: |config, _| config.max_leader_batch as u64,
         write: |config, _, value| config.max_leader_batch = value as usize,
     },
     Setting {
-        name: "evict-leader-batch",
-        range: 1..=4_096,
-        meaning: "leader transfers that one round may start per evicted store",
+        spec: Spec::new("evict-leader-batch", Unit::Count, 1..=4_096, "leader transfers that one round may start per evicted store"),
         read: |config, _| config.evict_batch as u64,
         write: |config, _, value| config.evict_batch = value as usize,
     },
     Setting {
-        name: "hot-target-tolerance-percent",
-        range: 0..=100,
-        meaning: "load below the average store's that a store needs to receive a hot region. 0: any load below the source's",
+        spec: Spec::new("hot-target-tolerance-percent", Unit::Count, 0..=100, "load below the average store's that a store needs to receive a hot region. 0: any load below the source's"),
         read: |config, _| config.hot_target_tolerance,
         write: |config, _, value| config.hot_target_tolerance = value,
     },
     Setting {
-        name: "min-hot-byte-rate",
-        range: 0..=MAX_COUNT,
-        meaning: "bytes per second below which a region is not moved or split for bytes",
+        spec: Spec::new("min-hot-byte-rate", Unit::Count, 0..=MAX_COUNT, "bytes per second below which a region is not moved or split for bytes"),
         read: |config, _| config.min_hot_bytes,
         write: |config, _, value| config.min_hot_bytes = value,
     },
     Setting {
-        name: "min-hot-key-rate",
-        range: 0..=MAX_COUNT,
-        meaning: "keys per second below which a region is not moved or split for keys",
+        spec: Spec::new("min-hot-key-rate", Unit::Count, 0..=MAX_COUNT, "keys per second below which a region is not moved or split for keys"),
         read: |config, _| config.min_hot_keys,
         write: |config, _, value| config.min_hot_keys = value,
     },
     Setting {
-        name: "min-hot-query-rate",
-        range: 0..=MAX_COUNT,
-        meaning: "requests per second below which a region is not moved or split for requests",
+        spec: Spec::new("min-hot-query-rate", Unit::Count, 0..=MAX_COUNT, "requests per second below which a region is not moved or split for requests"),
         read: |config, _| config.min_hot_requests,
         write: |config, _, value| config.min_hot_requests = value,
     },
     Setting {
-        name: "max-operators",
-        range: 8..=MAX_OPERATORS as u64,
-        meaning: "concurrent operators, of which half may be for balance",
+        spec: Spec::new("max-operators", Unit::Count, 8..=MAX_OPERATORS as u64, "concurrent operators, of which half may be for balance"),
         read: |_, limits| limits.total as u64,
         write: |_, limits, value| limits.total = value as usize,
     },
     Setting {
-        name: "store-incoming-replicas",
-        range: 1..=1_024,
-        meaning: "concurrent replica copies to one store, of which half may be for balance. Four transfer data at once",
+        spec: Spec::new("store-incoming-replicas", Unit::Count, 1..=1_024, "concurrent replica copies to one store, of which half may be for balance. Four transfer data at once"),
         read: |_, limits| limits.store.incoming as u64,
         write: |_, limits, value| limits.store.incoming = value as usize,
     },
     Setting {
-        name: "store-outgoing-replicas",
-        range: 1..=1_024,
-        meaning: "concurrent replica copies from one store",
+        spec: Spec::new("store-outgoing-replicas", Unit::Count, 1..=1_024, "concurrent replica copies from one store"),
         read: |_, limits| limits.store.outgoing as u64,
         write: |_, limits, value| limits.store.outgoing = value as usize,
     },
     Setting {
-        name: "store-incoming-mib",
-        range: 1..=1_048_576,
-        meaning: "average data copied to one store per second. Repairs may run ten seconds ahead",
+        spec: Spec::new("store-incoming-mib", Unit::Mib, 1..=1_048_576, "average data copied to one store per second. Repairs may run ten seconds ahead"),
         read: |_, limits| limits.store.bytes_in >> 20,
         write: |_, limits, value| limits.store.bytes_in = value << 20,
     },
     Setting {
-        name: "store-outgoing-mib",
-        range: 1..=1_048_576,
-        meaning: "average data copied from one store per second",
+        spec: Spec::new("store-outgoing-mib", Unit::Mib, 1..=1_048_576, "average data copied from one store per second"),
         read: |_, limits| limits.store.bytes_out >> 20,
         write: |_, limits, value| limits.store.bytes_out = value << 20,
     },
     Setting {
-        name: life_time::NAME,
-        range: life_time::OFF..=life_time::MAX_MS,
-        meaning: "how long old versions of transactional keys are kept: a duration such as `10m` or `1h30m`, or `off`. As a number it is in milliseconds, with 0 for `off`",
+        spec: Spec::new(life_time::NAME, Unit::Millis, life_time::OFF..=life_time::MAX_MS, "how long old versions of transactional keys are kept: a duration such as `10m` or `1h30m`, or `off`. As a number it is in milliseconds, with 0 for `off`"),
         read: |config, _| config.gc_life_time_ms,
         write: |config, _, value| config.gc_life_time_ms = value,
     },
@@ -254,10 +185,8 @@ pub const SETTINGS: &[Setting] = &[
 pub enum SettingError {
     #[error("there is no setting `{name}`: `esker config show` lists those that there are")]
     Unknown { name: String },
-    #[error(
-        "{name} = {value} is out of range: it is a whole number from {low} to {high}, or `default`"
-    )]
-    OutOfRange { name: &'static str, value: String, low: u64, high: u64 },
+    #[error("{0}, or `default`")]
+    OutOfRange(OutOfRange),
     #[error(
         "gc-life-time is a duration with its unit from 1s to 3650d, such as `10m` or `1h30m`, or `off`, or `default`"
     )]
@@ -265,10 +194,15 @@ pub enum SettingError {
 }
 
 impl Setting {
-    /// The setting of this name.
+    /// The setting of this name or alias.
     pub fn named(name: &str) -> Result<&'static Setting, SettingError> {
-        let found = SETTINGS.iter().find(|setting| setting.name == name);
+        let found = SETTINGS.iter().find(|setting| setting.spec.is_named(name));
         found.ok_or_else(|| SettingError::Unknown { name: name.to_owned() })
+    }
+
+    /// The name under which the value is stored: the oldest one, which every supported release reads.
+    pub fn stored_name(&self) -> &'static str {
+        self.spec.aliases.first().copied().unwrap_or(self.spec.name)
     }
 
     /// What is in effect.
@@ -278,28 +212,23 @@ impl Setting {
 
     /// Has a value take effect, if it is in the range. A later release may have stored one that is not.
     pub fn write(&self, config: &mut ScheduleConfig, limits: &mut OperatorLimits, value: u64) {
-        if self.range.contains(&value) {
+        if self.spec.range.contains(&value) {
             (self.write)(config, limits, value);
         }
     }
 
-    /// The value that a person has typed; `None` if the setting is to be taken back.
-    pub fn parse(&self, typed: &str) -> Result<Option<u64>, SettingError> {
+    /// The value that an operator has typed; `None` if the setting is to be taken back. An error repeats `name`,
+    /// which may be an alias.
+    pub fn parse(&self, name: &str, typed: &str) -> Result<Option<u64>, SettingError> {
         if typed == DEFAULT {
             return Ok(None);
         }
-        if self.name == life_time::NAME {
+        if self.spec.name == life_time::NAME {
             return life_time::parse(typed).map(Some).ok_or(SettingError::LifeTime);
         }
-        let value = typed.parse::<u64>().ok().filter(|value| self.range.contains(value));
-        // The message is one line, whatever was typed.
-        let printable = |typed: char| if typed.is_control() { ' ' } else { typed };
-        value.map(Some).ok_or_else(|| SettingError::OutOfRange {
-            name: self.name,
-            value: typed.chars().take(MAX_SHOWN).map(printable).collect(),
-            low: *self.range.start(),
-            high: *self.range.end(),
-        })
+        let name = self.spec.spelling(name).unwrap_or(self.spec.name);
+        let value = self.spec.parse(typed);
+        value.map(Some).map_err(|error| SettingError::OutOfRange(OutOfRange { name, ..error }))
     }
 }
 
@@ -312,31 +241,41 @@ mod tests {
         for setting in SETTINGS {
             let (mut config, mut limits) = (ScheduleConfig::default(), OperatorLimits::default());
             let default = setting.read(&config, &limits);
-            assert!(setting.range.contains(&default), "{}: {default}", setting.name);
-            for value in [*setting.range.start(), *setting.range.end()] {
+            assert!(setting.spec.range.contains(&default), "{}: {default}", setting.spec.name);
+            for value in [*setting.spec.range.start(), *setting.spec.range.end()] {
                 setting.write(&mut config, &mut limits, value);
-                assert_eq!(setting.read(&config, &limits), value, "{}", setting.name);
+                assert_eq!(setting.read(&config, &limits), value, "{}", setting.spec.name);
                 // No other setting has changed.
                 setting.write(&mut config, &mut limits, default);
                 assert_eq!((&config, &limits), (&Default::default(), &Default::default()));
             }
-            setting.write(&mut config, &mut limits, setting.range.end() + 1);
-            assert_eq!(setting.read(&config, &limits), default, "{}", setting.name);
+            setting.write(&mut config, &mut limits, setting.spec.range.end() + 1);
+            assert_eq!(setting.read(&config, &limits), default, "{}", setting.spec.name);
         }
     }
 
     #[test]
     fn a_wrong_value_is_refused_with_the_range() {
         let setting = Setting::named("merge-below-mib").unwrap();
-        assert_eq!(setting.parse("0"), Ok(Some(0)));
-        assert_eq!(setting.parse("default"), Ok(None));
-        for typed in ["-1", "2.5", "20 MiB", "1048577", "", "99999999999999999999999", "a\nb"] {
-            let refused = setting.parse(typed).unwrap_err().to_string();
+        assert_eq!(setting.parse(setting.spec.name, "0"), Ok(Some(0)));
+        assert_eq!(setting.parse(setting.spec.name, "default"), Ok(None));
+        for typed in ["-1", "2.5", "20 KiB", "1048577", "", "99999999999999999999999", "a\nb"] {
+            let refused = setting.parse(setting.spec.name, typed).unwrap_err().to_string();
             let range = "it is a whole number from 0 to 1048576, or `default`";
             assert!(refused.ends_with(range) && refused.lines().count() == 1, "{refused}");
         }
         let unknown = Setting::named("merge").unwrap_err().to_string();
         assert!(unknown.starts_with("there is no setting `merge`"), "{unknown}");
+    }
+
+    #[test]
+    fn durations_and_sizes_take_a_unit() {
+        let parse = |name, typed| Setting::named(name).unwrap().parse(name, typed);
+        assert_eq!(parse("merge-cooldown-ms", "7d"), Ok(Some(604_800_000)));
+        assert_eq!(parse("store-down-after-ms", "1h0m0s"), Ok(Some(3_600_000)));
+        assert_eq!(parse("merge-below-mib", "2GiB"), Ok(Some(2_048)));
+        let refused = parse("region-rest-ms", "2d").unwrap_err().to_string();
+        assert!(refused.starts_with("region-rest-ms = 2d is out of range"), "{refused}");
     }
 
     #[test]
@@ -349,11 +288,7 @@ mod tests {
             .take_while(|line| line.starts_with('|'))
             .collect();
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
-        let row = |setting: &Setting| {
-            let (low, high) = (setting.range.start(), setting.range.end());
-            let default = setting.read(&config, &limits);
-            format!("| `{}` | {default} | {low} to {high} | {} |", setting.name, setting.meaning)
-        };
+        let row = |setting: &Setting| setting.spec.reference_row(setting.read(&config, &limits));
         let table: Vec<_> = SETTINGS.iter().map(row).collect();
         assert_eq!(documented, table, "the manual should have:\n{}", table.join("\n"));
     }

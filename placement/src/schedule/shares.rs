@@ -159,14 +159,12 @@ impl Row {
         has[Measure::Replicas as usize] = replicas as f64;
         has[Measure::BytesWritten as usize] = held.bytes_written as f64;
         has[Measure::KeysWritten as usize] = held.keys_written as f64;
-        let leader_weight = match is_good && !view.should_shed_leaders(id) {
-            true => f64::from(policy.leader_weight),
-            false => 0.0,
+        let leader_weight = if is_good && !view.should_shed_leaders(id) {
+            f64::from(policy.leader_weight)
+        } else {
+            0.0
         };
-        let data_weight = match is_good {
-            true => f64::from(policy.data_weight),
-            false => 0.0,
-        };
+        let data_weight = if is_good { f64::from(policy.data_weight) } else { 0.0 };
         let mut headroom = view.operators.headroom(id);
         // A disk that does not keep up gets no more to do.
         if !view.has_free_disk(store) || view.is_slow(store) {
@@ -393,6 +391,10 @@ impl Shares {
         let mut evened = 0.0;
         for Effect { at, before, after, change } in self.effects(from, to, amounts) {
             let is_goal = at == goal.measure as usize;
+            debug_assert!(
+                goal.max_overshoot < 1.0,
+                "a move that may reverse a difference would be undone"
+            );
             let overshoots = after < -ROUNDING_EPSILON - goal.max_overshoot * before;
             if is_goal && (before <= goal.gap + ROUNDING_EPSILON || overshoots) {
                 return None;

@@ -48,9 +48,10 @@ pub fn judge(view: &View<'_>, suspicions: &Suspicions) -> (Vec<(StoreId, bool)>,
     let (mut changed, mut after) = (Vec::new(), Suspicions::new());
     for store in &heard {
         let (id, stats, known) = (store.descriptor.id, &store.stats, is_slow(store));
-        let seems_slow = match known {
-            true => stats.is_busy || is_over(stats.log_write_us, RECOVERED_THRESHOLD),
-            false => stats.is_busy || is_over(stats.log_write_us, SLOW_THRESHOLD),
+        let seems_slow = if known {
+            stats.is_busy || is_over(stats.log_write_us, RECOVERED_THRESHOLD)
+        } else {
+            stats.is_busy || is_over(stats.log_write_us, SLOW_THRESHOLD)
         };
         if seems_slow == known {
             continue;

@@ -77,9 +77,10 @@ impl Tuning {
 
     /// Remembers what is wanted of a store.
     pub fn decide(&mut self, store: StoreId, policy: StorePolicy) {
-        match policy == StorePolicy::default() {
-            true => drop(self.stores.remove(&store)),
-            false => drop(self.stores.insert(store, policy)),
+        if policy == StorePolicy::default() {
+            drop(self.stores.remove(&store))
+        } else {
+            drop(self.stores.insert(store, policy))
         }
     }
 

@@ -207,9 +207,10 @@ pub fn member_name(shared: &Shared, id: MemberId) -> Result<String, Refusal> {
 fn of_member(shared: &Shared, name: &str, refusal: String) -> Result<(), Refusal> {
     let is_known =
         name.is_empty() || shared.state.members().iter().any(|member| member.name == name);
-    match refusal.is_empty() || is_known {
-        true => accepted(Some(refusal)),
-        false => Err(Refusal::header(pdpb::ErrorType::EntryNotFound, refusal)),
+    if refusal.is_empty() || is_known {
+        accepted(Some(refusal))
+    } else {
+        Err(Refusal::header(pdpb::ErrorType::EntryNotFound, refusal))
     }
 }
 
@@ -237,12 +238,13 @@ pub async fn raise_timestamps(
     }
     let known = leader_state.timestamps(1).await?;
     if known >= last {
-        return match is_forced {
-            true => Ok(()),
-            false => Err(Refusal::invalid(format!(
+        return if is_forced {
+            Ok(())
+        } else {
+            Err(Refusal::invalid(format!(
                 "timestamps are at {} already, and never go back to {}",
                 known.0, last.0
-            ))),
+            )))
         };
     }
     // Nobody sets a barrier by the old time meanwhile.

@@ -334,10 +334,8 @@ pub async fn get_gc_state(
 ) -> Result<pdpb::GetGcStateResponse, Refusal> {
     let now_s = leader_state.time_s();
     let facts = leader_state.facts.lock().await;
-    let barriers = match request.exclude_gc_barriers {
-        true => Vec::new(),
-        false => barriers(&facts.services, now_s),
-    };
+    let barriers =
+        if request.exclude_gc_barriers { Vec::new() } else { barriers(&facts.services, now_s) };
     let state = pdpb::GcState {
         keyspace_scope: request.keyspace_scope,
         is_keyspace_level_gc: false,

@@ -102,10 +102,8 @@ pub async fn rules(
     leader_state: Arc<LeaderState>,
     request: wire::RulesRequest,
 ) -> Result<wire::RulesResponse, Refusal> {
-    let (audit, is_partial) = match request.with_regions {
-        true => audit(&leader_state).await,
-        false => Default::default(),
-    };
+    let (audit, is_partial) =
+        if request.with_regions { audit(&leader_state).await } else { Default::default() };
     let (rules, mut response) = {
         let cluster = leader_state.cluster.read();
         let unchanged_ms = leader_state.clock.awake().millis_since(cluster.stores.changed());
@@ -161,9 +159,10 @@ impl Wanted {
             layers: Layers::default(),
         };
         let default = wanted.default_layer();
-        wanted.layers = match of_tools.is_empty() {
-            true => Layers::of(&wanted.rules, default, of_tools),
-            false => of_tools.clone().with_default(default),
+        wanted.layers = if of_tools.is_empty() {
+            Layers::of(&wanted.rules, default, of_tools)
+        } else {
+            of_tools.clone().with_default(default)
         };
         wanted
     }
@@ -287,10 +286,7 @@ impl Wanted {
     /// What is to be remembered of what tools have set: nothing but their groups, if all rules were set by command.
     fn of_tools(&self) -> Layers {
         let commanded = Layers::of(&self.rules, self.default_layer(), &self.layers);
-        match commanded == self.layers {
-            true => commanded.without_layers(),
-            false => self.layers.clone(),
-        }
+        if commanded == self.layers { commanded.without_layers() } else { self.layers.clone() }
     }
 
     /// Whether any constraint asks for a label to be absent. Layers that others override are stored, too.
@@ -311,10 +307,7 @@ impl Wanted {
         }
         let (isolation, of_tools) = (self.isolation.as_ref(), self.of_tools());
         let message = convert::rules::stored(&self.rules, &self.site, isolation, &of_tools);
-        match message.encoded_len() > MAX_BYTES {
-            true => Err(SettingError::TooLarge),
-            false => Ok(message),
-        }
+        if message.encoded_len() > MAX_BYTES { Err(SettingError::TooLarge) } else { Ok(message) }
     }
 }
 
@@ -429,7 +422,7 @@ pub(crate) async fn set_voters(
     typed: &str,
 ) -> Result<Option<String>, Refusal> {
     let parsed = Setting::named(MAX_REPLICAS)
-        .and_then(|setting| setting.parse(typed).map(|value| (setting, value)));
+        .and_then(|setting| setting.parse(MAX_REPLICAS, typed).map(|value| (setting, value)));
     let (setting, value) = match parsed {
         Ok(parsed) => parsed,
         Err(refused) => return Ok(Some(refused.to_string())),

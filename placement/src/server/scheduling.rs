@@ -26,7 +26,7 @@ pub async fn scheduling(
     Ok(wire::SchedulingResponse {
         refusal: refusal.unwrap_or_default(),
         schedulers: Scheduler::ALL.iter().map(|known| scheduler(&cluster, *known, now)).collect(),
-        settings: cluster.settings().iter().map(setting).collect(),
+        settings: cluster.settings().iter().flat_map(setting_messages).collect(),
         ..Default::default()
     })
 }
@@ -89,14 +89,20 @@ fn scheduler(cluster: &Cluster, known: Scheduler, now: Time) -> wire::SchedulerS
     }
 }
 
-fn setting(known: &SettingState) -> wire::SettingState {
-    let SettingState { setting, value, default } = known;
-    wire::SettingState {
-        name: setting.name.to_owned(),
-        value: *value,
-        default: *default,
-        low: *setting.range.start(),
-        high: *setting.range.end(),
-        meaning: setting.meaning.to_owned(),
+/// A setting under its name, and then under each deprecated name, by which older tools look it up.
+fn setting_messages(known: &SettingState) -> Vec<wire::SettingState> {
+    let spec = &known.setting.spec;
+    let message = |name: &str, meaning: String| wire::SettingState {
+        name: name.to_owned(),
+        value: known.value,
+        default: known.default,
+        low: *spec.range.start(),
+        high: *spec.range.end(),
+        meaning,
+    };
+    let mut messages = vec![message(spec.name, spec.description.to_owned())];
+    for alias in spec.aliases {
+        messages.push(message(alias, format!("deprecated name of `{}`", spec.name)));
     }
+    messages
 }

@@ -147,9 +147,10 @@ pub async fn put_store(
     let guard = leader_state.lock_facts().await;
     let store = named_store(&leader_state, request.store)?;
     let now = leader_state.clock.awake();
-    let replaced = match request.esker_replace {
-        true => leader_state.cluster.read().stores.check_replace(&store, now)?,
-        false => None,
+    let replaced = if request.esker_replace {
+        leader_state.cluster.read().stores.check_replace(&store, now)?
+    } else {
+        None
     };
     let mut put = Vec::new();
     if let Some(replaced) = replaced {

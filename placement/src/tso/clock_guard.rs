@@ -59,10 +59,8 @@ impl ClockGuard {
         let passed = at.now.millis_since(since);
         // What is left of a step counts with the next one: this is called far more often than once in a
         // millisecond.
-        let (step, lasted) = match has_jumped {
-            true => (passed, passed),
-            false => (passed / 2, passed / 2 * 2),
-        };
+        let (step, lasted) =
+            if has_jumped { (passed, passed) } else { (passed / 2, passed / 2 * 2) };
         let least = ms.saturating_add(step);
         let is_behind = at.wall_ms < least;
         bug!(FollowClockBackwards, is_behind = false);

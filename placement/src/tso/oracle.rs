@@ -100,8 +100,10 @@ impl TimestampOracle {
         if physical >= self.durable {
             return Err(TimestampError::WindowExhausted);
         }
+        assert!((physical, logical) >= (self.physical, self.logical), "timestamps never go back");
         self.physical = physical;
         self.logical = logical + count_of;
+        assert!(self.logical <= LOGICAL_LIMIT, "a batch of timestamps has one physical part");
         Ok(Timestamp::new(physical, self.logical - 1))
     }
 }

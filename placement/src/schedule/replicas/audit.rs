@@ -95,10 +95,12 @@ pub fn verdict(view: &View<'_>, report: &RegionReport, searches: &mut usize) -> 
         *searches += 1;
         !replicas.better_stores(worse).is_empty()
     };
-    match has_too_many || replicas.badly_placed().into_iter().any(could_lie_better) {
-        true => Verdict::Changing,
-        false if replicas.has_misfit() => Verdict::Stranded,
-        false => Verdict::AsWanted,
+    if has_too_many || replicas.badly_placed().into_iter().any(could_lie_better) {
+        Verdict::Changing
+    } else if replicas.has_misfit() {
+        Verdict::Stranded
+    } else {
+        Verdict::AsWanted
     }
 }
 

@@ -20,6 +20,7 @@ use super::{Replica, Replicas, location};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
 use crate::rules::{Part, labels};
+use crate::schedule::placeholder_peer;
 use crate::schedule::{matching, moves};
 
 /// The distance of one store's change between a witness and a replica with data. It exceeds that of any placement
@@ -204,14 +205,14 @@ impl<'a> Target<'a> {
             let reached = self.nearest(&after(self.replicas.placement(), proposed.steps().0));
             reached.is_some_and(|(_, distance)| distance < self.distance)
         };
-        if !self.needs_rebuild() && remedy(&mut || Some(PeerId(0))).is_some_and(is_nearer) {
+        if !self.needs_rebuild() && remedy(&mut placeholder_peer).is_some_and(is_nearer) {
             return remedy(fresh_peer);
         }
         let lacks_capacity = |step: &Step| match step {
             Step::AddLearner(location) => !view.has_capacity(location.store, kind),
             _ => false,
         };
-        if self.next_steps(&mut || Some(PeerId(0)))?.iter().any(lacks_capacity) {
+        if self.next_steps(&mut placeholder_peer)?.iter().any(lacks_capacity) {
             return None;
         }
         let rule = self.replicas.fit.rule_name();
@@ -221,7 +222,7 @@ impl<'a> Target<'a> {
 
     /// Whether a safe step to the target exists now, whatever the limits of the stores allow.
     pub fn has_next_step(&self) -> bool {
-        self.next_steps(&mut || Some(PeerId(0))).is_some()
+        self.next_steps(&mut placeholder_peer).is_some()
     }
 
     /// The steps of the next operator. Votes are added before any is removed.

@@ -31,7 +31,7 @@ const TOLERANCE: Form = Form::Ratio { scale: 100.0, offset: 100.0 };
 /// Settings that tools know by another name: that name, their own, and the form.
 const OTHER_NAMES: [(&str, &str, Form); 4] = [
     ("max-merge-region-size", "merge-below-mib", Form::Number),
-    ("split-merge-interval", "merge-rest-ms", Form::Duration),
+    ("split-merge-interval", "merge-cooldown-ms", Form::Duration),
     ("max-store-down-time", "store-down-after-ms", Form::Duration),
     ("low-space-ratio", "low-space-permille", Form::Ratio { scale: 1_000.0, offset: 0.0 }),
 ];
@@ -55,8 +55,7 @@ const FIXED: [(&str, &str, &str); 5] = [
 ];
 /// Whether the scheduler `place` runs.
 const LOCATION_REPLACEMENT: &str = "enable-location-replacement";
-/// The end of a setting's name that is a duration.
-const MILLIS: &str = "-ms";
+
 /// What says where stores are. The rule `default` has it.
 const LOCATION_LABELS: &str = "location-labels";
 const ISOLATION: &str = "isolation-level";
@@ -83,27 +82,6 @@ fn duration(millis: u64) -> String {
         (0, _) => format!("{minutes}m{seconds}s"),
         _ => format!("{hours}h{minutes}m{seconds}s"),
     }
-}
-
-/// The milliseconds of such a duration.
-fn millis(text: &str) -> Option<u64> {
-    let (mut all, mut number) = (0_u64, String::new());
-    for symbol in text.chars() {
-        if symbol.is_ascii_digit() {
-            number.push(symbol);
-            continue;
-        }
-        let unit = match symbol {
-            'h' => 3_600_000,
-            'm' => 60_000,
-            's' => 1_000,
-            _ => return None,
-        };
-        let part = number.parse::<u64>().ok()?.checked_mul(unit)?;
-        all = all.checked_add(part)?;
-        number.clear();
-    }
-    (number.is_empty() && !text.is_empty()).then_some(all)
 }
 
 impl Form {
@@ -140,19 +118,16 @@ impl Change {
         let typed = text(sent);
         let typed = match form {
             Form::Ratio { scale, offset } if typed != "default" => {
-                let (low, high) = (*setting.range.start(), *setting.range.end());
+                let (low, high) = (*setting.spec.range.start(), *setting.spec.range.end());
                 let scaled = typed.parse::<f64>().map(|ratio| (ratio * scale - offset).round());
                 let scaled = scaled.ok().filter(|value| (low as f64..=high as f64).contains(value));
                 let (low, high) = (form.show(low), form.show(high));
                 let why = || Refusal::invalid(format!("`{name}` is a number from {low} to {high}"));
                 (scaled.ok_or_else(why)? as u64).to_string()
             }
-            _ => {
-                let in_millis = millis(&typed).filter(|_| own.ends_with(MILLIS));
-                in_millis.map_or(typed, |millis| millis.to_string())
-            }
+            _ => typed,
         };
-        let value = setting.parse(&typed).map_err(|why| Refusal::invalid(why.to_string()))?;
+        let value = setting.parse(own, &typed).map_err(|why| Refusal::invalid(why.to_string()))?;
         let is_as_shown = text(&form.show(value_of(leader_state, own))) == text(sent);
         Ok(Self { setting, typed, value, is_as_shown })
     }
@@ -168,7 +143,7 @@ impl Change {
 
 fn value_of(leader_state: &LeaderState, name: &str) -> u64 {
     let settings = leader_state.cluster.read().settings();
-    settings.iter().find(|known| known.setting.name == name).map_or(0, |known| known.value)
+    settings.iter().find(|known| known.setting.spec.is_named(name)).map_or(0, |known| known.value)
 }
 
 /// One decision for each setting. A configuration that was fetched and edited has some settings under two names, and
@@ -177,8 +152,8 @@ fn decisions(mut changes: Vec<Change>) -> Result<Vec<Decision>, Refusal> {
     changes.sort_by_key(|change| change.is_as_shown);
     let mut values = BTreeMap::new();
     for Change { setting, typed, value, is_as_shown } in changes {
-        if values.entry(setting.name).or_insert((value, typed)).0 != value && !is_as_shown {
-            let name = setting.name;
+        if values.entry(setting.spec.name).or_insert((value, typed)).0 != value && !is_as_shown {
+            let name = setting.spec.name;
             return Err(Refusal::invalid(format!("`{name}` is given two values, under two names")));
         }
     }
@@ -197,9 +172,12 @@ async fn decide_all(leader_state: &LeaderState, decisions: Vec<Decision>) -> Res
 pub fn schedule_settings(leader_state: &LeaderState) -> Value {
     let mut all = Map::new();
     for known in leader_state.cluster.read().settings() {
-        let (name, value) = (known.setting.name, known.value);
+        let (name, value) = (known.setting.spec.name, known.value);
         if let Some((other, _, form)) = OTHER_NAMES.iter().find(|(_, own, _)| *own == name) {
             all.insert((*other).to_owned(), form.show(value));
+        }
+        for alias in known.setting.spec.aliases {
+            all.insert((*alias).to_owned(), value.into());
         }
         if name == life_time::NAME {
             all.insert(name.to_owned(), life_time::text(value).into());
@@ -353,7 +331,7 @@ pub async fn change_settings_for(
         let change =
             Change::named(leader_state, name, &if ends { 0.into() } else { value.clone() })?;
         let for_ms = if ends || change.value.is_none() { 0 } else { seconds * 1_000 };
-        let (name, value) = (change.setting.name.to_owned(), change.value.unwrap_or(0));
+        let (name, value) = (change.setting.spec.name.to_owned(), change.value.unwrap_or(0));
         overrides.push(Decision::Override { name, value, for_ms });
     }
     decide_all(leader_state, overrides).await?;
@@ -362,6 +340,8 @@ pub async fn change_settings_for(
 
 #[cfg(test)]
 mod tests {
+    use esker_rpc::setting::Unit;
+
     use super::*;
 
     #[test]
@@ -369,9 +349,9 @@ mod tests {
         let all = [0, 45_000, 30 * 60_000, 3_600_000, 90_061_000];
         let written = all.map(duration);
         assert_eq!(written, ["0s", "45s", "30m0s", "1h0m0s", "25h1m1s"]);
-        assert_eq!(written.each_ref().map(|text| millis(text)), all.map(Some));
-        for wrong in ["", "1", "h", "1d", "-1s", "99999999999999999999s"] {
-            assert_eq!(millis(wrong), None, "{wrong}");
+        assert_eq!(written.each_ref().map(|text| Unit::Millis.parse(text)), all.map(Some));
+        for wrong in ["", "h", "-1s", "99999999999999999999s"] {
+            assert_eq!(Unit::Millis.parse(wrong), None, "{wrong}");
         }
     }
 }

@@ -43,12 +43,11 @@ async fn decommission(
     let (store_id, how) = (id.0, how.into());
     let request = wire::RetireStoreRequest { store_id, how, ..Default::default() };
     let response = drain::decommission_store(Arc::clone(leader_state), request).await?;
-    match response.refusal.is_empty() {
-        true => Ok(()),
-        false => {
-            let why = format!("store {id} stays as it is: {}", response.refusal);
-            Err(unchanged(response.is_passing, true, why))
-        }
+    if response.refusal.is_empty() {
+        Ok(())
+    } else {
+        let why = format!("store {id} stays as it is: {}", response.refusal);
+        Err(unchanged(response.is_passing, true, why))
     }
 }
 

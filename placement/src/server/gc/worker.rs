@@ -161,7 +161,7 @@ async fn work(
     resolver: &impl LockResolver,
 ) -> Infallible {
     let mut failures = Repeated::new();
-    let mut failed_in_a_row = 0_u32;
+    let (mut backoff, mut retry_pause) = (gc::retry_backoff(), None);
     // Of the last round: when it ended, how long it took, and the request that it knew.
     let mut last: Option<(Instant, Duration, u64)> = None;
     loop {
@@ -175,10 +175,9 @@ async fn work(
             continue;
         }
         if let Some((ended, took, known)) = last {
-            let pause = match failed_in_a_row {
-                0 => gc::pause(life_time_ms(leader_state), took, requested > published),
-                failed => gc::retry_pause(failed),
-            };
+            let pause = retry_pause.unwrap_or_else(|| {
+                gc::pause(life_time_ms(leader_state), took, requested > published)
+            });
             if requested == known && ended.elapsed() < pause {
                 continue;
             }
@@ -186,7 +185,10 @@ async fn work(
         let began = Instant::now();
         let outcome = round(shared, leader_state, resolver, Timestamp(target)).await;
         last = Some((Instant::now(), began.elapsed(), requested));
-        failed_in_a_row = if outcome.is_ok() { 0 } else { failed_in_a_row.saturating_add(1) };
+        if outcome.is_ok() {
+            backoff.reset();
+        }
+        retry_pause = outcome.is_err().then(|| backoff.step_exact());
         *leader_state.gc.obstacle.lock() = match outcome {
             Ok(live) => live.map(|start| format!("a lock of the live transaction {}", start.0)),
             Err(error) => {

@@ -52,10 +52,11 @@ pub async fn store(
     for change in request.changes {
         let is_gone = change.kind() == pdpb::EventType::Delete;
         let name = join(&path, &change.name).map_err(refused)?;
-        let value = match change.value.is_empty() {
+        let value = if change.value.is_empty() {
             // The value is kept for long, and this one is a slice of the whole request.
-            true => Bytes::copy_from_slice(&change.payload),
-            false => Bytes::from(change.value),
+            Bytes::copy_from_slice(&change.payload)
+        } else {
+            Bytes::from(change.value)
         };
         changes.push(Change { name, value: Some(value).filter(|_| !is_gone) });
     }

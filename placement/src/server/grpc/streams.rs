@@ -57,7 +57,7 @@ pub(in crate::server) fn reply<R: ResponseWithHeader>(
     shared: &Shared,
     result: Result<R, Refusal>,
 ) -> Result<R, Status> {
-    shared.respond(handler).map(tonic::Response::into_inner)
+    shared.respond(result).map(tonic::Response::into_inner)
 }
 
 /// Answers messages one by one, in order, only as fast as the client reads. The stream ends with

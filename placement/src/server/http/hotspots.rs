@@ -35,9 +35,10 @@ pub fn requests_for(requests: u64, keys: u64, other_keys: u64) -> u64 {
 
 /// Bytes, keys and requests a second.
 fn rates(flow: Flow, are_writes: bool) -> [u64; 3] {
-    let (bytes, keys, others) = match are_writes {
-        true => (flow.bytes_written, flow.keys_written, flow.keys_read),
-        false => (flow.bytes_read, flow.keys_read, flow.keys_written),
+    let (bytes, keys, others) = if are_writes {
+        (flow.bytes_written, flow.keys_written, flow.keys_read)
+    } else {
+        (flow.bytes_read, flow.keys_read, flow.keys_written)
     };
     [bytes, keys, requests_for(flow.requests, keys, others)]
 }
@@ -87,9 +88,10 @@ fn hot(Extension(leader_state): LeaderExtension, are_writes: bool) -> Json<Value
     let cluster = leader_state.cluster.read();
     let [mut peers, mut leaders]: [BTreeMap<u64, Value>; 2] = Default::default();
     for store in cluster.stores.iter().map(|store| store.descriptor.id) {
-        let busiest = match are_writes {
-            true => cluster.flows.busiest_held(store),
-            false => cluster.flows.busiest_led(store),
+        let busiest = if are_writes {
+            cluster.flows.busiest_held(store)
+        } else {
+            cluster.flows.busiest_led(store)
         };
         let leads = |region: &RegionId| {
             cluster.regions.get(*region).is_some_and(|report| report.leader.store == store)
@@ -116,10 +118,8 @@ async fn stores(Extension(leader_state): LeaderExtension) -> Json<Value> {
     let all = |are_writes: bool, at: usize| -> BTreeMap<u64, u64> {
         let rate = |store: &Store| {
             let id = store.descriptor.id;
-            let flow = match are_writes {
-                true => cluster.flows.held_by(id),
-                false => cluster.flows.led_by(id),
-            };
+            let flow =
+                if are_writes { cluster.flows.held_by(id) } else { cluster.flows.led_by(id) };
             (id.0, rates(flow, are_writes)[at])
         };
         cluster.stores.iter().map(rate).collect()

@@ -32,16 +32,6 @@ fn decoded(text: &str) -> Vec<u8> {
     percent_decode(text.replace('+', " ").as_bytes()).collect()
 }
 
-/// Bytes in hexadecimal, in upper or lower case.
-fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let byte = |pair: &[u8]| match pair {
-        [high, low] => u8::try_from((digit(*high)? << 4) | digit(*low)?).ok(),
-        _ => None,
-    };
-    text.chunks(2).map(byte).collect()
-}
-
 fn checked_key(key: Vec<u8>) -> Result<Bytes, ApiError> {
     if key.len() > MAX_BOUND_BYTES {
         let size = key.len();
@@ -54,7 +44,7 @@ fn checked_key(key: Vec<u8>) -> Result<Bytes, ApiError> {
 
 /// A key in hexadecimal.
 pub fn hex_key(text: &[u8]) -> Result<Bytes, ApiError> {
-    let key = from_hex(text).ok_or_else(|| {
+    let key = hex::decode(text).map_err(|_| {
         let text = esker_rpc::display_key(text);
         ApiError::invalid(format!("{text} is no key in hexadecimal"))
     })?;

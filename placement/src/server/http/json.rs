@@ -31,7 +31,7 @@ pub fn time(wall_ms: u64) -> String {
 }
 
 pub fn hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02X}")).collect()
+    hex::encode_upper(key)
 }
 
 fn peer_json(peer: &Peer) -> Value {

@@ -208,9 +208,10 @@ async fn replicated(Extension(leader_state): LeaderExtension, query: Query) -> J
 /// Requests a second that read, or that write.
 fn queries(report: &RegionReport, are_writes: bool) -> u64 {
     let traffic = &report.traffic;
-    let (keys, others) = match are_writes {
-        true => (traffic.keys_written, traffic.keys_read),
-        false => (traffic.keys_read, traffic.keys_written),
+    let (keys, others) = if are_writes {
+        (traffic.keys_written, traffic.keys_read)
+    } else {
+        (traffic.keys_read, traffic.keys_written)
     };
     requests_for(traffic.requests_per_second.unwrap_or(0), keys, others)
 }

@@ -61,9 +61,10 @@ async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
     let probe = shared.probe_members().await;
     let me = shared.state.me();
     let healths = probe.members.iter().map(|member| {
-        let is_healthy = match member.id == me {
-            true => probe.leader.is_some(),
-            false => probe.present.contains(&member.id),
+        let is_healthy = if member.id == me {
+            probe.leader.is_some()
+        } else {
+            probe.present.contains(&member.id)
         };
         json!({
             "name": member.name,

@@ -397,12 +397,11 @@ impl TryFrom<BundleJson> for Bundle {
             if rule.group_id.is_empty() {
                 rule.group_id.clone_from(&group);
             }
-            match rule.group_id == group {
-                true => Layer::try_from(rule),
-                false => {
-                    let RuleJson { group_id, id, .. } = rule;
-                    Err(ApiError::invalid(format!("{group_id}/{id} is no rule of group {group}")))
-                }
+            if rule.group_id == group {
+                Layer::try_from(rule)
+            } else {
+                let RuleJson { group_id, id, .. } = rule;
+                Err(ApiError::invalid(format!("{group_id}/{id} is no rule of group {group}")))
             }
         });
         let layers = layers.collect::<Result<_, _>>()?;

@@ -47,10 +47,7 @@ async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> J
 }
 
 async fn add(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
-    let store = match sent.0.contains_key("store_id") {
-        true => Some(sent.store("store_id")?),
-        false => None,
-    };
+    let store = if sent.0.contains_key("store_id") { Some(sent.store("store_id")?) } else { None };
     control::add_scheduler(&leader_state, sent.text("name")?, store).await?;
     Ok(DONE)
 }

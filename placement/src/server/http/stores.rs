@@ -63,9 +63,10 @@ async fn all(Extension(leader_state): LeaderExtension, query: Query) -> JsonResu
             StoreState::Tombstone => "2",
         };
         let is_wanted = |text: &String| text == number || text.eq_ignore_ascii_case(name);
-        match wanted.is_empty() {
-            true => store.descriptor.state != StoreState::Tombstone,
-            false => wanted.iter().any(is_wanted),
+        if wanted.is_empty() {
+            store.descriptor.state != StoreState::Tombstone
+        } else {
+            wanted.iter().any(is_wanted)
         }
     };
     Ok(listed(&leader_state, is_listed))
