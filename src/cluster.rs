@@ -219,9 +219,10 @@ impl Cluster {
                 .local_transport(&local_transport)
                 .config(config.clone());
             let join = addresses[..placements].to_vec();
-            builder = match number < placements {
-                true => builder.members(members(number), join),
-                false => builder.join(join).roles(Roles { placement: false, store: true }),
+            builder = if number < placements {
+                builder.members(members(number), join)
+            } else {
+                builder.join(join).roles(Roles { placement: false, store: true })
             };
             let builder = customize(number, builder);
             let join = &addresses[..placements];

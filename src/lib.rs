@@ -55,7 +55,7 @@ mod store;
 mod version;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub mod ycsb;
+pub use esker_ycsb as ycsb;
 
 /// What `esker playground` does, as a function. Its successor is [`Cluster`].
 #[cfg(feature = "cli")]

@@ -14,6 +14,7 @@ pub(crate) mod migration;
 mod start;
 
 use std::collections::BTreeSet;
+use std::hash::Hasher as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -22,6 +23,8 @@ use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
 use esker_raftstore::StoreHandle;
 use esker_rpc::service::StoreService;
+use fnv::FnvHasher;
+use futures_util::FutureExt as _;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -263,7 +266,7 @@ impl Node {
     /// its data is on disk and its directory is free. Calls that are under way get half a second to end.
     pub async fn stop(self) {
         // Watching clients turn to other nodes while calls still succeed.
-        self.health.stop();
+        self.health.stop().await;
         let store = self.store.lock().as_ref().map(|store| store.handle().clone());
         let member = self.member.lock().as_ref().map(|member| member.store.handle().clone());
         let leave = async |store: Option<StoreHandle>| {
@@ -277,6 +280,9 @@ impl Node {
 
     /// The same where nobody is left to take over: the other nodes stop, too.
     pub(crate) async fn stop_at_once(mut self) {
+        // Before anything stops, so that watching clients turn to other nodes while calls still
+        // succeed.
+        self.health.stop().await;
         self.begin_stop();
         if let Some(server) = self.server.take() {
             let _ = server.await;
@@ -308,9 +314,6 @@ impl Node {
     }
 
     fn begin_stop(&self) {
-        // Before anything stops, so that watching clients turn to other nodes while calls still
-        // succeed.
-        self.health.stop();
         self.shutdown.send_replace(true);
         self.ingress.clear();
         self.store_service.close();
@@ -325,6 +328,8 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
+        // A drop cannot wait for the lock. If it is taken, watchers see their connections close instead.
+        let _ = self.health.stop().now_or_never();
         self.begin_stop();
         if let Some(server) = &self.server {
             server.abort();
@@ -501,7 +506,19 @@ impl NodeBuilder {
 
 /// A number that distinguishes sets of members: FNV-1a, which is the same in every build.
 pub(crate) fn tag_of(text: &str) -> u64 {
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    })
+    // Not `Hash`, which would append a terminator to the text.
+    let mut hasher = FnvHasher::default();
+    hasher.write(text.as_bytes());
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_tags_are_the_published_values_of_fnv_1a() {
+        assert_eq!(tag_of(""), 0xcbf2_9ce4_8422_2325);
+        assert_eq!(tag_of("foobar"), 0x8594_4171_f739_67e8);
+    }
 }

@@ -1,15 +1,16 @@
-//! What an operator may set in a file. Every setting has a default and a range.
+//! Node settings, as an operator sets them in a file. Every setting has a default and a range.
 //!
-//! [`SETTINGS`] is the one table of them. [`NodeConfig`] has a field for each, the configuration
-//! file is read by the table, and `docs/reference/configuration.md` is checked against it. A value that is out
-//! of range is refused before a node makes anything, with the setting's name and range. The
-//! exceptions are in `tolerated.rs`.
+//! They are one table of [`Spec`]s, of which [`SETTINGS`] is the public view. [`NodeConfig`] has a field
+//! for each, the configuration file is read by the table, and `docs/reference/configuration.md` is
+//! checked against it. A value that is out of range is refused before a node makes anything, with the
+//! setting's name and range. The exceptions are in `tolerated.rs`.
 //!
 //! The table is closed, because a new field would break callers. [`NodeSettings`] has later settings.
 
 mod memory;
 mod settings;
 mod tolerated;
+mod value;
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use esker_engine::EngineOptions;
 use esker_placement::ScheduleConfig;
 use esker_raftstore::{LoadLimits, RegionSizes, StoreConfig};
 use esker_rpc::server::RequestQuota;
+use esker_rpc::setting::{OutOfRange, Spec, Unit};
 use esker_storage::ReadLimits;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -26,23 +28,28 @@ use toml::de::{DeTable, DeValue};
 use memory::Memory;
 pub use settings::NodeSettings;
 use settings::names;
+use value::Value;
 
 /// One setting: its name in a file, its default, and its range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// As in a file, with dashes: `block-cache-mib`. The end names the unit: `-mib` is 2²⁰ bytes,
     /// `-ms` milliseconds, `-percent` hundredths. Without such an end it is a number of things.
+    /// Where a setting has been renamed, this stays its earlier name, and a file may have either.
     pub name: &'static str,
     /// What is in effect if the setting is not set.
     pub default: u64,
     /// The values that are supported. Some settings also accept others, which are deprecated.
     pub range: RangeInclusive<u64>,
-    /// For people, in one sentence.
+    /// For operators, in one sentence.
     pub meaning: &'static str,
 }
 
 macro_rules! settings {
-    ($($field:ident, $name:literal = $default:literal in $range:expr, $meaning:literal;)*) => {
+    ($(
+        $field:ident, $name:literal $(renamed $new_name:literal)?: $unit:ident
+            = $default:literal in $range:expr, $meaning:literal;
+    )*) => {
         /// A node's settings. `None` stands for the default. The end of a name is its unit: `mib`
         /// is 2²⁰ bytes, `ms` milliseconds, `percent` hundredths, and the others are numbers of things.
         ///
@@ -56,26 +63,58 @@ macro_rules! settings {
         /// ```
         ///
         /// [`read`](Self::read) takes them from a file, where they are TOML, with dashes in their
-        /// names. Unknown names are refused.
+        /// names. Unknown names are refused. A size or a duration may be given with a unit, and a
+        /// switch as `true` or `false`.
         ///
         /// ```toml
         /// block-cache-mib = 1024
         /// election-timeout-ms = 1000
+        /// memory-mib = "8GiB"
+        /// check-round-ms = "7d"
+        /// quiesce-idle-regions = true
         /// ```
         ///
         /// With serde it is deserialised from the same names, as a part of a program's own
         /// configuration. [`check`](Self::check) then checks the ranges.
         #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
-        #[serde(deny_unknown_fields, rename_all = "kebab-case")]
+        #[serde(try_from = "RawConfig")]
         pub struct NodeConfig {
             $(
                 #[doc = concat!(
-                    "`", $name, "`: ", $meaning, ".\n\nDefault: ", $default, ". Range: `",
+                    "`", $($new_name, "`, or the deprecated `",)? $name, "`: ", $meaning,
+                    ".\n\nDefault: ", $default, ". Range: `",
                     stringify!($range), "`."
                 )]
                 pub $field: Option<u64>,
             )*
         }
+
+        /// A [`NodeConfig`] whose values are not converted to their units yet.
+        #[derive(serde::Deserialize)]
+        #[serde(rename = "NodeConfig", deny_unknown_fields, rename_all = "kebab-case")]
+        struct RawConfig {
+            $(
+                $(#[serde(alias = $new_name)])?
+                $field: Option<Value>,
+            )*
+        }
+
+        impl TryFrom<RawConfig> for NodeConfig {
+            type Error = String;
+
+            fn try_from(raw: RawConfig) -> Result<Self, String> {
+                let convert = |value: Option<Value>, name: &str, unit| {
+                    let invalid = || format!("invalid value for `{name}`");
+                    value.map(|value| value.in_unit(unit).ok_or_else(invalid)).transpose()
+                };
+                Ok(NodeConfig { $($field: convert(raw.$field, $name, Unit::$unit)?,)* })
+            }
+        }
+
+        /// The rows of [`SETTINGS`], in the same order.
+        const SPECS: &[Spec] = &[
+            $(spec(&[$($new_name,)? $name], Unit::$unit, $range, $meaning),)*
+        ];
 
         /// All settings of a node, in the order in which they are documented.
         pub const SETTINGS: &[Setting] = &[
@@ -88,10 +127,10 @@ macro_rules! settings {
                 [$(self.$field,)*]
             }
 
-            /// The field for the setting of this name.
+            /// The field for the setting of this name or alias.
             fn slot(&mut self, name: &str) -> Option<&mut Option<u64>> {
                 match name {
-                    $($name => Some(&mut self.$field),)*
+                    $($name $(| $new_name)? => Some(&mut self.$field),)*
                     _ => None,
                 }
             }
@@ -113,53 +152,53 @@ macro_rules! settings {
 }
 
 settings! {
-    memory_mib, "memory-mib" = 2_048 in 512..=8_388_608,
+    memory_mib, "memory-mib": Mib = 2_048 in 512..=8_388_608,
         "memory budget of the node. Caches, memtables and quotas scale with it unless they are set";
-    block_cache_mib, "block-cache-mib" = 256 in 1..=1_048_576,
+    block_cache_mib, "block-cache-mib": Mib = 256 in 1..=1_048_576,
         "cache of blocks read from disk";
-    write_buffer_mib, "write-buffer-mib" = 64 in 1..=4_096,
+    write_buffer_mib, "write-buffer-mib": Mib = 64 in 1..=4_096,
         "size of one memtable of the KV engine; a column family has up to four";
-    workers, "workers" = 2 in 1..=64,
+    workers, "workers": Count = 2 in 1..=64,
         "threads that run the regions' Raft groups";
-    apply_workers, "apply-workers" = 2 in 1..=64,
+    apply_workers, "apply-workers": Count = 2 in 1..=64,
         "threads that apply committed entries";
-    read_threads, "read-threads" = 2 in 1..=64,
+    read_threads, "read-threads": Count = 2 in 1..=64,
         "threads for long scans and checksums. A second pool of this size runs their first 10 ms";
-    unread_answers_mib, "unread-answers-mib" = 256 in 64..=1_048_576,
+    unread_answers_mib, "unread-answers-mib" renamed "response-quota-mib": Mib = 256 in 64..=1_048_576,
         "memory quota for responses that clients have not read yet";
-    election_timeout_ms, "election-timeout-ms" = 1_000 in 100..=60_000,
+    election_timeout_ms, "election-timeout-ms": Millis = 1_000 in 100..=60_000,
         "a follower without a leader campaigns after 1 to 1.5 times this; also the length of a lease. Must be the same on all nodes";
-    heartbeat_interval_ms, "heartbeat-interval-ms" = 200 in 10..=30_000,
+    heartbeat_interval_ms, "heartbeat-interval-ms": Millis = 200 in 10..=30_000,
         "interval of heartbeats; at most half of the election timeout";
-    idle_regions_rest, "idle-regions-rest" = 1 in 0..=1,
-        "1: idle regions quiesce. 0: every region always sends heartbeats";
-    log_gc_threshold, "log-gc-threshold" = 4_096 in 1..=1_000_000_000,
+    idle_regions_rest, "idle-regions-rest" renamed "quiesce-idle-regions": Bool = 1 in 0..=1,
+        "`true` or 1: idle regions quiesce. `false` or 0: every region always sends heartbeats";
+    log_gc_threshold, "log-gc-threshold": Count = 4_096 in 1..=1_000_000_000,
         "log entries kept behind the slowest follower";
-    log_gc_max_lag, "log-gc-max-lag" = 100_000 in 1..=1_000_000_000,
+    log_gc_max_lag, "log-gc-max-lag": Count = 100_000 in 1..=1_000_000_000,
         "a follower that lags by more entries does not delay log truncation, and will need a snapshot";
-    log_mib, "log-mib" = 2_048 in 64..=1_048_576,
+    log_mib, "log-mib": Mib = 2_048 in 64..=1_048_576,
         "disk quota for the Raft logs of all regions. Above half, absent followers will need snapshots. Above five eighths, writes are throttled";
-    log_gc_interval_ms, "log-gc-interval-ms" = 3_000 in 10..=3_600_000,
+    log_gc_interval_ms, "log-gc-interval-ms": Millis = 3_000 in 10..=3_600_000,
         "interval of the check for log truncation";
-    snapshot_rate_mib, "snapshot-rate-mib" = 100 in 1..=100_000,
+    snapshot_rate_mib, "snapshot-rate-mib": Mib = 100 in 1..=100_000,
         "limit on the snapshot data that a store sends per second";
-    flush_after_ms, "flush-after-ms" = 300_000 in 1_000..=86_400_000,
+    flush_after_ms, "flush-after-ms": Millis = 300_000 in 1_000..=86_400_000,
         "age at which applied data is flushed, so that its log can be truncated";
-    reserve_space_mib, "reserve-space-mib" = 0 in 0..=1_048_576,
+    reserve_space_mib, "reserve-space-mib": Mib = 0 in 0..=1_048_576,
         "free disk space below which the store takes deletes but no new data. 0: a twentieth of the disk, between 512 and 8192";
-    region_mib, "region-mib" = 96 in 1..=1_048_576,
+    region_mib, "region-mib": Mib = 96 in 1..=1_048_576,
         "target size of the parts when a region splits by size";
-    region_max_mib, "region-max-mib" = 144 in 1..=1_048_576,
+    region_max_mib, "region-max-mib": Mib = 144 in 1..=1_048_576,
         "size at which a region splits; at least `region-mib`";
-    check_round_ms, "check-round-ms" = 604_800_000 in 0..=2_592_000_000,
+    check_round_ms, "check-round-ms": Millis = 604_800_000 in 0..=2_592_000_000,
         "period in which every region gets a consistency check. 0: only on request";
-    hot_region_requests, "hot-region-requests" = 5_000 in 1..=1_000_000_000,
+    hot_region_requests, "hot-region-requests": Count = 5_000 in 1..=1_000_000_000,
         "requests per second from which a region may split by load";
-    hot_region_percent, "hot-region-percent" = 60 in 1..=100,
+    hot_region_percent, "hot-region-percent": Count = 60 in 1..=100,
         "share of its store's requests that such a region must also have";
-    schedule_interval_ms, "schedule-interval-ms" = 500 in 10..=3_600_000,
+    schedule_interval_ms, "schedule-interval-ms": Millis = 500 in 10..=3_600_000,
         "interval of placement's scheduling rounds";
-    merge_below_mib, "merge-below-mib" = 20 in 0..=1_048_576,
+    merge_below_mib, "merge-below-mib": Mib = 20 in 0..=1_048_576,
         "default of the cluster setting of this name, while this node leads placement";
 }
 
@@ -281,17 +320,30 @@ pub enum ConfigError {
     },
 }
 
-impl Setting {
-    fn accept(&self, value: Option<u64>, typed: impl ToString) -> Result<u64, SettingError> {
-        let is_accepted =
-            |value: &u64| self.range.contains(value) || tolerated::is_tolerated(self.name, *value);
-        value.filter(is_accepted).ok_or_else(|| SettingError::OutOfRange {
-            name: self.name,
-            value: typed.to_string(),
-            low: *self.range.start(),
-            high: *self.range.end(),
-        })
-    }
+/// A row of the table. The first name is the present one, and the others are deprecated.
+const fn spec(
+    names: &'static [&'static str],
+    unit: Unit,
+    range: RangeInclusive<u64>,
+    description: &'static str,
+) -> Spec {
+    Spec::new(names[0], unit, range, description).with_aliases(names.split_at(1).1)
+}
+
+/// The setting of this name or alias.
+fn find(name: &str) -> Option<&'static Spec> {
+    SPECS.iter().find(|spec| spec.is_named(name))
+}
+
+/// Checks a value against the range of its setting. The error repeats `name` and `typed`.
+fn accept(spec: &Spec, name: &str, value: Option<u64>, typed: &str) -> Result<u64, SettingError> {
+    let is_accepted =
+        |value: &u64| spec.range.contains(value) || tolerated::is_tolerated(spec.name, *value);
+    value.filter(is_accepted).ok_or_else(|| {
+        let OutOfRange { value, low, high, .. } = spec.out_of_range(typed);
+        let name = spec.spelling(name).unwrap_or(spec.name);
+        SettingError::OutOfRange { name, value, low, high }
+    })
 }
 
 impl NodeConfig {
@@ -330,15 +382,18 @@ impl NodeConfig {
         let mut config = NodeConfig::default();
         for (key, value) in table.get_ref() {
             let (name, line) = (key.get_ref().as_ref(), line(key.span().start));
-            let setting = SETTINGS.iter().find(|setting| setting.name == name);
-            let (Some(setting), Some(slot)) = (setting, config.slot(name)) else {
+            let (Some(spec), Some(slot)) = (find(name), config.slot(name)) else {
                 match other(name, value) {
                     Some(Ok(())) => continue,
                     Some(Err(reason)) => return Err(ConfigError::Malformed { path, line, reason }),
                     None => return Err(ConfigError::Unknown { path, line, name: name.to_owned() }),
                 }
             };
-            match setting.accept(whole_number(value), &text[value.span()]) {
+            if slot.is_some() {
+                let reason = format!("`{}` is set twice, once under a deprecated name", spec.name);
+                return Err(ConfigError::Malformed { path, line, reason });
+            }
+            match accept(spec, name, value::from_toml(value, spec.unit), &text[value.span()]) {
                 Ok(value) => *slot = Some(value),
                 Err(source) => return Err(ConfigError::Value { path, line, source }),
             }
@@ -355,9 +410,9 @@ impl NodeConfig {
     /// # Errors
     /// The first value that does not.
     pub fn check(&self) -> Result<(), SettingError> {
-        for (setting, value) in SETTINGS.iter().zip(self.values()) {
+        for ((spec, setting), value) in SPECS.iter().zip(SETTINGS).zip(self.values()) {
             if let Some(value) = value {
-                setting.accept(Some(value), value)?;
+                accept(spec, setting.name, Some(value), &value.to_string())?;
             }
         }
         let all = Effective::from(self);
@@ -428,10 +483,7 @@ impl NodeConfig {
 
     pub(crate) fn reads(&self) -> ReadLimits {
         let all = Effective::from(self);
-        ReadLimits {
-            threads: in_memory(all.read_threads),
-            response_bytes: self.memory().unread_answers,
-        }
+        ReadLimits { threads: in_memory(all.read_threads), response_bytes: self.memory().responses }
     }
 
     pub(crate) fn requests(&self) -> RequestQuota {
@@ -455,14 +507,6 @@ impl NodeConfig {
 /// A value as a `usize`. The ranges end below the largest `usize` of a small machine.
 fn in_memory(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
-}
-
-/// A value as a whole number that is not negative; `None` if it is not such a number.
-fn whole_number(value: &Spanned<DeValue<'_>>) -> Option<u64> {
-    match value.get_ref() {
-        DeValue::Integer(integer) => u64::from_str_radix(integer.as_str(), integer.radix()).ok(),
-        _ => None,
-    }
 }
 
 #[cfg(test)]
@@ -510,7 +554,10 @@ mod tests {
                 "\"2\"".to_owned(),
                 "[2]".to_owned(),
             ] {
-                if outside.parse().is_ok_and(|value| tolerated::is_tolerated(setting.name, value)) {
+                let is_switch = find(setting.name).is_some_and(|spec| spec.unit == Unit::Bool);
+                if outside.parse().is_ok_and(|value| tolerated::is_tolerated(setting.name, value))
+                    || is_switch && outside == "true"
+                {
                     continue;
                 }
                 let refused = with(setting, &outside).expect_err("it is out of the range");
@@ -521,6 +568,39 @@ mod tests {
                 assert!(refused.ends_with(&expected), "{refused}");
             }
         }
+    }
+
+    #[test]
+    fn sizes_durations_and_switches_are_read_alike_from_files_serde_and_flags() {
+        for (name, typed, number) in [
+            ("block-cache-mib", "2GiB", 2_048),
+            ("check-round-ms", "7d", 604_800_000),
+            ("election-timeout-ms", "1s500ms", 1_500),
+            ("quiesce-idle-regions", "false", 0),
+            ("idle-regions-rest", "true", 1),
+        ] {
+            let expected = parse(&format!("{name} = {number}")).expect("a bare number");
+            let quote = if typed.parse::<bool>().is_ok() { "" } else { "\"" };
+            let text = format!("{name} = {quote}{typed}{quote}");
+            assert_eq!(parse(&text).as_ref(), Ok(&expected));
+            assert_eq!(toml::from_str::<NodeConfig>(&text).expect("serde reads it"), expected);
+            let mut settings = NodeSettings::default();
+            settings.set(name, typed).expect("a flag takes it");
+            assert_eq!(settings.config, expected);
+        }
+        for text in ["block-cache-mib = \"7d\"", "block-cache-mib = \"512KiB\"", "workers = true"] {
+            assert!(parse(text).is_err() && toml::from_str::<NodeConfig>(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_deprecated_name_sets_the_same_value_and_cannot_be_combined_with_the_new_one() {
+        let config = parse("response-quota-mib = 100").expect("the new name");
+        assert_eq!(config.unread_answers_mib, Some(100));
+        assert_eq!(parse("unread-answers-mib = 100"), Ok(config));
+        let refused =
+            parse("response-quota-mib = 100\nunread-answers-mib = 200").expect_err("both");
+        assert!(refused.contains("`response-quota-mib` is set twice"), "{refused}");
     }
 
     #[test]
@@ -591,9 +671,10 @@ mod tests {
         // Without a whole, the parts are what they are set to.
         assert!(parse("block-cache-mib = 100000").is_ok());
         let defaults = "memory-mib = 2048\nblock-cache-mib = 256\nwrite-buffer-mib = 64\n\
-                        unread-answers-mib = 256";
+                        response-quota-mib = 256";
         assert!(parse(defaults).is_ok());
-        let refused = parse("memory-mib = 2048\nblock-cache-mib = 2048").expect_err("no room");
+        let refused =
+            parse("memory-mib = 2048\nblock-cache-mib = 2048").expect_err("too little memory");
         let least = refused.rsplit(' ').next().expect("it ends with the least");
         let with = |whole: u64| parse(&format!("memory-mib = {whole}\nblock-cache-mib = 2048"));
         let least: u64 = least.parse().expect("a number");
@@ -613,16 +694,9 @@ mod tests {
             .skip(1)
             .take_while(|line| line.starts_with('|'))
             .collect();
-        let table: Vec<_> = SETTINGS
-            .iter()
-            .map(|Setting { name, default, range, meaning }| {
-                format!(
-                    "| `{name}` | {default} | {} to {} | {meaning} |",
-                    range.start(),
-                    range.end()
-                )
-            })
-            .collect();
+        let rows = SPECS.iter().zip(SETTINGS);
+        let table: Vec<_> =
+            rows.map(|(spec, setting)| spec.reference_row(setting.default)).collect();
         assert_eq!(documented, table, "the manual should have:\n{}", table.join("\n"));
     }
 }

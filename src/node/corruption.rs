@@ -28,7 +28,7 @@ pub(super) async fn watch(
     // The store may leave the cluster, and its directory is to be free then.
     drop(store);
     let what = damaged.await;
-    health.fail(part);
+    health.fail(part).await;
     eprintln!("esker: store {name} stops serving, its data is damaged: {what}");
     let condemned =
         tokio::task::spawn_blocking(move || DataDir::mark_corrupt(&directory, &what)).await;

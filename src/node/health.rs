@@ -1,18 +1,19 @@
 //! `grpc.health.v1.Health`: whether a node serves, for load balancers and for clients that ask
 //! before they come back. (Go clients do so after a call that failed.)
 //!
-//! The node sets what is ready. [`Health`] keeps it for callers that ask or watch. A part does not
+//! The node sets what is ready, and [`Health`] publishes it through `tonic-health`. A part does not
 //! serve before it was set, and nothing serves after [`Health::stop`].
 
 use std::sync::Arc;
 
-use esker_rpc::proto::grpc::health::v1::health_check_response::ServingStatus;
-use esker_rpc::proto::grpc::health::v1::health_server::{self, HealthServer};
-use esker_rpc::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use futures_util::stream::{self, StreamExt};
-use tokio::sync::watch;
+use tokio::sync::Mutex;
 use tonic::codegen::BoxStream;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{self, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response};
+use tonic_health::server::{HealthReporter, HealthService};
 
 /// The names of services by which a client may ask for one of a node's parts.
 const TIKV: &str = "tikvpb.Tikv";
@@ -30,7 +31,9 @@ pub enum Part {
 /// Whether the parts of a node serve. Clones share the state.
 #[derive(Clone, Debug)]
 pub struct Health {
-    state: Arc<watch::Sender<State>>,
+    /// Equals what `reporter` has published whenever it is not locked.
+    state: Arc<Mutex<State>>,
+    reporter: HealthReporter,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +46,7 @@ enum Readiness {
     Removed,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct State {
     /// `None` if the node has no such part.
     store: Option<Readiness>,
@@ -72,32 +75,47 @@ impl State {
 
 impl Health {
     /// The health of a node with these parts, none of which serves yet.
-    pub fn new(store: bool, placement: bool) -> Self {
-        let state = State {
-            store: store.then_some(Readiness::NotYet),
-            placement: placement.then_some(Readiness::NotYet),
-            stopped: false,
+    pub async fn new(store: bool, placement: bool) -> Self {
+        assert!(store || placement, "a node has at least one part");
+        let health = Health { state: Arc::default(), reporter: HealthReporter::new() };
+        let add_parts = |state: &mut State| {
+            state.store = store.then_some(Readiness::NotYet);
+            state.placement = placement.then_some(Readiness::NotYet);
         };
-        Health { state: Arc::new(watch::Sender::new(state)) }
+        health.update(add_parts).await;
+        health
     }
 
     /// Sets whether a part serves from now on. Has no effect on a part that has failed.
-    pub fn set(&self, part: Part, serving: bool) {
-        self.change(part, if serving { Readiness::Ready } else { Readiness::NotYet });
+    pub async fn set(&self, part: Part, serving: bool) {
+        self.change(part, if serving { Readiness::Ready } else { Readiness::NotYet }).await;
     }
 
     /// Sets that a part does not serve any more. Later calls of [`Health::set`] do not change that.
-    pub fn fail(&self, part: Part) {
-        self.change(part, Readiness::Failed);
+    pub async fn fail(&self, part: Part) {
+        self.change(part, Readiness::Failed).await;
     }
 
     /// Sets that the store has left the cluster. From now on the node is as healthy as its placement member.
-    pub fn remove_store(&self) {
-        self.state.send_modify(|state| state.store = Some(Readiness::Removed));
+    pub async fn remove_store(&self) {
+        self.update(|state| state.store = Some(Readiness::Removed)).await;
     }
 
-    fn change(&self, part: Part, readiness: Readiness) {
-        self.state.send_modify(|state| {
+    /// Sets that nothing serves any more. Later calls do not change that.
+    pub async fn stop(&self) {
+        self.update(|state| state.stopped = true).await;
+    }
+
+    pub fn server(&self) -> HealthServer<Service> {
+        HealthServer::new(self.service())
+    }
+
+    fn service(&self) -> Service {
+        Service(HealthService::from_health_reporter(self.reporter.clone()))
+    }
+
+    async fn change(&self, part: Part, readiness: Readiness) {
+        let change = |state: &mut State| {
             let known = match part {
                 Part::Store => &mut state.store,
                 Part::Placement => &mut state.placement,
@@ -105,120 +123,125 @@ impl Health {
             if matches!(known, Some(Readiness::NotYet | Readiness::Ready)) {
                 *known = Some(readiness);
             }
-        });
+        };
+        self.update(change).await;
     }
 
-    /// Sets that nothing serves any more. Later calls do not change that.
-    pub fn stop(&self) {
-        self.state.send_modify(|state| state.stopped = true);
-    }
-
-    pub fn status(&self, service: &str) -> Option<ServingStatus> {
-        self.state.borrow().of(service)
-    }
-
-    pub fn into_server(self) -> HealthServer<HealthService> {
-        HealthServer::new(HealthService { health: self })
+    /// Publishes only the statuses that change, because each publication wakes the watchers.
+    async fn update(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock().await;
+        let mut next = *state;
+        change(&mut next);
+        for service in ["", TIKV, PD] {
+            if let Some(status) = next.of(service)
+                && state.of(service) != Some(status)
+            {
+                self.reporter.set_service_status(service, status).await;
+            }
+        }
+        *state = next;
     }
 }
 
-pub struct HealthService {
-    health: Health,
-}
-
-fn answer(status: ServingStatus) -> HealthCheckResponse {
-    HealthCheckResponse { status: status.into() }
-}
+/// The service of `tonic-health`, corrected for unknown services: gRPC specifies that a watch of one
+/// yields `SERVICE_UNKNOWN` and stays open.
+pub struct Service(HealthService);
 
 #[tonic::async_trait]
-impl health_server::Health for HealthService {
+impl health_server::Health for Service {
+    type WatchStream = BoxStream<HealthCheckResponse>;
+
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let service = request.into_inner().service;
-        let status = self.health.status(&service).ok_or_else(|| {
+        let service = request.get_ref().service.clone();
+        health_server::Health::check(&self.0, request).await.map_err(|_| {
             Status::not_found(format!("this node has no service `{}`", service.escape_debug()))
-        })?;
-        Ok(Response::new(answer(status)))
+        })
     }
 
     async fn watch(
         &self,
         request: Request<HealthCheckRequest>,
-    ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
-        let service = request.into_inner().service;
-        let changes = self.health.state.subscribe();
-        // Each status once. A watcher that is slower than the changes gets only the latest.
-        let statuses = stream::unfold((changes, None), move |(mut changes, told)| {
-            let service = service.clone();
-            async move {
-                loop {
-                    let state = *changes.borrow_and_update();
-                    let status = state.of(&service).unwrap_or(ServingStatus::ServiceUnknown);
-                    if told != Some(status) {
-                        return Some((Ok(answer(status)), (changes, Some(status))));
-                    }
-                    changes.changed().await.ok()?;
-                }
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        match health_server::Health::watch(&self.0, request).await {
+            Ok(statuses) => Ok(Response::new(statuses.into_inner().boxed())),
+            Err(error) if error.code() == Code::NotFound => {
+                let status = health_check_response::ServingStatus::ServiceUnknown.into();
+                let unknown = stream::iter([Ok(HealthCheckResponse { status })]);
+                Ok(Response::new(unknown.chain(stream::pending()).boxed()))
             }
-        });
-        Ok(Response::new(statuses.boxed()))
+            Err(error) => Err(error),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use health_check_response::ServingStatus;
 
-    #[test]
-    fn a_node_serves_what_it_was_said_to_until_it_stops() {
-        let health = Health::new(true, false);
-        assert_eq!(health.status(""), Some(ServingStatus::NotServing));
-        health.set(Part::Store, true);
+    use super::{
+        Health, HealthCheckRequest, PD, Part, Request, TIKV, health_check_response, health_server,
+    };
+
+    impl Health {
+        /// What a client's check returns.
+        async fn status(&self, service: &str) -> Option<ServingStatus> {
+            let request = Request::new(HealthCheckRequest { service: service.to_owned() });
+            let response = health_server::Health::check(&self.service(), request).await;
+            response.ok().map(|response| response.into_inner().status())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_ready_part_serves_until_the_node_stops() {
+        let health = Health::new(true, false).await;
+        assert_eq!(health.status("").await, Some(ServingStatus::NotServing));
+        health.set(Part::Store, true).await;
         for service in ["", TIKV] {
-            assert_eq!(health.status(service), Some(ServingStatus::Serving));
+            assert_eq!(health.status(service).await, Some(ServingStatus::Serving));
         }
-        health.set(Part::Placement, true);
-        assert_eq!(health.status(PD), None, "the node has no placement member");
-        health.set(Part::Store, false);
-        assert_eq!(health.status(""), Some(ServingStatus::NotServing));
-        health.stop();
-        health.set(Part::Store, true);
-        assert_eq!(health.status(TIKV), Some(ServingStatus::NotServing));
+        health.set(Part::Placement, true).await;
+        assert_eq!(health.status(PD).await, None, "the node has no placement member");
+        health.set(Part::Store, false).await;
+        assert_eq!(health.status("").await, Some(ServingStatus::NotServing));
+        health.stop().await;
+        health.set(Part::Store, true).await;
+        assert_eq!(health.status(TIKV).await, Some(ServingStatus::NotServing));
     }
 
-    #[test]
-    fn a_node_whose_store_was_removed_serves_if_its_placement_member_does() {
+    #[tokio::test]
+    async fn a_node_whose_store_was_removed_serves_if_its_placement_member_does() {
         for has_member in [true, false] {
-            let health = Health::new(true, has_member);
-            health.set(Part::Placement, true);
-            health.remove_store();
-            health.set(Part::Store, true);
-            assert_eq!(health.status(TIKV), Some(ServingStatus::NotServing));
-            assert_eq!(health.status("") == Some(ServingStatus::Serving), has_member);
+            let health = Health::new(true, has_member).await;
+            health.set(Part::Placement, true).await;
+            health.remove_store().await;
+            health.set(Part::Store, true).await;
+            assert_eq!(health.status(TIKV).await, Some(ServingStatus::NotServing));
+            assert_eq!(health.status("").await == Some(ServingStatus::Serving), has_member);
         }
     }
 
-    #[test]
-    fn what_has_failed_does_not_come_back() {
-        let health = Health::new(true, true);
-        health.set(Part::Placement, true);
-        health.set(Part::Store, true);
-        health.fail(Part::Store);
-        health.set(Part::Store, true);
-        assert_eq!(health.status(TIKV), Some(ServingStatus::NotServing));
-        assert_eq!(health.status(PD), Some(ServingStatus::Serving), "beside it");
+    #[tokio::test]
+    async fn a_failed_part_never_serves_again() {
+        let health = Health::new(true, true).await;
+        health.set(Part::Placement, true).await;
+        health.set(Part::Store, true).await;
+        health.fail(Part::Store).await;
+        health.set(Part::Store, true).await;
+        assert_eq!(health.status(TIKV).await, Some(ServingStatus::NotServing));
+        assert_eq!(health.status(PD).await, Some(ServingStatus::Serving), "beside it");
     }
 
-    #[test]
-    fn a_store_serves_although_the_placement_member_beside_it_has_no_leader() {
-        let health = Health::new(true, true);
-        health.set(Part::Store, true);
-        assert_eq!(health.status(""), Some(ServingStatus::Serving));
-        assert_eq!(health.status(PD), Some(ServingStatus::NotServing));
-        let alone = Health::new(false, true);
-        alone.set(Part::Placement, true);
-        assert_eq!(alone.status(""), Some(ServingStatus::Serving));
+    #[tokio::test]
+    async fn a_store_serves_although_the_placement_member_beside_it_has_no_leader() {
+        let health = Health::new(true, true).await;
+        health.set(Part::Store, true).await;
+        assert_eq!(health.status("").await, Some(ServingStatus::Serving));
+        assert_eq!(health.status(PD).await, Some(ServingStatus::NotServing));
+        let alone = Health::new(false, true).await;
+        alone.set(Part::Placement, true).await;
+        assert_eq!(alone.status("").await, Some(ServingStatus::Serving));
     }
 }

@@ -161,11 +161,12 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         Err(error) => return Err(error),
     };
     let (shutdown, _) = watch::channel(false);
+    let health = Health::new(runs_store, members.is_some()).await;
     let mut starting = Starting {
         address: address.clone(),
         ingress: Arc::default(),
         store_service: Arc::default(),
-        health: Health::new(runs_store, members.is_some()),
+        health,
         shutdown,
         tasks: Vec::new(),
         server: None,
@@ -186,10 +187,8 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
         joining.start(&mut starting).await?;
     }
 
-    let endpoints = match builder.join.is_empty() {
-        true => vec![address.clone()],
-        false => builder.join.clone(),
-    };
+    let endpoints =
+        if builder.join.is_empty() { vec![address.clone()] } else { builder.join.clone() };
     let belongs_to = data.as_ref().and_then(DataDir::ident).map(|ident| ident.cluster_id);
     let placement = tokio::select! {
         biased;
@@ -284,7 +283,7 @@ impl StartingMember {
             seen_stamps.belongs_to(identity.record.group);
             let name = member.name(&members).unwrap_or_else(|| members.name().to_owned());
             let group = member.group(&members)?;
-            announced.is_of(Known {
+            announced.set_known(Known {
                 record: identity.record.clone(),
                 name: name.clone(),
                 members: group.clone(),
@@ -301,10 +300,11 @@ impl StartingMember {
             return open(member, &members, &identity);
         }
         let (nonce, lost) = member_bootstrap::nonce(member.data())?;
-        announced.is_empty(lost, is_used);
-        let listen_until = match is_findable {
-            true => tokio::time::Instant::now() + member_bootstrap::FIRST_START,
-            false => tokio::time::Instant::now(),
+        announced.mark_empty(lost, is_used);
+        let listen_until = if is_findable {
+            tokio::time::Instant::now() + member_bootstrap::FIRST_START
+        } else {
+            tokio::time::Instant::now()
         };
         starting.tasks.push(critical_task::spawn("the placement member", async move {
             let (members, dialer) = (&members, Dialer::default());
@@ -357,7 +357,7 @@ fn serve(
         .add_service(TransportService::new(starting.ingress.clone()).into_server())
         .add_service(AdminServer::new(admin))
         .add_service(FoundingServer::new(MembershipService(member.clone())))
-        .add_service(starting.health.clone().into_server());
+        .add_service(starting.health.server());
     let mut http =
         http::router(starting.address.clone(), store, member.clone(), http::collected_metrics());
     if let Some(state) = member {
@@ -413,7 +413,7 @@ fn serve(
 async fn follow(mut leadership: watch::Receiver<Leadership>, health: Health) {
     loop {
         let known = leadership.borrow_and_update().leader.is_some();
-        health.set(Part::Placement, known);
+        health.set(Part::Placement, known).await;
         if leadership.changed().await.is_err() {
             return;
         }
@@ -455,7 +455,7 @@ async fn until_it_left(
     stop: impl FnOnce() + Send + 'static,
 ) {
     if reports.await == heartbeats::Ended::Left {
-        health.remove_store();
+        health.remove_store().await;
         tracing::info!("nothing is left on this store, and it has left the cluster");
         let _ = tokio::task::spawn_blocking(stop).await;
         departed.send_replace(true);
@@ -533,7 +533,7 @@ async fn open_store(
     let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);
     node.tasks.push(critical_task::spawn("reporting to placement", reports));
-    node.health.set(Part::Store, true);
+    node.health.set(Part::Store, true).await;
     node.store_id = Some(StoreId(ident.store_id));
     let directory = data.path().to_owned();
     let health = (node.health.clone(), Part::Store);

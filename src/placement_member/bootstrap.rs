@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use esker_engine::{DataDir, replace_file};
 use esker_placement::{MemberId, MemberInfo};
+use esker_rpc::backoff::Backoff;
 use esker_rpc::channel::Dialer;
 use esker_rpc::proto::esker::founding_client::FoundingClient;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory, MemberStage, MemberStageRequest};
@@ -50,9 +51,9 @@ const FORMAT: u32 = 1;
 
 /// How long one member may take to answer with its stage.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
-/// The pause between two rounds of questions: at first, and at most.
-pub(super) const ASK_AGAIN: Duration = Duration::from_millis(50);
-pub(super) const ASK_AGAIN_AT_MOST: Duration = Duration::from_secs(1);
+/// The delays between two rounds of probes.
+pub(super) const PROBE_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// How long a node with a known address listens for requests for an earlier group before it helps
 /// to found one: a few times the longest wait between two such requests.
 pub const FIRST_START: Duration = Duration::from_secs(2);
@@ -154,15 +155,15 @@ fn parse<T: for<'a> Deserialize<'a>>(
 }
 
 /// The number of an empty directory, drawn once, and durable before it is sent anywhere. Also the
-/// cluster that was asked for at the member's address at an earlier start, or zero.
-pub fn nonce(data: &DataDir) -> Result<(u64, u64), Error> {
+/// cluster that was asked for at the member's address at an earlier start, if any.
+pub fn nonce(data: &DataDir) -> Result<(u64, Option<u64>), Error> {
     if let Some(record) = data.read_record(FOUNDING)? {
         let waiting = parse(data, FOUNDING, &record, |waiting: &Waiting| waiting.format)?;
-        return Ok((waiting.nonce, waiting.lost));
+        return Ok((waiting.nonce, Some(waiting.lost).filter(|cluster| *cluster != 0)));
     }
     let waiting = Waiting { format: FORMAT, nonce: rand::random::<u64>().max(1), lost: 0 };
     data.write_record(FOUNDING, to_text(&waiting)?.as_bytes())?;
-    Ok((waiting.nonce, 0))
+    Ok((waiting.nonce, None))
 }
 
 /// Records for later starts that a cluster was asked for.
@@ -336,7 +337,7 @@ impl PendingMember<'_> {
     /// When this node is not new, and no other member knows of its group.
     pub async fn resolve(&self, lost: impl Fn() -> Option<Error>) -> Result<MemberIdentity, Error> {
         let (name, others) = (self.members.name(), self.members.others());
-        let mut pause = ASK_AGAIN;
+        let mut backoff = PROBE_BACKOFF;
         let mut said: Option<Instant> = None;
         loop {
             // Looked at before the others are asked, because a later request may be for the very
@@ -380,12 +381,11 @@ impl PendingMember<'_> {
                 ),
             };
             // The first rounds are not logged, because the others are starting, too.
-            if pause == ASK_AGAIN_AT_MOST && said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
+            if backoff.is_at_max() && said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
                 said = Some(Instant::now());
                 tracing::warn!("{why}");
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(ASK_AGAIN_AT_MOST);
+            tokio::time::sleep(backoff.step_exact()).await;
         }
     }
 }

@@ -63,6 +63,10 @@ pub struct Known {
 impl MemberSlot {
     /// A member that reaches the others by `dialer`.
     pub fn new(members: Members, dialer: Dialer) -> Self {
+        debug_assert!(
+            members.all.iter().any(|member| member.id == members.me),
+            "the list includes this node"
+        );
         MemberSlot {
             members,
             dialer,
@@ -78,7 +82,7 @@ impl MemberSlot {
     }
 
     /// Notes what the member's directory knows, while it is checked whether it may send messages.
-    pub fn is_of(&self, known: Known) {
+    pub fn set_known(&self, known: Known) {
         let _ = self.known.set(known);
     }
 
@@ -138,11 +142,11 @@ impl MemberSlot {
         let _ = self.seen_stamps.set(seen_stamps);
     }
 
-    /// Notes that the directory is empty. `lost` is a cluster that it is known to have lost, or
-    /// zero, and `is_used` is whether the node's store is not empty.
-    pub fn is_empty(&self, lost: u64, is_used: bool) {
+    /// Notes that the directory is empty. `lost` is a cluster that it is known to have lost, and
+    /// `is_used` is whether the node's store is not empty.
+    pub fn mark_empty(&self, lost: Option<u64>, is_used: bool) {
         // A request may have named a cluster already.
-        if lost != 0 {
+        if let Some(lost) = lost {
             self.asked_for.store(lost, Ordering::Release);
         }
         self.is_used.store(is_used, Ordering::Release);
@@ -380,8 +384,9 @@ impl Founding for MembershipService {
         request: Request<HandOverRequest>,
     ) -> Result<Response<ChangeMemberResponse>, Status> {
         let name = request.into_inner().name;
-        let change =
-            |state: Arc<MemberState>, _| async move { membership::hand_over(&state, &name).await };
+        let change = |state: Arc<MemberState>, _| async move {
+            membership::hand_over(&state, Some(name.as_str()).filter(|name| !name.is_empty())).await
+        };
         Ok(changed(self.change(change).await?))
     }
 

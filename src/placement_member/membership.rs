@@ -210,14 +210,14 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
 ///
 /// # Errors
 /// Why it cannot.
-pub async fn hand_over(state: &MemberState, name: &str) -> Result<Changed, Refusal> {
+pub async fn hand_over(state: &MemberState, name: Option<&str>) -> Result<Changed, Refusal> {
     let status = settled(state).await?;
     let (voters, members) = (voters(&status), state.registry().group());
-    if name.is_empty() {
+    let Some(name) = name else {
         let member = members.into_iter().find(|member| member.id == status.peer.id.0);
         hand_over_to(state, None).await?;
         return Ok(Changed { member: member.unwrap_or_default(), voters });
-    }
+    };
     let member = members.into_iter().find(|member| member.name == name);
     let member = member.ok_or_else(|| unknown(state, name))?;
     if member.stands_by {

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::bootstrap::{ASK_AGAIN, ASK_AGAIN_AT_MOST, ask};
+use super::bootstrap::{PROBE_BACKOFF, ask};
 use super::registry::MemberRegistry;
 use crate::Error;
 
@@ -174,7 +174,7 @@ pub async fn check(
     is_last: impl Fn() -> bool,
 ) -> Result<(), Error> {
     let mut waiting = Repeated::new();
-    let mut pause = ASK_AGAIN;
+    let mut backoff = PROBE_BACKOFF;
     loop {
         let answers = tell(others, durable_state).await;
         for (told_by, answer) in &answers {
@@ -197,7 +197,7 @@ pub async fn check(
             return Ok(());
         }
         // The first rounds are not logged, because the others are starting, too.
-        if pause == ASK_AGAIN_AT_MOST
+        if backoff.is_at_max()
             && let Some(times) = waiting.failed(Instant::now().into_std())
         {
             tracing::warn!(
@@ -208,8 +208,7 @@ pub async fn check(
                 answers.len()
             );
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(ASK_AGAIN_AT_MOST);
+        tokio::time::sleep(backoff.step_exact()).await;
     }
 }
 

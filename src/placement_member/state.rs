@@ -377,12 +377,11 @@ impl MemberState {
     /// When the disk fails.
     pub async fn persist(&self) -> Result<(), String> {
         let engine = self.store.engine().clone();
-        let persisted = match self.on_one_thread {
-            true => engine.persist(),
-            false => {
-                let persisting = tokio::task::spawn_blocking(move || engine.persist());
-                persisting.await.map_err(|error| error.to_string())?
-            }
+        let persisted = if self.on_one_thread {
+            engine.persist()
+        } else {
+            let persisting = tokio::task::spawn_blocking(move || engine.persist());
+            persisting.await.map_err(|error| error.to_string())?
         };
         persisted.map_err(|error| error.to_string())
     }

@@ -48,7 +48,13 @@ pub fn promoted(members: &[MemberStatus]) -> Vec<u64> {
     let voters = voters(members);
     let most = (voters + ready.len()).min(MAX_VOTERS);
     let odd = most - usize::from(most.is_multiple_of(2));
-    ready.into_iter().take(odd.saturating_sub(voters)).collect()
+    let promoted: Vec<u64> = ready.into_iter().take(odd.saturating_sub(voters)).collect();
+    let after = voters + promoted.len();
+    assert!(
+        promoted.is_empty() || after % 2 == 1 && after <= MAX_VOTERS,
+        "a promotion leaves an odd, bounded number of voters"
+    );
+    promoted
 }
 
 /// The member that takes over the vote of the one that leaves; `None` if nobody does.

@@ -280,23 +280,20 @@ async fn split(
     let store = service.store();
     let status = store.status(region).await?;
     let epoch = asked_epoch(region, request.region_epoch, &status.region)?;
-    let keys = match request.keys.is_empty() {
-        false => {
-            esker_storage::split::check_key_mode(store, &status.region, &request.keys)?;
-            request.keys
-        }
-        true => {
-            let (handle, known) = (store.clone(), status.region.clone());
-            let parts = request.parts;
-            let cuts = move || {
-                Ok(esker_storage::split::split_keys(
-                    &handle,
-                    &known,
-                    handle.middle_keys(&known, parts)?,
-                ))
-            };
-            service.scan_region(region, cuts).await?
-        }
+    let keys = if request.keys.is_empty() {
+        let (handle, known) = (store.clone(), status.region.clone());
+        let parts = request.parts;
+        let cuts = move || {
+            Ok(esker_storage::split::split_keys(
+                &handle,
+                &known,
+                handle.middle_keys(&known, parts)?,
+            ))
+        };
+        service.scan_region(region, cuts).await?
+    } else {
+        esker_storage::split::check_key_mode(store, &status.region, &request.keys)?;
+        request.keys
     };
     service.split_at(region, epoch, keys).await
 }
@@ -315,10 +312,8 @@ async fn detail(
         ReplicaRole::Follower => Role::Follower,
     };
     let size = store.approximate_size(&status.region)?;
-    let checksum = match request.with_checksum {
-        true => Some(checksum(service, &status.region).await?),
-        false => None,
-    };
+    let checksum =
+        if request.with_checksum { Some(checksum(service, &status.region).await?) } else { None };
     let leader = status.leader.and_then(|leader| status.region.peer(leader).map(Into::into));
     let progress = status
         .progress

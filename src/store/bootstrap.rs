@@ -59,10 +59,7 @@ pub async fn register(
 ) -> Result<RegisteredStore, Error> {
     // Existing engines are opened first, because even without IDENT they may be a memory in use.
     // Missing engines are not made before it is known that the store may be started.
-    let found = match data.holds_engines() {
-        true => Some(data.open_engines(options)?),
-        false => None,
-    };
+    let found = if data.holds_engines() { Some(data.open_engines(options)?) } else { None };
     let identity = identify(data, placement, registration.address, registration.replace).await?;
     let ident = identity.ident;
     let describe = |durable_state: metapb::StoreMemory| Store {
@@ -189,11 +186,10 @@ async fn check_memory(
     let is_whole = known.lineage == mark.lineage
         && known.generation <= mark.generation
         && known.log_sequence <= log.sequence();
-    match is_whole {
-        true => Ok(()),
-        false => {
-            Err(Error::OlderCopy { path: data.path().to_owned(), store: StoreId(ident.store_id) })
-        }
+    if is_whole {
+        Ok(())
+    } else {
+        Err(Error::OlderCopy { path: data.path().to_owned(), store: StoreId(ident.store_id) })
     }
 }
 

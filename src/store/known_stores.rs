@@ -91,6 +91,7 @@ impl KnownStores {
         self.runtime.spawn(async move {
             let answer = answer.await;
             let mut inner = inner.lock();
+            debug_assert!(inner.asking, "one query is in flight at a time");
             inner.asking = false;
             match answer {
                 Ok(stores) => inner.learn(stores, missing),
@@ -116,6 +117,8 @@ impl Inner {
         if self.strangers.len() > MAX_STRANGERS {
             self.strangers.pop_front();
         }
+        debug_assert!(self.strangers.len() <= MAX_STRANGERS);
+        debug_assert!(self.strangers.iter().all(|store| !self.known.contains(store)));
     }
 }
 

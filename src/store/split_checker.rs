@@ -65,6 +65,8 @@ impl Cause {
                 "asked"
             }
         };
+        metrics::counter!("esker_region_splits_total", "reason" => reason).increment(1);
+        // Its deprecated name.
         metrics::counter!("esker_regions_cut_total", "reason" => reason).increment(1);
     }
 }
@@ -108,7 +110,8 @@ impl SplitChecker {
                 // A change of members may be under way, or another store lead by now.
                 Err(error) => tracing::debug!(?cause, %error, "not cut"),
             }
-            split_checker.under_way.lock().remove(&region);
+            let was_in_flight = split_checker.under_way.lock().remove(&region);
+            debug_assert!(was_in_flight, "a region has one split check at a time");
         })
     }
 
@@ -168,15 +171,19 @@ impl SplitChecker {
     ) -> Result<(Epoch, Vec<Bytes>), String> {
         let _turn = self.turn.acquire().await.map_err(|error| error.to_string())?;
         let (store, epoch) = (self.storage.store().clone(), region.descriptor().epoch);
-        let find = move || match is_asked {
-            true => store
-                .middle_keys(&region.descriptor(), ASKED_PARTS)
-                .map_err(|error| error.to_string()),
-            false => store.size_keys(&region).map_err(|error| error.to_string()),
+        let find = move || {
+            if is_asked {
+                store
+                    .middle_keys(&region.descriptor(), ASKED_PARTS)
+                    .map_err(|error| error.to_string())
+            } else {
+                store.size_keys(&region).map_err(|error| error.to_string())
+            }
         };
-        let keys = match self.on_one_thread {
-            true => find(),
-            false => spawn_blocking(find).await.map_err(|error| error.to_string())?,
+        let keys = if self.on_one_thread {
+            find()
+        } else {
+            spawn_blocking(find).await.map_err(|error| error.to_string())?
         };
         Ok((epoch, keys?))
     }

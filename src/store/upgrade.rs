@@ -70,6 +70,7 @@ impl VersionFollower {
         }
         self.version = version;
         self.gate.advance(version.min(self.sealed));
+        debug_assert!(self.gate.version() <= self.sealed, "the gate never opens beyond the seal");
     }
 }
 

@@ -1,13 +1,14 @@
-//! How a node's settings grow. [`NodeConfig`] is exhaustive, so later settings are fields of
-//! [`NodeSettings`], each with a row in [`ADDED`]. The row makes it a key of the configuration file
+//! The extensible set of node settings. [`NodeConfig`] is exhaustive, so later settings are fields
+//! of [`NodeSettings`], each with a row in [`ADDED`]. The row makes it a key of the configuration file
 //! and a name for `esker start --set`.
 
 use std::path::{Path, PathBuf};
 
+use esker_rpc::setting::{Spec, Unit};
 use toml::Spanned;
 use toml::de::DeValue;
 
-use super::{ConfigError, NodeConfig, SETTINGS, SettingError, whole_number};
+use super::{ConfigError, NodeConfig, SPECS, accept, find, value};
 use crate::error::{Cause, ErrorKind};
 use crate::node::descriptors;
 
@@ -17,14 +18,14 @@ use crate::node::descriptors;
 /// ```
 /// let mut settings = esker::NodeSettings::default();
 /// settings.max_descriptors = Some(4_096);
-/// settings.set("block-cache-mib", "1024")?;
+/// settings.set("block-cache-mib", "1GiB")?;
 /// assert_eq!(settings.config.block_cache_mib, Some(1_024));
 /// # Ok::<(), esker::Error>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeSettings {
-    /// The settings of [`SETTINGS`].
+    /// The settings of [`SETTINGS`](super::SETTINGS).
     pub config: NodeConfig,
     /// `max-descriptors`: see [`NodeBuilder::max_descriptors`](crate::NodeBuilder::max_descriptors).
     /// A node takes no more than the limit of its process.
@@ -36,24 +37,29 @@ pub struct NodeSettings {
 type Setter = fn(&mut NodeSettings, &Spanned<DeValue<'_>>, &str) -> Result<(), String>;
 
 /// The settings that [`NodeConfig`] has no field for.
-const ADDED: &[(&str, Setter)] = &[("max-descriptors", |settings, value, typed| {
-    let (low, high) = (descriptors::LEAST, descriptors::MOST);
-    let Some(number) = whole_number(value).filter(|number| (low..=high).contains(number)) else {
-        let (name, value) = ("max-descriptors", typed.to_owned());
-        return Err(SettingError::OutOfRange { name, value, low, high }.to_string());
-    };
-    settings.max_descriptors = Some(number);
+const ADDED: &[(Spec, Setter)] = &[(MAX_DESCRIPTORS, |settings, value, typed| {
+    let spec = &MAX_DESCRIPTORS;
+    let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
+    settings.max_descriptors = Some(accepted.map_err(|error| error.to_string())?);
     Ok(())
 })];
 
+const MAX_DESCRIPTORS: Spec = Spec::new(
+    "max-descriptors",
+    Unit::Count,
+    descriptors::LEAST..=descriptors::MOST,
+    "file descriptors that the node may use, within the process's limit",
+);
+
 pub(super) fn setter(name: &str) -> Option<Setter> {
-    ADDED.iter().find(|(added, _)| *added == name).map(|(_, setter)| *setter)
+    ADDED.iter().find(|(spec, _)| spec.is_named(name)).map(|(_, setter)| *setter)
 }
 
-/// The names of all settings, for an error message.
+/// The names of all settings, and then the deprecated ones, for an error message.
 pub(super) fn names() -> String {
-    let names = SETTINGS.iter().map(|setting| setting.name);
-    names.chain(ADDED.iter().map(|(name, _)| *name)).collect::<Vec<_>>().join(", ")
+    let specs = || SPECS.iter().chain(ADDED.iter().map(|(spec, _)| spec));
+    let aliases = specs().flat_map(|spec| spec.aliases.iter().copied());
+    specs().map(|spec| spec.name).chain(aliases).collect::<Vec<_>>().join(", ")
 }
 
 impl NodeSettings {
@@ -86,12 +92,12 @@ impl NodeSettings {
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), Cause> {
         let parsed = DeValue::parse(value)
             .unwrap_or_else(|_| Spanned::new(0..value.len(), DeValue::String(value.into())));
-        let setting = SETTINGS.iter().find(|setting| setting.name == name);
-        let outcome = match (setting.zip(self.config.slot(name)), setter(name)) {
-            (Some((setting, slot)), _) => setting
-                .accept(whole_number(&parsed), value)
-                .map(|accepted| *slot = Some(accepted))
-                .map_err(|error| error.to_string()),
+        let outcome = match (find(name).zip(self.config.slot(name)), setter(name)) {
+            (Some((spec, slot)), _) => {
+                accept(spec, name, value::from_toml(&parsed, spec.unit), value)
+                    .map(|accepted| *slot = Some(accepted))
+                    .map_err(|error| error.to_string())
+            }
             (None, Some(set)) => set(self, &parsed, value),
             (None, None) => Err(format!("there is no setting `{name}`; there are {}", names())),
         };
