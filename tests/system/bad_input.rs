@@ -556,7 +556,7 @@ async fn a_read_of_several_keys_that_is_refused_returns_no_data() {
     let refused = raw.client.raw_batch_scan(ranges).await.expect_err("it is refused");
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
 
-    // In a stream the other requests are answered, and a refusal is the region error that is final.
+    // In a stream the other requests are served, and a refusal is the region error that is final.
     use batch_commands_request::request::Cmd;
     let fine = RawGetRequest { context, key: "a".into(), ..Default::default() };
     let refused = RawScanRequest { cf: unknown.into(), ..scan };

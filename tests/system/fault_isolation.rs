@@ -173,7 +173,7 @@ async fn a_paused_process_loses_its_regions_for_a_while_and_shows_nothing_old() 
     sleep(SHORT_FREEZE).await;
     node.process.thaw().await;
     traffic.goes_on().await;
-    println!("while a process stood still for {SHORT_FREEZE:?}: {:?}", traffic.take());
+    println!("while a process was paused for {SHORT_FREEZE:?}: {:?}", traffic.take());
     cluster.assert_no_leader_moved(&before).await;
 
     for time in FREEZES {
@@ -283,7 +283,7 @@ async fn scan(address: String, context: Context, region: usize) -> usize {
     };
     let (began, mut responses) = (Instant::now(), 0);
     while began.elapsed() < SCAN_TIME {
-        let response = client.raw_scan(request.clone()).await.expect("it is answered").into_inner();
+        let response = client.raw_scan(request.clone()).await.expect("it is served").into_inner();
         let kept = format!("{}kept/", prefix(region));
         let kept = response.kvs.iter().filter(|pair| pair.key.starts_with(kept.as_bytes()));
         let found = (response.region_error, kept.count());
@@ -355,7 +355,7 @@ async fn twenty_thousand_requests_at_once_move_no_leader_and_all_get_responses()
             }
         }
     });
-    try_join_all(burst).await.expect("all are answered");
+    try_join_all(burst).await.expect("all are served");
     println!("{BURST} requests took {:?}: {:?}", began.elapsed(), traffic.take());
     cluster.assert_no_leader_moved(&before).await;
     traffic.goes_on().await;

@@ -1,4 +1,4 @@
-//! Tests of quiescence. What regions cost with which nobody does anything, and what becomes of them
+//! Tests of quiescence. The cost of idle regions, and their failover
 //! when a store is lost: three stores in this process, and a clock.
 //!
 //! `ESKER_TEST_SCALE` multiplies the regions. Above 1, the test also measures for longer.

@@ -33,6 +33,7 @@ mod replicas;
 mod rpc_fuzz;
 mod scale_out;
 mod stores;
+mod tidy;
 mod tikv_client;
 mod tikv_txn;
 mod txn;

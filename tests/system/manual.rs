@@ -16,13 +16,13 @@ const MAX_CONTRIBUTING_WORDS: usize = 900;
 /// Folders that only builds create.
 const BUILD_FOLDERS: [&str; 2] = ["target", "dist"];
 
-fn read(path: impl AsRef<Path>) -> String {
+pub fn read(path: impl AsRef<Path>) -> String {
     let path = path.as_ref();
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
 /// The files with this extension below `folder`, outside hidden folders and build output.
-fn files(folder: impl AsRef<Path>, extension: &str) -> Vec<PathBuf> {
+pub fn files(folder: impl AsRef<Path>, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).expect("the folder can be read") {
         let entry = entry.expect("the folder can be read");
@@ -79,7 +79,7 @@ fn row_names(page: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn assert_none(problems: &[String]) {
+pub fn assert_none(problems: &[String]) {
     assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 

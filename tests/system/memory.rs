@@ -209,7 +209,7 @@ async fn unread_responses(batched: bool) {
     let mut unread = join_all(asking).await;
     let (refused, taken) =
         ("esker_reads_refused_total{reason=\"answers\"}", "esker_answers_unread_bytes");
-    eventually("every scan is answered", MAX_WAIT, async || {
+    eventually("every scan is served", MAX_WAIT, async || {
         let (refused, taken) = (node.metric(refused).await, node.metric(taken).await);
         match refused + taken / reply == scans as u64 {
             true => Ok(()),

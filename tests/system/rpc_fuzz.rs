@@ -54,7 +54,7 @@ use tonic::{Code, Request, Status};
 const UNKNOWN_STORE: u64 = 999;
 /// The number of keys that were acknowledged before anything else was sent.
 const KEPT_KEYS: usize = 200;
-/// How long the test waits for a response. Some requests are never answered.
+/// How long the test waits for a response. Some requests never get one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Requests on their way at once.
 const MAX_IN_FLIGHT: usize = 32;

@@ -368,9 +368,9 @@ impl Machine {
                     connect_timeout,
                 );
                 let placement = found.await.map_err(|error| Refusal::of(&error.into()))?;
-                let newcomer = Registration { address: &address, labels: &[], replace };
+                let registration = Registration { address: &address, labels: &[], replace };
                 let introduced =
-                    parts::register_or_rejoin(&mut data, &placement, &options(), newcomer)
+                    parts::register_or_rejoin(&mut data, &placement, &options(), registration)
                         .await
                         .map_err(|error| Refusal::of(&error))?;
                 let id = StoreId(introduced.ident.store_id);
@@ -425,8 +425,9 @@ impl Machine {
         let disk = self.space.clone();
         let space = move || disk.now();
         self.tasks.spawn(parts::space::watch(handle.clone(), space.clone()));
-        let cutter = SplitChecker::new(storage, placement.clone()).on_one_thread();
-        let reporting = heartbeats::run(handle, placement, waiting, space, durable_state, cutter);
+        let split_checker = SplitChecker::new(storage, placement.clone()).on_one_thread();
+        let reporting =
+            heartbeats::run(handle, placement, waiting, space, durable_state, split_checker);
         self.tasks.spawn(async move {
             let _ = reporting.await;
         });

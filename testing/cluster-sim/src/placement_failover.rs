@@ -2,7 +2,7 @@
 //! disk, or leaves.
 //!
 //! Whatever it is, clients get timestamps and find regions soon again, and the time of the timestamps stays
-//! right. That none comes twice, and none is smaller than one before, the [`actors`](crate::actors) look at.
+//! right. That none comes twice, and none is smaller than one before, the [`actors`](crate::actors) check.
 
 use std::fmt;
 use std::time::Duration;

@@ -609,7 +609,7 @@ impl fmt::Display for Plan {
         writeln!(
             f,
             "seed {seed}: {members} placement members, {stores} stores, {positions} keys, {} writes \
-             remembered",
+             deduplicated",
             self.limits.dedup_capacity
         )?;
         writeln!(f, "at first {}", Fault::NetworkQuality(*quality))?;

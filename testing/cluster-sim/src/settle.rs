@@ -110,8 +110,8 @@ pub fn agrees(regions: &Regions, known: &[RegionInfo]) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the replicas of each region are equal, byte for byte. A witness has no pairs and remembers no
-/// writes.
+/// Whether the replicas of each region are equal, byte for byte. A witness has no pairs and has no
+/// deduplication records.
 ///
 /// # Errors
 /// The first difference.
@@ -123,25 +123,25 @@ pub fn compare(world: &World, regions: &Regions) -> Result<(), String> {
             let said = |error: StoreError| format!("store {}: {error}", on.id);
             let content = content(kv, &region.range).map_err(said)?;
             // Which writes it would recognise if they came again.
-            let remembered = dedup_records(kv, region.id).map_err(said)?;
+            let dedup = dedup_records(kv, region.id).map_err(said)?;
             if region.has_witness_on(on.id) {
-                if (content.len(), remembered.len()) != (0, 0) {
+                if (content.len(), dedup.len()) != (0, 0) {
                     return Err(format!(
-                        "the witness of region {} on store {} has {} pairs and remembers {} writes",
+                        "the witness of region {} on store {} has {} pairs and {} deduplication records",
                         region.id,
                         on.id,
                         content.len(),
-                        remembered.len()
+                        dedup.len()
                     ));
                 }
                 continue;
             }
-            let remembered = format!("{remembered:?}");
-            let Some((other, known, memory)) = contents.get(&region.id) else {
-                contents.insert(region.id, (on.id, content, remembered));
+            let dedup = format!("{dedup:?}");
+            let Some((other, known, known_dedup)) = contents.get(&region.id) else {
+                contents.insert(region.id, (on.id, content, dedup));
                 continue;
             };
-            if *known == content && *memory == remembered {
+            if *known == content && *known_dedup == dedup {
                 continue;
             }
             let pair = known.iter().zip(&content).find(|(a, b)| a != b);
@@ -153,7 +153,7 @@ pub fn compare(world: &World, regions: &Regions) -> Result<(), String> {
                 None if known.len() != content.len() => {
                     format!("{} pairs and {}", known.len(), content.len())
                 }
-                None => format!("deduplicated writes {memory} and {remembered}"),
+                None => format!("deduplication records {known_dedup} and {dedup}"),
             };
             return Err(format!(
                 "region {} on store {other} and on store {}: {differs}",

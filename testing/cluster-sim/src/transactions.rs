@@ -56,7 +56,7 @@ pub async fn conclude(world: &mut World) {
     }
 }
 
-/// Looks at a cluster converged after [`conclude`]: no store has a lock, and each key is in one region.
+/// Checks a converged cluster after [`conclude`]: no store has a lock, and each key is in one region.
 pub fn inspect(world: &World, regions: &Regions) {
     let journal = &world.env.journal;
     for (host, store) in world.running() {

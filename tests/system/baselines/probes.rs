@@ -195,7 +195,7 @@ impl Playground<'_> {
         let response = timeout(MAX_WAIT, exchange).await.expect(line).expect(line);
         let (head, body) = response.split_once("\r\n\r\n").expect("a response has a head");
         let code = head.split(' ').nth(1).expect("a status");
-        // A release answers an unknown path as if it were a gRPC method.
+        // A release treats an unknown path as if it were a gRPC method.
         let is_grpc = head.contains("grpc-status");
         Outcome {
             status: format!("status {code}"),

@@ -9,8 +9,8 @@ use super::facts::{Facts, Kind};
 pub const ROUTES: &str = "routes";
 
 /// The sources of the binary.
-const CRATES: [&str; 8] =
-    ["", "client", "engine", "placement", "raft", "raftstore", "rpc", "storage"];
+const CRATES: [&str; 9] =
+    ["", "client", "engine", "placement", "raft", "raftstore", "rpc", "storage", "ycsb"];
 
 pub fn collect(root: &Path, facts: &mut Facts) {
     let read = |path: PathBuf| std::fs::read_to_string(path).expect("a source is text");

@@ -96,7 +96,7 @@ impl Load {
     }
 
     /// Stops the writers in the middle of their writes, for a cluster that is no longer there to
-    /// answer.
+    /// response.
     pub async fn abandon(mut self) -> Outcome {
         for writer in self.writers.drain(..) {
             writer.abort();

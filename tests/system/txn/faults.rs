@@ -38,7 +38,7 @@ pub fn writes(request: &Request, key: &Bytes) -> bool {
     matches!(request, Request::Prewrite(prewrite) if prewrite.mutations.iter().any(|one| one.key == key))
 }
 
-/// Ends a coordinator when a request of it has vanished, and the others are answered.
+/// Ends a coordinator when a request of it has vanished, and the others are served.
 async fn die<T>(coordinator: JoinHandle<T>, tap: &Tap, is_far_enough: impl Fn(usize) -> bool) {
     tap.until(|seen| {
         let served = seen.served_requests.iter().filter(|(.., reply)| is_served(reply));

@@ -151,7 +151,7 @@ pub struct Tap {
 
 #[derive(Default)]
 pub struct Seen {
-    /// Requests that a store has answered, with that store.
+    /// Requests that a store has served, with that store.
     pub served_requests: Vec<(u64, Request, Reply)>,
     /// Those that have not arrived.
     pub held: Vec<(u64, Request)>,

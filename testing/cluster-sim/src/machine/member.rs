@@ -160,7 +160,7 @@ impl Machine {
                 .map_err(|error| said(&error))?;
         }
         data.begin(&engines).map_err(|error| said(&error))?;
-        let book = Arc::new(MemberRegistry::new(members, record));
+        let registry = Arc::new(MemberRegistry::new(members, record));
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let config = StoreConfig {
             log_gc_interval: Duration::from_secs(1),
@@ -172,8 +172,8 @@ impl Machine {
         let on = self
             .open_parts(env, store, data, engines, audience, config)
             .map_err(|error| said(&error))?;
-        book.open(on.store.handle.clone());
-        let state = MemberState::new(on.store.handle.clone(), book, leader).on_one_thread();
+        registry.open(on.store.handle.clone());
+        let state = MemberState::new(on.store.handle.clone(), registry, leader).on_one_thread();
         late.open(Arc::new(state));
         self.replaces = false;
         env.journal.trace(self.host, format_args!("is placement member {me}"));

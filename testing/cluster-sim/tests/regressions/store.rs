@@ -386,10 +386,10 @@ fn placement_state_is_not_written_in_another_term() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.expect("a runtime").block_on(async {
         let handle = bench.store.handle.clone();
-        let book = Arc::new(MemberRegistry::new(members, record));
-        book.open(handle.clone());
+        let registry = Arc::new(MemberRegistry::new(members, record));
+        registry.open(handle.clone());
         let (_leaders, leader) = watch::channel(RegionLeader::default());
-        let state = MemberState::new(handle, book, leader);
+        let state = MemberState::new(handle, registry, leader);
         let term = state.lease().expect("it leads");
         let put = StateWrite::Put { key: b"pd/k".to_vec(), value: b"v".to_vec() };
         let mut writing = state.write(vec![put], term + 1);
