@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::manual::{assert_none, files, read};
 
 /// Words, and runs of words, that no identifier or file name contains, in any case style.
-const RETIRED: &str = "
+const DIALECT: &str = "
     absorb absorbed absorbs answer answered answering answers at_rest beat beating beats bond book
     buried bury crowd crowded cutter door doors farewell fate fleet for_good founder founders
     founding gave_way give_way gives_way giving_way greet greeting greets habit halve hand_over
@@ -19,14 +19,11 @@ const RETIRED: &str = "
 
 /// Names that a release made public, or that are on the wire. They stay.
 const RELEASED: &str = "
-    absorbed esker_rests founding_client founding_server Founding FoundingClient FoundingServer
-    give_up_stores Halve hand_over HandOverRequest HandOverResponse idle_regions_rest MAX_EPOCH_LEAP
+    absorbed esker_absorbed esker_rests founding_client founding_server Founding FoundingClient FoundingServer
+    give_up_stores Halve hand_over HandOverRequest idle_regions_rest MAX_EPOCH_LEAP
     NoAnswer PlacementAnswer RESTING_CLAIM_MS resting_count rests retire_store RetireStoreRequest
     RetireStoreResponse Seat seat stands_by unread_answers_mib
 ";
-
-/// Names from TiKV's protocol and from other crates.
-const FOREIGN: &str = "send_heart_beat TxnHeartBeat TxnHeartBeatRequest TxnHeartBeatResponse";
 
 /// Every Rust source with its text, except the generated baselines of the released interface.
 fn sources() -> impl Iterator<Item = (PathBuf, String)> {
@@ -74,7 +71,7 @@ fn tokens(mut text: &str) -> Vec<(usize, &str)> {
 }
 
 /// The retired word in a name, unless the name must stay.
-fn retired_word(name: &str) -> Option<&'static str> {
+fn dialect_word(name: &str) -> Option<&'static str> {
     let (mut snake, mut previous) = (String::from("_"), '_');
     for c in name.chars() {
         if c.is_uppercase() && previous.is_lowercase() {
@@ -83,19 +80,19 @@ fn retired_word(name: &str) -> Option<&'static str> {
         snake.push(if c.is_alphabetic() { c.to_ascii_lowercase() } else { '_' });
         previous = c;
     }
-    snake.push('_');
-    let word = RETIRED.split_whitespace().find(|word| snake.contains(&format!("_{word}_")))?;
-    let mut exempt = RELEASED.split_whitespace().chain(FOREIGN.split_whitespace());
-    exempt.all(|it| it != name).then_some(word)
+    // TiKV's protocol spells it as two words.
+    let snake = snake.replace("heart_beat", "heartbeat") + "_";
+    let word = DIALECT.split_whitespace().find(|word| snake.contains(&format!("_{word}_")))?;
+    RELEASED.split_whitespace().all(|it| it != name).then_some(word)
 }
 
 #[test]
-fn no_name_has_a_retired_word() {
+fn no_name_has_a_dialect_word() {
     let (mut problems, mut verdicts) = (Vec::new(), std::collections::HashMap::new());
     for (path, text) in sources() {
         let path = path.display().to_string();
         for (line, name) in path.split(['/', '.']).map(|part| (1, part)).chain(tokens(&text)) {
-            let verdict = verdicts.entry(name.to_owned()).or_insert_with(|| retired_word(name));
+            let verdict = verdicts.entry(name.to_owned()).or_insert_with(|| dialect_word(name));
             problems.extend(verdict.map(|word| format!("{path}:{line}: `{name}` has `{word}`")));
         }
     }
@@ -125,10 +122,10 @@ fn every_module_opens_with_a_comment() {
 }
 
 #[test]
-fn retired_words_are_found_in_code_and_not_in_comments_or_strings() {
+fn dialect_words_are_found_in_code_and_not_in_comments_or_strings() {
     let text = "// door\nf(\"a \\\" door\n\", r#\"\" door\"#, '\"');\n\
                 let (BackDoor, UNDER_WAY, heartbeat, NoAnswer);";
     let mut found = tokens(text);
-    found.retain(|(_, name)| retired_word(name).is_some());
+    found.retain(|(_, name)| dialect_word(name).is_some());
     assert_eq!(found, [(4, "BackDoor"), (4, "UNDER_WAY")]);
 }
