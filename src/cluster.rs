@@ -253,10 +253,10 @@ impl Cluster {
         // If some node's store did not come up, the cluster is not complete. It may be started
         // again as it is.
         if nodes.iter().all(|node| node.store_id().is_some()) {
-            size.remember(&directory)?;
+            size.persist(&directory)?;
         }
         let placement = nodes[0].placement().clone();
-        // A member that an operator has removed answers no client.
+        // A member that an operator has removed serves no client.
         let members = placement.get_members().await?.members;
         let is_member = |node: &&Node| {
             let url = format!("http://{}", node.address());
@@ -345,7 +345,7 @@ impl Cluster {
 
     /// Stops all nodes and waits until their data is on disk, or deleted if it was temporary.
     pub async fn stop(self) {
-        join_all(self.nodes.into_iter().map(Node::stop_at_once)).await;
+        join_all(self.nodes.into_iter().map(Node::stop_without_transfer)).await;
     }
 }
 
@@ -353,7 +353,8 @@ impl Cluster {
 async fn is_removed_store(error: &Error, join: &[String]) -> bool {
     match error {
         Error::Client(error) => error.kind() == ErrorKind::Removed,
-        // A damaged store is refused before it has asked placement, and may have been given up.
+        // A corrupt store is refused before it has asked placement, and may have been declared
+        // lost.
         Error::Directory(DirError::NotWhole { owner, .. }) => {
             let Ok(placement) = PlacementClient::connect(join.to_vec()).await else { return false };
             let is_left_out = |stores: Vec<Store>| stores.iter().all(|it| it.id != owner.store_id);

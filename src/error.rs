@@ -1,4 +1,4 @@
-//! What keeps a node or a cluster from starting, in one line each.
+//! The errors that keep a node or a cluster from starting, in one line each.
 
 mod kind;
 
@@ -23,8 +23,8 @@ use esker_model::StoreId;
 ///
 /// An error that names a path is about a directory that was used before, as a rule. Nothing is
 /// repaired then, because a store or a placement member that goes on with less than it knew breaks
-/// its promises. First of all make sure that every disk is mounted. `docs/operations/disk-failures.md` says what
-/// to do when a directory is lost for good.
+/// its promises. First of all make sure that every disk is mounted.
+/// `docs/operations/disk-failures.md` says what to do when a directory is permanently lost.
 ///
 /// ```no_run
 /// use esker::error::DirError;
@@ -55,7 +55,7 @@ pub enum Error {
         /// The system's reason.
         source: std::io::Error,
     },
-    /// The data directory cannot be used: it is locked, damaged, not whole, or not writable.
+    /// The data directory cannot be used: it is locked, corrupt, incomplete, or not writable.
     #[error(transparent)]
     Directory(#[from] DirError),
     /// An engine in the data directory does not open, read or write.
@@ -80,11 +80,11 @@ pub enum Error {
         found: u64,
         /// The id of the cluster that was found.
         wanted: u64,
-        /// `host:port` of the placement member that answered.
+        /// `host:port` of the placement member that responded.
         placement: String,
     },
-    /// The addresses of `join` are not those with which this placement member was founded, by a release that
-    /// did not record them.
+    /// The addresses of `join` are not those with which this placement member was bootstrapped, by
+    /// a release that did not record them.
     #[error(
         "data directory {} belongs to a placement member of another set of members; \
          start it with the same --join as before, or a playground with the same --placements", path.display()
@@ -97,7 +97,7 @@ pub enum Error {
     /// since. With it the store would break promises that it made.
     #[error(
         "data directory {} is an older copy of store {store}: the cluster has seen more of it; put \
-         the newest back; if it is lost for good, empty the directory and start with --replace",
+         the newest back; if it is permanently lost, empty the directory and start with --replace",
         path.display()
     )]
     OlderCopy {
@@ -107,10 +107,10 @@ pub enum Error {
         store: StoreId,
     },
     /// The directory is empty, and the cluster has a store at this node's address.
-    /// [`NodeBuilder::replace`](crate::NodeBuilder::replace) gives the store up for a new one.
+    /// [`NodeBuilder::replace`](crate::NodeBuilder::replace) replaces the store with a new one.
     #[error(
         "data directory {} is empty, but {address} is the address of store {store}: use its \
-         directory (is a disk not mounted?), or, if that is lost for good, start with --replace",
+         directory (is a disk not mounted?), or, if that is permanently lost, start with --replace",
         path.display()
     )]
     AddressTaken {
@@ -137,7 +137,7 @@ pub enum Error {
     #[error(
         "the directory {} of this node's placement member is empty, although cluster {cluster} is \
          asked for at its address; put the directory back (is a disk not mounted?); if that \
-         cluster is given up, stop its stores and clients, remove {}, and start again",
+         cluster is abandoned, stop its stores and clients, remove {}, and start again",
         path.display(), path.display()
     )]
     ClusterLost {
@@ -150,7 +150,7 @@ pub enum Error {
     /// run with a newer one since.
     #[error(
         "the directory {} of placement member {name} is an older copy: {told_by} has seen it later; \
-         put the newest back; if it is lost for good, empty the directory, start again, and run \
+         put the newest back; if it is permanently lost, empty the directory, start again, and run \
          `esker placement replace {name}`", path.display()
     )]
     OlderMember {
@@ -158,13 +158,13 @@ pub enum Error {
         path: PathBuf,
         /// The member's name.
         name: String,
-        /// The name of the member that remembers more.
+        /// The name of the member that has seen a later stamp.
         told_by: String,
     },
-    /// An operator has given this placement member up, when most members seemed to be lost for
-    /// good, and the others have gone on without it.
+    /// An operator has declared this placement member lost, when most members seemed to be
+    /// permanently lost, and the others have gone on without it.
     #[error(
-        "the directory {} is that of placement member {name}, which was given up as lost: \
+        "the directory {} is that of placement member {name}, which was declared lost: \
          {told_by} has gone on without it; empty the directory, start again, and run `esker \
          placement replace {name}`", path.display()
     )]
@@ -218,7 +218,7 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// A file in which a placement member keeps what it must remember is missing or makes no sense.
+    /// A file in which a placement member keeps its durable state is missing or makes no sense.
     #[error("{} cannot be used: {reason}", path.display())]
     Record {
         /// The file.
@@ -242,7 +242,7 @@ pub enum Error {
     #[error(transparent)]
     Addresses(#[from] AddressesError),
     /// A file beside the engines cannot be read as what it is.
-    #[error("{} is damaged: {reason}", path.display())]
+    #[error("{} is corrupt: {reason}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -327,7 +327,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the disk has no room for what a start writes. Try again when it has.
+    /// Whether the disk has no free space for what a start writes. Try again when it has.
     pub fn is_no_space(&self) -> bool {
         match self {
             Error::Directory(error) => error.is_no_space(),
@@ -338,7 +338,7 @@ impl Error {
         }
     }
 
-    /// Whether only the memory of one store is at fault, so that the rest of the node is not
+    /// Whether only the durable state of one store is at fault, so that the rest of the node is not
     /// affected.
     pub(crate) fn concerns_one_store(&self) -> bool {
         match self {

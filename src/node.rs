@@ -127,9 +127,9 @@ impl std::panic::RefUnwindSafe for NodeBuilder {}
 /// - **It may end the process.** A store that cannot write, a placement member that cannot read its
 ///   state, and a node without its port or a task of its own must not go on. The node then writes a
 ///   line to standard error and aborts. After a restart everything that was acknowledged is there.
-///   On a full disk the store waits for room, and the node lives on.
-///   A store whose data does not match its checksums is another matter: it stops serving, the node
-///   lives on to report that, and other nodes take over.
+///   On a full disk the store waits for free space, and the node lives on. A store whose data does
+///   not match its checksums is another matter: it stops serving, the node lives on to report that,
+///   and other nodes take over.
 /// - It logs by the crate `tracing` and counts by the crate `metrics`. Both go where the program
 ///   sends them. The node's `/metrics` has only its region counts unless the program is `esker`.
 /// - There is no authentication and no TLS. Whoever reaches the port can read and write everything.
@@ -219,7 +219,7 @@ impl Node {
     /// for found in admin.regions().await? {
     ///     println!("region {} holds {:?}", found.region.id, found.region.range);
     /// }
-    /// // Region 4 is cut in two, and store 2 is to lead the part that keeps the id.
+    /// // Region 4 is split in two, and store 2 is to lead the part that keeps the id.
     /// admin.split_region(RegionId(4), &SplitAt::Keys(vec!["m".into()])).await?;
     /// admin.transfer_leader(RegionId(4), StoreId(2), Duration::from_secs(10)).await?;
     /// # Ok(())
@@ -262,8 +262,9 @@ impl Node {
         self.oracle.clone()
     }
 
-    /// Hands over what is led here, so that clients hardly notice. Then stops the node, and waits until
-    /// its data is on disk and its directory is free. Calls that are under way get half a second to end.
+    /// Transfers the leadership of what is led here, so that clients hardly notice. Then stops the
+    /// node, and waits until its data is on disk and its directory is free. Calls that are in
+    /// flight get half a second to end.
     pub async fn stop(self) {
         // Watching clients turn to other nodes while calls still succeed.
         self.health.stop().await;
@@ -275,11 +276,11 @@ impl Node {
             }
         };
         tokio::join!(leave(store), leave(member));
-        self.stop_at_once().await;
+        self.stop_without_transfer().await;
     }
 
     /// The same where nobody is left to take over: the other nodes stop, too.
-    pub(crate) async fn stop_at_once(mut self) {
+    pub(crate) async fn stop_without_transfer(mut self) {
         // Before anything stops, so that watching clients turn to other nodes while calls still
         // succeed.
         self.health.stop().await;
@@ -339,7 +340,7 @@ impl Drop for Node {
 
 impl NodeBuilder {
     /// Where the node keeps its data. The directory is made if it does not exist. Required. It
-    /// belongs to this node for good, and no other process may use it.
+    /// belongs to this node permanently, and no other process may use it.
     pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(directory.into());
         self
@@ -399,8 +400,8 @@ impl NodeBuilder {
     }
 
     /// Lets a store with an empty directory take the place of the store that had its address and
-    /// lost its memory for good. The old store becomes a tombstone, and its replicas are made anew
-    /// from the others. Has no effect once the directory is in use.
+    /// permanently lost its durable state. The old store becomes a tombstone, and its replicas are
+    /// made anew from the others. Has no effect once the directory is in use.
     pub fn replace(mut self, replace: bool) -> Self {
         self.replace = replace;
         self
@@ -491,7 +492,7 @@ impl NodeBuilder {
             (_, Some(me)) => me,
             (None, None) if !was_member => return None,
             (_, None) => {
-                // Nobody founds a group with another list than all others.
+                // Nobody bootstraps a group with another list than all others.
                 text = format!("{text}+{address}");
                 let (id, address) = (MemberId(0), address.to_owned());
                 all.push(MemberInfo { id, name: address.clone(), address });

@@ -1,4 +1,5 @@
-//! When a cluster in this process is ready for its clients.
+//! The readiness check of a cluster in this process, which waits until clients can use every
+//! region.
 
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,7 @@ async fn missing(
     stores: &[StoreId],
     goal: Goal,
 ) -> Result<Option<String>, Error> {
-    // Until a region has reported, placement lists it as its last leader wrote it down.
+    // Until a region has reported, placement lists it as its last leader persisted it.
     let is_current = placement.check_region_map().await?.holes.is_empty();
     let regions = AdminClient::new(placement.clone()).regions().await?;
     if regions.len() < FIRST_REGIONS {

@@ -1,4 +1,4 @@
-//! How large the cluster in a playground's directory is.
+//! The persisted size of the cluster in a playground's directory.
 //!
 //! A cluster that is started again with fewer stores would wait for replicas that never come back,
 //! and one with another number of placement members would be another group. So its size is written
@@ -77,7 +77,7 @@ impl Size {
     }
 
     /// Writes the size to a file, for the next start.
-    pub(super) fn remember(self, directory: &Path) -> Result<(), Error> {
+    pub(super) fn persist(self, directory: &Path) -> Result<(), Error> {
         let text = toml::to_string(&self)
             .map_err(|error| Error::Internal { reason: error.to_string() })?;
         replace_file(directory, FILE, text.as_bytes()).map_err(|source| Error::File {
@@ -129,7 +129,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a temporary directory");
         assert!(THREE.check(root.path()).is_ok(), "nothing is there yet");
         assert!(THREE.check(&root.path().join("missing")).is_ok());
-        THREE.remember(root.path()).expect("it can be written");
+        THREE.persist(root.path()).expect("it can be written");
         let lost = THREE.check(root.path()).expect_err("no node is there").to_string();
         assert!(lost.contains("node-1") && lost.contains("is lost"), "{lost}");
         for (node, part) in

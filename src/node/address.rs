@@ -1,7 +1,7 @@
-//! Addresses of nodes: which texts are addresses, which addresses are the same, and which can be
-//! given to other nodes.
+//! Node addresses: their syntax, their canonical spelling, and their validation for use by other
+//! nodes.
 //!
-//! `HOST:PORT` flows in as a person typed it, for `--listen`, `--advertise`, `--join` and
+//! `HOST:PORT` flows in as an operator typed it, for `--listen`, `--advertise`, `--join` and
 //! `--placement`. [`Address`] is its one canonical spelling. Before a node makes anything on disk,
 //! [`check`] refuses addresses that no other node could use. [`recognise`] looks the names up and
 //! refuses a list that has one machine in two spellings, because a node knows that it is a
@@ -23,8 +23,8 @@ pub const PLACEMENT_MEMBERS: [usize; 3] = [1, 3, 5];
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest host name, and the longest part of one, by RFC 1035.
-const MAX_NAME: usize = 253;
-const MAX_LABEL: usize = 63;
+const MAX_NAME_BYTES: usize = 253;
+const MAX_LABEL_BYTES: usize = 63;
 
 /// An address at which a process can be reached, in one spelling. Names are lower case and without
 /// a dot at the end. Numbers are as the standard library prints them. Names are not looked up.
@@ -89,10 +89,10 @@ pub enum AddressesError {
         /// What is wrong with it.
         source: AddressError,
     },
-    /// A node that listens at all addresses of its machine, and joins members on other machines, was not
-    /// told which of its addresses they reach.
+    /// A node that listens at all addresses of its machine, and joins members on other machines,
+    /// was not given which of its addresses they reach.
     #[error(
-        "--listen {listen} means every address of this machine, and tells others none of them: \
+        "--listen {listen} means every address of this machine, and advertises none of them: \
          add --advertise HOST:PORT, by which nodes and clients reach this node"
     )]
     Everywhere {
@@ -263,8 +263,8 @@ impl FromStr for Host {
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let refused = || AddressError::Host(text.to_owned());
-        if let Some(rest) = text.strip_prefix('[') {
-            let inner = rest.strip_suffix(']').ok_or_else(refused)?;
+        if let Some(tail) = text.strip_prefix('[') {
+            let inner = tail.strip_suffix(']').ok_or_else(refused)?;
             let ip: Ipv6Addr = inner.parse().map_err(|_| refused())?;
             // ::ffff:10.0.0.1 is another name for 10.0.0.1.
             return Ok(Host::Ip(ip.to_canonical()));
@@ -275,12 +275,12 @@ impl FromStr for Host {
         }
         let is_label = |label: &str| {
             let allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-            (1..=MAX_LABEL).contains(&label.len())
+            (1..=MAX_LABEL_BYTES).contains(&label.len())
                 && label.bytes().all(allowed)
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
-        if name.len() > MAX_NAME || !name.split('.').all(is_label) {
+        if name.len() > MAX_NAME_BYTES || !name.split('.').all(is_label) {
             return Err(refused());
         }
         // A name that ends in a number is an address in one of the notations of `ipv4`.
@@ -288,7 +288,7 @@ impl FromStr for Host {
         let is_number = last.bytes().all(|byte| byte.is_ascii_digit())
             || last
                 .strip_prefix("0x")
-                .is_some_and(|rest| rest.bytes().all(|byte| byte.is_ascii_hexdigit()));
+                .is_some_and(|tail| tail.bytes().all(|byte| byte.is_ascii_hexdigit()));
         if is_number {
             let ip = ipv4(&name).ok_or_else(|| AddressError::Ipv4(text.to_owned()))?;
             return Ok(Host::Ip(IpAddr::V4(ip)));
@@ -493,7 +493,7 @@ mod tests {
         for port in ["", "0", "65536", "+1", "x", " 1"] {
             assert_eq!(fault(&format!("a:{port}")), AddressError::Port(port.to_owned()));
         }
-        let long = "a".repeat(MAX_LABEL + 1);
+        let long = "a".repeat(MAX_LABEL_BYTES + 1);
         for host in [
             "a b",
             "::1",
@@ -524,13 +524,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_no_other_machine_can_use_is_not_told_to_any() {
+    fn an_address_that_no_other_machine_can_use_is_not_advertised() {
         for listen in ["0.0.0.0:1", "[::]:1", "[::ffff:0.0.0.0]:1", "[0:0::0]:1"] {
             let refused = checked(listen, None, &["a:1"]);
             assert!(matches!(refused, Err(AddressesError::Everywhere { .. })), "{refused:?}");
-            let told = checked(listen, Some("a:9"), &["a:9"]).expect("others are told a:9");
+            let accepted = checked(listen, Some("a:9"), &["a:9"]).expect("others are told a:9");
             let bound = "0.0.0.0:1".parse().expect("a socket");
-            assert_eq!(told.own(bound), address("a:9"));
+            assert_eq!(accepted.own(bound), address("a:9"));
             let refused = checked("b:1", Some(listen), &["a:1"]);
             assert!(matches!(refused, Err(AddressesError::Nowhere { .. })), "{refused:?}");
             for on_this_machine in [listen, "127.0.0.1:2", "localhost:2"] {
@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_listed_under_another_spelling_is_told_both() {
+    async fn the_error_for_another_spelling_of_this_node_names_both() {
         for (listen, bound, advertise, listed) in [
             ("localhost:7", "127.0.0.1:7", None, "127.0.0.1:7"),
             ("localhost:7", "[::1]:7", None, "127.0.0.1:7"),
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_that_are_not_the_same_are_told_apart() {
+    async fn distinct_nodes_are_not_confused() {
         let sound = [
             ("127.0.0.1:7", "127.0.0.1:7", None, &["127.0.0.1:7"][..]),
             ("127.0.0.1:7", "127.0.0.1:7", None, &["127.0.0.1:8"]),

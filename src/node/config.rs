@@ -244,7 +244,7 @@ pub enum SettingError {
     /// `region_max_mib` is less than `region_mib`. If only one of them is set, the default of the other
     /// counts.
     #[error(
-        "region-max-mib ({max}) must be at least region-mib ({target}): a region would be cut before it \
+        "region-max-mib ({max}) must be at least region-mib ({target}): a region would split before it \
          is as large as its parts"
     )]
     RegionMaxBelowSize {
@@ -435,8 +435,8 @@ impl NodeConfig {
     pub(crate) fn store(&self) -> StoreConfig {
         let (all, memory) = (Effective::from(self), self.memory());
         StoreConfig {
-            workers: in_memory(all.workers),
-            apply_workers: in_memory(all.apply_workers),
+            workers: to_usize(all.workers),
+            apply_workers: to_usize(all.apply_workers),
             election_timeout: Duration::from_millis(all.election_timeout_ms),
             heartbeat_interval: Duration::from_millis(all.heartbeat_interval_ms),
             quiesce_idle_regions: all.idle_regions_rest == 1,
@@ -459,7 +459,7 @@ impl NodeConfig {
             message_quota: memory.messages,
             log_backlog: memory.log_backlog,
             region_log_backlog: memory.log_backlog / 4,
-            apply_backlog: memory.apply_backlog / in_memory(all.apply_workers),
+            apply_backlog: memory.apply_backlog / to_usize(all.apply_workers),
             log_cache: memory.log_cache,
             ..StoreConfig::default()
         }
@@ -471,7 +471,7 @@ impl NodeConfig {
             block_cache_bytes: memory.block_cache,
             write_buffer_bytes: memory.kv_memtable,
             // What is in a memtable takes as much of the disk, needed or not, and there are a few.
-            log_write_buffer_bytes: memory.log_memtable.min(in_memory(log_mib << 20) / 16),
+            log_write_buffer_bytes: memory.log_memtable.min(to_usize(log_mib << 20) / 16),
             ..EngineOptions::default()
         }
     }
@@ -483,7 +483,7 @@ impl NodeConfig {
 
     pub(crate) fn reads(&self) -> ReadLimits {
         let all = Effective::from(self);
-        ReadLimits { threads: in_memory(all.read_threads), response_bytes: self.memory().responses }
+        ReadLimits { threads: to_usize(all.read_threads), response_bytes: self.memory().responses }
     }
 
     pub(crate) fn requests(&self) -> RequestQuota {
@@ -505,7 +505,7 @@ impl NodeConfig {
 }
 
 /// A value as a `usize`. The ranges end below the largest `usize` of a small machine.
-fn in_memory(value: u64) -> usize {
+fn to_usize(value: u64) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
 

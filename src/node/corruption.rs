@@ -1,9 +1,9 @@
-//! What a node does when the data of one of its stores is found damaged.
+//! Corruption handling: a node's reaction when the data of one of its stores is found corrupt.
 //!
-//! The store has begun to hand its regions over by itself. The node reports that it does not serve,
-//! and records the finding, so that the directory does not open again. It gives the regions a
-//! moment, and stops the store. The node itself lives on. It reports the damage to placement and to
-//! the operator, and a placement member beside the store goes on.
+//! The store has begun to shed its leaders by itself. The node reports that it does not serve, and
+//! records the finding, so that the directory does not open again. It gives the regions a moment,
+//! and stops the store. The node itself lives on. It reports the corruption to placement and to the
+//! operator, and a placement member beside the store goes on.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,29 +13,29 @@ use esker_raftstore::StoreHandle;
 
 use crate::node::health::{Health, Part};
 
-/// How long a damaged store may take to hand its regions over. The remaining regions then elect a
-/// leader by themselves.
-const HANDOVER: Duration = Duration::from_secs(2);
+/// How long a corrupt store may take to shed its leaders. The remaining regions then elect a leader
+/// by themselves.
+const SHED_LEADERS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Waits for damage, and then stops the store by calling `stop`, which blocks.
+/// Waits for corruption, and then stops the store by calling `stop`, which blocks.
 pub(super) async fn watch(
     store: StoreHandle,
     directory: PathBuf,
     (health, part): (Health, Part),
     stop: impl FnOnce() + Send + 'static,
 ) {
-    let (name, damaged) = (store.store_id(), store.wait_for_corruption());
+    let (name, corruption) = (store.store_id(), store.wait_for_corruption());
     // The store may leave the cluster, and its directory is to be free then.
     drop(store);
-    let what = damaged.await;
+    let what = corruption.await;
     health.fail(part).await;
-    eprintln!("esker: store {name} stops serving, its data is damaged: {what}");
-    let condemned =
+    eprintln!("esker: store {name} stops serving, its data is corrupt: {what}");
+    let recorded =
         tokio::task::spawn_blocking(move || DataDir::mark_corrupt(&directory, &what)).await;
-    if let Ok(Err(error)) = condemned {
-        tracing::error!(store = %name, "the damage could not be written down: {error}");
+    if let Ok(Err(error)) = recorded {
+        tracing::error!(store = %name, "the corruption could not be recorded: {error}");
     }
-    tokio::time::sleep(HANDOVER).await;
+    tokio::time::sleep(SHED_LEADERS_TIMEOUT).await;
     let _ = tokio::task::spawn_blocking(stop).await;
-    tracing::error!(store = %name, "this store is stopped, its data is damaged");
+    tracing::error!(store = %name, "this store is stopped, its data is corrupt");
 }

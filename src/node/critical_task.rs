@@ -1,4 +1,4 @@
-//! Tasks that a node cannot run without.
+//! Critical tasks, which a node cannot run without. A panic in one ends the process.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -36,10 +36,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_panic_in_a_vital_task_does_not_go_unnoticed() {
-        let mut said = None;
-        watch(async { panic!("period of {} ms", 0) }, |panic| said = Some(panic)).await;
-        assert_eq!(said.as_deref(), Some("period of 0 ms"));
+    async fn a_panic_in_a_critical_task_is_reported() {
+        let mut reported = None;
+        watch(async { panic!("period of {} ms", 0) }, |panic| reported = Some(panic)).await;
+        assert_eq!(reported.as_deref(), Some("period of 0 ms"));
         watch(async {}, |panic| panic!("a task that ends is no panic: {panic}")).await;
     }
 }

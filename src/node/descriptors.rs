@@ -12,7 +12,7 @@ pub(crate) const MOST: u64 = 1 << 20;
 
 /// What a node needs besides the files and connections below: standard streams, its listener,
 /// journals, manifests and logs of the engines, and files that flushes and compactions write.
-const OWN: u64 = 96;
+const FIXED_DESCRIPTORS: u64 = 96;
 
 /// RocksDB instances of a node: `kv` and `log`, of its store and of its placement member.
 const ENGINES: u64 = 4;
@@ -21,14 +21,16 @@ const ENGINES: u64 = 4;
 const ENGINE_FILES: std::ops::RangeInclusive<u64> = 20..=8192;
 
 /// Connections that the node opens itself: to other stores, for snapshots, to placement.
-const OUTGOING: std::ops::RangeInclusive<u64> = 16..=1024;
+const OUTGOING_CONNECTIONS: std::ops::RangeInclusive<u64> = 16..=1024;
 
 /// Connections that the node accepts. Each takes memory, too: some 20 KiB when it is idle.
-const ACCEPTED: std::ops::RangeInclusive<u64> = 32..=16_384;
+const ACCEPTED_CONNECTIONS: std::ops::RangeInclusive<u64> = 32..=16_384;
 
 /// With fewer, a node could not even have the minimum of each of the above.
-pub(crate) const LEAST: u64 =
-    OWN + ENGINES * *ENGINE_FILES.start() + *OUTGOING.start() + *ACCEPTED.start();
+pub(crate) const LEAST: u64 = FIXED_DESCRIPTORS
+    + ENGINES * *ENGINE_FILES.start()
+    + *OUTGOING_CONNECTIONS.start()
+    + *ACCEPTED_CONNECTIONS.start();
 
 /// How one node divides its descriptors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,20 +42,25 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Half for the engines, a sixteenth for the node's own connections, and the rest for
+    /// Half for the engines, a sixteenth for the node's own connections, and the remainder for
     /// connections of others. Below [`LEAST`] each gets its minimum, in the hope that not all of it
     /// is used.
     pub fn of(descriptors: u64) -> Share {
         let within = |wanted: u64, range: std::ops::RangeInclusive<u64>| {
             wanted.clamp(*range.start(), *range.end())
         };
-        // If there are few descriptors, half of them would leave too few for the rest.
-        let least = OWN + *OUTGOING.start() + *ACCEPTED.start();
+        // If there are few descriptors, half of them would leave too few for the other uses.
+        let least =
+            FIXED_DESCRIPTORS + *OUTGOING_CONNECTIONS.start() + *ACCEPTED_CONNECTIONS.start();
         let spare = descriptors.saturating_sub(least) / ENGINES;
         let engine_files = within((descriptors / 2 / ENGINES).min(spare), ENGINE_FILES);
-        let outgoing = within(descriptors / 16, OUTGOING);
-        let rest = descriptors.saturating_sub(OWN + ENGINES * engine_files + outgoing);
-        Share { engine_files: engine_files as i32, connections: within(rest, ACCEPTED) as usize }
+        let outgoing = within(descriptors / 16, OUTGOING_CONNECTIONS);
+        let remaining =
+            descriptors.saturating_sub(FIXED_DESCRIPTORS + ENGINES * engine_files + outgoing);
+        Share {
+            engine_files: engine_files as i32,
+            connections: within(remaining, ACCEPTED_CONNECTIONS) as usize,
+        }
     }
 }
 
@@ -67,14 +74,17 @@ mod tests {
     use super::*;
 
     fn used(share: Share) -> u64 {
-        OWN + ENGINES * share.engine_files as u64 + share.connections as u64
+        FIXED_DESCRIPTORS + ENGINES * share.engine_files as u64 + share.connections as u64
     }
 
     #[test]
     fn a_node_never_plans_with_more_than_it_has_and_its_engines_come_first() {
         for descriptors in (LEAST..5000).chain([20_000, 65_536, MOST]) {
             let share = Share::of(descriptors);
-            assert!(used(share) + OUTGOING.start() <= descriptors, "{descriptors}: {share:?}");
+            assert!(
+                used(share) + OUTGOING_CONNECTIONS.start() <= descriptors,
+                "{descriptors}: {share:?}"
+            );
         }
         let (engine_files, connections) = (2500, 8880);
         assert_eq!(Share::of(20_000), Share { engine_files, connections });

@@ -1,5 +1,5 @@
-//! `grpc.health.v1.Health`: whether a node serves, for load balancers and for clients that ask
-//! before they come back. (Go clients do so after a call that failed.)
+//! The health service, `grpc.health.v1.Health`: whether a node serves, for load balancers and for
+//! clients that ask before they come back. (Go clients do so after a call that failed.)
 //!
 //! The node sets what is ready, and [`Health`] publishes it through `tonic-health`. A part does not
 //! serve before it was set, and nothing serves after [`Health::stop`].
@@ -40,7 +40,7 @@ pub struct Health {
 enum Readiness {
     NotYet,
     Ready,
-    /// It never serves again, for example after damage.
+    /// It never serves again, for example after corruption.
     Failed,
     /// The store has left the cluster.
     Removed,

@@ -1,9 +1,10 @@
-//! Brings the directories of a node, or of all nodes of a playground, to a format that opens.
+//! Format migration, which brings the directories of a node, or of all nodes of a playground, to a
+//! format that opens.
 //!
 //! A start calls [`run`] before it opens any directory. A format that is too new refuses the whole
 //! start. Directories of format 1 are all staged before the first is committed, so a full disk or a
-//! damaged record leaves every one of them as its release wrote it. [`esker_engine::Migration`] handles
-//! the files, and [`esker_raftstore::migration`] the content of the engines.
+//! corrupt record leaves every one of them as its release wrote it. [`esker_engine::Migration`]
+//! handles the files, and [`esker_raftstore::migration`] the content of the engines.
 //!
 //! Progress is logged as warnings, which a playground shows, too.
 
@@ -57,7 +58,7 @@ impl Folder {
 /// Migrates those of the folders that have format 1. Dropping the future interrupts that.
 ///
 /// # Errors
-/// When a folder is too new, in use or damaged, or the disk is full.
+/// When a folder is too new, in use or corrupt, or the disk is full.
 pub(crate) async fn run(folders: Vec<Folder>) -> Result<(), Error> {
     let mut old = Vec::new();
     for folder in folders {
@@ -78,7 +79,7 @@ pub(crate) async fn run(folders: Vec<Folder>) -> Result<(), Error> {
     outcome.await.map_err(|_| Error::Internal { reason: "the migration has panicked".into() })?
 }
 
-fn migrate(folders: &[Folder], goes_on: &dyn Fn() -> bool) -> Result<(), Error> {
+fn migrate(folders: &[Folder], should_continue: &dyn Fn() -> bool) -> Result<(), Error> {
     // Every folder is locked and checked before anything is written in one.
     let mut migrations = Vec::new();
     for folder in folders {
@@ -103,7 +104,7 @@ fn migrate(folders: &[Folder], goes_on: &dyn Fn() -> bool) -> Result<(), Error> 
             number + 1,
             migrations.len()
         );
-        let staged = stage(migration, record.as_ref(), goes_on);
+        let staged = stage(migration, record.as_ref(), should_continue);
         totals.push(staged.map_err(|error| not_migrated(migration, &error, needed_mib))?);
     }
     for ((migration, _), total) in migrations.into_iter().zip(totals) {
@@ -127,7 +128,7 @@ type Record = (&'static str, Vec<u8>);
 fn stage(
     migration: &Migration,
     record: Option<&Record>,
-    goes_on: &dyn Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
 ) -> Result<Progress, Error> {
     let options = EngineOptions {
         block_cache_bytes: BUFFER_BYTES,
@@ -150,7 +151,7 @@ fn stage(
                 progress.regions
             );
         }
-        goes_on()
+        should_continue()
     };
     let store = StoreId(migration.owner().store_id);
     let converted = convert(store, &old_log, &engines, &migration.snap(), &mut report);
@@ -215,10 +216,11 @@ fn members_record(migration: &Migration, now: &Members, join: &[String]) -> Resu
     let owner = migration.owner();
     let is_owner =
         |list: &Members| list.tag == owner.cluster_id && store_of(list.me).0 == owner.store_id;
-    let Some(founders) = [now.clone(), as_typed(now, join)].into_iter().find(is_owner) else {
+    let Some(initial_members) = [now.clone(), as_typed(now, join)].into_iter().find(is_owner)
+    else {
         return Err(Error::OtherMembers { path: migration.path().to_owned() });
     };
-    let mut record = bootstrap::initial_group(&founders, &BTreeMap::new());
+    let mut record = bootstrap::initial_group(&initial_members, &BTreeMap::new());
     (record.group, record.join) = (owner.cluster_id, now.tag);
     let text =
         toml::to_string(&record).map_err(|error| Error::Internal { reason: error.to_string() })?;

@@ -1,4 +1,4 @@
-//! How a node starts: socket, directories, placement member, server, store.
+//! The startup sequence of a node: socket, directories, placement member, server, store.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,10 +55,11 @@ use crate::store::upgrade::VersionFollower;
 use crate::store::{bootstrap, heartbeats, http, rejoin, space};
 
 /// How long one search for placement lasts before it is logged and repeated.
-const PLACEMENT_SEARCH: Duration = Duration::from_secs(10);
+const PLACEMENT_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the first search, so that a person who starts a node soon sees what it waits for.
-const FIRST_PLACEMENT_SEARCH: Duration = Duration::from_secs(2);
+/// The same for the first search, so that an operator who starts a node soon sees what it waits
+/// for.
+const FIRST_PLACEMENT_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running store. The code that stops the store takes it out.
 pub(super) type SharedStore = Arc<Mutex<Option<OpenStore>>>;
@@ -66,7 +67,7 @@ pub(super) type SharedStore = Arc<Mutex<Option<OpenStore>>>;
 /// The member's store, when it is open. A node that stops takes it out.
 pub(super) type SharedMember = Arc<Mutex<Option<RunningMember>>>;
 
-/// A member's store, and the task that watches it for damage.
+/// A member's store, and the task that watches it for corruption.
 pub(super) struct RunningMember {
     pub store: MemberStore,
     pub watch: JoinHandle<()>,
@@ -153,11 +154,11 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     // A member that is in use, or one of several, goes on without the store beside it. The group
     // may need the member, and the store's disk may be another one.
     let is_one_of_many = members.as_ref().is_some_and(|members| members.all.len() > 1);
-    let goes_on =
+    let member_continues =
         member.as_ref().is_some_and(|member| is_one_of_many || member.identity().is_some());
     let (data, store_failure) = match data.transpose().map_err(Error::from) {
         Ok(data) => (data, None),
-        Err(error) if goes_on && error.concerns_one_store() => (None, Some(error)),
+        Err(error) if member_continues && error.concerns_one_store() => (None, Some(error)),
         Err(error) => return Err(error),
     };
     let (shutdown, _) = watch::channel(false);
@@ -179,7 +180,7 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     serve(&mut starting, &directory, listener, share, member_slot.clone(), &builder.config);
     let (failed, member_failed) = oneshot::channel();
     if let (Some(members), Some(member), Some(member_slot)) = (members, member, member_slot) {
-        // A store that is in use, or that was in use and is damaged, has belonged to a group. Then
+        // A store that is in use, or that was in use and is corrupt, has belonged to a group. Then
         // the member's empty directory does not belong to a new cluster.
         let is_used =
             store_failure.is_some() || data.as_ref().is_some_and(|data| data.ident().is_some());
@@ -216,7 +217,7 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     if let Some(data) = data {
         match open_store(&mut node, data, &builder, share).await {
             Ok(()) => {}
-            Err(error) if goes_on && error.concerns_one_store() => {
+            Err(error) if member_continues && error.concerns_one_store() => {
                 node.store_failure = Some(error);
             }
             Err(error) => return Err(error),
@@ -249,7 +250,7 @@ impl StartingMember {
         let StartingMember { members, member, member_slot, is_used, is_findable, failed } = self;
         // A node that has ended meanwhile has no slot for the member.
         let (slot, ingress) = (Arc::downgrade(&starting.member), starting.ingress.clone());
-        let announced = member_slot.clone();
+        let shared_slot = member_slot.clone();
         let health = starting.health.clone();
         let open = move |member: MemberDirectory, members: &Members, identity: &MemberIdentity| {
             let folder = member.data().path().to_owned();
@@ -257,12 +258,12 @@ impl StartingMember {
             let handle = state.store().clone();
             member_slot.open(state);
             let id = handle.store_id().0;
-            let damaged = slot.clone();
+            let weak_slot = slot.clone();
             let watch = critical_task::spawn(
-                "watching for damage",
+                "watching for corruption",
                 corruption::watch(handle, folder, (health, Part::Placement), move || {
                     ingress.remove(id);
-                    let member = damaged.upgrade().and_then(|slot| slot.lock().take());
+                    let member = weak_slot.upgrade().and_then(|slot| slot.lock().take());
                     if let Some(member) = member {
                         member.store.stop();
                     }
@@ -275,34 +276,34 @@ impl StartingMember {
             Ok::<(), Error>(())
         };
         let seen_stamps = Arc::new(SeenStamps::open(member.data())?);
-        announced.remember(seen_stamps.clone());
+        shared_slot.set_seen_stamps(seen_stamps.clone());
         let folder = member.data().path().to_owned();
         if let (Some(identity), Some(durable_state)) =
             (member.identity().cloned(), member.durable_state())
         {
-            seen_stamps.belongs_to(identity.record.group);
+            seen_stamps.set_group(identity.record.group);
             let name = member.name(&members).unwrap_or_else(|| members.name().to_owned());
             let group = member.group(&members)?;
-            announced.set_known(Known {
+            shared_slot.set_known(Known {
                 record: identity.record.clone(),
                 name: name.clone(),
                 members: group.clone(),
-                given_up: member.given_up(),
+                declared_lost: member.declared_lost(),
             });
             // There is no placement driver to be found without the members that this one waits for.
             let is_other = |known: &GroupMember| known.id != identity.me.0 && known.name != name;
             let others: Vec<GroupMember> = group.into_iter().filter(is_other).collect();
             if !others.is_empty() {
                 let needed = member.others_needed(&members)?;
-                let is_last = || announced.is_last();
+                let is_last = || shared_slot.is_last();
                 stale_dir::check(&name, &others, &durable_state, &folder, needed, is_last).await?;
             }
             return open(member, &members, &identity);
         }
         let (nonce, lost) = member_bootstrap::nonce(member.data())?;
-        announced.mark_empty(lost, is_used);
+        shared_slot.mark_empty(lost, is_used);
         let listen_until = if is_findable {
-            tokio::time::Instant::now() + member_bootstrap::FIRST_START
+            tokio::time::Instant::now() + member_bootstrap::BOOTSTRAP_LISTEN_TIME
         } else {
             tokio::time::Instant::now()
         };
@@ -310,19 +311,19 @@ impl StartingMember {
             let (members, dialer) = (&members, Dialer::default());
             let directory = &folder;
             let candidate = PendingMember { members, dialer, nonce, directory, listen_until };
-            // The member offers itself only after it has listened, because of several members it
+            // The member announces itself only after it has listened, because of several members it
             // may be the only one that is asked.
             let announce = async {
                 tokio::time::sleep_until(listen_until).await;
-                announced.announce(nonce);
+                shared_slot.announce(nonce);
                 std::future::pending::<()>().await;
             };
             let settled = tokio::select! {
-                settled = candidate.resolve(|| announced.lost(&folder)) => settled,
+                settled = candidate.resolve(|| shared_slot.lost(&folder)) => settled,
                 () = announce => return,
             };
             let opened = settled.and_then(|identity| {
-                seen_stamps.belongs_to(identity.record.group);
+                seen_stamps.set_group(identity.record.group);
                 open(member, members, &identity)
             });
             report(opened, failed);
@@ -426,13 +427,13 @@ async fn find_placement(
     cluster: Option<u64>,
 ) -> Result<PlacementClient, Error> {
     let mut waiting = Repeated::new();
-    let mut patience = FIRST_PLACEMENT_SEARCH;
+    let mut timeout = FIRST_PLACEMENT_SEARCH_TIMEOUT;
     loop {
         let endpoints = endpoints.to_vec();
         let found =
-            PlacementClient::connect_with_dialer(Dialer::default(), endpoints, cluster, patience)
+            PlacementClient::connect_with_dialer(Dialer::default(), endpoints, cluster, timeout)
                 .await;
-        patience = PLACEMENT_SEARCH;
+        timeout = PLACEMENT_SEARCH_TIMEOUT;
         match found {
             Ok(client) => return Ok(client),
             // The other members may not be up yet.
@@ -448,7 +449,7 @@ async fn find_placement(
 
 /// Reports to placement. When the store was emptied and has left the cluster, stops it by calling `stop`, which
 /// blocks. The rest of the node lives on.
-async fn until_it_left(
+async fn run_until_removed(
     reports: impl Future<Output = heartbeats::Ended>,
     health: Health,
     departed: watch::Sender<bool>,
@@ -495,12 +496,12 @@ async fn open_store(
     let link = Arc::new(ClusterLink::new(placement.clone()));
     let limits = builder.config.reads();
     let storage = Storage::new(handle.clone(), placement.cluster_id(), link, limits);
-    let upkeep = critical_task::spawn(
-        "the upkeep of the store's data",
+    let maintenance = critical_task::spawn(
+        "the maintenance of the store's data",
         storage.clone().run_background_tasks(),
     );
-    let end_upkeep = upkeep.abort_handle();
-    node.tasks.push(upkeep);
+    let maintenance_handle = maintenance.abort_handle();
+    node.tasks.push(maintenance);
     node.store_service.open(Arc::new(storage.clone()));
     let folder = data.path().to_owned();
     let free = move || http::disk_space(&folder);
@@ -512,7 +513,7 @@ async fn open_store(
     let stop = move || {
         ingress.remove(ident.store_id);
         service.close();
-        end_upkeep.abort();
+        maintenance_handle.abort();
         let store = slot.lock().take();
         if let Some(store) = store {
             store.stop();
@@ -530,7 +531,8 @@ async fn open_store(
         durable_state,
         split_checker,
     );
-    let reports = until_it_left(reports, node.health.clone(), node.departed.clone(), stop.clone());
+    let reports =
+        run_until_removed(reports, node.health.clone(), node.departed.clone(), stop.clone());
     *node.store.lock() = Some(store);
     node.tasks.push(critical_task::spawn("reporting to placement", reports));
     node.health.set(Part::Store, true).await;
@@ -538,7 +540,7 @@ async fn open_store(
     let directory = data.path().to_owned();
     let health = (node.health.clone(), Part::Store);
     let watching = corruption::watch(handle, directory, health, stop);
-    node.tasks.push(critical_task::spawn("watching for damage", watching));
+    node.tasks.push(critical_task::spawn("watching for corruption", watching));
     node.directory = Some(data);
     Ok(())
 }

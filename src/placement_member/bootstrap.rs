@@ -1,31 +1,33 @@
-//! How a group of placement members is founded once, and never a second time.
+//! Cluster bootstrap: the protocol by which placement members form their group once, and never a
+//! second time.
 //!
-//! A member whose directory is empty may be one of a new cluster, or one that lost its memory. It
-//! cannot know which, and must not vote. With an empty memory it could help to elect a leader
-//! without the entries that the group has acknowledged. So it asks the other members.
+//! A member whose directory is empty may be one of a new cluster, or one that lost its durable
+//! state. It cannot know which, and must not vote. Without durable state it could help to elect a
+//! leader without the entries that the group has acknowledged. So it asks the other members.
 //!
 //! - A **nonce** is drawn for the empty directory and kept in the file `FOUNDING` before any other
 //!   member hears of it.
-//! - When **all** listed members answer that they are empty, and were started with the same list,
+//! - When **all** listed members respond that they are empty, and were started with the same list,
 //!   each knows the same names and nonces, and so the same group, whose id is made of them. Each
-//!   begins with the group's first state. A member may hear of a group that was founded with its
-//!   own name and nonce. It was part of the founding and has not sent any message yet, so it begins
-//!   with the first state, too.
-//! - A member that has lost its memory founds nothing, and the others found nothing with it. The
-//!   member knows of the loss by the store beside it, which is in use. Or it receives a request for
-//!   a cluster at this address within the first [`FIRST_START`], because the stores of a cluster
-//!   whose placement members are gone ask for them every half second. It does not offer itself to
-//!   the others before it has listened for so long, and `FOUNDING` keeps what it heard for later
-//!   starts.
-//! - A member that hears of a group without its nonce is a newcomer. It waits until an operator
-//!   runs `esker placement replace NAME`, or `esker placement add NAME ADDRESS`. Then the leader records
-//!   its nonce under a new id and adds that id. The newcomer joins under the id, empty, and gets the data. A
-//!   directory that is emptied again has another nonce, and waits again.
-//! - A node that its own list does not have founds nothing either: the others have another list. It can
-//!   only be added.
+//!   begins with the group's first state. A member may hear of a group that was bootstrapped with
+//!   its own name and nonce. It was part of the bootstrap and has not sent any message yet, so it
+//!   begins with the first state, too.
+//! - A member that has lost its durable state bootstraps nothing, and the others bootstrap nothing
+//!   with it. The member knows of the loss by the store beside it, which is in use. Or it receives
+//!   a request for a cluster at this address within the first [`BOOTSTRAP_LISTEN_TIME`], because
+//!   the stores of a cluster whose placement members are gone ask for them every half second. It
+//!   does not announce itself to the others before it has listened for so long, and `FOUNDING`
+//!   keeps what it heard for later starts.
+//! - A member that hears of a group without its nonce is a joining member. It waits until an
+//!   operator runs `esker placement replace NAME`, or `esker placement add NAME ADDRESS`. Then the
+//!   leader records its nonce under a new id and adds that id. The joining member joins under the
+//!   id, empty, and gets the data. A directory that is emptied again has another nonce, and waits
+//!   again.
+//! - A node that its own list does not have bootstraps nothing either: the others have another
+//!   list. It can only be added.
 //!
 //! `FOUNDING` is removed before the member sends its first message. The file `MEMBERS` keeps what
-//! the founders agreed on.
+//! the initial members agreed on.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,16 +51,16 @@ const FOUNDING: &str = "FOUNDING";
 pub(super) const MEMBERS: &str = "MEMBERS";
 const FORMAT: u32 = 1;
 
-/// How long one member may take to answer with its stage.
-const ASK_WITHIN: Duration = Duration::from_secs(1);
+/// How long one member may take to respond with its stage.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delays between two rounds of probes.
 pub(super) const PROBE_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 /// How long a node with a known address listens for requests for an earlier group before it helps
-/// to found one: a few times the longest wait between two such requests.
-pub const FIRST_START: Duration = Duration::from_secs(2);
+/// to bootstrap one: a few times the longest wait between two such requests.
+pub const BOOTSTRAP_LISTEN_TIME: Duration = Duration::from_secs(2);
 /// How often the log repeats what the member waits for.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A member as it was known when this node's member came to the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +73,7 @@ pub struct KnownMember {
     pub address: String,
 }
 
-/// What a group was founded with. The same on each of its founders, for ever.
+/// The group as it was bootstrapped. The same on each of its initial members, for ever.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRecord {
     format: u32,
@@ -79,7 +81,8 @@ pub struct GroupRecord {
     pub group: u64,
     /// Identifies the list of members that this node was started with.
     pub join: u64,
-    pub founders: Vec<KnownMember>,
+    #[serde(rename = "founders")]
+    pub initial_members: Vec<KnownMember>,
     /// For a member that came later: those that had come until then, and this one. It has to reach them
     /// before it has the group's state.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -106,20 +109,20 @@ pub struct MemberIdentity {
 impl GroupRecord {
     /// Whether the member began with the group's first state, rather than empty.
     pub fn is_initial_member(&self, member: MemberId) -> bool {
-        self.founders.iter().any(|founder| founder.id == member.0)
+        self.initial_members.iter().any(|initial| initial.id == member.0)
     }
 
-    /// Whether it takes the list with which the node was first started to know where the founders are,
-    /// apart from `me`.
+    /// Whether it takes the list with which the node was first started to know where the initial
+    /// members are, apart from `me`.
     pub fn needs_list(&self, me: MemberId) -> bool {
-        self.founders.iter().any(|founder| founder.id != me.0 && founder.address.is_empty())
+        self.initial_members.iter().any(|initial| initial.id != me.0 && initial.address.is_empty())
     }
 
-    /// Notes where the founders are, by the list that they were founded with.
+    /// Notes where the initial members are, by the list that they were bootstrapped with.
     pub fn locate(&mut self, members: &Members) {
-        for founder in &mut self.founders {
-            if let Some(listed) = members.all.iter().find(|member| member.name == founder.name) {
-                founder.address.clone_from(&listed.address);
+        for initial in &mut self.initial_members {
+            if let Some(listed) = members.all.iter().find(|member| member.name == initial.name) {
+                initial.address.clone_from(&listed.address);
             }
         }
     }
@@ -146,11 +149,11 @@ fn parse<T: for<'a> Deserialize<'a>>(
     record: &[u8],
     format: impl Fn(&T) -> u32,
 ) -> Result<T, Error> {
-    let damaged = |reason: String| Error::Record { path: data.path().join(name), reason };
-    let value: T = toml::from_slice(record).map_err(|error| damaged(error.message().to_owned()))?;
+    let corrupt = |reason: String| Error::Record { path: data.path().join(name), reason };
+    let value: T = toml::from_slice(record).map_err(|error| corrupt(error.message().to_owned()))?;
     match format(&value) {
         FORMAT => Ok(value),
-        other => Err(damaged(format!("it has format {other}, this version reads {FORMAT}"))),
+        other => Err(corrupt(format!("it has format {other}, this version reads {FORMAT}"))),
     }
 }
 
@@ -167,7 +170,7 @@ pub fn nonce(data: &DataDir) -> Result<(u64, Option<u64>), Error> {
 }
 
 /// Records for later starts that a cluster was asked for.
-pub fn remember_lost(folder: &Path, nonce: u64, lost: u64) -> Result<(), Error> {
+pub fn record_lost_cluster(folder: &Path, nonce: u64, lost: u64) -> Result<(), Error> {
     let text = to_text(&Waiting { format: FORMAT, nonce, lost })?;
     replace_file(folder, FOUNDING, text.as_bytes()).map_err(|source| Error::File {
         what: "cannot write",
@@ -178,13 +181,13 @@ pub fn remember_lost(folder: &Path, nonce: u64, lost: u64) -> Result<(), Error> 
 
 /// Removes the nonce, before the member sends messages. From now on an empty directory is another
 /// one.
-pub fn forget_nonce(data: &DataDir) -> Result<(), Error> {
+pub fn remove_nonce(data: &DataDir) -> Result<(), Error> {
     Ok(data.remove_record(FOUNDING)?)
 }
 
-/// The group that members with these names and nonces found. Every member computes the same.
+/// The group that members with these names and nonces bootstrap. Every member computes the same.
 pub fn initial_group(members: &Members, nonces: &BTreeMap<String, u64>) -> GroupRecord {
-    let founders: Vec<KnownMember> = members
+    let initial_members: Vec<KnownMember> = members
         .all
         .iter()
         .map(|member| KnownMember {
@@ -194,38 +197,40 @@ pub fn initial_group(members: &Members, nonces: &BTreeMap<String, u64>) -> Group
             address: if members.may_move { String::new() } else { member.address.clone() },
         })
         .collect();
-    let text: Vec<String> =
-        founders.iter().map(|founder| format!("{}={}", founder.name, founder.nonce)).collect();
+    let text: Vec<String> = initial_members
+        .iter()
+        .map(|initial| format!("{}={}", initial.name, initial.nonce))
+        .collect();
     GroupRecord {
         format: FORMAT,
         group: crate::node::tag_of(&text.join(",")).max(1),
         join: members.tag,
-        founders,
+        initial_members,
         later: Vec::new(),
     }
 }
 
-/// What the answers of all other members mean for a member whose directory is empty.
+/// What the responses of all other members mean for a member whose directory is empty.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// The member is part of a group, under a known id.
-    Adopt(MemberIdentity),
+    Join(MemberIdentity),
     /// All members are new, and this is their group.
-    Found(MemberIdentity),
+    Bootstrap(MemberIdentity),
     /// There is a group, and this member is not in it.
     MustJoin { told_by: String },
-    /// Not all members have answered that they are new, with the reason for each that has not.
-    /// `all_are_empty` is whether all of them have answered at least that their directories are
+    /// Not all members have responded that they are new, with the reason for each that has not.
+    /// `all_are_empty` is whether all of them have responded at least that their directories are
     /// empty. Then there is no group to hear of.
     Wait { others: Vec<String>, all_are_empty: bool },
 }
 
-/// `answers` are the answers of the other members, by name.
-fn judge(
+/// `responses` are those of the other members, by name.
+fn decide(
     members: &Members,
     name: &str,
     nonce: u64,
-    answers: &BTreeMap<String, MemberStage>,
+    responses: &BTreeMap<String, MemberStage>,
 ) -> Verdict {
     // The number alone counts: whoever adds a member gives it its name.
     let is_me = |member: &&GroupMember| member.nonce == nonce;
@@ -234,47 +239,49 @@ fn judge(
         let address = if members.may_move { String::new() } else { known.address };
         KnownMember { address, ..known }
     };
-    let mut stranger_to = None;
-    for (told_by, answer) in answers {
-        let Some(group) = &answer.group else { continue };
+    let mut excluded_by = None;
+    for (told_by, response) in responses {
+        let Some(group) = &response.group else { continue };
         match group.members.iter().find(is_me) {
             Some(me) => {
-                let founders: Vec<KnownMember> = group.founders.iter().map(known).collect();
-                let is_later =
-                    |member: &&GroupMember| founders.iter().all(|founder| founder.id != member.id);
+                let initial_members: Vec<KnownMember> = group.founders.iter().map(known).collect();
+                let is_later = |member: &&GroupMember| {
+                    initial_members.iter().all(|initial| initial.id != member.id)
+                };
                 let later = group.members.iter().filter(is_later).map(known).collect();
                 let (group, join) = (group.id, members.tag);
-                let record = GroupRecord { format: FORMAT, group, join, founders, later };
-                return Verdict::Adopt(MemberIdentity { me: MemberId(me.id), record });
+                let record = GroupRecord { format: FORMAT, group, join, initial_members, later };
+                return Verdict::Join(MemberIdentity { me: MemberId(me.id), record });
             }
-            None => stranger_to = Some(told_by.clone()),
+            None => excluded_by = Some(told_by.clone()),
         }
     }
-    if let Some(told_by) = stranger_to {
+    if let Some(told_by) = excluded_by {
         return Verdict::MustJoin { told_by };
     }
     let mut nonces = BTreeMap::from([(name.to_owned(), nonce)]);
     let (mut missing, mut all_are_empty) = (Vec::new(), true);
     for other in members.all.iter().filter(|other| other.name != name) {
-        let answer = answers.get(&other.name);
-        let why = match answer.filter(|answer| answer.name == other.name && answer.nonce != 0) {
-            None => {
-                all_are_empty = false;
-                "has not answered yet"
-            }
-            Some(answer) if answer.join != members.tag => "was started with another --join",
-            Some(answer) if answer.lost => "has lost its directory",
-            Some(answer) => {
-                nonces.insert(other.name.clone(), answer.nonce);
-                continue;
-            }
-        };
+        let response = responses.get(&other.name);
+        let why =
+            match response.filter(|response| response.name == other.name && response.nonce != 0) {
+                None => {
+                    all_are_empty = false;
+                    "has not responded yet"
+                }
+                Some(response) if response.join != members.tag => "was started with another --join",
+                Some(response) if response.lost => "has lost its directory",
+                Some(response) => {
+                    nonces.insert(other.name.clone(), response.nonce);
+                    continue;
+                }
+            };
         missing.push(format!("{} at {} {why}", other.name, other.address));
     }
     if !missing.is_empty() {
         return Verdict::Wait { others: missing, all_are_empty };
     }
-    Verdict::Found(MemberIdentity { me: members.me, record: initial_group(members, &nonces) })
+    Verdict::Bootstrap(MemberIdentity { me: members.me, record: initial_group(members, &nonces) })
 }
 
 impl From<&GroupMember> for KnownMember {
@@ -291,31 +298,32 @@ impl From<&KnownMember> for GroupMember {
     }
 }
 
-/// The stage of one member; `None` if it does not answer in time. The request carries how far the
+/// The stage of one member; `None` if it does not respond in time. The request carries how far the
 /// `durable_state` of a member has come.
-pub async fn ask(
+pub async fn probe(
     dialer: &Dialer,
     address: &str,
     durable_state: Option<MemberMemory>,
 ) -> Option<MemberStage> {
     let asked = async {
-        let hurried = |endpoint: Endpoint| endpoint.connect_timeout(ASK_WITHIN).timeout(ASK_WITHIN);
-        let channel = dialer.connect_as(address, hurried).await.ok()?;
-        let answer = FoundingClient::new(channel)
+        let with_timeouts =
+            |endpoint: Endpoint| endpoint.connect_timeout(PROBE_TIMEOUT).timeout(PROBE_TIMEOUT);
+        let channel = dialer.connect_as(address, with_timeouts).await.ok()?;
+        let response = FoundingClient::new(channel)
             .stage(MemberStageRequest { memory: durable_state })
             .await
             .ok()?;
-        Some(answer.into_inner())
+        Some(response.into_inner())
     };
-    tokio::time::timeout(ASK_WITHIN, asked).await.ok().flatten()
+    tokio::time::timeout(PROBE_TIMEOUT, asked).await.ok().flatten()
 }
 
-async fn ask_all(dialer: &Dialer, others: &[MemberInfo]) -> BTreeMap<String, MemberStage> {
-    let answers = others.iter().map(|other| async {
-        let answer = ask(dialer, &other.address, None).await?;
-        Some((other.name.clone(), answer))
+async fn probe_all(dialer: &Dialer, others: &[MemberInfo]) -> BTreeMap<String, MemberStage> {
+    let responses = others.iter().map(|other| async {
+        let response = probe(dialer, &other.address, None).await?;
+        Some((other.name.clone(), response))
     });
-    join_all(answers).await.into_iter().flatten().collect()
+    join_all(responses).await.into_iter().flatten().collect()
 }
 
 /// A member whose directory is empty, and that looks for its group.
@@ -338,29 +346,29 @@ impl PendingMember<'_> {
     pub async fn resolve(&self, lost: impl Fn() -> Option<Error>) -> Result<MemberIdentity, Error> {
         let (name, others) = (self.members.name(), self.members.others());
         let mut backoff = PROBE_BACKOFF;
-        let mut said: Option<Instant> = None;
+        let mut logged_at: Option<Instant> = None;
         loop {
-            // Looked at before the others are asked, because a later request may be for the very
-            // group that they have founded meanwhile.
+            // Checked before the others are asked, because a later request may be for the very
+            // group that they have bootstrapped meanwhile.
             let reason = lost();
-            let answers = ask_all(&self.dialer, &others).await;
-            let verdict = judge(self.members, name, self.nonce, &answers);
-            if let Verdict::Found(_) | Verdict::Wait { all_are_empty: true, .. } = &verdict
+            let responses = probe_all(&self.dialer, &others).await;
+            let verdict = decide(self.members, name, self.nonce, &responses);
+            if let Verdict::Bootstrap(_) | Verdict::Wait { all_are_empty: true, .. } = &verdict
                 && let Some(error) = reason
             {
                 if let Error::ClusterLost { cluster, .. } = &error {
-                    remember_lost(self.directory, self.nonce, *cluster)?;
+                    record_lost_cluster(self.directory, self.nonce, *cluster)?;
                 }
                 return Err(error);
             }
             let why = match verdict {
-                Verdict::Adopt(identity) => return Ok(identity),
-                Verdict::Found(identity)
+                Verdict::Join(identity) => return Ok(identity),
+                Verdict::Bootstrap(identity)
                     if Instant::now() >= self.listen_until && lost().is_none() =>
                 {
                     return Ok(identity);
                 }
-                Verdict::Found(_) => "listening for an earlier group".to_owned(),
+                Verdict::Bootstrap(_) => "listening for an earlier group".to_owned(),
                 Verdict::MustJoin { told_by } if self.members.me.0 == 0 => format!(
                     "the placement group exists, as {told_by} says, and this node is to be a new \
                      member of it: run `esker placement add NAME {}`",
@@ -369,20 +377,22 @@ impl PendingMember<'_> {
                 Verdict::MustJoin { told_by } => format!(
                     "the placement group exists, as {told_by} says, and does not know this \
                      member: its directory {} is empty; put the directory back, or, if it is \
-                     lost for good, run `esker placement replace {name}`; if this is a new member, run \
+                     permanently lost, run `esker placement replace {name}`; if this is a new member, run \
                      `esker placement add NAME {}`",
                     self.directory.display(),
                     self.members.own_address()
                 ),
                 Verdict::Wait { others, .. } => format!(
                     "the directory of this placement member is empty; waiting for all members, \
-                     to found the group together or to hear of it: {}",
+                     to bootstrap the group together or to hear of it: {}",
                     others.join(", ")
                 ),
             };
             // The first rounds are not logged, because the others are starting, too.
-            if backoff.is_at_max() && said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
-                said = Some(Instant::now());
+            if backoff.is_at_max()
+                && logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL)
+            {
+                logged_at = Some(Instant::now());
                 tracing::warn!("{why}");
             }
             tokio::time::sleep(backoff.step_exact()).await;
@@ -418,37 +428,37 @@ mod tests {
         (name.clone(), MemberStage { name, group, join: 7, ..MemberStage::default() })
     }
 
-    fn verdict(me: u64, nonce: u64, answers: &[(String, MemberStage)]) -> Verdict {
-        let answers = answers.iter().cloned().collect();
-        judge(&members(me), &format!("placement-{me}"), nonce, &answers)
+    fn verdict(me: u64, nonce: u64, responses: &[(String, MemberStage)]) -> Verdict {
+        let responses = responses.iter().cloned().collect();
+        decide(&members(me), &format!("placement-{me}"), nonce, &responses)
     }
 
     fn group_of(record: &GroupRecord) -> MemberGroup {
-        let members: Vec<_> = record.founders.iter().map(GroupMember::from).collect();
+        let members: Vec<_> = record.initial_members.iter().map(GroupMember::from).collect();
         MemberGroup { id: record.group, founders: members.clone(), members }
     }
 
-    fn adopted(verdict: Verdict) -> MemberIdentity {
+    fn identity_of(verdict: Verdict) -> MemberIdentity {
         match verdict {
-            Verdict::Adopt(identity) | Verdict::Found(identity) => identity,
+            Verdict::Join(identity) | Verdict::Bootstrap(identity) => identity,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
-    fn all_members_found_the_same_group_whoever_asks() {
-        let one = adopted(verdict(1, 11, &[empty(2, 22), empty(3, 33)]));
-        let two = adopted(verdict(2, 22, &[empty(1, 11), empty(3, 33)]));
+    fn all_members_bootstrap_the_same_group() {
+        let one = identity_of(verdict(1, 11, &[empty(2, 22), empty(3, 33)]));
+        let two = identity_of(verdict(2, 22, &[empty(1, 11), empty(3, 33)]));
         assert_eq!(one.record, two.record);
         assert_eq!((one.me, two.me), (MemberId(1), MemberId(2)));
         // A slower member hears of the group from the others.
         let three = verdict(3, 33, &[member(1, &group_of(&one.record)), empty(2, 22)]);
-        assert_eq!(adopted(three), MemberIdentity { me: MemberId(3), record: one.record });
+        assert_eq!(identity_of(three), MemberIdentity { me: MemberId(3), record: one.record });
     }
 
     #[test]
-    fn a_member_that_is_silent_is_waited_for() {
-        let others = vec!["placement-3 at 127.0.0.1:3 has not answered yet".to_owned()];
+    fn bootstrap_waits_for_a_silent_member() {
+        let others = vec!["placement-3 at 127.0.0.1:3 has not responded yet".to_owned()];
         let waits = Verdict::Wait { others, all_are_empty: false };
         assert_eq!(verdict(1, 11, &[empty(2, 22)]), waits);
         // A node that runs no member, or another member, counts as silent.
@@ -457,8 +467,8 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_emptied_is_a_newcomer_and_never_founds_again() {
-        let group = group_of(&adopted(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record);
+    fn an_emptied_member_must_join_and_never_bootstraps_again() {
+        let group = group_of(&identity_of(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record);
         let emptied = verdict(3, 34, &[member(1, &group), member(2, &group)]);
         assert_eq!(emptied, Verdict::MustJoin { told_by: "placement-2".to_owned() });
         // Also with only one of the other members there, and with a second one emptied.
@@ -468,24 +478,24 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_joins_under_the_id_that_was_written_down_for_its_nonce() {
-        let record = adopted(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record;
+    fn a_member_joins_under_the_id_recorded_for_its_nonce() {
+        let record = identity_of(verdict(1, 11, &[empty(2, 22), empty(3, 33)])).record;
         let mut group = group_of(&record);
         let address = "127.0.0.1:4".to_owned();
         let joining = KnownMember { id: 4, name: "placement-3".to_owned(), nonce: 34, address };
         group.members[2] = GroupMember::from(&joining);
-        let joined = adopted(verdict(3, 34, &[member(1, &group)]));
+        let joined = identity_of(verdict(3, 34, &[member(1, &group)]));
         assert_eq!((joined.me, &joined.record.later[..]), (MemberId(4), &[joining][..]));
         assert!(
             !joined.record.is_initial_member(joined.me)
                 && joined.record.is_initial_member(MemberId(1))
         );
-        // A directory that is emptied once more is a newcomer again.
+        // A directory that is emptied once more must join again.
         assert!(matches!(verdict(3, 35, &[member(1, &group)]), Verdict::MustJoin { .. }));
     }
 
     #[test]
-    fn nobody_founds_with_a_member_that_lost_its_directory_or_has_another_list() {
+    fn a_lost_directory_or_another_member_list_prevents_bootstrap() {
         for (stage, why) in [
             (MemberStage { lost: true, ..empty(3, 33).1 }, "has lost its directory"),
             (MemberStage { join: 8, ..empty(3, 33).1 }, "was started with another --join"),

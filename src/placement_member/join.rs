@@ -1,4 +1,5 @@
-//! A node's placement member, also before it has an id and a group.
+//! The slot for a node's placement member while it joins or bootstraps its group, and the gRPC
+//! service by which members find each other.
 //!
 //! The port is served from the beginning, so that members with empty directories can ask each
 //! other. The placement driver's services are there, too, and refuse until the member's store is
@@ -39,12 +40,12 @@ pub struct MemberSlot {
     /// Whether this node's store is in use, and so has belonged to a group.
     is_used: AtomicBool,
     /// The cluster that a request asked for here before there was one.
-    asked_for: AtomicU64,
+    requested_cluster: AtomicU64,
     /// What the member's directory knows of its group, until its store is open.
     known: OnceLock<Known>,
-    /// Whether an operator has given up all members that do not answer.
+    /// Whether an operator has declared lost all members that do not respond.
     is_last: AtomicBool,
-    /// What the member remembers of the others, when its directory is open.
+    /// The stamps that the member has seen of the others, when its directory is open.
     seen_stamps: OnceLock<Arc<SeenStamps>>,
     state: OnceLock<Arc<MemberState>>,
     leadership: watch::Sender<Leadership>,
@@ -56,8 +57,8 @@ pub struct Known {
     /// The member's name.
     pub name: String,
     pub members: Vec<GroupMember>,
-    /// The members that this one has given up.
-    pub given_up: Vec<u64>,
+    /// The members that this one has declared lost.
+    pub declared_lost: Vec<u64>,
 }
 
 impl MemberSlot {
@@ -72,7 +73,7 @@ impl MemberSlot {
             dialer,
             nonce: AtomicU64::new(0),
             is_used: AtomicBool::new(false),
-            asked_for: AtomicU64::new(0),
+            requested_cluster: AtomicU64::new(0),
             known: OnceLock::new(),
             is_last: AtomicBool::new(false),
             seen_stamps: OnceLock::new(),
@@ -92,7 +93,7 @@ impl MemberSlot {
         of_state.or_else(|| self.known.get().map(|known| known.record.group))
     }
 
-    /// The member's name. One that is to be added has none, and answers with its address.
+    /// The member's name. One that is to be added has none, and responds with its address.
     pub fn name(&self) -> String {
         match (self.state.get(), self.known.get()) {
             (Some(state), _) => state.registry().me().1,
@@ -102,7 +103,7 @@ impl MemberSlot {
     }
 
     /// The members, as far as this one knows them.
-    pub fn locations(&self) -> Vec<GroupMember> {
+    pub fn known_members(&self) -> Vec<GroupMember> {
         match (self.state.get(), self.known.get()) {
             (Some(state), _) => state.registry().members(),
             (None, Some(known)) => known.members.clone(),
@@ -115,30 +116,30 @@ impl MemberSlot {
         self.state.get().cloned()
     }
 
-    /// Lets the member open its store although no other member answers.
-    pub fn give_up_the_others(&self) {
+    /// Lets the member open its store although no other member responds.
+    pub fn declare_others_lost(&self) {
         self.is_last.store(true, Ordering::Release);
     }
 
-    /// Whether an operator has said that no other member will answer.
+    /// Whether an operator has said that no other member will respond.
     pub fn is_last(&self) -> bool {
         self.is_last.load(Ordering::Acquire)
     }
 
-    /// Whether the member with this memory was given up as lost.
-    fn has_given_up(&self, durable_state: &MemberMemory) -> bool {
+    /// Whether the member with this durable state was declared lost.
+    fn is_declared_lost(&self, durable_state: &MemberMemory) -> bool {
         self.group() == Some(durable_state.group)
             && match self.state.get() {
-                Some(state) => state.registry().has_given_up(durable_state.member),
+                Some(state) => state.registry().is_declared_lost(durable_state.member),
                 None => self
                     .known
                     .get()
-                    .is_some_and(|known| known.given_up.contains(&durable_state.member)),
+                    .is_some_and(|known| known.declared_lost.contains(&durable_state.member)),
             }
     }
 
-    /// Lets the member answer what it remembers of others.
-    pub fn remember(&self, seen_stamps: Arc<SeenStamps>) {
+    /// Lets the member respond with the stamps that it has seen of others.
+    pub fn set_seen_stamps(&self, seen_stamps: Arc<SeenStamps>) {
         let _ = self.seen_stamps.set(seen_stamps);
     }
 
@@ -147,13 +148,13 @@ impl MemberSlot {
     pub fn mark_empty(&self, lost: Option<u64>, is_used: bool) {
         // A request may have named a cluster already.
         if let Some(lost) = lost {
-            self.asked_for.store(lost, Ordering::Release);
+            self.requested_cluster.store(lost, Ordering::Release);
         }
         self.is_used.store(is_used, Ordering::Release);
     }
 
-    /// Offers the member to the others, under the number of its empty directory. They may found a
-    /// group with it, or admit it.
+    /// Announces the member to the others, under the number of its empty directory. They may
+    /// bootstrap a group with it, or admit it.
     pub fn announce(&self, nonce: u64) {
         self.nonce.store(nonce, Ordering::Release);
     }
@@ -161,7 +162,7 @@ impl MemberSlot {
     /// Why the empty directory does not belong to a new group; `None` if it may.
     pub fn lost(&self, directory: &Path) -> Option<Error> {
         let path = directory.to_owned();
-        match self.asked_for.load(Ordering::Acquire) {
+        match self.requested_cluster.load(Ordering::Acquire) {
             _ if self.is_used.load(Ordering::Acquire) => Some(Error::MemberLost { path }),
             0 => None,
             cluster => Some(Error::ClusterLost { path, cluster }),
@@ -189,11 +190,12 @@ impl MemberSlot {
             (Some(state), _) => {
                 let registry = state.registry();
                 let (id, founders, members) =
-                    (registry.record().group, registry.founders(), registry.known());
+                    (registry.record().group, registry.initial_members(), registry.known());
                 Some(MemberGroup { id, founders, members })
             }
             (None, Some(Known { record, .. })) => {
-                let founders: Vec<_> = record.founders.iter().map(GroupMember::from).collect();
+                let founders: Vec<_> =
+                    record.initial_members.iter().map(GroupMember::from).collect();
                 Some(MemberGroup {
                     id: record.group,
                     founders: founders.clone(),
@@ -204,8 +206,8 @@ impl MemberSlot {
         };
         // Read before the values that were written before it.
         let nonce = self.nonce.load(Ordering::Acquire);
-        let lost =
-            self.is_used.load(Ordering::Acquire) || self.asked_for.load(Ordering::Acquire) != 0;
+        let lost = self.is_used.load(Ordering::Acquire)
+            || self.requested_cluster.load(Ordering::Acquire) != 0;
         MemberStage {
             name: self.name(),
             nonce,
@@ -265,7 +267,7 @@ impl ReplicatedState for MemberSlot {
 
     fn heard_of_cluster(&self, cluster: u64) {
         if self.state.get().is_none() {
-            self.asked_for.store(cluster, Ordering::Release);
+            self.requested_cluster.store(cluster, Ordering::Release);
         }
     }
 
@@ -278,7 +280,7 @@ impl ReplicatedState for MemberSlot {
     }
 }
 
-/// The service by which members find each other. A node without a member answers that it has none.
+/// The service by which members find each other. A node without a member responds that it has none.
 pub struct MembershipService(pub Option<Arc<MemberSlot>>);
 
 fn changed(outcome: Result<Changed, String>) -> Response<ChangeMemberResponse> {
@@ -331,10 +333,11 @@ impl Founding for MembershipService {
         if let (Some(durable_state), Some(seen_stamps)) =
             (request.into_inner().memory, member.seen_stamps.get())
         {
-            stage.given_up = member.has_given_up(&durable_state);
+            stage.given_up = member.is_declared_lost(&durable_state);
             let seen_stamps = Arc::clone(seen_stamps);
-            let heard = tokio::task::spawn_blocking(move || seen_stamps.hear(&durable_state)).await;
-            stage.known = Some(heard.map_err(|error| Status::internal(error.to_string()))?);
+            let observed =
+                tokio::task::spawn_blocking(move || seen_stamps.observe(&durable_state)).await;
+            stage.known = Some(observed.map_err(|error| Status::internal(error.to_string()))?);
         }
         Ok(Response::new(stage))
     }
@@ -385,7 +388,8 @@ impl Founding for MembershipService {
     ) -> Result<Response<ChangeMemberResponse>, Status> {
         let name = request.into_inner().name;
         let change = |state: Arc<MemberState>, _| async move {
-            membership::hand_over(&state, Some(name.as_str()).filter(|name| !name.is_empty())).await
+            membership::transfer_leader(&state, Some(name.as_str()).filter(|name| !name.is_empty()))
+                .await
         };
         Ok(changed(self.change(change).await?))
     }

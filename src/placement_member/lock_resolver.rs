@@ -1,4 +1,5 @@
-//! How placement's GC worker reaches the stores: through a transactional client of its own.
+//! The lock resolver of placement's GC worker, which reaches the stores through a transactional
+//! client of its own.
 
 use esker_client::placement::CONNECT_DEADLINE;
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};

@@ -1,17 +1,18 @@
-//! Members of the placement driver are added, replaced and removed, and another one takes the lead, while
-//! it serves.
+//! Membership changes of the placement driver: adding, replacing and removing members, and
+//! transferring leadership, while it serves.
 //!
 //! The member that leads does it. Every step may be repeated. So a call is simply made again if its
 //! connection broke or the leader was deposed, and goes on from where the group is. A member comes so:
 //!
-//! 1. the node at its address answers that its directory is empty, with its nonce;
+//! 1. the node at its address responds that its directory is empty, with its nonce;
 //! 2. the nonce is recorded under a new id, which lets the node take that id;
 //! 3. the new id becomes a learner, and gets the data;
 //! 4. it gets a vote: that of the member that it replaces, in one joint change, so that there are never
 //!    fewer live voters than before, or one of its own ([`voters`](mod@voters));
 //! 5. the id that it replaces is removed.
 //!
-//! Who is removed loses its vote in the same way, and hands over first if it leads.
+//! A member that is removed loses its vote in the same way, and first transfers leadership if it
+//! leads.
 
 use std::time::Duration;
 
@@ -26,25 +27,26 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::bootstrap;
-use super::registry::{dismiss, record_member};
+use super::registry::{record_member, record_removal};
 use super::state::{MemberState, REGION, store_of};
 use super::voters::{self, MAX_MEMBERS, MemberStatus, statuses};
 use crate::node::Address;
 
-/// How long a node that has just been started may take to offer its member.
-const STARTED_WITHIN: Duration = Duration::from_secs(10);
-/// How long a newcomer may take to get the state, which is small.
-const FILLED_WITHIN: Duration = Duration::from_secs(60);
+/// How long a node that has just been started may take to announce its member.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a joining member may take to get the state, which is small.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one change of members may take.
-const CHANGED_WITHIN: Duration = Duration::from_secs(20);
-/// How long a leader may take to hand over: a few attempts. Clients get nothing meanwhile.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a leader may take to transfer leadership: a few attempts. Clients get nothing
+/// meanwhile.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest name of a member.
 const MAX_NAME_BYTES: usize = 64;
 
 /// Two calls at once could give one id to two members, or take two votes where only one can be spared.
-static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static OPERATION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Why a change was not made, or is not finished.
 #[derive(Debug, PartialEq, Eq)]
@@ -77,7 +79,7 @@ pub async fn add(
     name: &str,
     address: &str,
 ) -> Result<Changed, Refusal> {
-    let _alone = ONE_AT_A_TIME.lock().await;
+    let _guard = OPERATION_LOCK.lock().await;
     let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_part) {
         return Err(refused(format!(
@@ -88,7 +90,7 @@ pub async fn add(
     let address: Address =
         address.parse().map_err(|error| refused(format!("{address}: {error}")))?;
     let (registry, address) = (state.registry(), address.to_string());
-    let status = settled(state).await?;
+    let status = settled_status(state).await?;
     let group = registry.group();
     let known = group.iter().find(|member| member.name == name || member.address == address);
     if let Some(known) = known.filter(|known| known.name != name || known.address != address) {
@@ -102,7 +104,7 @@ pub async fn add(
         // An earlier call has come so far.
         (Some(_), Some(known)) => known.clone(),
         (Some(group), None) if group.id == registry.record().group => {
-            awaited(state, name, &address).ok_or_else(|| {
+            find_joining(state, name, &address).ok_or_else(|| {
                 refused(format!(
                     "the node at {address} was a member before: stop it, empty its directory `placement`, \
                      start it again, and try again"
@@ -112,18 +114,20 @@ pub async fn add(
         (Some(_), None) => {
             return Err(refused(format!("the node at {address} has a member of another cluster")));
         }
-        (None, _) => written_down(state, &status, name, &address, stage.nonce).await?,
+        (None, _) => allocate_id(state, &status, name, &address, stage.nonce).await?,
     };
-    // Newcomers have to find the founders, whatever list they were started with.
-    let unknown = registry.record().founders.iter().filter(|founder| founder.address.is_empty());
-    let unknown: Vec<u64> = unknown.map(|founder| founder.id).collect();
-    let founders = registry.founders().into_iter().filter(|founder| unknown.contains(&founder.id));
-    let located: Vec<StateWrite> = founders.map(|founder| record_member(&founder)).collect();
+    // Joining members have to find the initial members, whatever list they were started with.
+    let unknown =
+        registry.record().initial_members.iter().filter(|initial| initial.address.is_empty());
+    let unknown: Vec<u64> = unknown.map(|initial| initial.id).collect();
+    let initial_members =
+        registry.initial_members().into_iter().filter(|initial| unknown.contains(&initial.id));
+    let located: Vec<StateWrite> = initial_members.map(|initial| record_member(&initial)).collect();
     if !located.is_empty() {
         write(state, &status, located).await?;
     }
-    enter(state, dialer, &added).await?;
-    let voters = finish(state, dialer).await?;
+    admit(state, dialer, &added).await?;
+    let voters = promote_learners(state, dialer).await?;
     tracing::info!(name, %address, id = added.id, voters, "a placement member was added");
     let now = registry.group().into_iter().find(|member| member.id == added.id);
     Ok(Changed { member: now.unwrap_or(added), voters })
@@ -139,13 +143,13 @@ pub async fn replace(
     dialer: &Dialer,
     name: &str,
 ) -> Result<(GroupMember, GroupMember), Refusal> {
-    let _alone = ONE_AT_A_TIME.lock().await;
-    let (status, registry) = (settled(state).await?, state.registry());
+    let _guard = OPERATION_LOCK.lock().await;
+    let (status, registry) = (settled_status(state).await?, state.registry());
     let mut of_name: Vec<GroupMember> =
         registry.group().into_iter().filter(|member| member.name == name).collect();
     of_name.sort_by_key(|member| member.id);
-    // One that was given up as lost has left the group, and may come back, too. Then its replacement stands
-    // by until another one has come.
+    // One that was declared lost has left the group, and may come back, too. Then its replacement
+    // is a learner until another one has come.
     let old = match of_name.first() {
         Some(first) if first.stands_by => registry.lost(name).or_else(|| Some(first.clone())),
         Some(first) => Some(first.clone()),
@@ -154,18 +158,18 @@ pub async fn replace(
     let old = old.ok_or_else(|| unknown(state, name))?;
     let stage = stage(state, dialer, name, &old.address).await?;
     let added = match (&stage.group, of_name.last()) {
-        // In an earlier call the newcomer has already joined.
+        // In an earlier call the joining member has already joined.
         (Some(_), Some(joined)) if joined.id != old.id => joined.clone(),
-        (Some(_), _) => awaited(state, name, &old.address).ok_or_else(|| {
+        (Some(_), _) => find_joining(state, name, &old.address).ok_or_else(|| {
             refused(format!(
                 "{name} at {} has its directory and is a member: nothing is to be replaced",
                 old.address
             ))
         })?,
-        (None, _) => written_down(state, &status, name, &old.address, stage.nonce).await?,
+        (None, _) => allocate_id(state, &status, name, &old.address, stage.nonce).await?,
     };
-    enter(state, dialer, &added).await?;
-    finish(state, dialer).await?;
+    admit(state, dialer, &added).await?;
+    promote_learners(state, dialer).await?;
     tracing::info!(name, removed = old.id, added = added.id, "a placement member was replaced");
     Ok((old, added))
 }
@@ -175,32 +179,32 @@ pub async fn replace(
 /// # Errors
 /// Why it has to stay.
 pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<Changed, Refusal> {
-    let _alone = ONE_AT_A_TIME.lock().await;
-    settled(state).await?;
+    let _guard = OPERATION_LOCK.lock().await;
+    settled_status(state).await?;
     let registry = state.registry();
     let mut leaving = registry.group().into_iter().filter(|member| member.name == name).peekable();
     // An earlier call may have removed it.
     let last = leaving.peek().cloned().or_else(|| registry.last_of(name));
     let member = last.ok_or_else(|| unknown(state, name))?;
     for member in leaving {
-        let (status, members) = present(state, dialer).await?;
+        let (status, members) = probe_members(state, dialer).await?;
         let keep = |why| refused(format!("{name} cannot be removed: {why}"));
         let successor = voters::successor(&members, member.id).map_err(keep)?;
         if member.id == status.peer.id.0 {
-            // A lone voter has nobody else to hand over to.
+            // A lone voter has no transferee.
             if let Some(successor) = successor.filter(|_| voters::voters(&members) == 1) {
                 change(state, vec![PeerChange::AddVoter(location(successor))]).await?;
             }
-            hand_over_to(state, None).await?;
+            transfer_leader_to(state, None).await?;
             return Err(Refusal::NotLeader);
         }
         if let Some(successor) = successor {
             let (takes, gives) = (location(successor), location(member.id));
             change(state, vec![PeerChange::AddVoter(takes), PeerChange::AddLearner(gives)]).await?;
         }
-        leave(state, &member).await?;
+        remove_learner(state, &member).await?;
     }
-    let voters = finish(state, dialer).await?;
+    let voters = promote_learners(state, dialer).await?;
     tracing::info!(name, id = member.id, voters, "a placement member was removed");
     Ok(Changed { member, voters })
 }
@@ -210,21 +214,21 @@ pub async fn remove(state: &MemberState, dialer: &Dialer, name: &str) -> Result<
 ///
 /// # Errors
 /// Why it cannot.
-pub async fn hand_over(state: &MemberState, name: Option<&str>) -> Result<Changed, Refusal> {
-    let status = settled(state).await?;
+pub async fn transfer_leader(state: &MemberState, name: Option<&str>) -> Result<Changed, Refusal> {
+    let status = settled_status(state).await?;
     let (voters, members) = (voters(&status), state.registry().group());
     let Some(name) = name else {
         let member = members.into_iter().find(|member| member.id == status.peer.id.0);
-        hand_over_to(state, None).await?;
+        transfer_leader_to(state, None).await?;
         return Ok(Changed { member: member.unwrap_or_default(), voters });
     };
     let member = members.into_iter().find(|member| member.name == name);
     let member = member.ok_or_else(|| unknown(state, name))?;
     if member.stands_by {
-        return Err(refused(format!("{name} cannot lead: it stands by, and has no vote yet")));
+        return Err(refused(format!("{name} cannot lead: it is a learner, and has no vote yet")));
     }
     if member.id != status.peer.id.0 {
-        hand_over_to(state, Some(PeerId(member.id))).await?;
+        transfer_leader_to(state, Some(PeerId(member.id))).await?;
     }
     Ok(Changed { member, voters })
 }
@@ -244,7 +248,7 @@ fn unknown(state: &MemberState, name: &str) -> Refusal {
 }
 
 /// The group as its leader sees it.
-async fn leading(state: &MemberState) -> Result<RegionStatus, Refusal> {
+async fn leader_status(state: &MemberState) -> Result<RegionStatus, Refusal> {
     let status = state.store().status(REGION).await.map_err(|_| Refusal::Deposed)?;
     match status.role {
         ReplicaRole::Leader => Ok(status),
@@ -252,39 +256,42 @@ async fn leading(state: &MemberState) -> Result<RegionStatus, Refusal> {
     }
 }
 
-/// The same, when no change of members is under way any more.
-async fn settled(state: &MemberState) -> Result<RegionStatus, Refusal> {
-    let deadline = Instant::now() + CHANGED_WITHIN;
+/// The same, when no change of members is in flight any more.
+async fn settled_status(state: &MemberState) -> Result<RegionStatus, Refusal> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
-        let status = leading(state).await?;
+        let status = leader_status(state).await?;
         if !status.region.in_joint() {
             return Ok(status);
         }
         if Instant::now() >= deadline {
             return Err(refused("an earlier change of members is not finished; try again"));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The same, with the members, of which those answer that do so now. A member may have ended since the leader
-/// has heard of it last, and a vote that is given or taken then could leave no majority.
-async fn present(
+/// The same, with the members, of which only those count as responsive that respond now. A member
+/// may have ended since the leader has heard of it last, and a vote that is given or taken then
+/// could leave no majority.
+async fn probe_members(
     state: &MemberState,
     dialer: &Dialer,
 ) -> Result<(RegionStatus, Vec<MemberStatus>), Refusal> {
     let group = state.registry().record().group;
     let asked = state.registry().others().into_iter().map(|other| async move {
-        let stage = bootstrap::ask(dialer, &other.address, None).await?;
+        let stage = bootstrap::probe(dialer, &other.address, None).await?;
         stage.group.is_some_and(|found| found.id == group).then_some(other.id)
     });
     let present: Vec<u64> = join_all(asked).await.into_iter().flatten().collect();
-    let status = settled(state).await?;
+    let status = settled_status(state).await?;
     let me = status.peer.id.0;
     let is_there = |id: u64| id == me || present.contains(&id);
     let members = statuses(&status).into_iter();
-    let members = members
-        .map(|member| MemberStatus { answers: member.answers && is_there(member.id), ..member });
+    let members = members.map(|member| MemberStatus {
+        is_responsive: member.is_responsive && is_there(member.id),
+        ..member
+    });
     let members = members.collect();
     Ok((status, members))
 }
@@ -296,12 +303,12 @@ async fn stage(
     name: &str,
     address: &str,
 ) -> Result<MemberStage, Refusal> {
-    let deadline = Instant::now() + STARTED_WITHIN;
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
-        leading(state).await?;
-        let Some(stage) = bootstrap::ask(dialer, address, None).await else {
+        leader_status(state).await?;
+        let Some(stage) = bootstrap::probe(dialer, address, None).await else {
             return Err(refused(format!(
-                "{name} at {address} does not answer; start it with an empty directory first"
+                "{name} at {address} does not respond; start it with an empty directory first"
             )));
         };
         if stage.name.is_empty() {
@@ -310,25 +317,25 @@ async fn stage(
             )));
         }
         if stage.group.is_some() || stage.nonce != 0 {
-            return too_old(state, dialer, address).await?.map_or(Ok(stage), Err);
+            return check_version(state, dialer, address).await?.map_or(Ok(stage), Err);
         }
         if Instant::now() >= deadline {
             return Err(refused(format!("{name} at {address} is still starting; try again")));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The refusal of the node at `address`, if its release is below the floor of the cluster version.
-async fn too_old(
+async fn check_version(
     state: &MemberState,
     dialer: &Dialer,
     address: &str,
 ) -> Result<Option<Refusal>, Refusal> {
-    let response = sync_member(dialer, address).await;
-    let response = response.map_err(|error| refused(format!("{error}; try again")))?;
+    let responsive = sync_member(dialer, address).await;
+    let responsive = responsive.map_err(|error| refused(format!("{error}; try again")))?;
     let floor = Versions::applied(state).await.floor;
-    Ok((ClusterVersion::from_bits(response.latest) < floor).then(|| {
+    Ok((ClusterVersion::from_bits(responsive.latest) < floor).then(|| {
         refused(format!(
             "the node at {address} runs a release older than the cluster version: start it with \
              Esker {floor} or later"
@@ -344,16 +351,16 @@ async fn write(
     state.write(writes, status.term.0).await.map_err(|_| Refusal::Deposed)
 }
 
-/// The newcomer that an earlier call has given an id, but did not bring into the group.
-fn awaited(state: &MemberState, name: &str, address: &str) -> Option<GroupMember> {
-    let awaited = state.registry().awaited().into_iter();
-    awaited
-        .filter(|awaited| awaited.name == name && awaited.address == address)
-        .max_by_key(|awaited| awaited.id)
+/// The joining member that an earlier call has given an id, but did not bring into the group.
+fn find_joining(state: &MemberState, name: &str, address: &str) -> Option<GroupMember> {
+    let joining = state.registry().joining_members().into_iter();
+    joining
+        .filter(|member| member.name == name && member.address == address)
+        .max_by_key(|member| member.id)
 }
 
-/// Gives the newcomer an id. A repeated call returns the same one.
-async fn written_down(
+/// Gives the joining member an id. A repeated call returns the same one.
+async fn allocate_id(
     state: &MemberState,
     status: &RegionStatus,
     name: &str,
@@ -366,10 +373,12 @@ async fn written_down(
     if let Some(known) = known.filter(|known| known.name == name && known.address == address) {
         return Ok(known.clone());
     }
-    // Never an id that a member had before, because the votes under it are not the newcomer's.
-    let founders = state.registry().record().founders.iter().map(|founder| founder.id);
+    // Never an id that a member had before, because the votes under it are not the joining
+    // member's.
+    let initial_members =
+        state.registry().record().initial_members.iter().map(|initial| initial.id);
     let peers = status.region.peers.iter().map(|peer| peer.id.0);
-    let highest = founders.chain(peers).chain(later.iter().map(|m| m.id)).max().unwrap_or(0);
+    let highest = initial_members.chain(peers).chain(later.iter().map(|m| m.id)).max().unwrap_or(0);
     let id = known.map_or(highest + 1, |known| known.id);
     let (name, address) = (name.to_owned(), address.to_owned());
     let member = GroupMember { id, name, nonce, address, stands_by: false };
@@ -377,23 +386,23 @@ async fn written_down(
     Ok(member)
 }
 
-/// Brings a member that is written down into the group. It takes the places of all others of its name: of
-/// one that was lost, and of newcomers that were lost before they were voters.
-async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Result<(), Refusal> {
-    let is_new = leading(state).await?.region.peer(PeerId(added.id)).is_none();
+/// Brings a member that is recorded into the group. It takes the places of all others of its name:
+/// of one that was lost, and of joining members that were lost before they were voters.
+async fn admit(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Result<(), Refusal> {
+    let is_new = leader_status(state).await?.region.peer(PeerId(added.id)).is_none();
     if is_new {
         change(state, vec![PeerChange::AddLearner(location(added.id))]).await?;
     }
-    filled(state, added.id).await?;
-    // The floor may have risen before the newcomer counted as a member.
-    if is_new && let Some(refusal) = too_old(state, dialer, &added.address).await? {
-        leave(state, added).await?;
+    wait_caught_up(state, added.id).await?;
+    // The floor may have risen before the joining member counted as a member.
+    if is_new && let Some(refusal) = check_version(state, dialer, &added.address).await? {
+        remove_learner(state, added).await?;
         return Err(refusal);
     }
     let group = state.registry().group().into_iter();
     let gone: Vec<GroupMember> =
         group.filter(|member| member.name == added.name && member.id != added.id).collect();
-    let status = settled(state).await?;
+    let status = settled_status(state).await?;
     let role = |id: u64| status.region.peer(PeerId(id)).map(|peer| peer.role);
     let voters = gone.iter().filter(|gone| role(gone.id) == Some(Role::Voter));
     let mut swap: Vec<PeerChange> =
@@ -405,41 +414,41 @@ async fn enter(state: &MemberState, dialer: &Dialer, added: &GroupMember) -> Res
         change(state, swap).await?;
     }
     for gone in gone {
-        leave(state, &gone).await?;
+        remove_learner(state, &gone).await?;
     }
     Ok(())
 }
 
 /// Removes a member that has no vote any more.
-async fn leave(state: &MemberState, member: &GroupMember) -> Result<(), Refusal> {
-    let status = leading(state).await?;
-    write(state, &status, vec![dismiss(member)]).await?;
+async fn remove_learner(state: &MemberState, member: &GroupMember) -> Result<(), Refusal> {
+    let status = leader_status(state).await?;
+    write(state, &status, vec![record_removal(member)]).await?;
     change(state, vec![PeerChange::Remove(location(member.id))]).await
 }
 
-/// Gives those that stand by the votes that are due, and makes durable who the members are. Returns how
+/// Promotes the learners that are due a vote, and makes durable who the members are. Returns how
 /// many vote.
-async fn finish(state: &MemberState, dialer: &Dialer) -> Result<u32, Refusal> {
-    let (_, members) = present(state, dialer).await?;
+async fn promote_learners(state: &MemberState, dialer: &Dialer) -> Result<u32, Refusal> {
+    let (_, members) = probe_members(state, dialer).await?;
     let promoted = voters::promoted(&members);
     if !promoted.is_empty() {
         let changes = promoted.into_iter().map(|id| PeerChange::AddVoter(location(id)));
         change(state, changes.collect()).await?;
     }
-    let status = settled(state).await?;
-    // At its next start the member looks there for how many others it has to ask.
+    let status = settled_status(state).await?;
+    // At its next start the member reads there how many others it has to ask.
     state.persist().await.map_err(refused)?;
     Ok(voters(&status))
 }
 
 /// Carries out one change of members, and waits until it has taken effect.
 async fn change(state: &MemberState, changes: Vec<PeerChange>) -> Result<(), Refusal> {
-    let deadline = Instant::now() + CHANGED_WITHIN;
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
-        let status = settled(state).await?;
+        let status = settled_status(state).await?;
         let admin = Admin::ChangePeers(changes.clone());
         let why = match state.store().admin(REGION, status.region.epoch, admin).await {
-            Ok(_) => return shown(state, status.region.epoch.conf_ver).await,
+            Ok(_) => return wait_applied(state, status.region.epoch.conf_ver).await,
             Err(
                 RequestError::NotLeader { .. }
                 | RequestError::StaleCommand(_)
@@ -456,25 +465,25 @@ async fn change(state: &MemberState, changes: Vec<PeerChange>) -> Result<(), Ref
         if Instant::now() >= deadline {
             return Err(refused(format!("{why}; try again")));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until the leader's status has a change that was applied after this membership. A change is answered
-/// before the region's worker has heard of it.
-async fn shown(state: &MemberState, conf_ver: u64) -> Result<(), Refusal> {
-    while leading(state).await?.region.epoch.conf_ver <= conf_ver {
-        tokio::time::sleep(LOOK_AGAIN).await;
+/// Waits until the leader's status has a change that was applied after this membership. A change is
+/// acknowledged before the region's worker has heard of it.
+async fn wait_applied(state: &MemberState, conf_ver: u64) -> Result<(), Refusal> {
+    while leader_status(state).await?.region.epoch.conf_ver <= conf_ver {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Waits until the newcomer holds what the leader had applied when the wait began.
-async fn filled(state: &MemberState, id: u64) -> Result<(), Refusal> {
-    let deadline = Instant::now() + FILLED_WITHIN;
-    let goal = leading(state).await?.applied;
+/// Waits until the joining member holds what the leader had applied when the wait began.
+async fn wait_caught_up(state: &MemberState, id: u64) -> Result<(), Refusal> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let goal = leader_status(state).await?.applied;
     loop {
-        let status = leading(state).await?;
+        let status = leader_status(state).await?;
         let progress = status.progress.iter().find(|progress| progress.peer.0 == id);
         if progress.is_some_and(|progress| progress.matched >= goal) {
             return Ok(());
@@ -482,18 +491,18 @@ async fn filled(state: &MemberState, id: u64) -> Result<(), Refusal> {
         if Instant::now() >= deadline {
             return Err(refused(format!(
                 "the new member does not hold the state within {} s; is its node running? try again",
-                FILLED_WITHIN.as_secs()
+                CATCH_UP_TIMEOUT.as_secs()
             )));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Has this leader hand over, to the given member or to the best one, and waits until it does not lead.
-async fn hand_over_to(state: &MemberState, to: Option<PeerId>) -> Result<(), Refusal> {
-    let deadline = Instant::now() + HANDED_OVER_WITHIN;
+/// Transfers leadership to the given member or to the best one, and waits until it does not lead.
+async fn transfer_leader_to(state: &MemberState, to: Option<PeerId>) -> Result<(), Refusal> {
+    let deadline = Instant::now() + TRANSFER_TIMEOUT;
     loop {
-        let Ok(status) = leading(state).await else { return Ok(()) };
+        let Ok(status) = leader_status(state).await else { return Ok(()) };
         let admin = Admin::TransferLeader(to);
         let why = match state.store().admin(REGION, status.region.epoch, admin).await {
             // It ends in a moment, or the leader goes on.
@@ -503,8 +512,8 @@ async fn hand_over_to(state: &MemberState, to: Option<PeerId>) -> Result<(), Ref
             Err(error) => error.to_string(),
         };
         if Instant::now() >= deadline {
-            return Err(refused(format!("the lead cannot be handed over: {why}")));
+            return Err(refused(format!("leadership cannot be transferred: {why}")));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,10 +1,10 @@
-//! Who the members of the placement driver are, and where.
+//! The member registry: the ids, names and addresses of the placement driver's members.
 //!
-//! Three things know a member: the replicated state, which has those that came after the founders; the
-//! [`GroupRecord`] of the group in this node's directory; and this node's own list. An address that was recorded
-//! counts more than the list, so that a node may be started with another `--join` when members have come and
-//! gone. Only members that share a process, and one that is alone, may be elsewhere with each start. Of
-//! these the list is right.
+//! Three things know a member: the replicated state, which has those that came after the initial
+//! members; the [`GroupRecord`] of the group in this node's directory; and this node's own list. An
+//! address that was recorded counts more than the list, so that a node may be started with another
+//! `--join` when members have come and gone. Only members that share a process, and one that is
+//! alone, may be elsewhere with each start. Of these the list is right.
 
 use std::sync::Arc;
 
@@ -19,20 +19,21 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::bootstrap::GroupRecord;
-use super::state::{REGION, complain, member_of};
+use super::state::{REGION, log_fault, member_of};
 
-/// The prefix of the records of members that came after the founders, by their ids. They are beside
-/// the placement driver's own keys.
+/// The prefix of the records of members that came after the initial members, by their ids. They are
+/// beside the placement driver's own keys.
 const LATER_MEMBERS: &[u8] = b"members/";
-/// The same for the records of members that were given up as lost.
-const GIVEN_UP: &[u8] = b"given-up/";
+/// The same for the records of members that were declared lost.
+const DECLARED_LOST: &[u8] = b"given-up/";
 const FORMAT: u8 = 1;
 
 /// The members of this node's configuration.
 #[derive(Clone, Debug)]
 pub struct Members {
-    /// This node's id as a founder. Zero where its list does not have it, so that it founds no group, and
-    /// waits until an operator adds it. A member that came later, or was replaced, has another id.
+    /// This node's id as an initial member. Zero where its list does not have it, so that it
+    /// bootstraps no group, and waits until an operator adds it. A member that came later, or was
+    /// replaced, has another id.
     pub me: MemberId,
     /// Those that are listed, and this node.
     pub all: Vec<MemberInfo>,
@@ -78,7 +79,7 @@ impl Members {
     }
 }
 
-/// What a member is known by.
+/// The sources of a member's name and address.
 pub struct Sources<'a> {
     pub members: &'a Members,
     pub record: &'a GroupRecord,
@@ -96,9 +97,10 @@ impl Sources<'_> {
 
     /// A member as it was recorded, maybe without an address.
     pub fn recorded(&self, id: MemberId) -> Option<GroupMember> {
-        let stored = self.kv.and_then(|kv| kv.get(Cf::Default, &later_member(id.0)).ok().flatten());
+        let stored =
+            self.kv.and_then(|kv| kv.get(Cf::Default, &later_member_key(id.0)).ok().flatten());
         stored.and_then(|stored| read_member(&stored)).or_else(|| {
-            let mut known = self.record.founders.iter().chain(&self.record.later);
+            let mut known = self.record.initial_members.iter().chain(&self.record.later);
             known.find(|known| known.id == id.0).map(GroupMember::from)
         })
     }
@@ -149,7 +151,7 @@ impl MemberRegistry {
         self.store.store(Some(Arc::new(store)));
         // It left the group at an earlier start. What is left of the region says who the members were.
         if let Ok(Some(RegionState::Tombstone { region, .. })) = state {
-            *self.last.lock() = self.look(|known| known.group(&region));
+            *self.last.lock() = self.with_sources(|known| known.group(&region));
         }
     }
 
@@ -162,9 +164,9 @@ impl MemberRegistry {
         self.store.load_full()
     }
 
-    fn look<T>(&self, look: impl FnOnce(&Sources<'_>) -> T) -> T {
+    fn with_sources<T>(&self, with_sources: impl FnOnce(&Sources<'_>) -> T) -> T {
         let store = self.store();
-        look(&Sources {
+        with_sources(&Sources {
             members: &self.members,
             record: &self.record,
             kv: store.as_ref().map(|store| store.engine()),
@@ -174,7 +176,7 @@ impl MemberRegistry {
 
     /// The id of this node's member, and its name.
     pub fn me(&self) -> (MemberId, String) {
-        self.look(|known| {
+        self.with_sources(|known| {
             let name = known.member(known.me).map(|me| me.name);
             (known.me, name.unwrap_or_else(|| self.members.name().to_owned()))
         })
@@ -184,52 +186,54 @@ impl MemberRegistry {
     pub fn group(&self) -> Vec<GroupMember> {
         let region = self.store().and_then(|store| store.delegates().get(REGION));
         let region = region.map(|region| region.descriptor());
-        region.map_or_else(Vec::new, |region| self.look(|known| known.group(&region)))
+        region.map_or_else(Vec::new, |region| self.with_sources(|known| known.group(&region)))
     }
 
-    /// The founders, also those that have left the group.
-    pub fn founders(&self) -> Vec<GroupMember> {
-        let ids = self.record.founders.iter().map(|founder| MemberId(founder.id));
-        self.look(|known| ids.filter_map(|id| known.member(id)).collect())
+    /// The initial members, also those that have left the group.
+    pub fn initial_members(&self) -> Vec<GroupMember> {
+        let ids = self.record.initial_members.iter().map(|initial| MemberId(initial.id));
+        self.with_sources(|known| ids.filter_map(|id| known.member(id)).collect())
     }
 
-    /// Newcomers that were given an id, and are not in the group yet.
-    pub fn awaited(&self) -> Vec<GroupMember> {
-        let (group, founders) = (self.group(), &self.record.founders);
-        let is_awaited = |later: &GroupMember| {
+    /// Joining members that were given an id, and are not in the group yet.
+    pub fn joining_members(&self) -> Vec<GroupMember> {
+        let (group, initial_members) = (self.group(), &self.record.initial_members);
+        let is_joining = |later: &GroupMember| {
             later.nonce != 0
-                && founders.iter().all(|founder| founder.id != later.id)
+                && initial_members.iter().all(|initial| initial.id != later.id)
                 // A lower id than the present one of its name was lost before it came in.
                 && group.iter().all(|member| member.name != later.name || member.id < later.id)
-                && !self.has_given_up(later.id)
+                && !self.is_declared_lost(later.id)
         };
-        self.later().into_iter().filter(is_awaited).collect()
+        self.later().into_iter().filter(is_joining).collect()
     }
 
     /// The members, and those that may become some.
     pub fn known(&self) -> Vec<GroupMember> {
-        self.group().into_iter().chain(self.awaited()).collect()
+        self.group().into_iter().chain(self.joining_members()).collect()
     }
 
     /// The last member of this name, also one that has left the group.
     pub fn last_of(&self, name: &str) -> Option<GroupMember> {
-        self.ever(name).max_by_key(|known| known.id)
+        self.all_named(name).max_by_key(|known| known.id)
     }
 
-    /// The last member of this name that was given up as lost.
+    /// The last member of this name that was declared lost.
     pub fn lost(&self, name: &str) -> Option<GroupMember> {
-        self.ever(name).filter(|known| self.has_given_up(known.id)).max_by_key(|known| known.id)
+        self.all_named(name)
+            .filter(|known| self.is_declared_lost(known.id))
+            .max_by_key(|known| known.id)
     }
 
-    fn ever(&self, name: &str) -> impl Iterator<Item = GroupMember> {
-        let known = self.founders().into_iter().chain(self.later());
+    fn all_named(&self, name: &str) -> impl Iterator<Item = GroupMember> {
+        let known = self.initial_members().into_iter().chain(self.later());
         known.filter(move |known| known.name == name)
     }
 
-    /// Whether the member was given up as lost, and the group has gone on without it.
-    pub fn has_given_up(&self, id: u64) -> bool {
+    /// Whether the member was declared lost, and the group has gone on without it.
+    pub fn is_declared_lost(&self, id: u64) -> bool {
         let Some(store) = self.store() else { return false };
-        let record = store.engine().get(Cf::Default, &given_up_member(id));
+        let record = store.engine().get(Cf::Default, &declared_lost_key(id));
         record.is_ok_and(|record| record.is_some())
     }
 
@@ -238,7 +242,7 @@ impl MemberRegistry {
         let Some(store) = self.store() else { return Vec::new() };
         let pairs = with_prefix(&store.engine().snapshot(), LATER_MEMBERS).unwrap_or_default();
         let stored = pairs.iter().filter_map(|(_, stored)| read_member(stored));
-        self.look(|known| stored.map(|member| known.located(member)).collect())
+        self.with_sources(|known| stored.map(|member| known.located(member)).collect())
     }
 
     pub fn record(&self) -> &GroupRecord {
@@ -264,46 +268,47 @@ impl MemberRegistry {
 
     /// The address of a member's store.
     pub fn address_of_store(&self, store: StoreId) -> Option<String> {
-        let member = self.look(|known| known.member(member_of(store)))?;
+        let member = self.with_sources(|known| known.member(member_of(store)))?;
         Some(member.address).filter(|address| !address.is_empty())
     }
 }
 
-fn later_member(id: u64) -> Vec<u8> {
+fn later_member_key(id: u64) -> Vec<u8> {
     [LATER_MEMBERS, &id.to_be_bytes()].concat()
 }
 
-/// Records a member in the replicated state: one that comes after the founders, or where a founder is.
+/// Records a member in the replicated state: one that comes after the initial members, or where an
+/// initial member is.
 pub fn record_member(member: &GroupMember) -> StateWrite {
     let mut value = vec![FORMAT];
     value.extend(member.encode_to_vec());
-    StateWrite::Put { key: later_member(member.id), value }
+    StateWrite::Put { key: later_member_key(member.id), value }
 }
 
 /// Records that a member leaves. Whoever has its directory, or its nonce, never comes back under its id.
-pub fn dismiss(member: &GroupMember) -> StateWrite {
+pub fn record_removal(member: &GroupMember) -> StateWrite {
     record_member(&GroupMember { nonce: 0, stands_by: false, ..member.clone() })
 }
 
-fn given_up_member(id: u64) -> Vec<u8> {
-    [GIVEN_UP, &id.to_be_bytes()].concat()
+fn declared_lost_key(id: u64) -> Vec<u8> {
+    [DECLARED_LOST, &id.to_be_bytes()].concat()
 }
 
 /// Records that a member is lost, and that the group goes on without it.
-pub fn give_up(id: u64) -> StateWrite {
-    StateWrite::Put { key: given_up_member(id), value: vec![FORMAT] }
+pub fn declare_lost(id: u64) -> StateWrite {
+    StateWrite::Put { key: declared_lost_key(id), value: vec![FORMAT] }
 }
 
 /// The ids of the members without which the group has gone on.
-pub fn given_up(kv: &KvEngine) -> Vec<u64> {
-    let pairs = with_prefix(&kv.snapshot(), GIVEN_UP).unwrap_or_default();
+pub fn declared_lost(kv: &KvEngine) -> Vec<u64> {
+    let pairs = with_prefix(&kv.snapshot(), DECLARED_LOST).unwrap_or_default();
     let id = |key: &[u8]| key.last_chunk().map(|id| u64::from_be_bytes(*id));
     pairs.iter().filter_map(|(key, _)| id(key)).collect()
 }
 
 fn read_member(stored: &[u8]) -> Option<GroupMember> {
     match stored.split_first() {
-        Some((&FORMAT, rest)) => GroupMember::decode(rest).ok(),
+        Some((&FORMAT, encoded)) => GroupMember::decode(encoded).ok(),
         _ => None,
     }
 }
@@ -311,7 +316,7 @@ fn read_member(stored: &[u8]) -> Option<GroupMember> {
 /// All pairs whose keys begin with `prefix`.
 pub fn with_prefix(kv: &KvSnapshot, prefix: &[u8]) -> Result<Pairs, StateError> {
     let failed = |error: esker_engine::EngineError| {
-        complain(&error);
+        log_fault(&error);
         StateError::Unknown
     };
     let mut iter = kv.iter(Cf::Default, prefix, None);

@@ -1,13 +1,14 @@
-//! What placement members remember of one another, so that none comes back with less.
+//! Stale-directory detection. Placement members record one another's directory stamps, so that none
+//! comes back with less durable state.
 //!
-//! An older copy of a member's directory is whole in itself, because its marks agree. Only the
-//! others can know that it is old. A member that went on with it would have forgotten votes, and
-//! entries that it acknowledged. So each member reports to the others, at its start and every
-//! minute, how far its memory has come. They keep that in the file `PEERS`. A member that is one of
-//! several asks them before it sends other messages. It waits until so many have answered that they
-//! would be a majority with it. Without those the group could not work anyway. A loss of what was
-//! written in the last minute before the copy was made can go unnoticed here. Raft's leader notices
-//! it when it meets the member.
+//! An older copy of a member's directory is consistent in itself, because its stamps agree. Only
+//! the others can know that it is old. A member that went on with it would have forgotten votes,
+//! and entries that it acknowledged. So each member reports to the others, at its start and every
+//! minute, how far its durable state has come. They keep that in the file `PEERS`. A member that is
+//! one of several asks them before it sends other messages. It waits until so many have responded
+//! that they would be a majority with it. Without those the group could not work anyway. A loss of
+//! what was written in the last minute before the copy was made can go unnoticed here. Raft's
+//! leader notices it when it meets the member.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,21 +23,21 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::bootstrap::{PROBE_BACKOFF, ask};
+use super::bootstrap::{PROBE_BACKOFF, probe};
 use super::registry::MemberRegistry;
 use crate::Error;
 
 const FILE: &str = "PEERS";
 const FORMAT: u32 = 1;
 
-/// How often a member reports to the others how far its memory has come.
-const TELL_EVERY: Duration = Duration::from_secs(60);
-/// Members that one member remembers, including those that were replaced. The latest are kept.
-const MAX_REMEMBERED: usize = 64;
+/// How often a member reports to the others how far its durable state has come.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Members that one member tracks, including those that were replaced. The latest are kept.
+const MAX_TRACKED_MEMBERS: usize = 64;
 
-/// How far the memory of one member had come.
+/// How far the durable state of one member had come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
+struct SeenStamp {
     member: u64,
     lineage: u64,
     generation: u64,
@@ -48,17 +49,17 @@ struct Peers {
     format: u32,
     /// The group whose members these are.
     group: u64,
-    members: Vec<Known>,
+    members: Vec<SeenStamp>,
 }
 
-/// What this node's member remembers of the others.
+/// The directory stamps that this node's member has seen of the others.
 pub struct SeenStamps {
     directory: PathBuf,
     peers: Mutex<Peers>,
 }
 
 /// Whether a member that was last known as `known` may go on as `now`.
-fn may_become(known: &MemberMemory, now: &MemberMemory) -> bool {
+fn may_advance_to(known: &MemberMemory, now: &MemberMemory) -> bool {
     known.lineage == 0
         || known.lineage == now.lineage
             && known.generation <= now.generation
@@ -69,7 +70,7 @@ impl SeenStamps {
     /// Reads the file.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// When the file is corrupt.
     pub fn open(data: &DataDir) -> Result<Self, Error> {
         let directory = data.path().to_owned();
         let peers = match data.read_record(FILE)? {
@@ -89,25 +90,26 @@ impl SeenStamps {
         Ok(SeenStamps { directory, peers: Mutex::new(peers) })
     }
 
-    /// Remembers only the members of this group from now on.
-    pub fn belongs_to(&self, group: u64) {
+    /// Tracks only the members of this group from now on.
+    pub fn set_group(&self, group: u64) {
         let mut peers = self.peers.lock();
         if peers.group != group {
             *peers = Peers { format: FORMAT, group, members: Vec::new() };
         }
     }
 
-    /// Takes in a member's report of its memory, and returns how far that memory was known to have
-    /// come before. Writes a file, so it must not run on a thread that others wait for.
-    pub fn hear(&self, told: &MemberMemory) -> MemberMemory {
+    /// Takes in a member's report of its durable state, and returns how far that durable state was
+    /// known to have come before. Writes a file, so it must not run on a thread that others wait
+    /// for.
+    pub fn observe(&self, reported: &MemberMemory) -> MemberMemory {
         let mut peers = self.peers.lock();
-        if told.group == 0 || told.group != peers.group {
+        if reported.group == 0 || reported.group != peers.group {
             return MemberMemory::default();
         }
-        let group = told.group;
-        let index = peers.members.iter().position(|known| known.member == told.member);
+        let group = reported.group;
+        let index = peers.members.iter().position(|known| known.member == reported.member);
         let before = index.map(|index| peers.members[index]).map(
-            |Known { member, lineage, generation, log_sequence }| MemberMemory {
+            |SeenStamp { member, lineage, generation, log_sequence }| MemberMemory {
                 group,
                 member,
                 lineage,
@@ -116,51 +118,55 @@ impl SeenStamps {
             },
         );
         let before = before.unwrap_or_default();
-        if before != *told && may_become(&before, told) {
-            let &MemberMemory { member, lineage, generation, log_sequence, .. } = told;
-            let known = Known { member, lineage, generation, log_sequence };
+        if before != *reported && may_advance_to(&before, reported) {
+            let &MemberMemory { member, lineage, generation, log_sequence, .. } = reported;
+            let known = SeenStamp { member, lineage, generation, log_sequence };
             match index {
                 Some(index) => peers.members[index] = known,
                 None => peers.members.push(known),
             }
             // Ids grow, so the lowest was replaced longest ago.
-            if peers.members.len() > MAX_REMEMBERED {
+            if peers.members.len() > MAX_TRACKED_MEMBERS {
                 peers.members.sort_by_key(|known| known.member);
                 peers.members.remove(0);
             }
-            self.keep(&peers);
+            self.persist(&peers);
         }
         before
     }
 
-    fn keep(&self, peers: &Peers) {
+    fn persist(&self, peers: &Peers) {
         static FAULTS: Mutex<Repeated> = Mutex::new(Repeated::new());
-        let kept = toml::to_string(peers)
+        let persisted = toml::to_string(peers)
             .map_err(std::io::Error::other)
             .and_then(|text| replace_file(&self.directory, FILE, text.as_bytes()));
-        if let Err(error) = kept
+        if let Err(error) = persisted
             && let Some(times) = FAULTS.lock().failed(std::time::Instant::now())
         {
             let path = self.directory.join(FILE);
-            tracing::error!(times, %error, path = %path.display(), "cannot remember the other members");
+            tracing::error!(times, %error, path = %path.display(), "cannot persist the other members' stamps");
         }
     }
 }
 
-async fn tell(others: &[GroupMember], durable_state: &MemberMemory) -> Vec<(String, MemberStage)> {
+async fn report_to(
+    others: &[GroupMember],
+    durable_state: &MemberMemory,
+) -> Vec<(String, MemberStage)> {
     let dialer = Dialer::default();
-    let answers = others.iter().map(|other| async {
-        let answer = ask(&dialer, &other.address, Some(*durable_state)).await?;
-        // A member that is not in the group, or not yet, remembers nothing.
+    let responses = others.iter().map(|other| async {
+        let response = probe(&dialer, &other.address, Some(*durable_state)).await?;
+        // A member that is not in the group, or not yet, has seen nothing.
         let is_of_group =
-            answer.group.as_ref().is_some_and(|group| group.id == durable_state.group);
-        (answer.name == other.name && is_of_group).then(|| (other.name.clone(), answer))
+            response.group.as_ref().is_some_and(|group| group.id == durable_state.group);
+        (response.name == other.name && is_of_group).then(|| (other.name.clone(), response))
     });
-    join_all(answers).await.into_iter().flatten().collect()
+    join_all(responses).await.into_iter().flatten().collect()
 }
 
-/// Returns when `needed` of the `others` have answered that they have not seen a later memory of the member
-/// `name` than `durable_state`, or when `is_last` says that no more will answer.
+/// Returns when `needed` of the `others` have responded that they have not seen a later durable
+/// state of the member `name` than `durable_state`, or when `is_last` says that no more will
+/// respond.
 ///
 /// # Errors
 /// When a member has seen a later one, because the directory is then an older copy, or when the
@@ -176,16 +182,16 @@ pub async fn check(
     let mut waiting = Repeated::new();
     let mut backoff = PROBE_BACKOFF;
     loop {
-        let answers = tell(others, durable_state).await;
-        for (told_by, answer) in &answers {
-            if answer.given_up {
+        let responses = report_to(others, durable_state).await;
+        for (told_by, response) in &responses {
+            if response.given_up {
                 return Err(Error::MemberGivenUp {
                     path: directory.to_owned(),
                     name: name.to_owned(),
                     told_by: told_by.clone(),
                 });
             }
-            if !answer.known.as_ref().is_none_or(|known| may_become(known, durable_state)) {
+            if !response.known.as_ref().is_none_or(|known| may_advance_to(known, durable_state)) {
                 return Err(Error::OlderMember {
                     path: directory.to_owned(),
                     name: name.to_owned(),
@@ -193,7 +199,7 @@ pub async fn check(
                 });
             }
         }
-        if answers.len() >= needed || is_last() {
+        if responses.len() >= needed || is_last() {
             return Ok(());
         }
         // The first rounds are not logged, because the others are starting, too.
@@ -202,26 +208,26 @@ pub async fn check(
         {
             tracing::warn!(
                 times,
-                "this placement member waits for {needed} others to be told that its directory is \
-                 no older copy; {} have answered; if most members are lost for good, see `esker \
+                "this placement member waits for {needed} others to confirm that its directory is \
+                 no older copy; {} have responded; if most members are permanently lost, see `esker \
                  placement recover --help`",
-                answers.len()
+                responses.len()
             );
         }
         tokio::time::sleep(backoff.step_exact()).await;
     }
 }
 
-/// Reports to the others how far the memory has come, until `durable_state` returns `None`.
-pub async fn keep_telling(
+/// Reports to the others how far the durable state has come, until `durable_state` returns `None`.
+pub async fn report_periodically(
     registry: Arc<MemberRegistry>,
     durable_state: impl Fn() -> Option<MemberMemory>,
 ) {
-    let mut ticks = tokio::time::interval(TELL_EVERY);
+    let mut ticks = tokio::time::interval(REPORT_INTERVAL);
     loop {
         ticks.tick().await;
         let Some(durable_state) = durable_state() else { return };
-        tell(&registry.others(), &durable_state).await;
+        report_to(&registry.others(), &durable_state).await;
     }
 }
 
@@ -236,43 +242,47 @@ mod tests {
     }
 
     #[test]
-    fn what_was_seen_of_a_member_is_kept_and_never_lowered() {
+    fn a_seen_stamp_is_durable_and_never_lowered() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let folder = root.path().join("placement");
         let data = DataDir::open(&folder, Kind::Member).expect("an empty directory");
         let seen_stamps = SeenStamps::open(&data).expect("nothing is there");
         assert_eq!(
-            seen_stamps.hear(&durable_state(2, 1, 1)),
+            seen_stamps.observe(&durable_state(2, 1, 1)),
             MemberMemory::default(),
             "of no group yet"
         );
-        seen_stamps.belongs_to(9);
-        assert_eq!(seen_stamps.hear(&durable_state(2, 3, 70)), MemberMemory::default());
+        seen_stamps.set_group(9);
+        assert_eq!(seen_stamps.observe(&durable_state(2, 3, 70)), MemberMemory::default());
         for older in [
             durable_state(2, 2, 80),
             durable_state(2, 3, 69),
             MemberMemory { lineage: 6, ..durable_state(2, 9, 90) },
         ] {
-            let known = seen_stamps.hear(&older);
+            let known = seen_stamps.observe(&older);
             assert_eq!(known, durable_state(2, 3, 70));
-            assert!(!may_become(&known, &older), "{older:?}");
+            assert!(!may_advance_to(&known, &older), "{older:?}");
         }
-        assert_eq!(seen_stamps.hear(&durable_state(2, 4, 70)), durable_state(2, 3, 70));
+        assert_eq!(seen_stamps.observe(&durable_state(2, 4, 70)), durable_state(2, 3, 70));
         let again = SeenStamps::open(&data).expect("it can be read");
-        again.belongs_to(9);
-        assert_eq!(again.hear(&durable_state(2, 4, 71)), durable_state(2, 4, 70), "it was durable");
+        again.set_group(9);
         assert_eq!(
-            again.hear(&MemberMemory { group: 8, ..durable_state(2, 1, 1) }),
+            again.observe(&durable_state(2, 4, 71)),
+            durable_state(2, 4, 70),
+            "it was durable"
+        );
+        assert_eq!(
+            again.observe(&MemberMemory { group: 8, ..durable_state(2, 1, 1) }),
             MemberMemory::default()
         );
         for member in 10..200 {
-            again.hear(&durable_state(member, 1, 1));
+            again.observe(&durable_state(member, 1, 1));
         }
-        assert_eq!(again.peers.lock().members.len(), MAX_REMEMBERED);
-        assert_eq!(again.hear(&durable_state(199, 1, 1)), durable_state(199, 1, 1));
-        again.belongs_to(8);
+        assert_eq!(again.peers.lock().members.len(), MAX_TRACKED_MEMBERS);
+        assert_eq!(again.observe(&durable_state(199, 1, 1)), durable_state(199, 1, 1));
+        again.set_group(8);
         assert_eq!(
-            again.hear(&MemberMemory { group: 8, ..durable_state(199, 1, 1) }),
+            again.observe(&MemberMemory { group: 8, ..durable_state(199, 1, 1) }),
             MemberMemory::default()
         );
     }

@@ -1,9 +1,9 @@
 //! The placement driver's replicated state: one region, never split, on a store of
 //! its own beside the data.
 //!
-//! Who the members are is in [`super::registry`], and how the group is founded in [`super::bootstrap`]. How
-//! members are added, removed and replaced is in [`super::membership`], and what happens when most of them
-//! are lost in [`super::unsafe_recovery`].
+//! The members are listed in [`super::registry`], and the group is bootstrapped in
+//! [`super::bootstrap`]. How members are added, removed and replaced is in [`super::membership`],
+//! and what happens when most of them are lost in [`super::unsafe_recovery`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::bootstrap::{GroupRecord, MEMBERS, MemberIdentity};
-use super::registry::{MemberRegistry, Members, Sources, given_up, info, with_prefix};
+use super::registry::{MemberRegistry, Members, Sources, declared_lost, info, with_prefix};
 use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
@@ -81,7 +81,7 @@ pub struct MemberStore {
     _tasks: JoinSet<()>,
 }
 
-/// A member's directory that is opened and found whole, but not in use yet.
+/// A member's directory that is opened and found complete, but not in use yet.
 pub struct MemberDirectory {
     data: DataDir,
     engines: Engines,
@@ -93,7 +93,7 @@ impl MemberDirectory {
     /// Opens the directory.
     ///
     /// # Errors
-    /// When the directory cannot be used, is not whole, or is another member's.
+    /// When the directory cannot be used, is incomplete, or is another member's.
     pub fn open(directory: &Path, members: &Members, share: Share) -> Result<Self, Error> {
         let data = DataDir::open(directory, Kind::Member)?;
         let options = EngineOptions {
@@ -114,8 +114,8 @@ impl MemberDirectory {
                         reason: "it is missing, or of another group; put it back".to_owned(),
                     })?;
                 let me = member_of(StoreId(ident.store_id));
-                // An earlier release has not recorded where the founders are, and members that may move are
-                // not recorded. Then this node's list is needed.
+                // An earlier release has not recorded where the initial members are, and members
+                // that may move are not recorded. Then this node's list is needed.
                 if record.needs_list(me) {
                     if record.join != members.tag {
                         return Err(Error::OtherMembers { path: directory.to_owned() });
@@ -129,12 +129,12 @@ impl MemberDirectory {
             }
         };
         let directory = MemberDirectory { data, engines, identity };
-        directory.check_place(members)?;
+        directory.check_address(members)?;
         Ok(directory)
     }
 
     /// Refuses the directory of a member that the others know at another address.
-    fn check_place(&self, members: &Members) -> Result<(), Error> {
+    fn check_address(&self, members: &Members) -> Result<(), Error> {
         let Some(MemberIdentity { me, record }) = &self.identity else { return Ok(()) };
         let known = Sources { members, record, kv: Some(&self.engines.kv), me: *me };
         // A member that did not get its data yet may not know itself.
@@ -170,10 +170,10 @@ impl MemberDirectory {
         Some(known.member(*me)?.name)
     }
 
-    /// How far the member's memory has come, if the directory was used.
+    /// How far the member's durable state has come, if the directory was used.
     pub fn durable_state(&self) -> Option<MemberMemory> {
-        let (group, mark) = (self.identity.as_ref()?.record.group, self.data.stamp()?);
-        Some(durable_state(group, &mark, self.engines.log.sequence()))
+        let (group, stamp) = (self.identity.as_ref()?.record.group, self.data.stamp()?);
+        Some(durable_state(group, &stamp, self.engines.log.sequence()))
     }
 
     /// The member's id and group, if its directory knows them.
@@ -186,8 +186,8 @@ impl MemberDirectory {
     }
 
     /// The ids of the members without which the group has gone on.
-    pub fn given_up(&self) -> Vec<u64> {
-        given_up(&self.engines.kv)
+    pub fn declared_lost(&self) -> Vec<u64> {
+        declared_lost(&self.engines.kv)
     }
 
     /// How many others are a majority together with this member, as far as it knows.
@@ -217,13 +217,13 @@ impl MemberDirectory {
             let ident = Ident { cluster_id: record.group, store_id: me.0 };
             self.data.bootstrap(ident, rand::random(), &self.engines)?;
         }
-        // A founder that was never started has promised nothing, and may begin anew.
+        // An initial member that was never started has promised nothing, and may begin anew.
         if record.is_initial_member(identity.me) && !self.data.was_started() {
             let Engines { kv, log } = &self.engines;
             bootstrap_region(kv, log, me, &first_region(record))?;
         }
-        let mark = self.data.begin(&self.engines)?;
-        super::bootstrap::forget_nonce(&self.data)?;
+        let stamp = self.data.begin(&self.engines)?;
+        super::bootstrap::remove_nonce(&self.data)?;
         let registry = Arc::new(MemberRegistry::new(members.clone(), record.clone()));
         let (leaders, leader) = watch::channel(RegionLeader::default());
         let last_leader = leaders.clone();
@@ -239,16 +239,16 @@ impl MemberDirectory {
         let store = OpenStore::open(store_options, &self.data, self.engines, ingress)?;
         let handle = store.handle().clone();
         registry.open(handle.clone());
-        let (group, told) = (record.group, registry.clone());
+        let (group, reported) = (record.group, registry.clone());
         let mut tasks = JoinSet::new();
-        tasks.spawn(say_when_removed(
+        tasks.spawn(log_when_removed(
             registry.clone(),
             record.is_initial_member(identity.me),
             self.data.path().to_owned(),
             last_leader,
         ));
-        tasks.spawn(stale_dir::keep_telling(registry.clone(), move || {
-            Some(durable_state(group, &mark, told.store()?.log_sequence()))
+        tasks.spawn(stale_dir::report_periodically(registry.clone(), move || {
+            Some(durable_state(group, &stamp, reported.store()?.log_sequence()))
         }));
         let directory = Some(self.data.path().to_owned());
         let state = MemberState { directory, ..MemberState::new(handle, registry.clone(), leader) };
@@ -272,15 +272,16 @@ impl MemberStore {
 
 /// Logs, again and again, that this member is no longer a member. It may have found that out from
 /// the others, without an operator's notice here. `was_member` is false for a member that did not
-/// get its data yet. Nobody tells a removed member which one leads, so its `last_leader` is forgotten.
-async fn say_when_removed(
+/// get its data yet. A removed member is not notified of which one leads, so its `last_leader` is
+/// forgotten.
+async fn log_when_removed(
     registry: Arc<MemberRegistry>,
     mut was_member: bool,
     folder: PathBuf,
     last_leader: watch::Sender<RegionLeader>,
 ) {
-    const LOOK_EVERY: Duration = Duration::from_secs(1);
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    const POLL_INTERVAL: Duration = Duration::from_secs(1);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     let mut removed = Repeated::new();
     loop {
         ticks.tick().await;
@@ -308,26 +309,26 @@ async fn say_when_removed(
     }
 }
 
-fn durable_state(group: u64, mark: &Mark, log_sequence: u64) -> MemberMemory {
+fn durable_state(group: u64, stamp: &Mark, log_sequence: u64) -> MemberMemory {
     MemberMemory {
         group,
-        member: member_of(StoreId(mark.owner.store_id)).0,
-        lineage: mark.lineage,
-        generation: mark.generation,
+        member: member_of(StoreId(stamp.owner.store_id)).0,
+        lineage: stamp.lineage,
+        generation: stamp.generation,
         log_sequence,
     }
 }
 
-/// The first state of every founder.
+/// The first state of every initial member.
 pub fn first_region(record: &GroupRecord) -> Region {
     Region {
         id: REGION,
         range: KeyRange::all(),
         epoch: Epoch::FIRST,
         peers: record
-            .founders
+            .initial_members
             .iter()
-            .map(|founder| Peer::voter(PeerId(founder.id), store_of(MemberId(founder.id))))
+            .map(|initial| Peer::voter(PeerId(initial.id), store_of(MemberId(initial.id))))
             .collect(),
     }
 }
@@ -406,7 +407,7 @@ impl MemberState {
 }
 
 /// Logs a fault, with a limit, because every call of the placement driver may meet the same fault.
-pub fn complain(fault: &dyn std::fmt::Display) {
+pub fn log_fault(fault: &dyn std::fmt::Display) {
     static FAULTS: Mutex<Repeated> = Mutex::new(Repeated::new());
     if let Some(times) = FAULTS.lock().failed(Instant::now()) {
         tracing::error!(times, "placement state: {fault}");
@@ -424,8 +425,8 @@ fn refused(error: RequestError) -> StateError {
             StateError::NotLeader { leader: leader.map(|peer| MemberId(peer.id.0)) }
         }
         other => {
-            // No other refusal has an effect, and each ends a term of office.
-            complain(&other);
+            // No other refusal has an effect, and each ends the leader's term.
+            log_fault(&other);
             StateError::NotLeader { leader: None }
         }
     }

@@ -1,14 +1,15 @@
-//! How the placement driver goes on when the majority of its members is lost for good.
+//! Unsafe recovery of the placement driver, after the majority of its members is permanently lost.
 //!
 //! The group can decide nothing then, so no leader can replace the lost members. An operator names
 //! them, and one member that is left goes on alone:
 //!
-//! 1. It asks all other members itself. It refuses while a majority or another member answers.
+//! 1. It asks all other members itself. It refuses while a majority or another member responds.
 //! 2. A member that was started after the loss waits for others to confirm that its directory is no
 //!    older copy. It waits no longer.
 //! 3. What it is to write first is in its log before the lost members are removed from the group:
-//!    windows of ids and timestamps behind all that they may have given, and that they were given
-//!    up. A lost member that comes back after all is told so, and does not start.
+//!    windows of ids and timestamps behind all that they may have given, and that they were
+//!    declared lost. A lost member that comes back after all is notified of that, and does not
+//!    start.
 //!
 //! The group has one member then, which leads. `esker placement replace` brings the others back.
 
@@ -25,20 +26,20 @@ use tokio::time::Instant;
 
 use super::bootstrap;
 use super::join::MemberSlot;
-use super::registry::give_up;
+use super::registry::declare_lost;
 use super::state::{MemberState, REGION, mutation, store_of};
 
 /// How long the member may take to open its store when it need not wait any more.
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The member that goes on, and those that do not answer.
+/// The member that goes on, and those that do not respond.
 pub struct Survivor {
     pub name: String,
     pub silent: Vec<String>,
 }
 
-/// Has this node's member go on without the members `lost`, which must be all that do not answer.
+/// Has this node's member go on without the members `lost`, which must be all that do not respond.
 /// Without `carry_out`, only returns who they are. After an error the call may be repeated.
 ///
 /// # Errors
@@ -48,26 +49,26 @@ pub async fn recover(
     mut lost: Vec<String>,
     carry_out: bool,
 ) -> Result<Survivor, String> {
-    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _alone = ONE_AT_A_TIME.lock().await;
+    static OPERATION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _guard = OPERATION_LOCK.lock().await;
     let name = member.name();
     let (me, others): (Vec<GroupMember>, Vec<GroupMember>) =
-        member.locations().into_iter().partition(|known| known.name == name);
+        member.known_members().into_iter().partition(|known| known.name == name);
     let group = member.group().ok_or_else(|| {
         format!("the directory of {name} is empty; ask a member that still has its directory")
     })?;
     if member.state().is_some_and(|state| state.lease().is_some()) {
         return Err(format!("{name} leads the placement driver: nothing is to be recovered"));
     }
-    let asked = others.iter().map(|other| async move { (other, lives(other, group).await) });
+    let asked = others.iter().map(|other| async move { (other, is_live(other, group).await) });
     let (living, silent): (Vec<_>, Vec<_>) =
-        join_all(asked).await.into_iter().partition(|(_, lives)| *lives);
+        join_all(asked).await.into_iter().partition(|(_, is_live)| *is_live);
     let votes = |known: &&GroupMember| !known.stands_by;
     let voters = others.iter().chain(&me).filter(votes).count();
-    let answer = living.iter().map(|(other, _)| *other).chain(&me).filter(votes).count();
-    if answer > voters / 2 {
+    let responsive = living.iter().map(|(other, _)| *other).chain(&me).filter(votes).count();
+    if responsive > voters / 2 {
         return Err(format!(
-            "{answer} of {voters} members answer, which is a majority: it elects a leader by itself"
+            "{responsive} of {voters} members respond, which is a majority: it elects a leader by itself"
         ));
     }
     let names = |of: Vec<(&GroupMember, bool)>| {
@@ -76,7 +77,7 @@ pub async fn recover(
     let (living, mut silent) = (names(living), names(silent));
     if !living.is_empty() {
         return Err(format!(
-            "{} answers, too, and only one member can go on: stop its node, ask again, then empty \
+            "{} responds, too, and only one member can go on: stop its node, ask again, then empty \
              its directory and let it join again with `esker placement replace`",
             living.join(", ")
         ));
@@ -86,32 +87,32 @@ pub async fn recover(
         lost.sort();
         if lost != silent {
             return Err(format!(
-                "these members do not answer: {}; if all of them are lost for good, name them with \
+                "these members do not respond: {}; if all of them are permanently lost, name them with \
                  --lost; otherwise start the others",
                 silent.join(", ")
             ));
         }
-        member.give_up_the_others();
+        member.declare_others_lost();
         let state = opened(member).await.ok_or_else(|| {
-            let within = OPEN_WITHIN.as_secs();
+            let within = OPEN_TIMEOUT.as_secs();
             format!("{name} has not opened its directory within {within} s; look at its log")
         })?;
-        go_on(&state).await?;
+        force_single_member(&state).await?;
         tracing::warn!(name, ?silent, "this placement member goes on alone");
     }
     Ok(Survivor { name, silent })
 }
 
 /// Whether the member is there, with its directory.
-async fn lives(other: &GroupMember, group: u64) -> bool {
-    let stage = bootstrap::ask(&Dialer::default(), &other.address, None).await;
+async fn is_live(other: &GroupMember, group: u64) -> bool {
+    let stage = bootstrap::probe(&Dialer::default(), &other.address, None).await;
     stage.is_some_and(|stage| {
         stage.name == other.name && stage.group.is_some_and(|found| found.id == group)
     })
 }
 
 async fn opened(member: &MemberSlot) -> Option<Arc<MemberState>> {
-    let until = Instant::now() + OPEN_WITHIN;
+    let until = Instant::now() + OPEN_TIMEOUT;
     loop {
         if let Some(state) = member.state() {
             return Some(state);
@@ -119,11 +120,11 @@ async fn opened(member: &MemberSlot) -> Option<Arc<MemberState>> {
         if Instant::now() >= until {
             return None;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn go_on(state: &MemberState) -> Result<(), String> {
+async fn force_single_member(state: &MemberState) -> Result<(), String> {
     let (store, me) = (state.store(), state.store().store_id());
     let group = state.registry().group();
     if group.is_empty() {
@@ -133,10 +134,10 @@ async fn go_on(state: &MemberState) -> Result<(), String> {
     let windows = skip_lost_windows(known, store.clock().wall_ms());
     let windows = windows.map_err(|error| error.to_string())?;
     let lost = group.into_iter().filter(|member| store_of(MemberId(member.id)) != me);
-    let given_up = lost.map(|member| give_up(member.id));
-    let writes: Vec<Mutation> = windows.into_iter().chain(given_up).map(mutation).collect();
+    let declared_lost = lost.map(|member| declare_lost(member.id));
+    let writes: Vec<Mutation> = windows.into_iter().chain(declared_lost).map(mutation).collect();
     let recovered = store.recover_region(REGION, &[me], &[me], &writes).await;
     recovered.map_err(|error| error.to_string())?;
-    // At its next start the member looks there for how many others it has to ask.
+    // At its next start the member reads there how many others it has to ask.
     state.persist().await
 }

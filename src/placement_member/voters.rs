@@ -1,9 +1,10 @@
-//! Which members of the placement driver vote.
+//! The choice of voters among the members of the placement driver.
 //!
-//! Two voters bear the loss of neither, and four bear no more losses than three. So a member that is added
-//! stands by at first, with all of the group's state and no vote. It gets its vote when the voters are an odd
-//! number with it, together with another one if need be. When a voter leaves, a member that stands by takes
-//! its vote in the same step. Flows in: the members as their leader knows them. Flows out: who is to vote.
+//! Two voters tolerate no failure, and four tolerate no more than three do. So a member that is
+//! added is a learner at first, with all of the group's state and no vote. It gets its vote when
+//! the voters are an odd number with it, together with another one if need be. When a voter leaves,
+//! a learner takes its vote in the same step. Flows in: the members as their leader knows them.
+//! Flows out: who is to vote.
 
 use esker_model::Role;
 use esker_raft::ProgressState;
@@ -11,7 +12,7 @@ use esker_raftstore::RegionStatus;
 
 /// More would only make every write wait for more disks.
 const MAX_VOTERS: usize = 5;
-/// Voters and members that stand by.
+/// Voters and learners.
 pub const MAX_MEMBERS: usize = 7;
 
 /// A member as the leader knows it.
@@ -19,19 +20,23 @@ pub const MAX_MEMBERS: usize = 7;
 pub struct MemberStatus {
     pub id: u64,
     pub votes: bool,
-    /// Whether the leader hears of it. One that stands by must also keep up.
-    pub answers: bool,
+    /// Whether the leader hears of it. A learner must also keep up.
+    pub is_responsive: bool,
 }
 
 /// The members as the leader with this status knows them.
 pub fn statuses(status: &RegionStatus) -> Vec<MemberStatus> {
     let statuses = status.region.peers.iter().map(|peer| {
         let votes = peer.role != Role::Learner;
-        let answers = status.progress.iter().any(|progress| {
+        let is_responsive = status.progress.iter().any(|progress| {
             let keeps_up = votes || progress.state == ProgressState::Replicate;
             progress.peer == peer.id && progress.recently_active && keeps_up
         });
-        MemberStatus { id: peer.id.0, votes, answers: answers || peer.id == status.peer.id }
+        MemberStatus {
+            id: peer.id.0,
+            votes,
+            is_responsive: is_responsive || peer.id == status.peer.id,
+        }
     });
     statuses.collect()
 }
@@ -41,9 +46,9 @@ pub fn voters(members: &[MemberStatus]) -> usize {
     members.iter().filter(|member| member.votes).count()
 }
 
-/// Those that stand by and are to get a vote now.
+/// The learners that are to get a vote now.
 pub fn promoted(members: &[MemberStatus]) -> Vec<u64> {
-    let is_ready = |member: &&MemberStatus| !member.votes && member.answers;
+    let is_ready = |member: &&MemberStatus| !member.votes && member.is_responsive;
     let ready: Vec<u64> = members.iter().filter(is_ready).map(|member| member.id).collect();
     let voters = voters(members);
     let most = (voters + ready.len()).min(MAX_VOTERS);
@@ -67,17 +72,17 @@ pub fn successor(members: &[MemberStatus], leaving: u64) -> Result<Option<u64>, 
     }
     let others: Vec<MemberStatus> =
         members.iter().copied().filter(|member| member.id != leaving).collect();
-    let successor = others.iter().find(|member| !member.votes && member.answers);
+    let successor = others.iter().find(|member| !member.votes && member.is_responsive);
     let successor = successor.map(|member| member.id);
     let left: Vec<&MemberStatus> =
         others.iter().filter(|member| member.votes || Some(member.id) == successor).collect();
     if left.is_empty() {
         return Err("it is the only member: add another one first".to_owned());
     }
-    let answer = left.iter().filter(|member| member.answers).count();
-    if answer <= left.len() / 2 {
+    let responsive = left.iter().filter(|member| member.is_responsive).count();
+    if responsive <= left.len() / 2 {
         return Err(format!(
-            "of the {} members that would vote then, {answer} can be heard, which is no majority: start \
+            "of the {} members that would vote then, {responsive} can be heard, which is no majority: start \
              the others first, or replace them",
             left.len()
         ));
@@ -89,18 +94,19 @@ pub fn successor(members: &[MemberStatus], leaving: u64) -> Result<Option<u64>, 
 mod tests {
     use super::*;
 
-    /// Members from 1 on: `V` votes, `S` stands by, and a small letter is one that does not answer.
+    /// Members from 1 on: `V` votes, `S` is a learner, and a small letter is one that does not
+    /// respond.
     fn members(letters: &str) -> Vec<MemberStatus> {
         let statuses = letters.chars().zip(1..).map(|(letter, id)| MemberStatus {
             id,
             votes: letter.eq_ignore_ascii_case(&'V'),
-            answers: letter.is_ascii_uppercase(),
+            is_responsive: letter.is_ascii_uppercase(),
         });
         statuses.collect()
     }
 
     #[test]
-    fn those_that_stand_by_get_their_votes_when_the_voters_are_an_odd_number_with_them() {
+    fn learners_are_promoted_only_to_an_odd_number_of_voters() {
         for (letters, expected) in [
             ("V", &[][..]),
             ("VS", &[]),
@@ -119,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_leaves_only_where_the_others_can_decide_and_one_that_stands_by_takes_its_vote() {
+    fn a_removal_keeps_a_quorum_and_promotes_a_learner() {
         for (letters, leaving, expected) in [
             ("VVV", 3, Ok(None)),
             ("VVv", 3, Ok(None)),

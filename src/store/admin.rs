@@ -1,5 +1,6 @@
-//! What operators ask of one store: to look into a region, compare its replicas, split it, or move its
-//! leadership. And what is asked of the survivors when other stores are lost for good.
+//! The `Admin` service of a store. Operators inspect a region, compare its replicas, split it, or
+//! transfer its leadership, and drive unsafe recovery on the survivors when other stores are
+//! permanently lost.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ use tonic::{Request, Response, Status};
 use super::http::disk_space;
 use super::store_slot::{StoreSlot, not_open};
 
-/// Replicas in one answer.
-const REPLICA_PAGE: usize = 1_024;
+/// Replicas in one response.
+const MAX_REPLICAS_PER_RESPONSE: usize = 1_024;
 
 /// Serves the `Admin` service of a node.
 pub struct AdminService {
@@ -57,7 +58,7 @@ impl Admin for AdminService {
             })?;
             let already = status.role == ReplicaRole::Leader && status.peer.id == target.id;
             if !already {
-                let epoch = asked_epoch(region, request.region_epoch, &status.region)?;
+                let epoch = requested_epoch(region, request.region_epoch, &status.region)?;
                 let admin = RegionAdmin::TransferLeader(Some(target.id));
                 service.store().admin(region, epoch, admin).await?;
             }
@@ -156,8 +157,8 @@ impl Admin for AdminService {
             store.delegates().descriptors().iter().map(|region| region.id).collect();
         regions.retain(|region| *region > after);
         regions.sort_unstable();
-        let is_last = regions.len() <= REPLICA_PAGE;
-        regions.truncate(REPLICA_PAGE);
+        let is_last = regions.len() <= MAX_REPLICAS_PER_RESPONSE;
+        regions.truncate(MAX_REPLICAS_PER_RESPONSE);
         let next_after = regions.last().filter(|_| !is_last).map_or(0, |last| last.0);
         let mut statuses = Vec::with_capacity(regions.len());
         for region in regions {
@@ -165,7 +166,7 @@ impl Admin for AdminService {
                 Ok(status) => statuses.push(status),
                 // It has left meanwhile.
                 Err(RequestError::RegionNotFound(_)) => {}
-                // Whoever takes a list without it for complete gives the region up.
+                // Whoever takes a list without it for complete treats the region as lost.
                 Err(error) => return Err(Status::unavailable(error.to_string())),
             }
         }
@@ -238,14 +239,14 @@ impl Admin for AdminService {
 }
 
 /// The epoch in an operator's request. If the request names none, the present epoch.
-fn asked_epoch(
+fn requested_epoch(
     region: RegionId,
-    asked: Option<RegionEpoch>,
+    requested: Option<RegionEpoch>,
     present: &Region,
 ) -> Result<Epoch, RequestError> {
-    match asked {
+    match requested {
         None => Ok(present.epoch),
-        Some(asked) => convert::epoch(Some(asked))
+        Some(requested) => convert::epoch(Some(requested))
             .map_err(|error| RequestError::Malformed { region, reason: error.to_string() }),
     }
 }
@@ -279,18 +280,18 @@ async fn split(
     let region = RegionId(request.region_id);
     let store = service.store();
     let status = store.status(region).await?;
-    let epoch = asked_epoch(region, request.region_epoch, &status.region)?;
+    let epoch = requested_epoch(region, request.region_epoch, &status.region)?;
     let keys = if request.keys.is_empty() {
         let (handle, known) = (store.clone(), status.region.clone());
         let parts = request.parts;
-        let cuts = move || {
+        let find_keys = move || {
             Ok(esker_storage::split::split_keys(
                 &handle,
                 &known,
                 handle.middle_keys(&known, parts)?,
             ))
         };
-        service.scan_region(region, cuts).await?
+        service.scan_region(region, find_keys).await?
     } else {
         esker_storage::split::check_key_mode(store, &status.region, &request.keys)?;
         request.keys

@@ -1,5 +1,5 @@
-//! The assembly of a store and its way to other stores. It is the same for the data store and for
-//! the placement member's store.
+//! The assembly of a store and its transport to other stores. It is the same for the data store and
+//! for the placement member's store.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ pub struct StoreOptions {
 
 /// A store that runs, and receives messages of other stores.
 pub struct OpenStore {
-    /// First, so that no neighbour holds a store that is gone.
+    /// First, so that the local transport never holds a store that is gone.
     attachment: Attachment,
     events: Arc<Events>,
     running: RunningStore,
@@ -96,7 +96,7 @@ impl OpenStore {
     /// Blocks until everything is on disk and the directory is free.
     pub fn stop(self) {
         self.events.disconnect();
-        // Not before: what is under way can still be committed while the clients' calls end.
+        // Not before: what is in flight can still be committed while the clients' calls end.
         drop(self.attachment);
         self.running.stop();
     }

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! There are two first regions: one for all keys, and one above all keys, which stays empty (the
-//! reason is at [`KEYS_TOP`]). No other bounds are cut before they are asked for. The bounds of
-//! TiKV's key spaces are cut when a client first uses a key space.
+//! reason is at [`KEYS_TOP`]). No other boundary is made before it is asked for. Regions split at
+//! the bounds of TiKV's key spaces when a client first uses a key space.
 
 use std::time::Duration;
 
@@ -29,12 +29,13 @@ use crate::Error;
 
 const FILE: &str = "BOOTSTRAP";
 
-/// What a store tells placement of itself when it starts.
+/// A store's description of itself, which it registers with placement when it starts.
 pub struct Registration<'a> {
     /// Where it listens, as `host:port`.
     pub address: &'a str,
     pub labels: &'a [(String, String)],
-    /// Whether it may take the place of a store at the same address that has lost its memory.
+    /// Whether it may take the place of a store at the same address that has lost its durable
+    /// state.
     pub replace: bool,
 }
 
@@ -46,19 +47,20 @@ pub struct RegisteredStore {
 }
 
 /// Finds out the identity of the store in `data`, makes the cluster's first regions if this store
-/// is to make them, and introduces the store to placement.
+/// is to make them, and registers the store with placement.
 ///
 /// # Errors
-/// When the directory cannot be used or is not whole, when placement refuses the store, or cannot be
-/// asked.
+/// When the directory cannot be used or is incomplete, when placement refuses the store, or cannot
+/// be asked.
 pub async fn register(
     data: &mut DataDir,
     placement: &PlacementClient,
     options: &EngineOptions,
     registration: Registration<'_>,
 ) -> Result<RegisteredStore, Error> {
-    // Existing engines are opened first, because even without IDENT they may be a memory in use.
-    // Missing engines are not made before it is known that the store may be started.
+    // Existing engines are opened first, because even without IDENT they may hold durable state
+    // that is in use. Missing engines are not made before it is known that the store may be
+    // started.
     let found = if data.holds_engines() { Some(data.open_engines(options)?) } else { None };
     let identity = identify(data, placement, registration.address, registration.replace).await?;
     let ident = identity.ident;
@@ -90,12 +92,12 @@ pub async fn register(
     } else {
         // Before any count is increased: a copy that is refused again and again must not come
         // closer to what the cluster has seen.
-        check_memory(data, &engines.log, placement, ident).await?;
+        check_durable_state(data, &engines.log, placement, ident).await?;
     }
-    let mark = data.begin(&engines)?;
+    let stamp = data.begin(&engines)?;
     let durable_state = metapb::StoreMemory {
-        lineage: mark.lineage,
-        generation: mark.generation,
+        lineage: stamp.lineage,
+        generation: stamp.generation,
         start: rand::random(),
         log_sequence: engines.log.sequence(),
     };
@@ -110,7 +112,7 @@ pub async fn register(
 struct Identity {
     ident: Ident,
     is_new: bool,
-    /// The store at the same address that has lost its memory, whose place this store takes.
+    /// The store at the same address that has lost its durable state, whose place this store takes.
     replaces: Option<u64>,
 }
 
@@ -159,7 +161,7 @@ async fn identify(
             .zip([ids.start, ids.start + 2])
             .map(|(part, id)| region(id, part))
             .collect();
-        remember(data, &regions)?;
+        record_first_regions(data, &regions)?;
     } else {
         // The file is from a start that ended before the store had an identity. Another store has
         // made the first regions.
@@ -172,7 +174,7 @@ async fn identify(
 ///
 /// # Errors
 /// When it does not, because it is an older copy.
-async fn check_memory(
+async fn check_durable_state(
     data: &DataDir,
     log: &LogEngine,
     placement: &PlacementClient,
@@ -180,29 +182,29 @@ async fn check_memory(
 ) -> Result<(), Error> {
     let stores = placement.get_stores(true).await?;
     let known = stores.into_iter().find(|store| store.id == ident.store_id);
-    // A store that was removed learns that when it introduces itself.
+    // A store that was removed learns that when it registers.
     let Some(known) = known.and_then(|known| known.esker_memory) else { return Ok(()) };
-    let Some(mark) = data.stamp() else { return Ok(()) };
-    let is_whole = known.lineage == mark.lineage
-        && known.generation <= mark.generation
+    let Some(stamp) = data.stamp() else { return Ok(()) };
+    let is_complete = known.lineage == stamp.lineage
+        && known.generation <= stamp.generation
         && known.log_sequence <= log.sequence();
-    if is_whole {
+    if is_complete {
         Ok(())
     } else {
         Err(Error::OlderCopy { path: data.path().to_owned(), store: StoreId(ident.store_id) })
     }
 }
 
-/// Takes the address of the store that lost its memory. Waits while that store still counts as
-/// alive, for a few seconds after its end.
+/// Takes the address of the store that lost its durable state. Waits while that store still counts
+/// as alive, for a few seconds after its end.
 async fn replace_store(
     placement: &PlacementClient,
     lost: u64,
     descriptor: Store,
 ) -> Result<(), ClientError> {
     /// For how long, and how often, placement is asked.
-    const PATIENCE: Duration = Duration::from_secs(15);
-    const AGAIN: Duration = Duration::from_millis(500);
+    const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
+    const RETRY_INTERVAL: Duration = Duration::from_millis(500);
     let began = tokio::time::Instant::now();
     tracing::info!(
         store = descriptor.id,
@@ -213,16 +215,16 @@ async fn replace_store(
     loop {
         match placement.replace_store(descriptor.clone()).await {
             Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. })
-                if began.elapsed() < PATIENCE =>
+                if began.elapsed() < REPLACE_TIMEOUT =>
             {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             outcome => return outcome,
         }
     }
 }
 
-fn remember(data: &DataDir, regions: &[Region]) -> Result<(), Error> {
+fn record_first_regions(data: &DataDir, regions: &[Region]) -> Result<(), Error> {
     let record: Vec<u8> = regions
         .iter()
         .flat_map(|region| metapb::Region::from(region).encode_length_delimited_to_vec())
@@ -231,14 +233,14 @@ fn remember(data: &DataDir, regions: &[Region]) -> Result<(), Error> {
 }
 
 /// The first regions, if this store has begun to make them; otherwise none.
-fn remembered(data: &DataDir) -> Result<Vec<Region>, Error> {
-    let mut rest = Bytes::from(data.read_record(FILE)?.unwrap_or_default());
+fn recorded_first_regions(data: &DataDir) -> Result<Vec<Region>, Error> {
+    let mut remaining = Bytes::from(data.read_record(FILE)?.unwrap_or_default());
     let mut regions = Vec::new();
-    while !rest.is_empty() {
-        let damaged = |reason: String| Error::Damaged { path: data.path().join(FILE), reason };
-        let region = metapb::Region::decode_length_delimited(&mut rest)
-            .map_err(|error| damaged(error.to_string()))?;
-        regions.push(region.try_into().map_err(|error: Malformed| damaged(error.to_string()))?);
+    while !remaining.is_empty() {
+        let corrupt = |reason: String| Error::Damaged { path: data.path().join(FILE), reason };
+        let region = metapb::Region::decode_length_delimited(&mut remaining)
+            .map_err(|error| corrupt(error.to_string()))?;
+        regions.push(region.try_into().map_err(|error: Malformed| corrupt(error.to_string()))?);
     }
     Ok(regions)
 }
@@ -252,9 +254,9 @@ async fn first_regions(
     engines: &Engines,
 ) -> Result<(), Error> {
     let Engines { kv, log } = engines;
-    let regions = remembered(data)?;
+    let regions = recorded_first_regions(data)?;
     let Some(first) = regions.first() else { return Ok(()) };
-    // The whole key space is registered for this store. How it is cut becomes known from the
+    // The whole key space is registered for this store. How it is split becomes known from the
     // regions' leaders.
     let whole = Region { range: KeyRange::all(), ..first.clone() };
     match placement.bootstrap(store.clone(), &whole).await {
@@ -319,10 +321,10 @@ mod tests {
         }
 
         fn begun(&self) -> Vec<Region> {
-            remembered(&self.data).expect("it can be read")
+            recorded_first_regions(&self.data).expect("it can be read")
         }
 
-        async fn go_on(&self, placement: &PlacementClient) {
+        async fn resume(&self, placement: &PlacementClient) {
             first_regions(&self.data, placement, &self.store, &self.engines)
                 .await
                 .expect("the start goes on");
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_first_start_goes_on_after_a_crash_between_any_two_steps() {
+    async fn a_first_start_resumes_after_a_crash_between_any_two_steps() {
         let root = tempfile::tempdir().expect("a directory");
         let node = Node::builder()
             .data_dir(root.path())
@@ -364,22 +366,22 @@ mod tests {
             &regions[1],
         )
         .expect("it is written");
-        first.go_on(placement).await;
+        first.resume(placement).await;
         for region in &regions {
             assert_eq!(first.on_disk(region), Some(RegionState::Normal(region.clone())));
         }
         // All steps but the removal of the file are done. Meanwhile a region has changed.
-        remember(&first.data, &regions).expect("it is written");
+        record_first_regions(&first.data, &regions).expect("it is written");
         let smaller = KeyRange::new(Bytes::new(), Some("m".into())).expect("a range");
         let later = Region { range: smaller, ..regions[0].clone() };
         bootstrap_region(&first.engines.kv, &first.engines.log, StoreId(first.store.id), &later)
             .expect("it is written");
-        first.go_on(placement).await;
+        first.resume(placement).await;
         assert_eq!(first.on_disk(&regions[0]), Some(RegionState::Normal(later)));
 
         // The slower store makes no regions.
         let theirs = second.begun();
-        second.go_on(placement).await;
+        second.resume(placement).await;
         assert!(theirs.iter().all(|region| second.on_disk(region).is_none()));
         node.stop().await;
     }

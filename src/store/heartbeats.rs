@@ -1,4 +1,5 @@
-//! A store's reports to placement, and placement's orders to the store.
+//! Store and region heartbeats. Reports flow from a store to placement, and scheduling commands
+//! flow back. A command that no longer fits its region is dropped.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,11 +19,11 @@ use tokio::task::JoinSet;
 
 use super::http::DiskSpace;
 use super::outbox::{MAX_WAITING_REPORTS, Report};
-use super::split_checker::{Cause, SplitChecker};
+use super::split_checker::{SplitCause, SplitChecker};
 use super::stale_peers;
 
 /// How often a store reports that it is alive.
-const STORE_HEARTBEAT: Duration = Duration::from_secs(5);
+const STORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a store reports nothing more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,15 +36,16 @@ pub enum Ended {
 
 /// Repeated failures of a store's calls to placement.
 #[derive(Default)]
-struct Faults {
+struct Failures {
     heartbeats: Mutex<Repeated>,
     splits: Mutex<Repeated>,
-    orders: Mutex<Repeated>,
+    commands: Mutex<Repeated>,
 }
 
-/// Carries reports and orders until the store stops, or has left the cluster, or the task is aborted.
-/// `space` returns how full the store's disk is. `durable_state` is the one with which the store introduced
-/// itself to placement. `split_checker` cuts the regions that are too large or have too many requests.
+/// Carries reports and scheduling commands until the store stops, or has left the cluster, or the
+/// task is aborted. `space` returns how full the store's disk is. `durable_state` is the one with
+/// which the store registered with placement. `split_checker` splits the regions that are too large
+/// or have too many requests.
 pub async fn run(
     store: StoreHandle,
     placement: PlacementClient,
@@ -55,22 +57,22 @@ pub async fn run(
     let (outgoing, stream) = mpsc::channel(MAX_WAITING_REPORTS);
     let reporter = store.clone();
     // A new leader of placement knows no regions.
-    let mut orders = placement.region_heartbeats(stream, move || reporter.report_all());
+    let mut commands = placement.region_heartbeats(stream, move || reporter.report_all());
     let started = store.clock().wall_s();
-    let faults = Arc::new(Faults::default());
-    let mut alive = tokio::time::interval(STORE_HEARTBEAT);
+    let failures = Arc::new(Failures::default());
+    let mut alive = tokio::time::interval(STORE_HEARTBEAT_INTERVAL);
     // These tasks end with this one, because no one needs reports of a store that has ended.
-    let mut saying = JoinSet::new();
-    let (strays, waiting) = mpsc::channel(stale_peers::MAX_WAITING_STRAYS);
-    saying.spawn(stale_peers::run(store.clone(), placement.clone(), waiting));
+    let mut tasks = JoinSet::new();
+    let (lookups, waiting) = mpsc::channel(stale_peers::MAX_WAITING_LOOKUPS);
+    tasks.spawn(stale_peers::run(store.clone(), placement.clone(), waiting));
     let left = Arc::new(Notify::new());
-    // A store that stops because its data is damaged no longer reports regions. But as long as its
-    // node lives it reports the damage.
-    let (mut reporting, mut damaged) = (true, false);
+    // A store that stops because its data is corrupt no longer reports regions. But as long as its
+    // node lives it reports the corruption.
+    let (mut reporting, mut is_corrupt) = (true, false);
     loop {
         tokio::select! {
-            _ = store.wait_for_corruption(), if !damaged => {
-                damaged = true;
+            _ = store.wait_for_corruption(), if !is_corrupt => {
+                is_corrupt = true;
                 alive.reset_immediately();
             }
             () = store.disk_changed() => alive.reset_immediately(),
@@ -82,33 +84,33 @@ pub async fn run(
                     let _ = outgoing.try_send(*report);
                 }
                 Some(Report::Split(regions)) => {
-                    let (placement, faults) = (placement.clone(), Arc::clone(&faults));
+                    let (placement, failures) = (placement.clone(), Arc::clone(&failures));
                     tokio::spawn(async move {
                         // The leaders' own reports contain the same a little later.
                         if let Err(error) = placement.report_batch_split(&regions).await
-                            && let Some(times) = faults.splits.lock().failed(Instant::now())
+                            && let Some(times) = failures.splits.lock().failed(Instant::now())
                         {
                             tracing::info!(times, %error, "a split could not be reported");
                         }
                     });
                 }
-                Some(Report::ToBeCut(cause)) => {
-                    if let Some(splitting) = split_checker.cut(cause) {
-                        saying.spawn(splitting);
+                Some(Report::SplitCheck(cause)) => {
+                    if let Some(splitting) = split_checker.schedule(cause) {
+                        tasks.spawn(splitting);
                     }
                 }
-                Some(Report::Stray(region)) => _ = strays.try_send(region),
+                Some(Report::StalePeer(region)) => _ = lookups.try_send(region),
                 None if store.corruption().is_some() => reporting = false,
                 None => return Ended::Stopped,
             },
-            order = orders.recv() => match order {
-                // The store is to find out where.
+            command = commands.recv() => match command {
+                // The store is to find the split key.
                 Some(SchedulingCommand { region, action: Action::Halve, .. }) => {
-                    if let Some(splitting) = split_checker.cut(Cause::Asked(region)) {
-                        saying.spawn(splitting);
+                    if let Some(splitting) = split_checker.schedule(SplitCause::Manual(region)) {
+                        tasks.spawn(splitting);
                     }
                 }
-                Some(order) => carry_out(&store, &split_checker, order, &faults),
+                Some(command) => execute_command(&store, &split_checker, command, &failures),
                 None => return Ended::Stopped,
             },
             _ = alive.tick() => {
@@ -117,31 +119,31 @@ pub async fn run(
                     esker_generation: durable_state.generation,
                     ..statistics(&store, space(), started)
                 };
-                while saying.try_join_next().is_some() {}
-                let (faults, left) = (Arc::clone(&faults), Arc::clone(&left));
-                saying.spawn(say_alive(placement.clone(), stats, faults, left));
+                while tasks.try_join_next().is_some() {}
+                let (failures, left) = (Arc::clone(&failures), Arc::clone(&left));
+                tasks.spawn(send_store_heartbeat(placement.clone(), stats, failures, left));
             }
         }
     }
 }
 
-async fn say_alive(
+async fn send_store_heartbeat(
     placement: PlacementClient,
     stats: StoreStats,
-    faults: Arc<Faults>,
+    failures: Arc<Failures>,
     left: Arc<Notify>,
 ) {
-    let is_bare = stats.region_count == 0;
-    let heard = placement.store_heartbeat(stats).await;
-    let (mut heartbeats, now) = (faults.heartbeats.lock(), Instant::now());
-    match heard {
+    let is_empty = stats.region_count == 0;
+    let response = placement.store_heartbeat(stats).await;
+    let (mut heartbeats, now) = (failures.heartbeats.lock(), Instant::now());
+    match response {
         Ok(_) => {
             if let Some(over) = heartbeats.recovered(now) {
                 tracing::warn!(times = over.times, after = ?over.lasted, "placement takes the store's heartbeats again");
             }
         }
         // An operator had it emptied. It has no replica, and makes no promise to anybody.
-        Err(ClientError::PlacementRefused { kind: ErrorType::StoreTombstone, .. }) if is_bare => {
+        Err(ClientError::PlacementRefused { kind: ErrorType::StoreTombstone, .. }) if is_empty => {
             left.notify_one();
         }
         // Two processes that run as the same store would vote twice. And regions that were
@@ -183,7 +185,7 @@ fn statistics(store: &StoreHandle, space: DiskSpace, started: u64) -> StoreStats
         esker_damage: store.corruption().unwrap_or_default().to_owned(),
         esker_log_write_us: store.log_latency().map_or(0, micros),
         interval: Some(TimeInterval {
-            start_timestamp: now_s.saturating_sub(STORE_HEARTBEAT.as_secs()),
+            start_timestamp: now_s.saturating_sub(STORE_HEARTBEAT_INTERVAL.as_secs()),
             end_timestamp: now_s,
         }),
         ..Default::default()
@@ -195,10 +197,10 @@ fn micros(latency: Duration) -> u64 {
     u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1)
 }
 
-/// Whether this change of the region is one that placement orders. A voter is made of a learner, so
-/// that an absent peer never counts for a majority. A witness is new, and the region's leader sees to it
-/// that the others can decide without it. And a peer stays on its store.
-fn may_be_ordered(region: &Region, change: PeerChange) -> bool {
+/// Whether this change of the region is one that placement may command. A voter is made of a
+/// learner, so that an absent peer never counts for a majority. A witness is new, and the region's
+/// leader ensures that the others can decide without it. And a peer stays on its store.
+fn is_valid_change(region: &Region, change: PeerChange) -> bool {
     let known = region.peer(change.location().peer);
     let is_here = known.is_some_and(|known| known.store == change.location().store);
     match change {
@@ -208,22 +210,22 @@ fn may_be_ordered(region: &Region, change: PeerChange) -> bool {
     }
 }
 
-/// Carries out an order. An order is advice: one that no longer fits the region is dropped, and
-/// placement sees the region's state in the next report.
-fn carry_out(
+/// Executes a scheduling command. A command is advice: one that no longer fits the region is
+/// dropped, and placement sees the region's state in the next report.
+fn execute_command(
     store: &StoreHandle,
     split_checker: &SplitChecker,
-    order: SchedulingCommand,
-    faults: &Arc<Faults>,
+    command: SchedulingCommand,
+    failures: &Arc<Failures>,
 ) {
-    let SchedulingCommand { region, epoch, action, .. } = order;
+    let SchedulingCommand { region, epoch, action, .. } = command;
     let Some(known) = store.delegates().get(region).map(|region| region.descriptor()) else {
         return;
     };
     let admin = match action {
-        // The store looks where to cut it, and then has it cut like any region with much load.
+        // The store samples it for a split key, and then splits it like any region with much load.
         Action::Divide => return store.request_load_split(region, epoch),
-        // The region has to be read for that, which the cutter does.
+        // The region has to be read for that, which the split checker does.
         Action::Halve => return,
         Action::Split(keys) => {
             tokio::spawn(split_region(
@@ -231,29 +233,29 @@ fn carry_out(
                 region,
                 epoch,
                 keys,
-                Arc::clone(faults),
+                Arc::clone(failures),
             ));
             return;
         }
         Action::TransferLeader(to) => Admin::TransferLeader(Some(to.peer)),
         Action::ChangePeers(changes) => {
-            if !changes.iter().all(|change| may_be_ordered(&known, *change)) {
-                tracing::debug!(%region, "an order that does not fit the region");
+            if !changes.iter().all(|change| is_valid_change(&known, *change)) {
+                tracing::debug!(%region, "a scheduling command that does not fit the region");
                 return;
             }
             Admin::ChangePeers(changes)
         }
         Action::Merge(into) => Admin::Merge { into },
     };
-    let (store, faults) = (store.clone(), Arc::clone(faults));
+    let (store, failures) = (store.clone(), Arc::clone(failures));
     tokio::spawn(async move {
         match store.admin(region, epoch, admin.clone()).await {
-            Ok(_) => tracing::info!(%region, order = ?admin, "done"),
-            // The order came twice, or too late.
+            Ok(_) => tracing::info!(%region, command = ?admin, "done"),
+            // The command came twice, or too late.
             Err(RequestError::EpochNotMatch { .. } | RequestError::ServerIsBusy { .. }) => {}
             Err(error) => {
-                if let Some(times) = faults.orders.lock().failed(Instant::now()) {
-                    tracing::info!(%region, order = ?admin, times, %error, "order not carried out");
+                if let Some(times) = failures.commands.lock().failed(Instant::now()) {
+                    tracing::info!(%region, command = ?admin, times, %error, "scheduling command not executed");
                 }
             }
         }
@@ -265,17 +267,17 @@ async fn split_region(
     region: RegionId,
     epoch: Epoch,
     keys: Vec<Bytes>,
-    faults: Arc<Faults>,
+    failures: Arc<Failures>,
 ) {
     let count = keys.len();
     match split_checker.split(region, epoch, keys, SplitReason::Admin).await {
         Ok(_) => tracing::info!(%region, keys = count, "split, as placement asked"),
         Err(StorageError::Region(error @ RequestError::Split { .. })) => {
-            if let Some(times) = faults.orders.lock().failed(Instant::now()) {
+            if let Some(times) = failures.commands.lock().failed(Instant::now()) {
                 tracing::info!(times, %error, "not split, although placement asked");
             }
         }
-        // The order came twice or too late. Placement asks again.
+        // The command came twice or too late. Placement asks again.
         Err(error) => tracing::debug!(%region, keys = count, ?error, "not split"),
     }
 }

@@ -1,4 +1,4 @@
-//! The pages of a node: its metrics and its state, for programs and for curl.
+//! The HTTP endpoints of a node: its metrics and its status, for programs and for curl.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};

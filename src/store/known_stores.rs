@@ -1,9 +1,9 @@
-//! Which stores the cluster has, in a form that a worker can read in the middle of its turn.
+//! A cache of the cluster's store ids, in a form that a worker can read in the middle of its turn.
 //!
-//! The answer comes from a list that placement returned. A store that is not in the list is looked
-//! for in the background, and refused until it is found. It will send its messages again. However
-//! many unknown stores send messages, placement is asked for its list at most once in
-//! [`ASK_EVERY`], and of these stores only the last few are remembered for which it was asked.
+//! It holds a list that placement returned. A store that is not in the list is looked up in the
+//! background, and refused until it is found. It will send its messages again. However many unknown
+//! stores send messages, placement is asked for its list at most once in [`MIN_REFRESH_INTERVAL`],
+//! and of these stores only the last few are remembered for which it was asked.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -17,15 +17,15 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// The shortest time between two questions to placement.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+/// The shortest time between two queries to placement.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Stores that are remembered because placement does not know them.
-const MAX_STRANGERS: usize = 16;
+const MAX_UNKNOWN_STORES: usize = 16;
 
 /// Where the list comes from.
 pub trait StoreList: Send + Sync + 'static {
-    /// All stores except those that have left for good.
+    /// All stores except those that have left permanently.
     fn stores(&self) -> BoxFuture<'static, Result<Vec<Store>, ClientError>>;
 }
 
@@ -47,11 +47,11 @@ pub struct KnownStores {
 #[derive(Default)]
 struct Inner {
     known: HashSet<u64>,
-    /// When placement was last asked. While `asking`, it has not answered yet.
-    asked: Option<Instant>,
-    asking: bool,
+    /// When placement was last asked. While `is_refreshing`, it has not responded yet.
+    refreshed_at: Option<Instant>,
+    is_refreshing: bool,
     /// The last stores for which it was asked, and which it did not know.
-    strangers: VecDeque<u64>,
+    unknown: VecDeque<u64>,
 }
 
 impl KnownStores {
@@ -59,41 +59,42 @@ impl KnownStores {
     pub fn of(list: impl StoreList) -> Self {
         let stores =
             KnownStores { list: Arc::new(list), runtime: Handle::current(), inner: Arc::default() };
-        stores.look(None);
+        stores.refresh(None);
         stores
     }
 
     /// Whether the store was in the list that placement returned last. Never blocks.
-    pub fn knows(&self, store: StoreId) -> bool {
+    pub fn check_known(&self, store: StoreId) -> bool {
         let known = self.inner.lock().known.contains(&store.0);
         if !known {
-            self.look(Some(store));
+            self.refresh(Some(store));
         }
         known
     }
 
     /// Whether placement was asked for this store since it spoke, and did not know it. Never blocks.
     pub fn is_confirmed_unknown(&self, store: StoreId) -> bool {
-        self.inner.lock().strangers.contains(&store.0)
+        self.inner.lock().unknown.contains(&store.0)
     }
 
     /// Asks for the list, because of a store that is not in it.
-    fn look(&self, missing: Option<StoreId>) {
+    fn refresh(&self, missing: Option<StoreId>) {
         {
             let mut inner = self.inner.lock();
-            let recently = inner.asked.is_some_and(|asked| asked.elapsed() < ASK_EVERY);
-            if inner.asking || recently {
+            let recently =
+                inner.refreshed_at.is_some_and(|asked| asked.elapsed() < MIN_REFRESH_INTERVAL);
+            if inner.is_refreshing || recently {
                 return;
             }
-            (inner.asked, inner.asking) = (Some(Instant::now()), true);
+            (inner.refreshed_at, inner.is_refreshing) = (Some(Instant::now()), true);
         }
-        let (answer, inner) = (self.list.stores(), self.inner.clone());
+        let (response, inner) = (self.list.stores(), self.inner.clone());
         self.runtime.spawn(async move {
-            let answer = answer.await;
+            let response = response.await;
             let mut inner = inner.lock();
-            debug_assert!(inner.asking, "one query is in flight at a time");
-            inner.asking = false;
-            match answer {
+            debug_assert!(inner.is_refreshing, "one query is in flight at a time");
+            inner.is_refreshing = false;
+            match response {
                 Ok(stores) => inner.learn(stores, missing),
                 // The stores of the last list stay known.
                 Err(error) => {
@@ -109,16 +110,15 @@ impl Inner {
     fn learn(&mut self, stores: Vec<Store>, missing: Option<StoreId>) {
         self.known = stores.into_iter().map(|store| store.id).collect();
         let known = &self.known;
-        self.strangers
-            .retain(|stranger| !known.contains(stranger) && Some(StoreId(*stranger)) != missing);
-        if let Some(stranger) = missing.filter(|missing| !known.contains(&missing.0)) {
-            self.strangers.push_back(stranger.0);
+        self.unknown.retain(|id| !known.contains(id) && Some(StoreId(*id)) != missing);
+        if let Some(id) = missing.filter(|missing| !known.contains(&missing.0)) {
+            self.unknown.push_back(id.0);
         }
-        if self.strangers.len() > MAX_STRANGERS {
-            self.strangers.pop_front();
+        if self.unknown.len() > MAX_UNKNOWN_STORES {
+            self.unknown.pop_front();
         }
-        debug_assert!(self.strangers.len() <= MAX_STRANGERS);
-        debug_assert!(self.strangers.iter().all(|store| !self.known.contains(store)));
+        debug_assert!(self.unknown.len() <= MAX_UNKNOWN_STORES);
+        debug_assert!(self.unknown.iter().all(|store| !self.known.contains(store)));
     }
 }
 
@@ -134,56 +134,56 @@ mod tests {
     struct List {
         asked: Arc<AtomicUsize>,
         stores: Arc<Mutex<Vec<u64>>>,
-        answered: Arc<Notify>,
+        responded: Arc<Notify>,
     }
 
     impl StoreList for List {
         fn stores(&self) -> BoxFuture<'static, Result<Vec<Store>, ClientError>> {
             self.asked.fetch_add(1, Ordering::SeqCst);
             let ids = self.stores.lock().clone();
-            let answered = self.answered.clone();
+            let responded = self.responded.clone();
             Box::pin(async move {
-                answered.notify_one();
+                responded.notify_one();
                 Ok(ids.into_iter().map(|id| Store { id, ..Store::default() }).collect())
             })
         }
     }
 
     #[tokio::test]
-    async fn a_burst_of_strangers_asks_placement_once_and_a_new_store_is_found() {
+    async fn a_burst_of_unknown_stores_asks_placement_once_and_a_new_store_is_found() {
         let list = List::default();
         list.stores.lock().push(1);
         let known = KnownStores::of(list.clone());
-        list.answered.notified().await;
-        while !known.knows(StoreId(1)) {
+        list.responded.notified().await;
+        while !known.check_known(StoreId(1)) {
             tokio::task::yield_now().await;
         }
-        for stranger in 1_000..100_000 {
-            assert!(!known.knows(StoreId(stranger)));
+        for id in 1_000..100_000 {
+            assert!(!known.check_known(StoreId(id)));
         }
         let asked = list.asked.load(Ordering::SeqCst);
-        assert!(asked <= 2, "a burst of strangers asked placement {asked} times");
-        assert_eq!(known.inner.lock().known.len(), 1, "strangers were remembered");
+        assert!(asked <= 2, "a burst of unknown stores asked placement {asked} times");
+        assert_eq!(known.inner.lock().known.len(), 1, "unknown stores were cached");
         list.stores.lock().push(2);
         // The store's messages come again and again.
-        while !known.knows(StoreId(2)) {
+        while !known.check_known(StoreId(2)) {
             tokio::task::yield_now().await;
         }
-        assert!(known.knows(StoreId(1)));
+        assert!(known.check_known(StoreId(1)));
     }
 
     #[tokio::test]
-    async fn a_store_is_a_stranger_only_when_placement_was_asked_for_it_and_does_not_know_it() {
+    async fn a_store_is_confirmed_unknown_only_after_a_query_to_placement() {
         let (list, store) = (List::default(), StoreId(7));
         let known = KnownStores::of(list.clone());
-        list.answered.notified().await;
-        assert!(!known.knows(store) && !known.is_confirmed_unknown(store), "it may be new");
+        list.responded.notified().await;
+        assert!(!known.check_known(store) && !known.is_confirmed_unknown(store), "it may be new");
         while !known.is_confirmed_unknown(store) {
-            assert!(!known.knows(store));
+            assert!(!known.check_known(store));
             tokio::task::yield_now().await;
         }
         list.stores.lock().push(store.0);
-        while !known.knows(store) {
+        while !known.check_known(store) {
             tokio::task::yield_now().await;
         }
         assert!(!known.is_confirmed_unknown(store));

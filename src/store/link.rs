@@ -1,4 +1,4 @@
-//! How the requests of a store reach the rest of its cluster.
+//! The cluster link, by which a store's requests reach placement and the other stores.
 
 use esker_client::{KvClient, PlacementClient, TxnClient};
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
@@ -16,7 +16,7 @@ impl ClusterLink {
     }
 }
 
-fn asked<'a, T, E: ToString>(
+fn request_future<'a, T, E: ToString>(
     call: impl Future<Output = Result<T, E>> + Send + 'a,
 ) -> ClusterFuture<'a, T> {
     Box::pin(async { call.await.map_err(|error| error.to_string()) })
@@ -24,7 +24,7 @@ fn asked<'a, T, E: ToString>(
 
 impl Cluster for ClusterLink {
     fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
-        asked(async move {
+        request_future(async move {
             self.0.placement().ask_batch_split(&region, count, SplitReason::Admin).await
         })
     }
@@ -32,9 +32,9 @@ impl Cluster for ClusterLink {
     fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)> {
         Box::pin(async move {
             let placement = self.0.placement();
-            let mut found = asked(placement.region_by_key(key.clone())).await?;
+            let mut found = request_future(placement.region_by_key(key.clone())).await?;
             if below && found.as_ref().is_some_and(|found| *found.region.range.start() == key) {
-                found = asked(placement.previous_region(key)).await?;
+                found = request_future(placement.previous_region(key)).await?;
             }
             let led = found.and_then(|found| Some((found.region, found.leader?.store)));
             led.ok_or_else(|| "placement knows no leader for the key".to_owned())
@@ -42,32 +42,32 @@ impl Cluster for ClusterLink {
     }
 
     fn timestamps(&self, count: u32) -> ClusterFuture<'_, Timestamp> {
-        asked(self.0.placement().tso(count))
+        request_future(self.0.placement().tso(count))
     }
 
     fn check_txn_status(
         &self,
         request: CheckTxnStatusRequest,
     ) -> ClusterFuture<'_, CheckTxnStatusResponse> {
-        asked(async { TxnClient::new(self.0.clone()).check_txn_status(request).await })
+        request_future(async { TxnClient::new(self.0.clone()).check_txn_status(request).await })
     }
 
     fn safe_point(&self) -> ClusterFuture<'_, Timestamp> {
-        asked(async { self.0.placement().gc_safe_point().await.map(Timestamp) })
+        request_future(async { self.0.placement().gc_safe_point().await.map(Timestamp) })
     }
 
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
-        asked(async {
+        request_future(async {
             let stores = self.0.placement().get_stores(true).await;
             stores.map(|stores| stores.iter().map(|store| StoreId(store.id)).collect())
         })
     }
 
     fn end_async_commit(&self, lock: LockInfo) -> ClusterFuture<'_, ()> {
-        asked(async { TxnClient::new(self.0.clone()).evict(lock).await })
+        request_future(async { TxnClient::new(self.0.clone()).evict(lock).await })
     }
 
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {
-        asked(self.0.send_to_store(store, request))
+        request_future(self.0.send_to_store(store, request))
     }
 }

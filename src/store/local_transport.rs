@@ -1,4 +1,5 @@
-//! Stores of one cluster in one process: what one of them sends to another is a function call.
+//! The local transport between stores of one cluster in one process. Raft messages flow through it
+//! as function calls.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ struct LocalStore {
     handle: Arc<StoreHandle>,
 }
 
-/// A store's place among its neighbours, which ends when this is dropped.
+/// A store's attachment to the local transport, which ends when this is dropped.
 #[derive(Debug)]
 pub struct Attachment {
     local_transport: LocalTransport,
@@ -56,7 +57,7 @@ impl LocalTransport {
             self.0.read().iter().find(|one| one.is(cluster, to)).map(|one| one.handle.clone());
         match found {
             Some(handle) => {
-                // Without the lock: it may answer at once, by the same way.
+                // Without the lock: it may respond at once, by the same way.
                 handle.local_raft_messages(messages);
                 Ok(())
             }

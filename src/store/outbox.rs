@@ -1,4 +1,4 @@
-//! What leaves a store of this node: messages through the transport, reports through a channel.
+//! A store's outbox. Messages leave through the transport, and reports through a channel.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::known_stores::KnownStores;
 use super::local_transport::LocalTransport;
-use super::split_checker::Cause;
+use super::split_checker::SplitCause;
 use crate::placement_member::registry::MemberRegistry;
 
 /// Reports that may wait for placement. A report that does not fit is made again later.
@@ -26,9 +26,9 @@ pub enum Report {
     Region(Box<RegionReport>),
     Split(Vec<Region>),
     /// Not for placement, but for the store's own [`SplitChecker`](super::split_checker::SplitChecker).
-    ToBeCut(Cause),
+    SplitCheck(SplitCause),
     /// A replica whose region is to be [looked up](super::stale_peers).
-    Stray(RegionId),
+    StalePeer(RegionId),
 }
 
 /// The peer that leads a region, for tasks that wait for it.
@@ -61,23 +61,23 @@ impl ReportSink {
     }
 
     pub fn region_oversized(&self, region: RegionId) {
-        self.to_be_cut(Cause::Size(region));
+        self.request_split_check(SplitCause::Size(region));
     }
 
     pub fn region_hot(&self, hot: HotRegion) {
-        self.to_be_cut(Cause::Load(hot));
+        self.request_split_check(SplitCause::Load(hot));
     }
 
-    /// The placement driver's own region is never cut.
-    fn to_be_cut(&self, cause: Cause) {
+    /// The placement driver's own region is never split.
+    fn request_split_check(&self, cause: SplitCause) {
         if let ReportSink::Placement(reports, _) = self {
-            let _ = reports.try_send(Report::ToBeCut(cause));
+            let _ = reports.try_send(Report::SplitCheck(cause));
         }
     }
 
     pub fn replica_may_be_stale(&self, region: RegionId) {
         if let ReportSink::Placement(reports, _) = self {
-            let _ = reports.try_send(Report::Stray(region));
+            let _ = reports.try_send(Report::StalePeer(region));
         }
     }
 
@@ -89,7 +89,7 @@ impl ReportSink {
 
     pub fn knows_store(&self, store: StoreId) -> bool {
         match self {
-            ReportSink::Placement(_, stores) => stores.knows(store),
+            ReportSink::Placement(_, stores) => stores.check_known(store),
             ReportSink::Member(_) => crate::placement_member::state::is_member_store(store),
         }
     }
@@ -133,8 +133,8 @@ impl Outbox for NodeOutbox {
                 continue;
             };
             let batch = batch.into_iter().map(Envelope::into_wire).collect();
-            // A full queue means that the other store receives less than it is sent. What finds no
-            // room is lost.
+            // A full queue means that the other store receives less than it is sent. What does not
+            // fit is dropped.
             let _ = self.transport.send(store.0, batch);
         }
     }

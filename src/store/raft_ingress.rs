@@ -1,4 +1,5 @@
-//! What comes in from other stores, passed to the store that it is for.
+//! Raft ingress. Messages and snapshots flow in from other stores, and out to the store that they
+//! are for.
 //!
 //! A node may hold two stores: its data store, and the small store on which its placement member
 //! keeps its state. Both use one port, and the store id distinguishes them.
@@ -17,7 +18,7 @@ use esker_rpc::proto::esker::{RaftMessage, SnapshotHead, SnapshotTail};
 use esker_rpc::transport::{RaftHandler, RaftTransport, SnapshotBusy, SnapshotError, SnapshotSink};
 use parking_lot::RwLock;
 
-struct Local {
+struct Destination {
     cluster: u64,
     handle: StoreHandle,
     transport: RaftTransport,
@@ -27,7 +28,7 @@ struct Local {
 /// The stores of this node.
 #[derive(Default)]
 pub struct RaftIngress {
-    stores: RwLock<HashMap<u64, Arc<Local>>>,
+    stores: RwLock<HashMap<u64, Arc<Destination>>>,
     received: AtomicU64,
 }
 
@@ -42,7 +43,9 @@ impl RaftIngress {
         snapshots: PathBuf,
     ) {
         let id = handle.store_id().0;
-        self.stores.write().insert(id, Arc::new(Local { cluster, handle, transport, snapshots }));
+        self.stores
+            .write()
+            .insert(id, Arc::new(Destination { cluster, handle, transport, snapshots }));
     }
 
     /// Stops accepting messages for this store.
@@ -55,7 +58,7 @@ impl RaftIngress {
         self.stores.write().clear();
     }
 
-    fn store(&self, id: u64) -> Option<Arc<Local>> {
+    fn store(&self, id: u64) -> Option<Arc<Destination>> {
         self.stores.read().get(&id).cloned()
     }
 }
@@ -106,7 +109,7 @@ impl RaftHandler for RaftIngress {
 
 /// One snapshot that is being received.
 struct Incoming {
-    local: Arc<Local>,
+    local: Arc<Destination>,
     message: RaftMessage,
     receiver: SnapshotReceiver,
 }

@@ -1,7 +1,8 @@
-//! How a store that has lost synced writes of its log comes back: as a new store, without a vote.
+//! The rejoin protocol, by which a store that has lost synced writes of its log comes back as a new
+//! store, without a vote.
 //!
-//! The store has forgotten entries, terms, votes and journal notes, and cannot know which. So none
-//! of its peers ever speaks again (the remedy of *Paxos Made Live*, §5.1):
+//! The store has forgotten entries, terms, votes and journal records, and cannot know which. So
+//! none of its peers ever speaks again (the remedy of *Paxos Made Live*, §5.1):
 //!
 //! ```text
 //! wait until each of its regions has a quorum without it → placement removes the store
@@ -33,7 +34,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
-/// [Introduces](bootstrap::register) the store in `data`, or a new one in its place if its log has
+/// [Registers](bootstrap::register) the store in `data`, or a new one in its place if its log has
 /// lost synced writes. Waits for as long as a region lacks a quorum without the old store.
 ///
 /// # Errors
@@ -76,7 +77,7 @@ pub async fn register_or_rejoin(
         Err(Refusal::NoQuorum(region)) => {
             let reason = format!(
                 "it {loss}; region {region} has no quorum without store {store}, so the data is \
-                 kept: put an intact copy of the log back, or give the store up with `esker region \
+                 kept: put an intact copy of the log back, or declare the store lost with `esker region \
                  recover`"
             );
             return Err(EngineError::Open { engine: EngineName::Log, dir: log, reason }.into());
@@ -164,7 +165,7 @@ async fn try_remove(
     confirm_redundancy(admin, store).await?;
     match admin.placement().remove_stores(&[store]).await {
         Ok(()) => Ok(()),
-        // Placement's own words would tell the operator to stop the store, which is this process.
+        // Placement's own words would advise the operator to stop the store, which is this process.
         Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. }) => {
             let reason = "placement removes a store after 10 s without its heartbeats; leave this \
                           node running";
@@ -230,7 +231,7 @@ async fn confirm_region(
     }
     Err(Obstacle::Temporary(format!(
         "region {} has no leader without it yet; check with `esker store list` that the other stores \
-         run, and only if they are lost for good, see `esker region recover --help`",
+         run, and only if they are permanently lost, see `esker region recover --help`",
         region.id
     )))
 }

@@ -1,4 +1,4 @@
-//! Looks how much of the disk is free, for the store on it.
+//! The disk-space monitor, which polls the free space of a store's disk and passes it to the store.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use esker_raftstore::{DiskSpace, StoreHandle};
 use tokio::time::MissedTickBehavior;
 
 /// How often. What is written in between has to fit into the store's reserve.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Tells the store how full its disk is, as `space` returns it, until the store stops.
+/// Notifies the store of how full its disk is, as `space` returns it, until the store stops.
 pub async fn watch(store: StoreHandle, space: impl Fn() -> DiskSpace + Send) {
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !store.is_stopped() {
         store.observe_space(space());
-        looks.tick().await;
+        polls.tick().await;
     }
 }

@@ -1,5 +1,6 @@
-//! Regions that have outgrown their size, or have most of their store's requests, are cut by the store
-//! that leads them. So are those that an operator has cut without a key.
+//! The split checker, which splits the regions that its store leads. A region flows in when it has
+//! outgrown its size, has most of its store's requests, or an operator splits it without a key.
+//! Each region has at most one check in flight.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,50 +19,50 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// To find out where to cut a region takes a read of all its data: one at a time.
-const AT_ONCE: usize = 1;
-/// How long the region may take to be cut where it is known.
-const CUT_WITHIN: Duration = Duration::from_secs(10);
+/// To find out where to split a region takes a read of all its data: one at a time.
+const MAX_CONCURRENT_SIZE_SCANS: usize = 1;
+/// How long the region may take to be split where it is known.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a region is to be cut.
+/// Why a region is to be split.
 #[derive(Debug)]
-pub enum Cause {
-    /// It may have outgrown its size. Where to cut it is yet to be found.
+pub enum SplitCause {
+    /// It may have outgrown its size. Where to split it is yet to be found.
     Size(RegionId),
     /// It has most of its store's requests.
     Load(HotRegion),
     /// An operator asks for it, and does not say where.
-    Asked(RegionId),
+    Manual(RegionId),
 }
 
-/// The parts into which a region is cut when an operator asks for that.
-const ASKED_PARTS: u32 = 2;
+/// The parts into which a region is split when an operator asks for that.
+const MANUAL_SPLIT_PARTS: u32 = 2;
 
-impl Cause {
+impl SplitCause {
     fn region(&self) -> RegionId {
         match self {
-            Cause::Size(region) | Cause::Load(HotRegion { region, .. }) | Cause::Asked(region) => {
-                *region
-            }
+            SplitCause::Size(region)
+            | SplitCause::Load(HotRegion { region, .. })
+            | SplitCause::Manual(region) => *region,
         }
     }
 
-    /// Tells operators that the region was cut, and why.
-    fn tell(&self, parts: usize) {
+    /// Logs and counts that the region was split, and why.
+    fn record_split(&self, parts: usize) {
         let reason = match self {
-            Cause::Size(region) => {
-                tracing::info!(%region, parts, "cut, because it had grown too large");
+            SplitCause::Size(region) => {
+                tracing::info!(%region, parts, "split, because it had grown too large");
                 "size"
             }
-            Cause::Load(HotRegion { region, key, requests, percent, .. }) => {
+            SplitCause::Load(HotRegion { region, key, requests, percent, .. }) => {
                 tracing::info!(
                     %region, parts, requests, percent, key = %display_key(key),
-                    "cut, because it had most of its store's requests"
+                    "split, because it had most of its store's requests"
                 );
                 "load"
             }
-            Cause::Asked(region) => {
-                tracing::info!(%region, parts, "cut, because an operator asked for it");
+            SplitCause::Manual(region) => {
+                tracing::info!(%region, parts, "split, because an operator asked for it");
                 "asked"
             }
         };
@@ -71,21 +72,27 @@ impl Cause {
     }
 }
 
-/// Cuts regions. Cheap to clone.
+/// Splits regions. Cheap to clone.
 #[derive(Clone)]
 pub struct SplitChecker {
     storage: Storage,
     placement: PlacementClient,
-    turn: Arc<Semaphore>,
-    /// Regions that are being looked at, or wait for that.
-    under_way: Arc<Mutex<HashSet<RegionId>>>,
+    scan_permits: Arc<Semaphore>,
+    /// Regions that are being checked, or wait for that.
+    in_flight: Arc<Mutex<HashSet<RegionId>>>,
     on_one_thread: bool,
 }
 
 impl SplitChecker {
     pub fn new(storage: Storage, placement: PlacementClient) -> SplitChecker {
-        let turn = Arc::new(Semaphore::new(AT_ONCE));
-        SplitChecker { storage, placement, turn, under_way: Arc::default(), on_one_thread: false }
+        let scan_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SIZE_SCANS));
+        SplitChecker {
+            storage,
+            placement,
+            scan_permits,
+            in_flight: Arc::default(),
+            on_one_thread: false,
+        }
     }
 
     /// Reads on the calling thread, for a simulator that has only one.
@@ -95,42 +102,42 @@ impl SplitChecker {
         SplitChecker { on_one_thread: true, ..self }
     }
 
-    /// Cuts a region; nothing if that is under way. The store says so again for as long as there is
-    /// cause: so what fails is tried again.
-    pub fn cut(&self, cause: Cause) -> Option<impl Future<Output = ()> + Send + 'static> {
+    /// Returns the task that splits a region; nothing if one is in flight. The store says so again
+    /// for as long as there is cause: so what fails is tried again.
+    pub fn schedule(&self, cause: SplitCause) -> Option<impl Future<Output = ()> + Send + 'static> {
         let region = cause.region();
-        if !self.under_way.lock().insert(region) {
+        if !self.in_flight.lock().insert(region) {
             return None;
         }
         let split_checker = self.clone();
         Some(async move {
-            match split_checker.cut_now(&cause).await {
-                Ok(Some(parts)) => cause.tell(parts),
+            match split_checker.check_and_split(&cause).await {
+                Ok(Some(parts)) => cause.record_split(parts),
                 Ok(None) => {}
-                // A change of members may be under way, or another store lead by now.
-                Err(error) => tracing::debug!(?cause, %error, "not cut"),
+                // A change of members may be in flight, or another store lead by now.
+                Err(error) => tracing::debug!(?cause, %error, "not split"),
             }
-            let was_in_flight = split_checker.under_way.lock().remove(&region);
+            let was_in_flight = split_checker.in_flight.lock().remove(&region);
             debug_assert!(was_in_flight, "a region has one split check at a time");
         })
     }
 
-    /// Returns the number of parts, or nothing where there was nothing to cut.
-    async fn cut_now(&self, cause: &Cause) -> Result<Option<usize>, String> {
+    /// Returns the number of parts, or nothing where there was nothing to split.
+    async fn check_and_split(&self, cause: &SplitCause) -> Result<Option<usize>, String> {
         let region = cause.region();
         let (reason, (epoch, keys)) = match cause {
-            Cause::Size(_) | Cause::Asked(_) => {
+            SplitCause::Size(_) | SplitCause::Manual(_) => {
                 let Some(delegate) = self.storage.store().delegates().get(region) else {
                     return Ok(None);
                 };
-                let is_asked = matches!(cause, Cause::Asked(_));
-                let reason = if is_asked { SplitReason::Admin } else { SplitReason::Size };
-                (reason, self.find_keys(delegate, is_asked).await?)
+                let is_manual = matches!(cause, SplitCause::Manual(_));
+                let reason = if is_manual { SplitReason::Admin } else { SplitReason::Size };
+                (reason, self.find_keys(delegate, is_manual).await?)
             }
-            Cause::Load(hot) => (SplitReason::Load, (hot.epoch, vec![hot.key.clone()])),
+            SplitCause::Load(hot) => (SplitReason::Load, (hot.epoch, vec![hot.key.clone()])),
         };
         let Some(known) = self.storage.store().delegates().get(region) else { return Ok(None) };
-        let is_too_large = matches!(cause, Cause::Size(_)) && !keys.is_empty();
+        let is_too_large = matches!(cause, SplitCause::Size(_)) && !keys.is_empty();
         let keys =
             esker_storage::split::split_keys(self.storage.store(), &known.descriptor(), keys);
         if keys.is_empty() {
@@ -139,13 +146,13 @@ impl SplitChecker {
             }
             return Ok(None);
         }
-        // A region that has lost its majority does not answer.
-        let parts = timeout(CUT_WITHIN, self.split(region, epoch, keys, reason)).await;
-        let parts = parts.map_err(|_| format!("no answer within {CUT_WITHIN:?}"))?;
+        // A region that has lost its majority does not respond.
+        let parts = timeout(SPLIT_TIMEOUT, self.split(region, epoch, keys, reason)).await;
+        let parts = parts.map_err(|_| format!("no response within {SPLIT_TIMEOUT:?}"))?;
         parts.map(|parts| Some(parts.len())).map_err(|error| format!("{error:?}"))
     }
 
-    /// Splits a region at these keys, and tells placement the reason.
+    /// Splits a region at these keys, and reports the reason to placement.
     pub async fn split(
         &self,
         region: RegionId,
@@ -162,19 +169,19 @@ impl SplitChecker {
         self.storage.split_with(region, epoch, keys, ids).await
     }
 
-    /// Where to cut the region, and its epoch when the search for that began. One that an operator asks
-    /// for is cut in the middle, however small it is.
+    /// Where to split the region, and its epoch when the search for that began. One that an
+    /// operator asks for is split in the middle, however small it is.
     async fn find_keys(
         &self,
         region: Arc<ReadDelegate>,
-        is_asked: bool,
+        is_manual: bool,
     ) -> Result<(Epoch, Vec<Bytes>), String> {
-        let _turn = self.turn.acquire().await.map_err(|error| error.to_string())?;
+        let _permit = self.scan_permits.acquire().await.map_err(|error| error.to_string())?;
         let (store, epoch) = (self.storage.store().clone(), region.descriptor().epoch);
         let find = move || {
-            if is_asked {
+            if is_manual {
                 store
-                    .middle_keys(&region.descriptor(), ASKED_PARTS)
+                    .middle_keys(&region.descriptor(), MANUAL_SPLIT_PARTS)
                     .map_err(|error| error.to_string())
             } else {
                 store.size_keys(&region).map_err(|error| error.to_string())

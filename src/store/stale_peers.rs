@@ -1,4 +1,5 @@
-//! Placement tells a replica that has long had no leader whom it can ask whether it still is a member.
+//! Stale-peer detection through placement. A replica that has long had no leader flows in, and the
+//! peers that it can ask whether it still is a member flow out.
 //!
 //! It asks the members that it knows. If all of them have left before it did, none knows of its removal.
 //! Placement knows the members of today. It decides nothing here: what it knows may be old, and the replica
@@ -9,16 +10,16 @@ use esker_model::RegionId;
 use esker_raftstore::StoreHandle;
 use tokio::sync::mpsc;
 
-/// Replicas that wait for their look-up. One that finds no room comes again later.
-pub const MAX_WAITING_STRAYS: usize = 1 << 10;
+/// Replicas that wait for their look-up. One that does not fit comes again later.
+pub const MAX_WAITING_LOOKUPS: usize = 1 << 10;
 
 /// Looks the regions up one at a time, so that a store with thousands of them does not storm placement.
 pub async fn run(
     store: StoreHandle,
     placement: PlacementClient,
-    mut strays: mpsc::Receiver<RegionId>,
+    mut lookups: mpsc::Receiver<RegionId>,
 ) {
-    while let Some(region) = strays.recv().await {
+    while let Some(region) = lookups.recv().await {
         if let Err(error) = resolve_members(&store, &placement, region).await {
             tracing::debug!(%region, %error, "the members of a region were not looked up");
         }

@@ -1,4 +1,4 @@
-//! The entrance to a store that may not be open: not yet, or no longer.
+//! The store slot: the request handler for a store that may not be open, not yet or no longer.
 //!
 //! A node serves its port from the beginning, because placement, which the store needs in order to
 //! open, may be behind the same port. And clients in this process may outlive the node, whose data
@@ -14,8 +14,8 @@ use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, ScanQuirk, Stor
 use esker_storage::Storage;
 use tonic::Status;
 
-/// Answers `UNAVAILABLE` while the store is not open. Where clients would take that as final, it
-/// answers that the store does not lead.
+/// Returns `UNAVAILABLE` while the store is not open. Where clients would take that as final, it
+/// responds that the store does not lead.
 #[derive(Default)]
 pub struct StoreSlot {
     service: ArcSwapOption<Storage>,
@@ -51,10 +51,10 @@ impl StoreService for StoreSlot {
     }
 
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
-        let answer = match (&*self.service.load(), request) {
+        let response = match (&*self.service.load(), request) {
             (Some(service), request) => return service.handle(request, caller),
             // Published clients repeat other requests after `UNAVAILABLE`, but not a scan. They get
-            // the answer of an open store that does not lead, and look elsewhere.
+            // the response of an open store that does not lead, and look elsewhere.
             (None, Request::RawScan(scan)) if caller.scans != ScanQuirk::IgnoresRegionErrors => {
                 let region = RegionId(scan.context.map_or(0, |context| context.region_id));
                 let error = RequestError::NotLeader { region, leader: None };
@@ -63,6 +63,6 @@ impl StoreService for StoreSlot {
             }
             (None, _) => Err(not_open()),
         };
-        Box::pin(std::future::ready(answer))
+        Box::pin(std::future::ready(response))
     }
 }

@@ -1,10 +1,10 @@
-//! How a node's memory is shared out.
+//! The memory budget of a node, and its division among caches, memtables and quotas.
 //!
 //! An operator sets one number. Each part of the node has a share of it, and may be set by itself.
 //! A twelfth is for everything that has no bound in bytes, but one in numbers: connections,
 //! regions, tables.
 
-use super::{NodeConfig, SettingError, in_memory};
+use super::{NodeConfig, SettingError, to_usize};
 
 /// The whole is divided into so many shares.
 const TOTAL_SHARES: u64 = 64;
@@ -57,11 +57,11 @@ pub(super) struct Memory {
     pub block_cache: usize,
     pub kv_memtable: usize,
     pub log_memtable: usize,
-    /// Answers that their clients have not read.
+    /// Responses that their clients have not read.
     pub responses: usize,
-    /// Requests that are being received, until they are answered.
+    /// Requests that are being received, until their responses are sent.
     pub large_requests: usize,
-    /// Writes that are not answered.
+    /// Writes that have no response yet.
     pub writes: usize,
     /// Messages of other stores that no worker has taken.
     pub messages: usize,
@@ -85,9 +85,9 @@ impl Memory {
             // Who sets no whole sets it by its parts.
             None => (whole << 20) / TOTAL_SHARES,
         };
-        let shares = |number: u64| in_memory(share * number);
+        let shares = |number: u64| to_usize(share * number);
         let or_set =
-            |set: Option<u64>, number| set.map_or(shares(number), |mib| in_memory(mib << 20));
+            |set: Option<u64>, number| set.map_or(shares(number), |mib| to_usize(mib << 20));
         Memory {
             block_cache: or_set(config.block_cache_mib, BLOCK_CACHE_SHARES),
             kv_memtable: or_set(config.write_buffer_mib, KV_MEMTABLE_SHARES),

@@ -1,4 +1,5 @@
-//! Values outside a setting's range that are still accepted, because the first release started with them.
+//! Tolerated values: those outside a setting's range that are still accepted, because the first
+//! release started with them.
 //!
 //! They are deprecated: a node logs a warning for each. Timeouts apply as given. Sizes and counts are
 //! clamped to what a node can use.

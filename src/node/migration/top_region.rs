@@ -1,4 +1,5 @@
-//! Gives a cluster of format 1 the empty region above all keys, with which later clusters begin.
+//! The last step of a migration, which gives a cluster of format 1 the empty region above all keys,
+//! with which later clusters begin.
 
 use std::time::Duration;
 
