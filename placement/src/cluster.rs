@@ -1,6 +1,5 @@
-//! What the leader of the placement driver holds in memory of the cluster, and what it does with
-//! each heartbeat and each tick. There is no I/O and no clock. The time is an argument, and the
-//! orders for regions' leaders are the result.
+//! The cluster state that placement's leader holds in memory. Heartbeats and ticks flow in, and scheduling commands
+//! for regions' leaders flow out. There is no I/O and no clock: the time is an argument.
 
 mod balancing;
 mod faults;
@@ -32,10 +31,10 @@ pub use lookups::Unsaved;
 pub use manual_ops::{Begun, CancelError, MoveRequest};
 pub use overrides::{ALL_SCHEDULERS, Decision, DecisionError, SettingState, StoreChange};
 
-/// Regions that one tick looks at, beside those with an operator, so that a tick takes a bounded time.
+/// Regions that one tick examines, beside those with an operator, so that a tick takes a bounded time.
 const PATROL_BATCH_REGIONS: usize = 512;
 /// A leader of placement removes no replica from a region that it has known for less than this. An earlier
-/// leader may have added the replica because a person asked for it. The person's client asks again, and may
+/// leader may have added the replica because a user asked for it. The user's client asks again, and may
 /// have to wait until all stores have reported, which they do every five seconds.
 const REMOVAL_GRACE_MS: u64 = 10_000;
 
@@ -48,7 +47,7 @@ pub struct Cluster {
     pub regions: RegionMap,
     pub operators: OperatorSet,
     pub config: ScheduleConfig,
-    /// What earlier leaders of placement knew of the regions. Clients are told of it, and schedulers are not.
+    /// What earlier leaders of placement knew of the regions. Lookups use it, and schedulers do not.
     pub region_cache: RegionCache,
     /// How much the regions and the stores are read and written.
     pub flows: Flows,
@@ -79,7 +78,7 @@ impl Cluster {
         }
     }
 
-    /// What the schedulers look at.
+    /// What the schedulers read.
     pub fn view(&self, now: Time) -> View<'_> {
         View {
             stores: &self.stores,
@@ -90,8 +89,8 @@ impl Cluster {
         }
     }
 
-    /// Takes in the durable descriptor of a store. What a store has reported that is gone for good counts
-    /// against no other report any more.
+    /// Takes in the durable descriptor of a store. What a store has reported that is permanently gone
+    /// counts against no other report any more.
     pub fn put_store(&mut self, store: StoreDescriptor, now: Time) {
         if store.state == StoreState::Tombstone {
             self.regions.release(store.id);
@@ -100,7 +99,7 @@ impl Cluster {
         self.stores.put(store, now);
     }
 
-    /// Takes in a leader's report, and returns the order for that leader.
+    /// Takes in a leader's report, and returns the command for that leader.
     pub fn heartbeat(
         &mut self,
         report: RegionReport,
@@ -127,7 +126,7 @@ impl Cluster {
     }
 
     /// Takes a report into the map, and returns the regions that it displaced. Notes which records of regions
-    /// are to be written because of it: those of which clients would be told something else from now on.
+    /// are to be written because of it: those of which clients would be served something else from now on.
     fn learn(&mut self, report: RegionReport, now: Time) -> Result<Vec<RegionId>, RefusedReport> {
         let id = report.region.id;
         let known = self.regions.get(id).or_else(|| self.region_cache.recorded(id));
@@ -152,7 +151,7 @@ impl Cluster {
         }
         if let Some(known) = known {
             self.region_cache.invalidate(&known.region);
-            // What was cut, and merged before its leader reported it, is in the flows alone.
+            // What was split, and merged before its leader reported it, is in the flows alone.
             known.absorbed.iter().for_each(|gone| self.flows.forget(*gone));
         }
         Ok(displaced)
@@ -168,7 +167,7 @@ impl Cluster {
         has_part.then_some(whole.id)
     }
 
-    /// Whether a region may have been ordered to merge into another, and not have reported what came
+    /// Whether a region may have been asked to merge into another, and not have reported what came
     /// of it.
     fn may_merge(&self, id: RegionId, now: Time) -> bool {
         let is_merge = |operator: &Operator| operator.merges_into().is_some();
@@ -231,11 +230,11 @@ impl Cluster {
         is_new && proposed.steps().0.iter().any(removes)
     }
 
-    /// Why a store that the region's operator counts on is no longer fit for that. A person who waits for
+    /// Why a store that the region's operator counts on is no longer fit for that. A user who waits for
     /// the operator hears it as soon as the store has been silent for a while.
     fn lost_store_of(&self, id: RegionId, now: Time) -> Option<String> {
         let (operator, view) = (self.operators.get(id)?, self.view(now));
-        // It was to have its share of leaders, and has got slow or full since, or stood still.
+        // It was to have its share of leaders, and has got slow or full since, or has stalled.
         let is_for_share = matches!(operator.kind, OperatorKind::Leader | OperatorKind::Hot);
         let transferee = operator.moves_leader_to().filter(|_| is_for_share);
         let should_shed_leaders = |store: &StoreId| view.should_shed_leaders(*store);
@@ -246,7 +245,7 @@ impl Cluster {
             if view.health(store).must_be_left() {
                 Some(format!("store {store} is down or gone"))
             } else if operator.asked.is_some() && view.is_silent(store) {
-                Some(format!("store {store} does not answer"))
+                Some(format!("store {store} does not respond"))
             } else {
                 None
             }
@@ -254,7 +253,7 @@ impl Cluster {
     }
 
     /// Compares a region's operator with a report. When it has succeeded, the region is to have as many
-    /// replicas from now on as a person has asked for.
+    /// replicas from now on as a user has asked for.
     fn proceed(&mut self, report: &RegionReport, now: Time) -> Option<SchedulingCommand> {
         let id = report.region.id;
         let command = self.operators.on_report(report, now);
@@ -303,7 +302,7 @@ impl Cluster {
         Ok(report.and_then(|report| self.proceed(&report, now)))
     }
 
-    /// Looks at the next part of the regions, and balances the cluster once all regions are known.
+    /// Examines the next part of the regions, and balances the cluster once all regions are known.
     pub fn tick(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<SchedulingCommand> {
         self.operators.expire(now);
         self.expire_overrides(now);
@@ -314,7 +313,7 @@ impl Cluster {
         self.regions.detect_silent(&part);
         self.patrol_from =
             part.last().and_then(|last| last.region.range.end().cloned()).unwrap_or_default();
-        // An order may have been lost, and of a region that rests the next report comes minutes later.
+        // A command may have been lost, and of a quiescent region the next report comes minutes later.
         let mut regions: Vec<_> = self.operators.iter().map(|operator| operator.region).collect();
         regions.extend(part.iter().map(|report| report.region.id));
         let mut commands: Vec<_> =
@@ -336,7 +335,7 @@ impl Cluster {
         commands
     }
 
-    /// Merges a region into its neighbour on request. Does nothing if that is under way.
+    /// Merges a region into its neighbour on request. Does nothing if that is in progress.
     pub fn merge(
         &mut self,
         region: RegionId,
@@ -532,7 +531,7 @@ mod tests {
         let mut merge = || cluster.merge(RegionId(1), RegionId(2), now, &mut || None).unwrap();
         let command = merge().expect("all is ready");
         assert_eq!((command.region, command.action), (RegionId(1), Action::Merge(RegionId(2))));
-        assert_eq!(merge(), None, "it is under way");
+        assert_eq!(merge(), None, "it is in progress");
         cluster
     }
 

@@ -18,7 +18,7 @@ use thiserror::Error;
 pub const MAX_PAIRS: usize = 4_096;
 pub const MAX_KEY_BYTES: usize = 1 << 10;
 pub const MAX_VALUE_BYTES: usize = 64 << 10;
-/// Bytes of all keys and values together. So all pairs fit in one answer that any gRPC client takes.
+/// Bytes of all keys and values together. So all pairs fit in one response that any gRPC client takes.
 pub const MAX_BYTES: usize = 2 << 20;
 
 /// The end of a range that has all keys from its first one on.
@@ -32,7 +32,7 @@ pub enum PutError {
     #[error("a value of {size} bytes: at most {MAX_VALUE_BYTES} are kept")]
     Value { size: usize },
     #[error(
-        "there is no room: placement keeps {MAX_PAIRS} pairs with {MAX_BYTES} bytes; put data in the stores"
+        "the quota is exhausted: placement keeps {MAX_PAIRS} pairs with {MAX_BYTES} bytes; put data in the stores"
     )]
     Full,
 }

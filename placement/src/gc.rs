@@ -1,4 +1,5 @@
-//! How far automatic garbage collection may go, and when it runs. `docs/operations/gc.md` describes the whole.
+//! The policy of automatic garbage collection: how far it may go, and when it runs. `docs/operations/gc.md`
+//! describes the whole.
 //!
 //! Flows in: ticks, the setting `gc-life-time`, and what clients report of their oldest snapshots.
 //! Flows out: a limit for the safe point. Nothing here does I/O or is durable.
@@ -149,7 +150,7 @@ mod tests {
         assert_eq!(automatic.goal(life_time::OFF), None);
         assert_eq!(automatic.goal(1_000), Some(at(96)), "clients get time to report");
         run(&mut automatic, 9_000..=9_000);
-        assert_eq!(automatic.goal(60_000), Some(at(97)), "also when timestamps leap");
+        assert_eq!(automatic.goal(60_000), Some(at(97)), "also when timestamps jump");
     }
 
     #[test]

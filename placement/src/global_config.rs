@@ -43,7 +43,7 @@ pub enum ConfigError {
          {MAX_CHANGED_BYTES} bytes are made together"
     )]
     TooMany { count: usize, bytes: usize },
-    #[error("there is no room: {MAX_ITEMS} settings with {MAX_BYTES} bytes are kept")]
+    #[error("the quota is exhausted: {MAX_ITEMS} settings with {MAX_BYTES} bytes are kept")]
     Full,
 }
 
@@ -273,7 +273,7 @@ mod tests {
             kept += 1;
         }
         assert!(config.bytes <= MAX_BYTES && config.bytes + 2 * MAX_VALUE_BYTES > MAX_BYTES);
-        // What is removed makes room, and may always be removed.
+        // What is removed makes space, and may always be removed.
         assert_eq!(config.check(&[gone("0")]), Ok(()));
         config.apply(vec![gone("0")]);
         assert_eq!(config.check(&[put("new", &value)]), Ok(()));

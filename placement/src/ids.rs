@@ -3,10 +3,11 @@
 //!
 //! A window of ids is made durable before the first of them is handed out. A new leader starts
 //! behind the whole window of the leader before, because it cannot know how much of the window was
-//! used. The rest of the window is lost, which costs nothing.
+//! used. The remainder of the window is lost, which costs nothing.
 //!
-//! Flows in: requests, and notices that a window is durable. Flows out: ids, and the bound that
-//! should be made durable next. Promise: no id is ever given twice, across restarts and leaders.
+//! Flows in: requests, and confirmations that a window is durable. Flows out: ids, and the bound
+//! that should be made durable next. Promise: no id is ever given twice, across restarts and
+//! leaders.
 
 use esker_mutants::bug;
 use thiserror::Error;
@@ -33,7 +34,7 @@ pub struct IdAllocator {
     next: u64,
     /// Ids below this are reserved on disk.
     durable: u64,
-    /// The largest request that the rest of the window did not satisfy.
+    /// The largest request that the remainder of the window did not satisfy.
     unmet: u64,
     /// Ids go on from here as soon as a window reaches so far.
     least: u64,

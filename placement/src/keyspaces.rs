@@ -28,7 +28,7 @@ pub const MAX_SETTINGS: usize = 64;
 pub const MAX_SETTING_BYTES: usize = 1 << 10;
 /// Bytes of all key spaces with their settings.
 pub const MAX_BYTES: usize = 16 << 20;
-/// Bytes of what somebody who watches is told in one message. Clients take messages of 4 MiB.
+/// Bytes of what somebody who watches is sent in one message. Clients take messages of 4 MiB.
 const MAX_WATCH_RESPONSE_BYTES: usize = 1 << 20;
 
 /// Why a key space was not made or changed.
@@ -92,13 +92,13 @@ fn possible(from: KeyspaceState) -> &'static str {
         KeyspaceState::Enabled => "disable it first",
         KeyspaceState::Disabled => "it can be enabled or archived",
         KeyspaceState::Archived => "it can only become a tombstone",
-        KeyspaceState::Tombstone => "it is gone for good",
+        KeyspaceState::Tombstone => "it is permanently gone",
     }
 }
 
 fn may_follow(from: KeyspaceState, to: KeyspaceState) -> bool {
     use KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
-    // The same again is no mistake: the answer may have been lost.
+    // The same again is no mistake: the response may have been lost.
     from == to
         || matches!(
             (from, to),
@@ -159,7 +159,7 @@ impl Keyspaces {
         self.by_id.range(id..).map(|(_, known)| &known.keyspace)
     }
 
-    /// The key spaces that have changed after so many changes, in this order, and how many changes are told then.
+    /// The key spaces that have changed after so many changes, in this order, and how many changes are sent then.
     /// There may be more, so the caller asks until there are none.
     pub fn since(&self, changes: u64) -> (u64, Vec<KeyspaceMeta>) {
         let mut changed: Vec<_> =
@@ -177,7 +177,7 @@ impl Keyspaces {
         (seen, batch)
     }
 
-    /// Checks that there is room for a key space as it is to be stored.
+    /// Checks that there is capacity for a key space as it is to be stored.
     fn check_capacity(&self, new: KeyspaceMeta) -> Result<KeyspaceMeta, KeyspaceError> {
         let known = new.id.and_then(|id| self.get(id)).map_or(0, KeyspaceMeta::encoded_len);
         let grows = new.encoded_len().saturating_sub(known);
@@ -390,7 +390,7 @@ mod tests {
             .expect("a refusal");
         assert_eq!(refused, KeyspaceError::Full);
         assert!(keyspaces.bytes <= MAX_BYTES && keyspaces.bytes + (128 << 10) > MAX_BYTES);
-        // To have less is always possible, and makes room.
+        // To have less is always possible, and makes space.
         let fewer = large(MAX_SETTINGS).into_keys().map(|name| (name, None)).collect();
         let changed = keyspaces.check_settings("k0", fewer, &Settings::new()).unwrap();
         keyspaces.put(changed);

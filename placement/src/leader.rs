@@ -1,13 +1,12 @@
-//! One term of office of the placement driver's leader.
+//! The leader state: everything that placement's leader holds during one term.
 //!
-//! [`term`] begins it: it loads the durable state and secures fresh windows before anything is
-//! served. Then it keeps the windows ahead, runs the schedulers, and ends the term of office. A
-//! [`LeaderState`] is what the services work with in between. It belongs to one Raft term and is never
-//! revived.
+//! [`term`] begins it: it loads the durable state and secures fresh windows before anything is served.
+//! Then it keeps the windows ahead, runs the schedulers, and ends the leader term. A [`LeaderState`]
+//! is what the services work with in between. It belongs to one Raft term and is never revived.
 //!
 //! The rule for everything that is handed out: first read from memory, then check that
-//! [`ReplicatedState::lease`] still names this very term, then answer. If it does, no other member
-//! could have answered anything newer at that moment.
+//! [`ReplicatedState::lease`] still names this very term, then respond. If it does, no other member
+//! could have served anything newer at that moment.
 
 mod region_cache;
 pub mod term;
@@ -58,10 +57,10 @@ const TIMESTAMP_RETRY_DELAY: Duration = Duration::from_millis(1);
 static TIMESTAMPS: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_placement_timestamps_total"));
 
-/// The stream on which a store receives the orders for its leaders.
+/// The stream on which a store receives the commands for its leaders.
 pub type CommandStream = mpsc::Sender<Result<pdpb::RegionHeartbeatResponse, Status>>;
 
-/// Why a leader did not answer.
+/// Why a leader did not respond.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LeaderError {
     #[error("this member does not lead the placement driver in term {term} any more")]
@@ -76,7 +75,7 @@ pub enum LeaderError {
 
 /// Why nothing was drawn.
 enum Missing {
-    /// The rest of the next window, which is being written.
+    /// The remainder of the next window, which is being written.
     Window,
     /// Time. It comes by itself.
     Time,
@@ -110,7 +109,7 @@ pub struct Facts {
     pub changes: watch::Sender<u64>,
 }
 
-/// One term of office.
+/// One leader term.
 pub struct LeaderState {
     /// Itself, for the changes that go on without their callers.
     me: Weak<LeaderState>,
@@ -131,7 +130,7 @@ pub struct LeaderState {
     pub facts: Arc<tokio::sync::Mutex<Facts>>,
     /// The same for the pairs of etcd's protocol.
     pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
-    /// Held by the task that has key spaces cut, because others would ask for the same cuts.
+    /// Held by the task that has key spaces split, because others would ask for the same splits.
     pub splitting: tokio::sync::Mutex<()>,
     pub(crate) gc: Collector,
     /// What the cluster version allows.
@@ -149,7 +148,7 @@ impl LeaderState {
         !*self.ended.borrow() && self.state.lease() == Some(self.term)
     }
 
-    /// Waits a moment for a lease that is late. Fails when the term of office is over.
+    /// Waits a moment for a lease that is late. Fails when the leader term is over.
     pub async fn current(&self) -> Result<(), LeaderError> {
         let deadline = tokio::time::Instant::now() + REQUEST_TIMEOUT;
         while !self.is_current() {
@@ -165,13 +164,13 @@ impl LeaderState {
         LeaderError::Deposed { term: self.term }
     }
 
-    /// Ends the term of office. All waits on it fail, and all streams close.
+    /// Ends the leader term. All waits on it fail, and all streams close.
     pub(crate) fn end(&self) {
         self.ended.send_replace(true);
         self.streams.lock().clear();
     }
 
-    /// Completes when the term of office is over.
+    /// Completes when the leader term is over.
     pub async fn ended(&self) {
         // The sender is a field of `self`, so the wait ends only with a value.
         let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
@@ -183,7 +182,7 @@ impl LeaderState {
     }
 
     /// Draws timestamps for several requests, in their order. Returns the last of each. So many requests
-    /// cost one look at the clocks, and one at the lease.
+    /// cost one check of the clocks, and one at the lease.
     pub async fn timestamps_for(&self, counts: &[u32]) -> Result<Vec<Timestamp>, LeaderError> {
         let mut given = Vec::with_capacity(counts.len());
         self.draw(|counters| {
@@ -209,7 +208,7 @@ impl LeaderState {
         self.counters.lock().clock_guard.time(Reading::of(&*self.clock))
     }
 
-    /// The same in seconds. Whatever runs out after a while is measured by it, so a clock that leaps ends nothing
+    /// The same in seconds. Whatever runs out after a while is measured by it, so a clock that jumps ends nothing
     /// early.
     pub fn time_s(&self) -> i64 {
         i64::try_from(self.time_ms() / 1_000).unwrap_or(i64::MAX)
@@ -303,8 +302,8 @@ impl LeaderState {
         Ok(())
     }
 
-    /// Makes it durable what persons have decided of the schedulers, and which stores are slow, if that has
-    /// changed. A person hears that it is done only after this.
+    /// Makes it durable what users have decided of the schedulers, and which stores are slow, if that has
+    /// changed. A user hears that it is done only after this.
     pub async fn save_tuning(&self) -> Result<(), LeaderError> {
         let facts = self.lock_facts().await;
         let tuning = {
@@ -330,20 +329,20 @@ impl LeaderState {
         self.heard.subscribe()
     }
 
-    /// Sends the orders for `store` to this stream from now on.
+    /// Sends the commands for `store` to this stream from now on.
     pub fn connect(&self, store: StoreId, stream: CommandStream) {
         let replaced = self.streams.lock().insert(store, stream);
         self.disconnected.lock().remove(&store);
         debug!(%store, again = replaced.is_some(), "a store reports its regions");
-        // The end of the term of office clears the streams once. A stream that connects in that
-        // moment must not stay.
+        // The end of the leader term clears the streams once. A stream that connects in that moment
+        // must not stay.
         if *self.ended.borrow() {
             self.streams.lock().clear();
         }
     }
 
     /// As [`LeaderState::connect`], but only if `store` has no open stream. Another stream may have sent a
-    /// report in the store's name and closed, and must not leave the store without orders.
+    /// report in the store's name and closed, and must not leave the store without commands.
     pub fn stay_connected(&self, store: StoreId, stream: &CommandStream) {
         let is_open = |known: &CommandStream| !known.is_closed();
         if !self.streams.lock().get(&store).is_some_and(is_open) {
@@ -365,8 +364,8 @@ impl LeaderState {
         self.disconnected.lock().get(&store).is_some_and(|since| since.elapsed() < period)
     }
 
-    /// Asks the leader of a region to cut it at keys, or without any in the middle. As with [`LeaderState::send_commands`], the
-    /// order may be lost, so the caller looks at the map and asks again.
+    /// Asks the leader of a region to split it at keys, or without any in the middle. As with
+    /// [`LeaderState::send_commands`], the command may be lost, so the caller examines the map and asks again.
     pub fn ask_split(&self, report: &RegionReport, keys: Vec<Bytes>) {
         let RegionReport { region, leader, .. } = report;
         let action = if keys.is_empty() { Action::Halve } else { Action::Split(keys) };
@@ -378,8 +377,8 @@ impl LeaderState {
         }]);
     }
 
-    /// Sends orders to the leaders they are for. An order that cannot be sent is dropped. The next
-    /// report of its region causes it again.
+    /// Sends commands to the leaders they are for. A command that cannot be sent is dropped. The
+    /// next report of its region causes it again.
     pub fn send_commands(&self, commands: impl IntoIterator<Item = SchedulingCommand>) {
         let streams = self.streams.lock();
         for command in commands {
@@ -414,7 +413,7 @@ mod tests {
 
     const TERM: u64 = 5;
 
-    /// A member of a group, as it is when its lease is looked at.
+    /// A member of a group, as it is when its lease is examined.
     struct Member {
         lease: Mutex<Option<u64>>,
         written: Mutex<Vec<StateWrite>>,
@@ -470,11 +469,11 @@ mod tests {
         }
 
         fn transfer_leadership(&self) -> BoxFuture<'static, ()> {
-            unreachable!("nobody looks after the lease")
+            unreachable!("nobody checks the lease")
         }
     }
 
-    /// A term of office with windows that are durable.
+    /// A leader state with windows that are durable.
     fn leader_state(state: Arc<Member>) -> Arc<LeaderState> {
         let clock = Arc::new(SystemClock::new());
         let mut timestamps = TimestampOracle::resume(None);

@@ -2,22 +2,22 @@
 //! and timestamps.
 //!
 //! **What flows in**: heartbeats of stores and of regions' leaders, lookups and requests of clients
-//! over gRPC and HTTP, and the outcome of its own group's elections. **What flows out**: answers,
-//! orders for regions' leaders, and writes to its own replicated key space. It never touches user
+//! over gRPC and HTTP, and the outcome of its own group's elections. **What flows out**: responses,
+//! commands for regions' leaders, and writes to its own replicated key space. It never touches user
 //! data.
 //!
 //! **What it promises**
 //!
-//! - Ids never repeat and timestamps never go back, across leaders, restarts and clock steps:
-//!   [`ids`], [`tso::oracle`]. One clock that leaps ahead does not take them along: [`tso::clock_guard`].
-//! - A deposed leader answers nothing. Every answer is given under a lease of the very term whose
+//! - Ids never repeat and timestamps never go back, across leaders, restarts and clock steps: [`ids`],
+//!   [`tso::oracle`]. One clock that jumps ahead does not take them along: [`tso::clock_guard`].
+//! - A deposed leader serves nothing. Every response is given under a lease of the very term whose
 //!   state it comes from ([`leader`]).
 //! - The cluster version never goes back, and advances only when every node supports it: `server/upgrade.rs`.
 //! - A region is never left with fewer live voters than before: [`schedule`].
 //!
 //! **What it does not rely on.** The map from keys to regions is made of what the regions' leaders report. The
 //! stores own that truth, and a new leader learns it from their heartbeats. Until the leader of a region has
-//! reported, clients are told what the last leader of placement knew of it, for half a minute at most. Where
+//! reported, clients are served what the last leader of placement knew of it, for half a minute at most. Where
 //! nothing is known, as after the bootstrap, a lookup waits for a moment and returns an error that clients retry,
 //! never a guess.
 //!
@@ -31,7 +31,7 @@
 //! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
 //! | [`gc`] | how far automatic garbage collection may go, and when | none |
 //! | [`state`] | what is durable, and the key space that it is in | behind a trait |
-//! | [`leader`] | one term of office: loads, keeps windows, schedules, ends | yes |
+//! | [`leader`] | one leader term: loads, keeps windows, schedules, ends | yes |
 //! | [`server`] | gRPC and HTTP | yes |
 
 pub mod cluster;

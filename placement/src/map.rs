@@ -1,11 +1,11 @@
 //! The cluster map: which stores exist and their states, which region holds which keys and which peer
 //! leads it, and how much it is read and written.
 //!
-//! Flows in: what stores and leaders report, and the time. Flows out: lookups, and the view that
-//! the schedulers decide on. Stores are durable, and the caller writes them to the replicated state
-//! first. Of the regions the stores own the truth, and a new leader of the placement driver learns it from
-//! their heartbeats within one round. Until then it answers clients from what the leader before it knew:
-//! see [`RegionCache`].
+//! Flows in: what stores and leaders report, and the time. Flows out: lookups, and the view that the
+//! schedulers decide on. Stores are durable, and the caller writes them to the replicated state first. Of
+//! the regions the stores own the truth, and a new leader of the placement driver learns it from their
+//! heartbeats within one round. Until then it serves clients from what the leader before it knew: see
+//! [`RegionCache`].
 
 pub mod bounds;
 mod conflicts;

@@ -1,19 +1,19 @@
 //! Operators: the changes that the placement driver makes to a region, step by step.
 //!
-//! A scheduler, or a person, proposes an [`Operator`]. [`OperatorSet`] admits it when its region has none
-//! and its stores have room. From then on every heartbeat of the region is compared with the current step:
-//! the step is done, is to be sent, is to be waited for, or is no longer possible. Nothing is
-//! remembered of what was sent. Only what leaders report counts, so a lost order is sent again, and
-//! a step that was already taken in another way is not taken twice. If anybody else changed the
-//! region's members, the operator ends: it was planned for the members that it saw. While a region is
-//! to be merged, its neighbour gets no operator either.
+//! A scheduler, or a user, proposes an [`Operator`]. [`OperatorSet`] admits it when its region has none
+//! and its stores have capacity. From then on every heartbeat of the region is compared with the current
+//! step: the step is done, is to be sent, is to be waited for, or is no longer possible. Nothing is
+//! remembered of what was sent. Only what leaders report counts, so a lost command is sent again, and a
+//! step that was already taken in another way is not taken twice. If anybody else changed the region's
+//! members, the operator ends: it was planned for the members that it saw. While a region is to be merged,
+//! its neighbour gets no operator either.
 //!
 //! An operator that cannot go on ends, and says why: the region is no longer as it was, a store is lost, its
-//! leader does not do what it is ordered to do, or its time is over. Another replica may lead than when the
+//! leader does not do what it is asked to do, or its time is over. Another replica may lead than when the
 //! operator was planned. If that one is to lose its vote and no voter can take over, a repair ends and is planned
 //! anew. Any other operator gives the new votes first.
 //!
-//! Flows in: operators, reports, the time. Flows out: orders for regions' leaders, and how
+//! Flows in: operators, reports, the time. Flows out: commands for regions' leaders, and how
 //! operators ended.
 
 mod limits;
@@ -57,20 +57,20 @@ pub enum OperatorKind {
     Scatter,
     /// Merges a region into its neighbour; may copy the region's data to the neighbour's stores first.
     Merge,
-    /// Changes a region's replicas as a person has asked; may copy the region's data.
+    /// Changes a region's replicas as a user has asked; may copy the region's data.
     Admin,
     /// Moves a replica, so that each store has its share of the data.
     Region,
     /// Moves the leader or a replica of a region that is read or written much.
     Hot,
-    /// Has a region cut where its requests divide.
+    /// Has a region split by load.
     Split,
 }
 
 impl OperatorKind {
-    /// Milliseconds after which an operator that copies nothing is given up. A repair may wait for a replica
+    /// Milliseconds after which an operator that copies nothing times out. A repair may wait for a replica
     /// that another operator has begun to copy. A leader moves at once. A store looks for some seconds where
-    /// the requests of a region divide.
+    /// to split a region by load.
     pub fn timeout_ms(self) -> u64 {
         match self {
             Self::Replica | Self::Place | Self::Merge | Self::Admin | Self::Region => {
@@ -81,7 +81,7 @@ impl OperatorKind {
         }
     }
 
-    /// The name by which persons and metrics know it.
+    /// The name by which users and metrics know it.
     pub fn name(self) -> &'static str {
         match self {
             Self::Replica => "replica",
@@ -101,7 +101,7 @@ impl OperatorKind {
         matches!(self, Self::Merge | Self::Admin)
     }
 
-    /// Whether there is room for it however much is to be balanced.
+    /// Whether there is capacity for it however much is to be balanced.
     fn comes_first(self) -> bool {
         matches!(self, Self::Replica | Self::Admin)
     }
@@ -123,7 +123,7 @@ pub enum Status {
     Cancelled(String),
 }
 
-/// What a person who asked for an operator is to hear of it.
+/// What a user who asked for an operator is to hear of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asked {
     /// Drawn by the one who asked.
@@ -137,12 +137,12 @@ pub struct Asked {
 pub struct Operator {
     pub region: RegionId,
     pub kind: OperatorKind,
-    /// For a person: why, and from where to where.
+    /// For a user: why, and from where to where.
     pub reason: String,
     /// The version of the region's range that the operator was planned for.
     pub version: u64,
     pub created: Time,
-    /// Where a person asked for it to change the region's replicas.
+    /// Where a user asked for it to change the region's replicas.
     pub asked: Option<Asked>,
     /// The store that led the region when the operator was planned. New replicas are copied from there.
     leader: StoreId,
@@ -306,7 +306,7 @@ impl Operator {
         }
     }
 
-    /// Whether the region is to be cut.
+    /// Whether the region is to be split.
     pub(crate) fn splits_by_load(&self) -> bool {
         matches!(self.steps[..], [Step::SplitByLoad])
     }
@@ -362,7 +362,7 @@ impl Operator {
         Advance::Ended(Status::Success)
     }
 
-    /// Why an operator ends whose region's leader does not do what it was ordered to do for so long.
+    /// Why an operator ends whose region's leader does not do what it was asked to do for so long.
     fn unexecuted_reason(&self, for_ms: u64) -> String {
         let step = self.steps.get(self.current).map_or_else(String::new, ToString::to_string);
         format!("the region's leader did not do it within {} s: {step}", for_ms / 1_000)
@@ -383,7 +383,7 @@ impl Operator {
                 return if is_late { Advance::Ended(Status::Timeout) } else { Advance::Wait };
             }
             Some(into) => format!(
-                "region {into} did not take it over: it changed first, or a replica did not answer"
+                "region {into} did not take it over: it changed first, or a replica did not respond"
             ),
             None => format!("the range changed: version {} became {version}", self.version),
         };
@@ -410,7 +410,7 @@ impl Operator {
         present == self.members || present == after
     }
 
-    /// Whether it gives way to the repair of its region. One that only moves the leader is over in a moment.
+    /// Whether it yields to the repair of its region. One that only moves the leader is over in a moment.
     pub(crate) fn yields_to_repair(&self) -> bool {
         let is_short =
             |step: &Step| matches!(step, Step::TransferLeader { .. } | Step::MoveLeader(_));
@@ -429,7 +429,7 @@ impl Operator {
             && now.millis_since(self.reached) >= REMOVAL_STALL_MS
     }
 
-    /// Milliseconds after which the operator is given up.
+    /// Milliseconds after which the operator times out.
     pub fn timeout_ms(&self) -> u64 {
         let copies = self.steps.iter().any(|step| matches!(step, Step::AddLearner(_)));
         // Another operator may have begun to copy what this one waits for.
@@ -533,7 +533,7 @@ mod tests {
         let unfilled = region(&[1, 2]).down(2, 30).pending(4).build();
         assert_eq!(operator.advance(&unfilled, Time(0)), Advance::Wait);
         let mut now = region(&[1, 2]).down(2, 30).build();
-        // Promote, hand over, demote, remove.
+        // Promote, transfer leadership, demote, remove.
         for _ in 0..4 {
             let next = operator.advance(&now, Time(0));
             let Advance::Send(action) = next else { panic!("{next:?}: {operator}") };

@@ -1,8 +1,8 @@
-//! What the replicas of regions are to be: how many of each kind, on which stores, and how far apart.
+//! Placement rules: the number of replicas of each kind, their stores, and their isolation.
 //!
 //! A [`Rule`] holds for a range of keys. No two rules share a key, so it is never a question which one holds.
-//! Regions are cut where a rule begins or ends, and not merged there. Where there is no rule, regions have as many
-//! voters as the cluster's setting says, on any stores.
+//! Regions are split where a rule begins or ends, and not merged there. Where there is no rule, regions have as
+//! many voters as the cluster's setting says, on any stores.
 //!
 //! Beside that, somebody may have chosen other numbers for a single region, by adding or removing a replica by
 //! hand ([`ChosenReplicas`]). They take the place of the rule's numbers, and the rule still says where the replicas
@@ -178,14 +178,14 @@ pub struct Rules {
 
 impl Rules {
     /// The rule for a region with these keys, if there is one. None holds for a region that has other keys, too,
-    /// and is yet to be cut: these must not lose replicas because the rule wants few.
+    /// and is yet to be split: these must not lose replicas because the rule wants few.
     pub fn of(&self, region: &KeyRange) -> Option<&Rule> {
         let rule = self.by_range.of(region)?;
         let holds = rule.range.contains_range(region);
         holds.then_some(rule)
     }
 
-    /// Whether a region is to be cut, because a rule begins or ends inside it.
+    /// Whether a region is to be split, because a rule begins or ends inside it.
     pub fn have_bound_in(&self, region: &KeyRange) -> bool {
         let mut sharing = self.by_range.overlapping(region);
         sharing.any(|(range, _)| !range.contains_range(region))
@@ -242,8 +242,8 @@ impl Rules {
         self.by_range.has_bound(key)
     }
 
-    /// Where a region has to be cut, so that one rule holds for all of its keys, or none does. Where there are
-    /// many such keys, the first of them.
+    /// Where a region has to be split, so that one rule holds for all of its keys, or none does. Where there
+    /// are many such keys, the first of them.
     pub fn split_keys(&self, region: &KeyRange) -> Vec<Bytes> {
         let ranges = self.by_range.overlapping(region).map(|(range, _)| range);
         let bounds = ranges.flat_map(|range| [Some(range.start()), range.end()]).flatten();
@@ -380,7 +380,7 @@ mod tests {
             placed(&[part(2, constraints("zone=a")), part(1, constraints("zone=b"))]),
             [2, 1]
         );
-        // The store with a good disk comes first in the first part, and has to make room there.
+        // The store with a good disk comes first in the first part, and has to make space there.
         let ssd = constraints("disk");
         assert_eq!(placed(&[part(2, constraints("zone=a,zone=b")), part(1, ssd.clone())]), [2, 1]);
         assert_eq!(

@@ -1,13 +1,14 @@
 //! The schedulers: pure functions from a view of the cluster to operators.
 //!
 //! - [`replicas`] brings every region to the healthy replicas that it is to have.
-//! - [`rule_placement`] moves replicas and leaders to where they lie better, and has regions cut where a rule begins or ends.
+//! - [`rule_placement`] moves replicas and leaders to where they lie better, and has regions split where a rule begins
+//!   or ends.
 //! - [`leaders`], [`regions`] and [`hot`] balance: leaders, data, and what is read and written.
 //! - [`evict`] moves the leaders away from stores that are not to lead, and [`slow`] finds those that are
 //!   slow.
 //! - [`merges`] merges small regions that are hardly used, and others on request.
-//! - [`moves`] changes the replicas of a region as a person asks, and [`scatter`] spreads those of many
-//!   regions. The others heed what a person chose so.
+//! - [`moves`] changes the replicas of a region as a user asks, and [`scatter`] spreads those of many
+//!   regions. The others heed what a user chose so.
 //! - [`drain`] decides whether a store can leave the cluster.
 //!
 //! What regions are to have is said by [`crate::rules`], and [`fit`] compares stores with that.
@@ -20,12 +21,12 @@
 //! that is balanced. So no scheduler undoes for ever what another one does.
 //!
 //! **A balanced cluster is left alone.** Nothing moves until the stores differ by more than a tolerance. Then
-//! it goes on until they differ by half of that ([`View::gap`]). What has moved rests for a while.
+//! it goes on until they differ by half of that ([`View::gap`]). A move is followed by a cooldown.
 //!
-//! **No scheduler looks at all regions.** The sums for each store are kept up to date with the reports
-//! ([`crate::map`]), and of a store's regions a few are looked at each time (`round.rs`).
+//! **No scheduler examines all regions.** The sums for each store are kept up to date with the reports
+//! ([`crate::map`]), and of a store's regions a few are examined each time (`round.rs`).
 //!
-//! Persons pause the schedulers that are in the [`registry`], and change the [`settings`]. What they have
+//! Users pause the schedulers that are in the [`registry`], and change the [`settings`]. What they have
 //! decided is in [`tuning`].
 
 pub mod drain;
@@ -110,11 +111,11 @@ pub struct ScheduleConfig {
     pub merge_cooldown_ms: u64,
     /// For how many milliseconds old versions are kept. See [`crate::gc::life_time`].
     pub gc_life_time_ms: u64,
-    /// Stores cut a region that has so many bytes.
+    /// Stores split a region that has so many bytes.
     pub region_max: u64,
     /// A store that uses more than so many thousandths of its disk gets no replica.
     pub low_space_permille: u64,
-    /// What persons have decided of the schedulers and the stores.
+    /// What users have decided of the schedulers and the stores.
     pub tuning: Tuning,
 }
 
@@ -213,7 +214,7 @@ impl View<'_> {
         })
     }
 
-    /// Whether the disk of `store` has no room for more data.
+    /// Whether the disk of `store` has no free space.
     pub fn is_full(&self, store: StoreId) -> bool {
         self.stores.get(store).is_some_and(|store| store.stats.is_full())
     }
@@ -232,7 +233,7 @@ impl View<'_> {
     }
 
     /// Whether `store` is to lead as few regions as possible, because its disk is full or slow, or because a
-    /// person wants that.
+    /// user wants that.
     pub fn should_shed_leaders(&self, store: StoreId) -> bool {
         let policy = self.config.tuning.store(store);
         let reports = self.stores.get(store).is_none_or(|store| store.stats.should_shed_leaders());
@@ -259,7 +260,7 @@ impl View<'_> {
     /// Whether something was done to a region so lately that balance leaves it alone for now.
     pub fn is_cooling_down(&self, region: RegionId, cooldown_ms: u64) -> bool {
         self.operators.last_finished(region).is_some_and(|last| {
-            // The parts of a region that was cut are to be spread.
+            // The parts of a region that was split are to be spread.
             let counts = !matches!(last.operator.kind, OperatorKind::Replica | OperatorKind::Split);
             counts && self.now.millis_since(last.at) < cooldown_ms
         })
@@ -282,7 +283,7 @@ impl View<'_> {
         })
     }
 
-    /// Whether the limits leave room for one more operator at `store`.
+    /// Whether the limits leave capacity for one more operator at `store`.
     pub fn has_capacity(&self, store: StoreId, kind: OperatorKind) -> bool {
         self.operators.has_capacity(store, kind) && self.pending_headroom(store) > 0
     }

@@ -1,8 +1,8 @@
-//! The placement driver on the wire: the gRPC services `pdpb.PD`,
-//! `keyspacepb.Keyspace` and `esker.PlacementAdmin`, a part of etcd's, and the HTTP pages that tools read.
-//! Requests for the last two are passed on to the leader.
+//! The placement driver on the wire: the gRPC services `pdpb.PD`, `keyspacepb.Keyspace` and
+//! `esker.PlacementAdmin`, a part of etcd's, and the HTTP endpoints that tools read. Requests for the last
+//! two are passed on to the leader.
 //!
-//! A member that does not lead answers `GetMembers` with the leader's address (`server/probe.rs`), and
+//! A member that does not lead responds to `GetMembers` with the leader's address (`server/probe.rs`), and
 //! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
 //! again. The wait matters, because published clients retry at once a small number of times, but
 //! look up the leader at most once a second. For the calls that it forwards instead, see
@@ -105,7 +105,7 @@ impl PlacementConfig {
     }
 }
 
-/// The state that the services, the pages and the background task of a member share.
+/// The state that the services, the endpoints and the background task of a member share.
 pub(crate) struct Shared {
     pub config: PlacementConfig,
     pub state: Arc<dyn ReplicatedState>,
@@ -113,7 +113,7 @@ pub(crate) struct Shared {
     /// Zero until the id is known.
     cluster_id: AtomicU64,
     pub leader_state: watch::Sender<Option<Arc<LeaderState>>>,
-    /// The background task has ended, or was dropped: no term of office will begin.
+    /// The background task has ended, or was dropped: no leader term will begin.
     is_stopped: watch::Sender<bool>,
     member_probe: MemberProbe,
     leader_channel: LeaderChannel,
@@ -140,15 +140,15 @@ impl Shared {
         self.cluster_id.store(id, Ordering::Release);
     }
 
-    /// This member's lead. Waits a moment for a term of office that is about to begin, and for a
-    /// lease that is late.
+    /// This member's leader state. Waits a moment for a leader term that is about to begin, and for
+    /// a lease that is late.
     pub async fn leader_state(&self) -> Result<Arc<LeaderState>, Status> {
         self.leader_state_within(LEADER_WAIT_TIMEOUT).await
     }
 
     /// As [`Shared::leader_state`], but waits for `max_wait` if this member is not elected, and longer if
     /// it is elected and only has to load its state. A member that stops keeps nobody waiting: another
-    /// one has taken over, and requests for keys may be waiting for the answer.
+    /// one has taken over, and requests for keys may be waiting for the response.
     pub async fn leader_state_within(
         &self,
         max_wait: Duration,
@@ -187,12 +187,12 @@ impl Shared {
         self.leader_state.borrow().as_ref().is_some_and(|leader_state| leader_state.is_current())
     }
 
-    /// Which members answer, and which one leads.
+    /// Which members respond, and which one leads.
     pub async fn probe_members(&self) -> Arc<ProbeResult> {
         self.member_probe.take(self).await
     }
 
-    /// What the clocks of the other members show, of those that answer within a second.
+    /// What the clocks of the other members show, of those that respond within a second.
     pub async fn clocks(&self) -> Vec<Option<u64>> {
         member_probe::clocks(self).await
     }
@@ -360,7 +360,7 @@ impl PlacementServer {
         LocalTimestamps(Arc::downgrade(&self.shared))
     }
 
-    /// The HTTP pages under `/pd/api/v1`, for the same address.
+    /// The HTTP endpoints under `/pd/api/v1`, for the same address.
     pub fn http(&self) -> Router {
         http::router(Arc::clone(&self.shared))
     }

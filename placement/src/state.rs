@@ -1,11 +1,11 @@
 //! The durable state of the placement driver: a few plain keys in a replicated key space, and the
 //! values under them.
 //!
-//! Durable are the cluster's id and version, whether it is bootstrapped, the stores, the bounds of the windows
-//! of ids and timestamps, the GC safe points, the rules for replicas, how many replicas operators have
-//! chosen for some regions, what persons have decided of the schedulers, the key spaces, and the settings
-//! and pairs that clients share. Heartbeats are not durable. Of the regions there are [`records`], on which nothing
-//! rests: see [`crate::map`].
+//! Durable are the cluster's id and version, whether it is bootstrapped, the stores, the bounds of the windows of
+//! ids and timestamps, the GC safe points, the rules for replicas, how many replicas operators have chosen for some
+//! regions, what users have decided of the schedulers, the key spaces, and the settings and pairs that clients
+//! share. Heartbeats are not durable. Of the regions there are [`records`], on which nothing depends: see
+//! [`crate::map`].
 
 pub mod records;
 
@@ -97,11 +97,11 @@ pub trait ReplicatedState: Send + Sync + 'static {
     /// The term in which this member leads *and* holds a valid lease at this moment, so that no
     /// other member can have become leader. Called for everything that is handed out, so it must be
     /// cheap. It returns the term, because a member that was deposed and elected again in between
-    /// has a lease, too, but its memory of the earlier term is void.
+    /// has a lease, too, but its state from the earlier term is void.
     fn lease(&self) -> Option<u64>;
 
     /// Asks another member to lead. Called when this one leads and has had no lease for long. A leader that
-    /// has ordered another member to take over gets no lease any more, also if that order was lost.
+    /// has asked another member to take over gets no lease any more, also if that command was lost.
     fn transfer_leadership(&self) -> BoxFuture<'static, ()>;
 
     /// Makes releases below the cluster version's floor refuse this member's directory. Returns whether
@@ -117,7 +117,7 @@ const FORMAT: u8 = 1;
 /// does not know. So it never leads placement once the floor has risen.
 const VERSIONS_FORMAT: u8 = 2;
 
-/// All keys begin with this, so that the key space has room for other uses.
+/// All keys begin with this, so that the key space has space for other uses.
 pub const PREFIX: &[u8] = b"pd/";
 const CLUSTER_ID: &[u8] = b"pd/cluster_id";
 const VERSIONS: &[u8] = b"pd/cluster_version";
@@ -146,7 +146,7 @@ const ETCD_PAIR: &[u8] = b"pd/etcd/";
 /// The prefix under which the cluster's id alone is found.
 pub const CLUSTER_ID_PREFIX: &[u8] = CLUSTER_ID;
 
-/// A stored value that cannot be read. The data is damaged or from a later release. Going on would
+/// A stored value that cannot be read. The data is corrupt or from a later release. Going on would
 /// lose the content of the value.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
@@ -411,9 +411,9 @@ const LOST_WINDOW_IDS: u64 = 1_000_000_000;
 /// The same for timestamps, in milliseconds: more than the clocks of two machines differ.
 const LOST_WINDOW_MS: u64 = 60_000;
 
-/// What a member must write before it goes on alone, because the majority of its group is lost for
-/// good. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids and
-/// timestamps, and nothing of them may be handed out again.
+/// What a member must write before it goes on alone, because the majority of its group is
+/// permanently lost. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids
+/// and timestamps, and nothing of them may be handed out again.
 pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, CorruptState> {
     let known = DurableState::decode(pairs)?;
 

@@ -195,7 +195,7 @@ pub fn rule(
     }
 }
 
-/// Does what a region's leader does with an order.
+/// Does what a region's leader does with a command.
 pub fn obey(report: &mut RegionReport, action: &Action) {
     let region = &mut report.region;
     let changes = match action {

@@ -1,5 +1,5 @@
-//! What the cluster map costs: memory for each region, heartbeats a second, and how long a scheduling round
-//! holds up look-ups. The memory is checked in every run, with few regions. For a large cluster:
+//! The cost of the cluster map: memory for each region, heartbeats a second, and how long a scheduling round holds
+//! up look-ups. The memory is checked in every run, with few regions. For a large cluster:
 //!
 //! ```text
 //! ESKER_TEST_SCALE=50 cargo test --release -p esker-placement --test map -- --nocapture
@@ -151,7 +151,7 @@ impl Scene {
         took
     }
 
-    /// The longest of some scheduling rounds, and the orders that came of all.
+    /// The longest of some scheduling rounds, and the commands that came of all.
     fn rounds(&mut self, count: u32) -> (Duration, usize) {
         let (mut longest, mut commands) = (Duration::ZERO, 0);
         for _ in 0..count {
@@ -183,7 +183,9 @@ fn a_region_takes_little_memory_and_its_heartbeats_little_time() {
     println!("{bytes} bytes for each region");
     println!("{:.0} heartbeats a second of regions that are new", a_second(first));
     println!("{:.0} heartbeats a second of regions that are known", a_second(again));
-    println!("{converged:?} for the longest round at rest, {busy:?} where leaders are to move");
+    println!(
+        "{converged:?} for the longest round when converged, {busy:?} where leaders are to move"
+    );
     assert!(bytes <= MAX_BYTES_PER_REGION, "{bytes} bytes for each region");
     if esker_testing::scale() > 1 {
         assert!(

@@ -1,4 +1,5 @@
-//! Runs the schedulers that balance, one after the other, and admits what they propose.
+//! The balance loop: it runs the balance schedulers one after the other, and admits the operators that they
+//! propose.
 
 use esker_model::{Peer, RegionId, RegionReport, SchedulingCommand, Time};
 use tracing::{info, warn};
@@ -45,7 +46,7 @@ impl Cluster {
                 Scheduler::BalanceLeader => leaders::balance(&view, flows),
                 Scheduler::BalanceHotRegion => hot::balance(&view, flows, &mut *fresh),
                 Scheduler::BalanceRegion => regions::balance(&view, flows, &mut *fresh),
-                // They look at the regions that are on patrol.
+                // They examine the regions that are on patrol.
                 Scheduler::Place | Scheduler::Merge => Vec::new(),
             };
             for operator in proposed {
@@ -55,7 +56,7 @@ impl Cluster {
         commands
     }
 
-    /// Whether a person wants a scheduler to do nothing now.
+    /// Whether a user wants a scheduler to do nothing now.
     pub(super) fn is_paused(&self, scheduler: Scheduler, now: Time) -> bool {
         self.config.tuning.is_paused(scheduler, now)
     }
@@ -104,8 +105,8 @@ impl Cluster {
         Some(format!("the replica on store {} is to be replaced first", lost.store))
     }
 
-    /// Spreads regions over the stores because a client asks for it. Returns the first orders, and why some
-    /// regions are not spread. Nothing is done to a region that is where it should be.
+    /// Spreads regions over the stores because a client asks for it. Returns the first commands, and why
+    /// some regions are not spread. Nothing is done to a region that is where it should be.
     pub fn scatter(
         &mut self,
         regions: &[RegionId],

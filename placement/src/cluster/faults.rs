@@ -1,4 +1,4 @@
-//! What placement does not know of the regions, or cannot believe: for a person who wants to know whether all
+//! The region map check: holes, leaderless regions and conflicting claims, for a user who wants to know whether all
 //! data is there.
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub struct MapFaults {
 }
 
 impl Cluster {
-    /// What is wrong with the map, as far as it is known. Looks at no region that is as it should be.
+    /// What is wrong with the map, as far as it is known. Examines no region that is as it should be.
     pub fn map_faults(&self, now: Time) -> MapFaults {
         MapFaults {
             holes: self.regions.holes().take(MAX_LISTED).collect(),
@@ -45,7 +45,7 @@ impl Cluster {
     /// In the order of their keys.
     fn leaderless(&self, now: Time) -> Vec<Leaderless> {
         let silent = self.regions.silent().take(MAX_LISTED);
-        // These elect new leaders within seconds, which report at once. A region that rests may have been
+        // These elect new leaders within seconds, which report at once. A quiescent region may have been
         // silent for minutes before its store was.
         let lost = self.stores.iter().map(|store| store.descriptor.id);
         let lost = lost.filter(|store| self.is_lost(*store, now));

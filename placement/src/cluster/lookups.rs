@@ -1,4 +1,4 @@
-//! What clients are told of the regions, and what of it outlives a leader of placement.
+//! Region lookups: the routing that clients are given, and the part of it that outlives a leader of placement.
 //!
 //! A region that its leader has reported comes first. Where none is known for a key, what an earlier leader
 //! of placement knew is better than an error, for a while: see [`RegionCache`](crate::map::RegionCache).
@@ -78,8 +78,8 @@ impl Cluster {
         }
     }
 
-    /// Takes out regions of which the next leader would tell clients something else than this one, as many
-    /// as a caller wants to write at once. `weight` is what the record of a region takes, and `limit` what all
+    /// Takes out regions of which the next leader would serve clients something else than this one, as many as
+    /// a caller wants to write at once. `weight` is what the record of a region takes, and `limit` what all
     /// may take.
     pub fn take_unsaved(
         &mut self,
@@ -192,7 +192,7 @@ mod tests {
             cluster.heartbeat(report, NOW, &mut || None).unwrap();
         };
         hear(&mut cluster, report(1, "", "g").size(77).term(5).build());
-        assert!(unsaved(&mut cluster).is_empty(), "clients would be told the same");
+        assert!(unsaved(&mut cluster).is_empty(), "clients would be served the same");
         hear(&mut cluster, report(2, "p", "").version(2).build());
         hear(&mut cluster, report(3, "g", "p").version(2).build());
         assert_eq!(unsaved(&mut cluster), [(2, true), (3, true)]);
@@ -218,7 +218,7 @@ mod tests {
             taken.into_iter().map(|(id, _)| id.0).collect()
         };
         assert_eq!(ids(1, 100), [1]);
-        assert_eq!(ids(9, 10), [2, 7], "what is gone takes no room");
+        assert_eq!(ids(9, 10), [2, 7], "what is gone takes no space");
         assert_eq!(ids(9, 10), [8]);
     }
 }

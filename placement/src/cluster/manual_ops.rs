@@ -1,5 +1,4 @@
-//! What a person asks of the cluster about one region: to change its replicas, how that goes, and to end
-//! what is being done to it.
+//! Manual operations on one region: a change of its replicas, its progress, and the cancellation of its operator.
 
 use esker_model::{RegionId, ReplicaChanges, ReplicaCounts, SchedulingCommand, Time};
 use thiserror::Error;
@@ -8,13 +7,13 @@ use super::{Cluster, FreshPeer};
 use crate::operator::{Asked, Finished, Operator, OperatorKind, Status};
 use crate::schedule::moves::{self, MoveError};
 
-/// For how long the end of an operator is told again to a person who asks for it again. A client repeats
-/// a call for as long, because the answer may have been lost.
+/// For how long the end of an operator is reported again to a user who asks for it again. A client
+/// repeats a call for as long, because the response may have been lost.
 const RETRY_WINDOW_MS: u64 = 10_000;
-/// Why an operator ended that a person has ended.
+/// Why an operator ended that a user has ended.
 const CANCELLED: &str = "somebody has cancelled it";
 
-/// A change of a region's replicas that a person asks for.
+/// A change of a region's replicas that a user asks for.
 #[derive(Clone, Debug)]
 pub struct MoveRequest {
     pub region: RegionId,
@@ -28,7 +27,7 @@ pub struct MoveRequest {
 /// What has come of a [`MoveRequest`] so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begun {
-    /// The order for the region's leader, if there is one at once.
+    /// The command for the region's leader, if there is one at once.
     pub command: Option<SchedulingCommand>,
     /// How many replicas the region is to have afterwards.
     pub wanted: ReplicaCounts,
@@ -36,7 +35,7 @@ pub struct Begun {
     pub is_done: bool,
 }
 
-/// Why a person cannot end an operator.
+/// Why a user cannot end an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CancelError {
     #[error("region {region} has no operator: `esker operator list` shows those that run")]
@@ -208,7 +207,7 @@ mod tests {
         }
         cluster.heartbeat(region, later, &mut || None).unwrap();
         let (_, status) = cluster.asked_for(RegionId(1), 77).unwrap();
-        assert_eq!(*status, Status::Cancelled("store 4 does not answer".to_owned()));
+        assert_eq!(*status, Status::Cancelled("store 4 does not respond".to_owned()));
     }
 
     #[test]

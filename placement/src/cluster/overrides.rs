@@ -1,5 +1,5 @@
-//! What persons decide while placement runs: which schedulers are paused, the settings, and what is wanted
-//! of the stores. A decision has its effect at once. The caller makes it durable before it says so.
+//! Runtime overrides by users: paused schedulers, cluster settings and store policies. A decision takes effect at
+//! once. The caller makes it durable before it acknowledges it.
 
 use esker_model::{StoreId, Time};
 use thiserror::Error;
@@ -27,7 +27,7 @@ pub enum Decision {
     Resume {
         name: String,
     },
-    /// As a person has typed it. `default` takes the setting back.
+    /// As a user has typed it. `default` takes the setting back.
     Set {
         name: String,
         value: String,
@@ -44,7 +44,7 @@ pub enum Decision {
     },
 }
 
-/// What changes of what is wanted of a store. The rest stays as it is.
+/// What changes of what is wanted of a store. Everything else stays as it is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreChange {
     /// In hundredths of that of a usual store.
@@ -76,7 +76,7 @@ fn names() -> String {
     Scheduler::ALL.map(Scheduler::name).join(", ")
 }
 
-/// A setting for a person.
+/// A setting for a user.
 #[derive(Clone, Debug)]
 pub struct SettingState {
     pub setting: &'static Setting,
@@ -198,7 +198,7 @@ impl Cluster {
             leader_weight: change.leader_weight.unwrap_or(known.leader_weight),
             data_weight: change.data_weight.unwrap_or(known.data_weight),
             leads_nothing: change.leads_nothing.unwrap_or(known.leads_nothing),
-            // A person knows better. If it is still slow, that is found again.
+            // A user knows better. If it is still slow, that is found again.
             is_slow: known.is_slow && change.leads_nothing != Some(false),
             limits: change.limits.or(known.limits).filter(|own| *own != StoreLimits::INHERITED),
         };
@@ -207,7 +207,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Forgets what was wanted of a store that is gone for good.
+    /// Forgets what was wanted of a store that is permanently gone.
     pub(super) fn forget_store(&mut self, store: StoreId) {
         self.config.tuning.decide(store, StorePolicy::default());
         self.apply_limits();

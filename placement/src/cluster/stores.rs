@@ -1,4 +1,4 @@
-//! Stores that are to leave the cluster.
+//! Drain completion: it finds the draining stores that have nothing left.
 
 use esker_model::{StoreId, Time};
 

@@ -1,4 +1,4 @@
-//! What one term of office leaves to the next of the regions.
+//! Persistence of the region cache, which one leader term leaves to the next.
 //!
 //! A new leader hears of all regions within two seconds where there are some thousands. Where there are a
 //! million, it takes many more, because each report has to be taken in. Look-ups must not wait for that. There
@@ -8,8 +8,8 @@
 //!   again for each, or the leader passes the reports on. Both burden the leader all the time for a moment that
 //!   comes once in months.
 //! - *Each report is made durable.* There are a hundred thousand a second, and hardly one of them says
-//!   anything that a client would be told.
-//! - *What clients are told is made durable when it changes.* This is done here. A cluster at rest writes
+//!   anything that a client would be served.
+//! - *What clients are served is made durable when it changes.* This is done here. An idle cluster writes
 //!   nothing. A change costs one record of some hundred bytes, and all records of a second are one entry of
 //!   the log. At most [`MAX_RECORDS`] and [`MAX_RECORD_BYTES`] go at once, so that the windows of timestamps
 //!   never wait behind them for long. Where more changes, the next second goes on.
@@ -54,7 +54,7 @@ async fn restore(leader_state: &LeaderState) {
     let (mut page, mut count) = (0, 0);
     // Zero is no id.
     while leader_state.may_have_allocated(records::first_on(page).max(1)) {
-        // This member has applied whatever was acknowledged before its term of office began.
+        // This member has applied whatever was acknowledged before its leader term began.
         match leader_state.state.scan_stale(records::prefix(page)).await {
             Ok(pairs) => count += restore_page(leader_state, pairs),
             Err(error) => debug!(%error, page, "records of regions could not be read"),

@@ -1,5 +1,4 @@
-//! A term of office: how it begins, what is done in it, and how it ends. This is the background
-//! task of a member.
+//! The leader term: how it begins, what runs during it, and how it ends. This is the background task of a member.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,25 +30,25 @@ use crate::state::{
 use crate::tso::clock_guard::{ClockGuard, Reading, is_shared, is_time_of_stores, usual};
 use crate::tso::oracle::TimestampOracle;
 
-/// How often the windows are looked after. Far below the low mark of the timestamps' window, so
-/// that requests hardly ever wait for a window. Clock and lease have the same interval, so that an idle member
-/// wakes once for all three.
+/// How often the windows are checked. Far below the low mark of the timestamps' window, so that requests
+/// hardly ever wait for a window. Clock and lease have the same interval, so that an idle member wakes once
+/// for all three.
 const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
 /// The wait before another attempt at something that failed for an unknown reason.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often the clock is compared with the time of the timestamps.
 const CLOCK_INTERVAL: Duration = WINDOW_INTERVAL;
-/// How long a clock that has leapt is taken for wrong before the other members are asked again.
+/// How long a clock that has jumped is taken for wrong before the other members are asked again.
 const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a clock must have kept to a leap until a member without others believes it. What sets clocks
+/// How long a clock must have kept to a jump until a member without others believes it. What sets clocks
 /// right soon takes a wild time back.
 const LONE_JUMP_CONFIRM_MS: u64 = 10_000;
-/// How often the lease is looked after, and how long a leader may have none before another member is to lead:
+/// How often the lease is checked, and how long a leader may have none before another member is to lead:
 /// longer than a change of members or a late heartbeat take.
 const LEASE_INTERVAL: Duration = WINDOW_INTERVAL;
 const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a term of office did not begin.
+/// Why a leader term did not begin.
 #[derive(Debug, Error)]
 enum TermError {
     #[error(transparent)]
@@ -78,8 +77,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
                     shared.leader_state.send_replace(None);
                     leader_state.end();
                     info!(term = seen.term, "placement leads no more");
-                    // If the term of office ended although this member still leads, it begins
-                    // again.
+                    // If the leader term ended although this member still leads, it begins again.
                     if *leadership.borrow() == seen {
                         tokio::time::sleep(RETRY_DELAY).await;
                         continue;
@@ -87,7 +85,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
                 }
                 Err(TermError::Corrupt(corrupt)) => return Err(corrupt),
                 Err(TermError::State(error)) => {
-                    debug!(term = seen.term, %error, "could not take up office yet");
+                    debug!(term = seen.term, %error, "could not begin a leader term yet");
                     // Tried again after a pause, or at the next change.
                     let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await;
                     if leadership.has_changed().is_err() {
@@ -113,7 +111,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
 }
 
 /// Learns the cluster's id from what this member applied, if it has never led, because every member
-/// answers it to clients.
+/// serves it to clients.
 async fn learn_cluster_id(shared: &Shared) -> Result<(), CorruptState> {
     match shared.state.scan_stale(CLUSTER_ID_PREFIX.to_vec()).await {
         Ok(pairs) => {
@@ -127,7 +125,7 @@ async fn learn_cluster_id(shared: &Shared) -> Result<(), CorruptState> {
 }
 
 /// Loads the durable state and secures windows behind everything that earlier leaders may have
-/// given. Only then does it return a lead to serve with.
+/// given. Only then does it return a leader state to serve with.
 async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, TermError> {
     let known = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
     let mut facts = Vec::new();
@@ -158,8 +156,8 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
     shared.state.write(facts.into_iter().map(Fact::into_write).collect(), term).await?;
     windows.are_durable(&mut counters);
     shared.set_cluster_id(cluster_id);
-    // Read once more: a term of office that ended by itself, in this very term of the group, may have left writes
-    // on their way. They are done by now, or never will be, because writes are done in their order.
+    // Read once more: a leader term that ended by itself, in this very term of the group, may have left writes on
+    // their way. They are done by now, or never will be, because writes are done in their order.
     let durable = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
 
     let now = shared.clock.awake();
@@ -264,7 +262,7 @@ impl Windows {
     }
 }
 
-/// Serves until leadership changes or the term of office ends by itself.
+/// Serves until leadership changes or the leader term ends by itself.
 async fn serve_term(
     shared: &Shared,
     leader_state: &LeaderState,
@@ -272,7 +270,7 @@ async fn serve_term(
     seen: Leadership,
 ) {
     let lost = async {
-        // An error means that the group is gone, and then the term of office is over, too.
+        // An error means that the group is gone, and then the leader term is over, too.
         let _ = leadership.wait_for(|now| !now.is_self || now.term != seen.term).await;
     };
     tokio::select! {
@@ -287,7 +285,7 @@ async fn serve_term(
     }
 }
 
-/// Keeps both sequences' windows ahead. Ends with the term of office.
+/// Keeps both sequences' windows ahead. Ends with the leader term.
 async fn keep_windows(leader_state: &LeaderState) {
     let mut interval = tokio::time::interval(WINDOW_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -309,8 +307,8 @@ async fn keep_windows(leader_state: &LeaderState) {
     }
 }
 
-/// Finds out whether a clock that has leapt ahead is right after all. Timestamps go on without it until
-/// then, so no term of office begins later for it.
+/// Finds out whether a clock that has jumped ahead is right after all. Timestamps go on without it
+/// until then, so no leader term begins later for it.
 async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut interval = tokio::time::interval(CLOCK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -331,7 +329,7 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
         let since = *jumped_at.get_or_insert(at.now);
         let members = shared.state.members().len();
         let others = if members > 1 { shared.clocks().await } else { Vec::new() };
-        // The only other member may stand by, and be gone.
+        // The only other member may be a learner, and be gone.
         let is_alone = members <= 2 && others.is_empty();
         if is_alone && at.now.millis_since(since) < LONE_JUMP_CONFIRM_MS {
             continue;
@@ -364,8 +362,9 @@ fn clocks_of_stores(leader_state: &LeaderState) -> Vec<u64> {
     cluster.stores.clocks(&cluster.config.stores, leader_state.clock.awake())
 }
 
-/// Has another member lead when this one's lease does not come back. A leader that has ordered another one to
-/// take over has no lease from then on. If the order came to nothing, it goes on to lead, and nobody is served.
+/// Has another member lead when this one's lease does not come back. A leader that has asked another one to
+/// take over has no lease from then on. If the command came to nothing, it goes on to lead, and nobody is
+/// served.
 async fn watch_lease(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut interval = tokio::time::interval(LEASE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

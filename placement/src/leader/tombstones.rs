@@ -1,4 +1,4 @@
-//! Stores that were emptied leave the cluster. Each becomes a tombstone, and its address is free from then on.
+//! Tombstones for drained stores. Each such store leaves the cluster, and its address is free from then on.
 
 use super::{LeaderError, LeaderState};
 use crate::map::StoreSettings;
@@ -8,7 +8,7 @@ use crate::state::Fact;
 
 /// Takes the stores out of the cluster that are to leave and have nothing left.
 pub async fn tombstone_drained_stores(leader_state: &LeaderState) -> Result<(), LeaderError> {
-    // Looked at first, because others read the map meanwhile.
+    // Examined first, because others read the map meanwhile.
     if !leader_state.cluster.read().stores.iter().any(is_draining) {
         return Ok(());
     }

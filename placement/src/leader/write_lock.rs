@@ -1,4 +1,4 @@
-//! A change of durable facts: checked, made durable, and then shown in memory.
+//! The write lock on durable facts: a change is checked, made durable, and then applied in memory.
 //!
 //! A caller may hang up at any moment, and its future is dropped then. If that happened between the write and
 //! memory, a barrier could be durable and hold nothing back. So both are done by a task of their own, which has
@@ -35,7 +35,7 @@ impl<T> Deref for WriteGuard<T> {
 
 impl<T: Send + 'static> WriteGuard<T> {
     /// Makes facts durable, if there are any, and then has `show` put them into memory. Once this is polled, it
-    /// goes on without its caller. Returns the turn. After a failure the term of office is over.
+    /// goes on without its caller. Returns the guard. After a failure the leader term is over.
     pub async fn commit(
         mut self,
         facts: Vec<Fact>,
@@ -58,7 +58,7 @@ impl<T: Send + 'static> WriteGuard<T> {
 }
 
 impl LeaderState {
-    /// Waits for the turn to change durable facts, of stores and rules as well.
+    /// Waits for the lock to change durable facts, of stores and rules as well.
     pub async fn lock_facts(&self) -> WriteGuard {
         self.lock_for_write(&self.facts).await
     }
@@ -69,19 +69,19 @@ impl LeaderState {
     }
 
     async fn lock_for_write<T>(&self, lock: &Arc<Mutex<T>>) -> WriteGuard<T> {
-        let leader_state = self.me.upgrade().expect("a lead that is borrowed is alive");
+        let leader_state = self.me.upgrade().expect("a leader state that is borrowed is alive");
         WriteGuard { leader_state, held: Arc::clone(lock).lock_owned().await }
     }
 
     /// Makes facts durable in this term. When the outcome stays unknown, memory and disk may
-    /// differ. So the term of office ends, and the next one reads the disk.
+    /// differ. So the leader term ends, and the next one reads the disk.
     ///
-    /// Whoever may be dropped while the term of office goes on uses [`WriteGuard::commit`].
+    /// Whoever may be dropped while the leader term goes on uses [`WriteGuard::commit`].
     pub(super) async fn write(&self, facts: Vec<Fact>) -> Result<(), LeaderError> {
         let writes: Vec<_> = facts.into_iter().map(Fact::into_write).collect();
         for _ in 0..WRITE_ATTEMPTS {
             let written = tokio::select! {
-                // The next term of office may have read the disk already, in this very term of the group.
+                // The next leader term may have read the disk already, in this very term of the group.
                 biased;
                 () = self.ended() => return Err(self.deposed()),
                 written = self.state.write(writes.clone(), self.term) => written,

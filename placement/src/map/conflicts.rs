@@ -1,8 +1,8 @@
-//! Reports that contradict the map: two leaders say that they have the same keys.
+//! Range conflicts: region heartbeats that contradict the map, because two leaders claim the same keys.
 //!
 //! The map never shows a key in two regions. It keeps what it knows, and refuses the other report. That is
 //! right for a report that comes late. But where a leader goes on to say it, something is wrong with one of
-//! the stores, and a person is to hear of it.
+//! the stores, and a user is to hear of it.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! What a store says of itself when it starts, and what operators say of it. Both are durable.
+//! Store descriptors and store settings: what a store reports when it starts, and what users set for it. Both are
+//! durable.
 
 use esker_model::StoreId;
 
@@ -10,7 +11,7 @@ pub enum StoreState {
     Up,
     /// It is being emptied: its replicas move elsewhere. When nothing is left on it, it leaves the cluster.
     Offline,
-    /// It left for good. Its id never comes back.
+    /// It left permanently. Its id never comes back.
     Tombstone,
 }
 
@@ -21,7 +22,7 @@ pub struct Label {
     pub value: String,
 }
 
-/// How far a store's memory had come. It only grows, so less means an older copy.
+/// How far a store's durable state had come. It only grows, so less means an older copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStamp {
     /// Drawn when the store's directory was first used. Zero from stores that do not report it.

@@ -1,8 +1,8 @@
-//! How much each region is read and written, and what that adds up to at each store.
+//! Traffic statistics: the read and write rates of each region, and their sums at each store.
 //!
 //! Flows in: the reports of regions' leaders, as the map has accepted them. Flows out: what happens to a
 //! region in a second, the sums for each store, and the regions of a store with most of it. All of this is
-//! kept up to date with each report, so that no scheduler has to look at all regions.
+//! kept up to date with each report, so that no scheduler has to examine all regions.
 //!
 //! Leaders report what was read and written since their last report. From that comes an average over about
 //! [`AVERAGING_WINDOW_MS`]: a burst of some seconds is no reason to move a region.
@@ -153,10 +153,11 @@ pub struct Flows {
 
 impl Flows {
     /// As [`Flows::take`], but a region is entered only once something happens to it. `before` is when the same store
-    /// last reported it, unless it rested then.
+    /// last reported it, unless it was quiescent then.
     ///
-    /// A new leader of placement may hear of a million regions that nobody uses, and all of them rest ten seconds
-    /// later. If each were entered and forgotten, the allocator would sort all that memory during the next rounds.
+    /// A new leader of placement may hear of a million regions that nobody uses, and all of them quiesce ten
+    /// seconds later. If each were entered and forgotten, the allocator would sort all that memory during the next
+    /// rounds.
     pub fn take_if_used(&mut self, report: &RegionReport, before: Option<Time>, now: Time) {
         if !self.regions.contains_key(&report.region.id) {
             let traffic = report.traffic;
@@ -211,9 +212,9 @@ impl Flows {
         self.insert(region, Known { flow, leader, holders: holders.collect(), heard: now });
     }
 
-    /// A region has been cut, and this is the first that is heard of a part of it. Nothing is known of what happens to
-    /// the parts, so each gets half. If they counted for nothing until they have reported twice, their store would seem
-    /// to be idle, and get the load of others.
+    /// A region has been split, and this is the first that is heard of a part of it. Nothing is known of what happens
+    /// to the parts, so each gets half. If they counted for nothing until they have reported twice, their store would
+    /// seem to be idle, and get the load of others.
     pub fn on_split(&mut self, whole: RegionId, part: &RegionReport, now: Time) {
         let Some(known) = self.remove(whole) else { return };
         let remainder = Known { flow: known.flow.with(known.flow, |all, _| all / 2), ..known };
@@ -268,7 +269,7 @@ impl Flows {
 /// The average when a leader reports what has happened in the last `millis`.
 fn averaged(before: Flow, report: &RegionReport, millis: u64) -> Flow {
     let traffic = report.traffic;
-    // What is known counts as if it had lasted for all of the memory.
+    // What is known counts as if it had lasted for the whole averaging window.
     let all = AVERAGING_WINDOW_MS + millis;
     // `since` is in thousandths.
     let average = |before: u64, since: u64| {

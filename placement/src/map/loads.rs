@@ -1,12 +1,12 @@
-//! What each store has of the regions. It is counted as the reports come in, so that no scheduler walks
-//! over all regions to find out. How much the regions are read and written is in [`super::flows`].
+//! Store loads: the replicas, leaders and bytes of each store. They are counted as the reports come in, so that no
+//! scheduler walks over all regions. Read and write rates are in [`super::flows`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use esker_model::{RegionId, RegionReport, StoreId};
 
 /// The replicas and leaders on one store, counted over the whole map. The sets are in order, because
-/// schedulers look at a part of them each time.
+/// schedulers examine a part of them each time.
 #[derive(Clone, Debug, Default)]
 pub struct StoreLoad {
     pub leaders: BTreeSet<RegionId>,

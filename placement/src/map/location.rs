@@ -1,4 +1,4 @@
-//! Where stores are, as their labels say, and so how near a region's replicas are to each other.
+//! Store locations, as their labels give them, and the distance between a region's replicas.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

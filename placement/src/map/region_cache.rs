@@ -1,22 +1,22 @@
-//! What the leaders of placement tell each other of the regions.
+//! The region cache: routing that one leader of placement persists for the next.
 //!
 //! A new leader has no map. It is made of what the regions' leaders report, and where there are very many
 //! of them, it takes many seconds until all have. So each leader makes durable which region has which keys
-//! and which replica leads it, and the next one answers clients from that.
+//! and which replica leads it, and the next one responses clients from that.
 //!
 //! It is only ever a hint, and it may be out of date:
 //!
 //! - A report takes the place of everything that is remembered of its keys.
-//! - Clients are told nothing of a region whose store has not been heard of yet. It may have died together
-//!   with the last leader of placement. Any other store knows better where something is out of date, and says
-//!   so to the client.
-//! - Nothing is told any more after [`CACHE_TTL_MS`]. By then every leader that lives has reported.
+//! - Clients are not served a region whose store has not been heard of yet. It may have died together with
+//!   the last leader of placement. Any other store knows better where something is out of date, and says so
+//!   to the client.
+//! - Nothing is served any more after [`CACHE_TTL_MS`]. By then every leader that lives has reported.
 //! - No scheduler sees it.
 //!
 //! What is left after that time is of regions without a leader. So these are found, too.
 //!
-//! Flows in: the records, once, and which regions have changed since. Flows out: answers, and the regions whose
-//! records are to be written. The records themselves are in `state/records.rs`.
+//! Flows in: the records, once, and which regions have changed since. Flows out: responses, and the regions
+//! whose records are to be written. The records themselves are in `state/records.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -27,7 +27,7 @@ use esker_model::{KeyRange, Peer, Region, RegionId, RegionReport, Time, Traffic}
 
 use super::CLAIM_MS;
 
-/// How long clients are told of what is remembered: as long as a report holds that is not repeated.
+/// How long clients are served what is remembered: as long as a report holds that is not repeated.
 const CACHE_TTL_MS: u64 = CLAIM_MS;
 
 /// A report that says nothing of a region but who leads it.
@@ -55,7 +55,7 @@ pub struct RegionCache {
     starts: BTreeMap<RegionId, Bytes>,
     /// When the first of them was remembered.
     since: Option<Time>,
-    /// Whether clients are told of them no more.
+    /// Whether clients are served them no more.
     is_over: bool,
     /// Regions whose records are not as the map has them.
     unsaved: BTreeSet<RegionId>,
@@ -134,7 +134,7 @@ impl RegionCache {
         self.by_start.get(self.starts.get(&id)?)
     }
 
-    /// The same, as long as clients are told of it.
+    /// The same, as long as clients are served it.
     pub fn get(&self, id: RegionId) -> Option<&Arc<RegionReport>> {
         self.recorded(id).filter(|_| !self.is_over)
     }
@@ -166,7 +166,7 @@ impl RegionCache {
         served.into_iter().flatten()
     }
 
-    /// Regions of which no leader has reported in all the time in which clients were told of them, and since
+    /// Regions of which no leader has reported in all the time in which clients were served them, and since
     /// when they were waited for.
     pub fn lost(&self) -> impl Iterator<Item = (&Arc<RegionReport>, Time)> {
         let since = self.since.filter(|_| self.is_over);

@@ -15,11 +15,11 @@
 //!   reach a region that is known with a false version.
 //!
 //! And a report that is not repeated does not count against others for long. A leader reports its
-//! region every few seconds, so a region that was not reported for [`CLAIM_MS`] gives way to any
+//! region every few seconds, so a region that was not reported for [`CLAIM_MS`] yields to any
 //! report. So a single false report does no lasting harm.
 //!
 //! Of a region that nobody uses, the leader says the same twice, and then nothing for minutes. So what
-//! was repeated and says that the region rests holds for [`QUIESCENT_REPORT_TTL_MS`].
+//! was repeated and says that the region is quiescent holds for [`QUIESCENT_REPORT_TTL_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -91,7 +91,7 @@ pub struct History {
 struct Known {
     report: Arc<RegionReport>,
     history: History,
-    /// Its report counts against no other any more, because the store that made it is gone for good.
+    /// Its report counts against no other any more, because the store that made it is permanently gone.
     is_released: bool,
 }
 
@@ -127,7 +127,7 @@ impl RegionMap {
         is_recent && !known.is_released
     }
 
-    /// What a store reported that is lost for good counts against no other report from now on. A
+    /// What a store reported that is permanently lost counts against no other report from now on. A
     /// region that went on without it may be at an older epoch.
     pub fn release(&mut self, store: StoreId) {
         let Some(load) = self.loads.get(store) else { return };
@@ -143,7 +143,7 @@ impl RegionMap {
         self.take_in(report, false)
     }
 
-    /// As [`RegionMap::report`], for a region that may have been ordered to merge into another.
+    /// As [`RegionMap::report`], for a region that may have been asked to merge into another.
     pub fn report_merging(&mut self, report: RegionReport) -> Result<Vec<RegionId>, RefusedReport> {
         self.take_in(report, true)
     }
@@ -348,7 +348,7 @@ impl RegionMap {
         self.by_start.keys().next().is_some_and(Bytes::is_empty) && self.loose_ends.is_empty()
     }
 
-    /// The keys for which no region is known, in their order. Looks at these alone, and at no region.
+    /// The keys for which no region is known, in their order. Examines these alone, and at no region.
     pub fn holes(&self) -> impl Iterator<Item = KeyRange> {
         let begins_late = self.by_start.keys().next().is_none_or(|first| !first.is_empty());
         let lowest = begins_late.then(Bytes::new);
@@ -486,7 +486,7 @@ pub(crate) fn scan_ranges(
             break;
         }
         let remaining = limit - found.len();
-        // One more than there is room for, because the region found last may come first again.
+        // One more than there is capacity for, because the region found last may come first again.
         let mut part = scan(range, remaining.saturating_add(1));
         let last = found.last().map(|report| report.region.id);
         let again = usize::from(part.first().is_some_and(|first| Some(first.region.id) == last));
@@ -498,7 +498,7 @@ pub(crate) fn scan_ranges(
     Ok(found)
 }
 
-/// Whether `found`, which was cut at `limit`, covers `range` up to the cut.
+/// Whether `found`, which was truncated at `limit`, covers `range` up to that point.
 fn covers(range: &KeyRange, found: &[Arc<RegionReport>], limit: usize) -> Result<(), Gap> {
     let mut reached = range.start();
     for (index, report) in found.iter().enumerate() {

@@ -29,7 +29,7 @@ pub struct StoreStats {
     pub keys_written: u64,
     pub keys_read: u64,
     pub log_sequence: u64,
-    /// The damage that was found, by file or entry. Empty for a store without damage.
+    /// The corruption that was found, by file or entry. Empty for a store without corruption.
     pub damage: String,
     /// Drawn at the start of the store. Zero from stores that do not report it.
     pub start: u64,
@@ -43,8 +43,8 @@ pub struct StoreStats {
 }
 
 impl StoreStats {
-    /// Whether the disk has no room for more data. A store that keeps what is left of its disk for
-    /// other things reports that nothing is available.
+    /// Whether the disk has no free space. A store that keeps what is left of its disk for other
+    /// things reports that nothing is available.
     pub fn is_full(&self) -> bool {
         self.capacity != 0 && self.available == 0
     }
@@ -94,7 +94,7 @@ pub enum StoreHealth {
     Down,
     /// Its operator empties it.
     Draining,
-    /// It is gone for good, or was never known.
+    /// It is permanently gone, or was never known.
     Gone,
 }
 
@@ -104,7 +104,7 @@ impl StoreHealth {
         matches!(self, Self::Down | Self::Draining | Self::Gone)
     }
 
-    /// Whether a replica on such a store answers.
+    /// Whether a replica on such a store responds.
     pub fn is_live(self) -> bool {
         matches!(self, Self::Good | Self::Draining)
     }
@@ -147,7 +147,7 @@ impl Store {
         self.silent_before_ms.saturating_add(now.millis_since(self.last_seen))
     }
 
-    /// This store as a tombstone, for one that is lost for good.
+    /// This store as a tombstone, for one that is permanently lost.
     ///
     /// # Errors
     /// When the store was heard of less than 10 s ago.
@@ -162,10 +162,10 @@ impl Store {
     }
 }
 
-/// How often a store's memory, and the fact that the store is alive, are made durable.
+/// How often a store's stamp, and the fact that the store is alive, are made durable.
 const SAVE_STAMP_INTERVAL_MS: u64 = 60_000;
-/// How long a store must be silent before it can be given up for good: longer than the time between
-/// two heartbeats of a running store.
+/// How long a store must be silent before it can be removed permanently: longer than the time
+/// between two heartbeats of a running store.
 const REPLACED_AFTER_MS: u64 = 10_000;
 
 /// Why a store was not accepted.
@@ -178,7 +178,7 @@ pub enum PutStoreError {
     Tombstone { id: StoreId },
     #[error(
         "address {address} belongs to store {holder}, which store {id} cannot take; \
-         use the data directory of store {holder}, or, if that is lost for good, empty this \
+         use the data directory of store {holder}, or, if that is permanently lost, empty this \
          store's and start with --replace"
     )]
     DuplicateAddress { id: StoreId, address: String, holder: StoreId },
@@ -257,8 +257,8 @@ impl StoreMap {
         })
     }
 
-    /// Whether `descriptor` may take its address from a store that lost its memory for good.
-    /// Returns that store's descriptor as a tombstone; `None` if no store has the address.
+    /// Whether `descriptor` may take its address from a store that permanently lost its durable
+    /// state. Returns that store's descriptor as a tombstone; `None` if no store has the address.
     ///
     /// # Errors
     /// When that store was heard of less than 10 s ago, or is the only store of the cluster.
@@ -395,8 +395,8 @@ impl StoreMap {
         }
     }
 
-    /// Looks which labels tell the places of stores apart. A new leader does so for each store that it reads, so
-    /// this has to be quick.
+    /// Detects which labels tell the places of stores apart. A new leader does so for each store that it reads,
+    /// so this has to be quick.
     fn detect_used_labels(&mut self, now: Time) {
         let is_in_use = |store: &&Store| store.descriptor.state != StoreState::Tombstone;
         let places = self.stores.values().filter(is_in_use).map(|store| store.place);
@@ -405,8 +405,8 @@ impl StoreMap {
     }
 
     /// Whether a store that is to leave has nothing left, so that it can go. `is_free` says whether placement
-    /// knows all regions, and none of them has a replica on the store. If the store answers, it must have said
-    /// the same since. So no replica is lost of which placement has not heard.
+    /// knows all regions, and none of them has a replica on the store. If the store responds, it must have
+    /// said the same since. So no replica is lost of which placement has not heard.
     pub fn check_drained(
         &mut self,
         id: StoreId,
@@ -432,7 +432,7 @@ impl StoreMap {
     pub fn check_start(&self, id: StoreId, stats: &StoreStats) -> Result<(), PutStoreError> {
         let known = self.stores.get(&id).map_or_else(StoreStamp::default, |s| s.descriptor.stamp);
         let differ = known.start != 0 && stats.start != 0 && known.start != stats.start;
-        // If this placement driver's own memory went back, it may know only an earlier start.
+        // If this placement driver's own durable state went back, it may know only an earlier start.
         if differ && known.generation >= stats.generation {
             Err(PutStoreError::OtherStart { id })
         } else {
@@ -460,7 +460,7 @@ impl StoreMap {
         Some(store)
     }
 
-    /// Whether it is time to make the store's memory durable. Returns true once each time.
+    /// Whether it is time to make the store's stamp durable. Returns true once each time.
     pub fn take_unsaved(&mut self, id: StoreId, now: Time) -> bool {
         let due = |store: &&mut Store| {
             store.saved.is_none_or(|saved| now.millis_since(saved) >= SAVE_STAMP_INTERVAL_MS)
@@ -475,7 +475,7 @@ impl StoreMap {
         }
     }
 
-    /// Takes out the stores whose memory is to be written now: `first`, and up to `count` in all. None if somebody
+    /// Takes out the stores whose stamp is to be written now: `first`, and up to `count` in all. None if somebody
     /// else has taken out the first.
     pub fn take_due(&mut self, first: StoreId, count: usize) -> Vec<StoreId> {
         if !self.stores.get(&first).is_some_and(|store| store.is_due) {
@@ -492,7 +492,7 @@ impl StoreMap {
         due
     }
 
-    /// What the clocks of the stores that answer show now, in milliseconds.
+    /// What the clocks of the stores that respond show now, in milliseconds.
     pub fn clocks(&self, config: &StoreConfig, now: Time) -> Vec<u64> {
         let is_responsive = |store: &&Store| {
             store.is_heard && Self::liveness(store, config, now) == Liveness::Alive

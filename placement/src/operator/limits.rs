@@ -1,12 +1,12 @@
-//! What each store may take part in at the same time, and how much is copied to it and from it.
+//! Operator limits: the concurrent operators of each store, and the rates of copies to it and from it.
 //!
 //! A copy is counted where it goes to, and at the store that leads the region, from where it comes: in number
 //! and in bytes a second.
 //!
 //! Repairs come before balance. Balance has half of the places, so that the others are free for repairs. What
-//! copies nothing is over soon, and repairs have as many places for it as balance, beside those.
-//! And a repair may begin up to [`REPAIR_BURST_MS`] before the store has had the time for what was copied already.
-//! What a person asks for waits for no rate, but counts: the others wait for it.
+//! copies nothing is over soon, and repairs have as many places for it as balance, beside those. And a repair may
+//! begin up to [`REPAIR_BURST_MS`] before the store has had the time for what was copied already. What a user asks
+//! for waits for no rate, but counts: the others wait for it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(set.headroom(StoreId(2)).incoming, 0);
         set.admit(balance(3, 2, 10_000)).unwrap();
 
-        // Repairs may be ten seconds ahead, and a person waits for nothing.
+        // Repairs may be ten seconds ahead, and a user waits for nothing.
         let mut set = OperatorSet::new(limits);
         let repair = |region| copy(region, 40, 2, OperatorKind::Replica, 0);
         set.admit(repair(1)).unwrap();

@@ -8,12 +8,12 @@ use thiserror::Error;
 use super::limits::{OperatorLimits, StoreHeadroom, Usage, part};
 use super::{Advance, Operator, OperatorKind, Status};
 
-/// Ended operators that are remembered, for a question about how one ended, and so that what has moved rests. Where
-/// most stores lead nothing, some hundreds end in a second.
+/// Ended operators that are remembered, for a question about how one ended, and so that a moved region has its
+/// cooldown. Where most stores lead nothing, some hundreds end in a second.
 const MAX_FINISHED_OPERATORS: usize = 16_384;
-/// The same is ordered again after this long without a report that shows it done.
+/// A command is resent after this long without a report that shows it done.
 pub const RESEND_AFTER_MS: u64 = 2_000;
-/// An operator is abandoned when its region's leader has not done for so long what it was ordered to do.
+/// An operator is abandoned when its region's leader has not done for so long what it was asked to do.
 const COMMAND_TIMEOUT_MS: u64 = 60_000;
 /// Balance is at work for so long after its last operator.
 const BALANCE_ACTIVE_MS: u64 = 60_000;
@@ -44,11 +44,11 @@ pub struct Finished {
 
 struct Running {
     operator: Operator,
-    /// What was ordered last.
+    /// The latest command.
     sent: Option<SentCommand>,
 }
 
-/// An order that was sent. Only used to hold back repetitions, and to see that it is in vain.
+/// A command that was sent. Only used to hold back repetitions, and to see that it is in vain.
 struct SentCommand {
     action: Action,
     first: Time,
@@ -64,7 +64,7 @@ pub struct OperatorSet {
     /// The regions into which others are to be merged, each with the one that is.
     merge_targets: HashMap<RegionId, RegionId>,
     usage: Usage,
-    /// Running operators that are no repairs, and that no person has asked for.
+    /// Running operators that are no repairs, and that no user has asked for.
     balancing: usize,
     /// Running operators of each kind.
     by_kind: HashMap<OperatorKind, usize>,
@@ -112,7 +112,7 @@ impl OperatorSet {
         self.finished.get(self.last.get(&region)? - self.forgotten)
     }
 
-    /// The same for the last merge, or the last change that a person asked for. After these, the region is
+    /// The same for the last merge, or the last change that a user asked for. After these, the region is
     /// left as it is for long.
     pub fn last_settled(&self, region: RegionId) -> Option<&Finished> {
         self.finished.get(self.last_settled.get(&region)? - self.forgotten)
@@ -172,7 +172,7 @@ impl OperatorSet {
             }
         }
         self.now = self.now.max(operator.created);
-        // However much is to be balanced, there is room for repairs.
+        // However much is to be balanced, there is capacity for repairs.
         let balances = !operator.kind.comes_first();
         let limit = part(self.limits.total, operator.kind);
         let has_its_part = balances && self.balancing >= limit;
@@ -191,7 +191,7 @@ impl OperatorSet {
         Ok(())
     }
 
-    /// Compares a region's operator with its leader's report, and returns the order for the leader.
+    /// Compares a region's operator with its leader's report, and returns the command for the leader.
     pub fn on_report(&mut self, report: &RegionReport, now: Time) -> Option<SchedulingCommand> {
         let running = self.running.get_mut(&report.region.id)?;
         match running.operator.advance(report, now) {
@@ -243,7 +243,7 @@ impl OperatorSet {
     }
 
     /// Ends the operator of a region of whose range another region holds a part now. That is a success if the
-    /// region was to be merged into that one, or to be cut. Returns false when the region has no operator.
+    /// region was to be merged into that one, or to be split. Returns false when the region has no operator.
     pub fn taken_over(&mut self, region: RegionId, by: RegionId, now: Time) -> bool {
         let is_done =
             |running: &Operator| running.merges_into() == Some(by) || running.splits_by_load();
@@ -344,11 +344,11 @@ mod tests {
             action_of(set.on_report(&empty, Time::from_millis(1))),
             Some(one(PeerChange::AddLearner(location(1, 2))))
         );
-        assert_eq!(set.on_report(&empty, Time::from_millis(2)), None, "told just now");
+        assert_eq!(set.on_report(&empty, Time::from_millis(2)), None, "sent just now");
         assert_eq!(
             action_of(set.on_report(&empty, Time::from_millis(1 + RESEND_AFTER_MS))),
             Some(one(PeerChange::AddLearner(location(1, 2)))),
-            "told again, for the message may be lost"
+            "sent again, for the message may be lost"
         );
         let catching_up = report(1, "", "").with(2, Role::Learner).conf_ver(2).pending(2);
         assert_eq!(set.on_report(&catching_up.build(), Time::from_millis(3_000)), None);
@@ -528,7 +528,7 @@ mod tests {
         let empty = report(1, "", "").build();
         for second in (0..60).step_by(5) {
             let command = set.on_report(&empty, Time::from_millis(second * 1_000));
-            assert!(command.is_some(), "it is ordered again after {second} s");
+            assert!(command.is_some(), "it is resent after {second} s");
         }
         assert_eq!(set.on_report(&empty, Time::from_millis(COMMAND_TIMEOUT_MS)), None);
         let Status::Cancelled(why) = &set.last_finished(RegionId(1)).unwrap().status else {

@@ -1,5 +1,5 @@
 //! One step of an operator: how the reports of a region's leader show whether the step is done, and
-//! what the leader is ordered to do until it is.
+//! what the leader is asked to do until it is.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ pub enum Step {
     AddLearner(PeerLocation),
     /// Adds a replica that votes and keeps the log, and holds no data.
     AddWitness(PeerLocation),
-    /// Waits until a replica has caught up. There is nothing to order for that.
+    /// Waits until a replica has caught up. There is no command to send for that.
     CatchUp(PeerLocation),
     /// Makes a caught-up learner a voter.
     Promote(PeerLocation),
@@ -33,8 +33,8 @@ pub enum Step {
     TransferLeader { from: StoreId, to: PeerLocation },
     /// Makes a voter the leader, whichever leads.
     MoveLeader(PeerLocation),
-    /// Has the store that leads the region cut it where its requests divide. It takes the store some seconds to
-    /// see that, and where they do not divide, it does nothing. This is an operator's only step.
+    /// Has the store that leads the region split it by load. It takes the store some seconds to see that, and
+    /// where the load cannot be split, it does nothing. This is an operator's only step.
     SplitByLoad,
     /// Merges the region into a neighbour, which has its replicas and its leader on the same stores.
     /// This is an operator's last step. It has succeeded when the neighbour has the region's range.
@@ -56,15 +56,15 @@ pub struct Exchange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
     Done,
-    /// The leader should get this order.
+    /// The leader should get this command.
     Send(Action),
-    /// It is too early for an order.
+    /// It is too early for a command.
     Wait,
     /// The region is no longer as it was when the step was planned.
     Impossible(String),
 }
 
-/// The order for one change of the members.
+/// The command for one change of the members.
 fn change(change: PeerChange) -> Progress {
     Progress::Send(Action::ChangePeers(vec![change]))
 }
@@ -187,7 +187,7 @@ impl Step {
             Self::LeaveJoint => Progress::Done,
             Self::Remove(location) => match region.peer(location.peer) {
                 None => Progress::Done,
-                // A witness leads only until it has handed over.
+                // A witness leads only until it has transferred leadership.
                 Some(peer) if report.leader.id == location.peer && peer.witness => Progress::Wait,
                 Some(_) if report.leader.id == location.peer => {
                     Progress::Impossible(format!("replica {location} leads the region"))
@@ -280,8 +280,8 @@ impl Exchange {
     }
 }
 
-/// Whether the voters that answer are a majority when `promote` have got a vote, `demote` have lost
-/// theirs, and so many voters were added that do not answer yet.
+/// Whether the voters that respond are a majority when `promote` have got a vote, `demote` have
+/// lost theirs, and so many voters were added that do not respond yet.
 fn can_decide(
     report: &RegionReport,
     unheard: usize,
@@ -330,7 +330,7 @@ fn exchange_progress(report: &RegionReport, add: &PeerLocation, remove: &PeerLoc
         (None, None) => gone(remove),
         (None, Some(_)) => match region.peer_on(add.store) {
             Some(peer) => taken(add, peer),
-            // The new one votes before it answers.
+            // The new one votes before it responds.
             None if region.in_joint() || !can_decide(report, 1, &[], &[*remove]) => Progress::Wait,
             None => Progress::Send(Action::ChangePeers(vec![
                 PeerChange::AddWitness(*add),
@@ -344,7 +344,7 @@ fn gone(location: &PeerLocation) -> Progress {
     Progress::Impossible(format!("replica {location} is gone"))
 }
 
-/// Seats in a list for people.
+/// Peer locations in a list for users.
 fn list(locations: &[PeerLocation]) -> String {
     let names: Vec<_> = locations.iter().map(PeerLocation::to_string).collect();
     names.join(" and ")
@@ -371,7 +371,7 @@ impl fmt::Display for Step {
                 write!(f, "move the leader from store {from} to {to}")
             }
             Self::MoveLeader(location) => write!(f, "move the leader to {location}"),
-            Self::SplitByLoad => f.write_str("cut it where its requests divide"),
+            Self::SplitByLoad => f.write_str("split it by load"),
             Self::Merge { into } => write!(f, "merge into region {into}"),
         }
     }

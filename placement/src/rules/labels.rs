@@ -1,4 +1,4 @@
-//! What a rule asks of all labels of a store together.
+//! Label constraints: a rule's conditions on all labels of a store together.
 
 use esker_model::labels::{Constraint, Test};
 
@@ -52,7 +52,7 @@ mod tests {
         ] {
             assert_eq!(contradiction(&constraints(wanted)), expected, "{wanted}");
         }
-        // Such as no person can write.
+        // Such as no user can write.
         let nothing = [Constraint { key: "zone".to_owned(), test: Test::In(Vec::new()) }];
         assert_eq!(contradiction(&nothing), Some("zone"));
         assert_eq!(

@@ -380,7 +380,7 @@ impl Layers {
     }
 }
 
-/// A key for people.
+/// A key for users.
 fn shown(key: &[u8]) -> String {
     esker_rpc::display_key(key)
 }

@@ -37,8 +37,8 @@ impl<T> Default for RangeMap<T> {
 impl<T: Clone> RangeMap<T> {
     /// The value for a region with these keys, if there is one.
     pub fn of(&self, region: &KeyRange) -> Option<&T> {
-        // The first key speaks for all: a region is cut where a rule begins, and regions are merged only if
-        // the same numbers were chosen for both.
+        // The first key speaks for all: a region is split where a rule begins, and regions are merged only
+        // if the same numbers were chosen for both.
         let (range, value) = self.before(region)?;
         range.contains(region.start()).then_some(value)
     }
@@ -112,7 +112,7 @@ impl<T: Clone> RangeMap<T> {
 }
 
 impl ChosenReplicas {
-    /// Whether there is room for more.
+    /// Whether there is capacity for more.
     pub fn has_capacity(&self) -> bool {
         self.bytes < MAX_CHOSEN_BYTES
     }
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(chosen.iter().count(), made);
         chosen.set(&KeyRange::all(), None);
         assert_eq!(chosen, ChosenReplicas::default());
-        // If each looked at all others, it would take minutes.
+        // If each examined all others, it would take minutes.
         assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a store can leave the cluster, and how.
+//! Drain planning: whether a store can leave the cluster, and how.
 //!
 //! A store that is to leave serves while its replicas move elsewhere, as the replica checker has it: see
 //! [`super::replicas`]. It leaves when nothing is on it any more. What could never end, or would lose data, is refused
@@ -19,7 +19,7 @@ const MAX_CHECKED_REGIONS: usize = 256;
 pub enum RemovalMode {
     /// It is emptied, and leaves then.
     Drain,
-    /// The same, also if it does not answer. Its replicas are made anew from the others then.
+    /// The same, also if it does not respond. Its replicas are made anew from the others then.
     Remove,
     /// The same, and one store gets what it has: this one, or the only one that is empty.
     Replace(Option<StoreId>),
@@ -46,7 +46,7 @@ pub enum LeaveError {
     #[error("no other store works, so nothing could take what it has: start another one first")]
     LastStore,
     #[error(
-        "it does not answer: start it, or have what it has made anew from the other replicas with `esker \
+        "it does not respond: start it, or have what it has made anew from the other replicas with `esker \
          store remove {store}`"
     )]
     Silent { store: StoreId, is_passing: bool },
@@ -60,8 +60,8 @@ pub enum LeaveError {
     )]
     Lives { store: StoreId, silent_ms: u64 },
     #[error(
-        "region {region} would have no majority that answers without it: start the other stores, or, if they \
-         are lost for good, see `esker region recover --help`"
+        "region {region} would have no majority that responds without it: start the other stores, or, if they \
+         are permanently lost, see `esker region recover --help`"
     )]
     Needed { region: RegionId },
     #[error(
@@ -76,7 +76,7 @@ pub enum LeaveError {
     #[error("several stores are empty: name the one that is to take what it has with --by")]
     ManySuccessors,
     #[error(
-        "store {successor} cannot take what it has: it is not there, does not answer or is to leave"
+        "store {successor} cannot take what it has: it is not there, does not respond or is to leave"
     )]
     BadSuccessor { successor: StoreId },
 }

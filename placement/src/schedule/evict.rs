@@ -1,13 +1,13 @@
-//! Leaders leave the stores that are not to lead.
+//! Leader eviction: it moves leaders off the stores that are not to lead.
 //!
-//! There are three reasons. A person wants a store to lead nothing, for example before its machine is
-//! worked on. The disk of a store is full: it would take no data for the regions that it leads. Or a store
-//! was found to be [slow](super::slow).
+//! There are three reasons. A user wants a store to lead nothing, for example before its machine is worked
+//! on. The disk of a store is full: it would take no data for the regions that it leads. Or a store was
+//! found to be [slow](super::slow).
 //!
-//! Such a store hands over all that it leads, each region to the one of its other voters whose store leads
-//! least for its share. What could not be handed over, because no other voter is ready, is tried again. The
+//! Such a store transfers all its leaders, each region to the one of its other voters whose store leads
+//! least for its share. What could not be transferred, because no other voter is ready, is tried again. The
 //! store gets no leaders from any scheduler. A witness leads nothing either: it has no data, and its store
-//! hands over by itself if it was elected.
+//! transfers leadership by itself if it was elected.
 
 use esker_model::StoreId;
 
@@ -16,7 +16,7 @@ use super::round::Round;
 use crate::map::{Flows, Store};
 use crate::operator::{Operator, OperatorKind};
 
-/// Proposes to move the leaders away from stores whose disks are full, and from those that a person wants to
+/// Proposes to move the leaders away from stores whose disks are full, and from those that a user wants to
 /// lead nothing.
 pub fn leaders(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     evict(view, flows, |store| {

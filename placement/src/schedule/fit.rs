@@ -1,9 +1,9 @@
-//! How well stores fit what a region is to have.
+//! Rule fit: how well stores match the replicas that a region is to have.
 //!
 //! A replica lies badly where its store does not have the labels that the region's rule wants, or where it is
 //! nearer to the others than it would be elsewhere. [`Standing`] makes that comparable: less is better. Whoever
 //! moves replicas moves one only to where it stands better, or, for a reason of another kind, at least as well
-//! ([`may_move`]). So replicas come to rest: with each move for its place, a region lies better than before, and
+//! ([`may_move`]). So replicas converge: with each move for its place, a region lies better than before, and
 //! there are only so many ways for it to lie.
 //!
 //! What a rule asks of labels is a condition: a replica is never placed where it would be broken. That replicas are
@@ -77,7 +77,7 @@ impl<'a> Fit<'a> {
         Some(rule.parts.iter().cloned().chain(beyond).filter(|part| part.count > 0).collect())
     }
 
-    /// The name of the rule, for people.
+    /// The name of the rule, for users.
     pub fn rule_name(&self) -> &'a str {
         self.rule.map_or(rules::DEFAULT, |rule| rule.name.as_str())
     }
@@ -240,8 +240,8 @@ pub struct Shortage {
     pub there: Vec<StoreId>,
 }
 
-/// What is missing for a region to have all of these replicas. Stores that do not answer for a while are there, and
-/// those that are down or to leave are not.
+/// What is missing for a region to have all of these replicas. Stores that do not respond for a while are there,
+/// and those that are down or to leave are not.
 pub fn shortages(view: &View<'_>, parts: &[Part]) -> Vec<Shortage> {
     let is_there = |store: &&Store| !view.health(store.descriptor.id).must_be_left();
     let stores: Vec<&Store> = view.stores.iter().filter(is_there).collect();

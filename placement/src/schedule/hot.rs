@@ -1,6 +1,6 @@
-//! Hot regions: spreads what is read and written.
+//! The hot-region scheduler: it spreads reads and writes over the stores.
 //!
-//! It looks at the requests, bytes and keys of all clients, each for itself. A store is too busy with one
+//! It examines the requests, bytes and keys of all clients, each for itself. A store is too busy with one
 //! of them when it has much of it, and more than the average store by the tolerance. Then some of its
 //! regions leave it, until it has half as much too much:
 //!
@@ -10,17 +10,17 @@
 //!    and leads there.
 //! 3. What is written, every replica writes. So of the regions that are written most a replica moves.
 //! 4. If nothing of that helps, and one region has a large part of a store's share, its store is asked to
-//!    cut it where its requests divide. Where they do not, because all are for one key, the region stays as
-//!    it is. Beside a region that alone has more than a store's share, small ones stay, too: it would not
-//!    help if they left.
+//!    split it by load. Where the load cannot be split, because all are for one key, the region stays as it
+//!    is. Beside a region that alone has more than a store's share, small ones stay, too: it would not help
+//!    if they left.
 //!
-//! **A busy region may turn the difference between two stores around.** Regions are cut into parts that all have as
-//! much, and such a part is often more than half of what one store has too much, and another too little. It moves
-//! if much less of the difference is left then, the other way round. Small regions follow.
+//! **A busy region may turn the difference between two stores around.** Regions are split into parts that all have
+//! as much, and such a part is often more than half of what one store has too much, and another too little. It
+//! moves if much less of the difference is left then, the other way round. Small regions follow.
 //!
 //! **Copies are few.** Replicas move only for a store that has really much to do, and only when its busiest regions
 //! have been where they are for a while. Before that, leaders may still be moving. And to move many quiet regions in
-//! the place of a busy one that rests would copy many times as much.
+//! the place of a busy one in its cooldown would copy many times as much.
 //!
 //! Averages are over half a minute, so a burst moves nothing.
 
@@ -33,13 +33,13 @@ use super::shares::{Goal, Measure, busy, of_leader, of_replica};
 use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
-/// Stores that one round looks at for each thing that is read or written.
+/// Stores that one round examines for each thing that is read or written.
 const MAX_STORES_PER_ROUND: usize = 32;
 /// Leaders that move in one round, at most.
 const MAX_TRANSFERS_PER_ROUND: usize = 32;
 /// Replicas that move in one round, at most.
 const MAX_MOVES_PER_ROUND: usize = 4;
-/// Regions of one store that are looked at, beside the busiest.
+/// Regions of one store that are examined, beside the busiest.
 const SAMPLED_REGIONS: usize = 16;
 /// Of a store's busiest regions, so many are waited for before others are copied.
 const AWAITED_HOT_REGIONS: usize = 4;
@@ -47,18 +47,18 @@ const AWAITED_HOT_REGIONS: usize = 4;
 const MIN_GAIN_RATIO: f64 = 2.0;
 /// Which part of a difference may be left the other way round.
 const MAX_OVERSHOOT_RATIO: f64 = 0.75;
-/// What a region has of a store's share when it is worth cutting.
+/// What a region has of a store's share when it is worth splitting.
 const MIN_SPLIT_SHARE_RATIO: f64 = 0.25;
 /// And which part it has of what makes a store busy.
 const MIN_SPLIT_BUSY_RATIO: f64 = 0.4;
 /// A region makes a difference that has one in so many of what its store has too much, or of its share if that is less.
-/// Otherwise none would leave a store that has hundreds of equal parts of a region that was cut.
+/// Otherwise none would leave a store that has hundreds of equal parts of a region that was split.
 const SIGNIFICANT_LOAD_DIVISOR: f64 = 100.0;
 /// Where there is little to do, a share is what counts at all. A store below its share is left alone then.
 const MIN_SHARE_RATIO: f64 = 1.0;
 
-/// Proposes to move leaders and replicas of busy regions, and to cut some. `fresh` draws the id of a new
-/// replica, and returns `None` when no id is at hand.
+/// Proposes to move leaders and replicas of busy regions, and to split some. `fresh` draws the id of a
+/// new replica, and returns `None` when no id is at hand.
 pub fn balance(
     view: &View<'_>,
     flows: &Flows,
@@ -158,8 +158,8 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
     }
 }
 
-/// Whether one of a store's busiest regions is being moved, or was so lately that its replicas rest. The busiest come
-/// first.
+/// Whether one of a store's busiest regions is being moved, or was so lately that its replicas are in their cooldown.
+/// The busiest come first.
 fn waits(round: &Round<'_>, regions: &[RegionId]) -> bool {
     let (view, cooldown_ms) = (round.view, round.view.config.region_cooldown_ms);
     let moves = |region: &RegionId| {
@@ -223,8 +223,8 @@ fn part_of_share(round: &Round<'_>, at: usize, region: RegionId, measure: Measur
     }
 }
 
-/// Has the busiest region of a store cut, if that is worth it. While others are waited for, only one that is too much
-/// for any store.
+/// Has the busiest region of a store split, if that is worth it. While others are waited for, only one that is too
+/// much for any store.
 fn split_by_load(
     round: &mut Round<'_>,
     at: usize,
@@ -364,7 +364,7 @@ mod tests {
     fn a_region_that_is_too_much_for_any_store_is_to_be_cut_and_moves_nothing() {
         let mut scene = Scene::new(3, led(&[(1, 40_000), (1, 300), (1, 200), (2, 100), (3, 100)]));
         let split = "region 1: store 1 is too busy, and one region has much of that: \
-                   cut it where its requests divide";
+                   split it by load";
         assert_eq!(described(&scene), split);
         // It was asked for in vain.
         scene.operators.admit(scene.balance().remove(0)).unwrap();

@@ -1,12 +1,12 @@
 //! Leader balance: gives each store its share of the leaders.
 //!
-//! It begins when two stores differ by more than the tolerance in how much of their shares they lead, and
-//! by two leaders at least. Then it goes on until they differ by half of that. The store that is furthest
-//! from the middle has its turn: one with too many gives leaders away, and one with too few gets some. Of
-//! the regions that could change their leaders, the one moves that evens out most. When half of a round has gone to
-//! stores for which nothing can be done, the rest of it is for a few stores that are others each time.
+//! It begins when two stores differ by more than the tolerance in how much of their shares they lead, and by two
+//! leaders at least. Then it goes on until they differ by half of that. The store that is furthest from the middle
+//! has its turn: one with too many gives leaders away, and one with too few gets some. Of the regions that could
+//! change their leaders, the one moves that evens out most. When half of a round has gone to stores for which
+//! nothing can be done, the remainder of it is for a few stores that are others each time.
 //!
-//! A transfer that is under way counts as done, so that two rounds do not both move a leader for
+//! A transfer that is in flight counts as done, so that two rounds do not both move a leader for
 //! the same difference. A region whose leader was moved is left alone for a while.
 
 use esker_model::RegionId;
@@ -21,10 +21,10 @@ use crate::operator::{Operator, OperatorKind};
 /// `leader_batch` transfers. So a store with thousands of regions gets its share within seconds, and a small
 /// difference causes no stir.
 const SURPLUS_DIVISOR: f64 = 4.0;
-/// Regions that one round looks at, so that it takes a bounded time. Among a million, each takes some microseconds,
+/// Regions that one round examines, so that it takes a bounded time. Among a million, each takes some microseconds,
 /// because hardly anything of it is in the processor's caches.
 const MAX_REGIONS_PER_ROUND: usize = 2_048;
-/// Regions of one store that are looked at for one transfer. The more leaders are to move, the fewer.
+/// Regions of one store that are examined for one transfer. The more leaders are to move, the fewer.
 const SAMPLED_REGIONS: std::ops::RangeInclusive<usize> = 4..=32;
 
 /// Proposes transfers, more of them the more the stores differ.
@@ -58,7 +58,7 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
             None => {
                 spent.mark(end);
                 unexecuted_reason += 1;
-                // The next round would look at the same stores first. Each of the others takes up to two looks.
+                // The next round would examine the same stores first. Each of the others takes up to two looks.
                 if unexecuted_reason == budget / 2 {
                     spent.skip_stores(&round.skipped_stores(budget / 4));
                 }

@@ -1,4 +1,4 @@
-//! Assigns the replicas of a rule to stores, as a minimum-cost flow.
+//! The assignment of a rule's replicas to stores, as a minimum-cost flow.
 //!
 //! In: the parts of a rule, and what each store costs for each kind of replica. Out: the cheapest assignment in
 //! which every replica has a store of its own that meets its part's constraints, if any such assignment exists.

@@ -36,7 +36,7 @@ pub enum MergeError {
     #[error("a rule begins or ends between them: see `esker rule list`")]
     OtherRule,
     #[error(
-        "together they have {} MiB, and a region is cut at {} MiB", .together >> 20, .limit >> 20
+        "together they have {} MiB, and a region is split at {} MiB", .together >> 20, .limit >> 20
     )]
     TooLarge { together: u64, limit: u64 },
     #[error("the replica of region {region} on store {store} is down or not caught up")]
@@ -82,7 +82,7 @@ impl MergeError {
     }
 }
 
-/// Plans to merge region `source` into region `into`. `why` is for a person. `fresh_peer` draws the id
+/// Plans to merge region `source` into region `into`. `why` is for a user. `fresh_peer` draws the id
 /// of a new replica, and returns `None` when no id is at hand.
 pub fn plan(
     view: &View<'_>,
@@ -265,7 +265,7 @@ pub fn small_neighbours(
         if size == 0 || !is_small || !is_settled(view, report) {
             return None;
         }
-        // What was merged must not be cut again when it grows a little. And the smaller one moves.
+        // What was merged must not be split again when it grows a little. And the smaller one moves.
         let is_fit = |into: &&Arc<RegionReport>| {
             into.approximate_size >= size
                 && into.approximate_size.saturating_add(size) <= config.region_max / 2
@@ -283,7 +283,7 @@ pub fn small_neighbours(
 }
 
 /// Whether a region has had its range for long, was not in use lately, and was neither to be merged in
-/// vain nor changed by a person lately. A leader of placement knows that only of its own time.
+/// vain nor changed by a user lately. A leader of placement knows that only of its own time.
 fn is_settled(view: &View<'_>, report: &RegionReport) -> bool {
     let (region, cooldown_ms) = (report.region.id, view.config.merge_cooldown_ms);
     let is_past = |time, for_ms| view.now.millis_since(time) >= for_ms;
@@ -389,7 +389,7 @@ mod tests {
             (vec![left(), on_three(2, "n", "")], "they are not neighbours"),
             (
                 vec![left().size(100 * MIB), right().size(50 * MIB)],
-                "together they have 150 MiB, and a region is cut at 144 MiB",
+                "together they have 150 MiB, and a region is split at 144 MiB",
             ),
             (
                 vec![left(), right().down(3, 30)],
@@ -579,7 +579,7 @@ mod tests {
             scene.regions.report(changed.build()).unwrap();
             assert_eq!(obstacle(&scene.view(), &operator).as_deref(), Some(expected));
         }
-        // The region has stopped, and the stores see to the rest.
+        // The region has stopped, and the stores finish the merge.
         scene.regions.report_merging(left().version(2).build()).unwrap();
         assert_eq!(obstacle(&scene.view(), &operator), None);
     }
@@ -609,7 +609,7 @@ mod tests {
         scene.wait(hour / IDLE_PERIOD_DIVISOR);
         assert!(scene.proposed().is_some());
 
-        // A merge was given up, and another store leads the region since.
+        // A merge was abandoned, and another store leads the region since.
         scene.operators.admit(scene.proposal().unwrap()).unwrap();
         scene.operators.cancel(RegionId(1), "for the test", scene.now);
         let (region, why) = (on_three(1, "", "m").build(), "for the test".to_owned());

@@ -1,12 +1,13 @@
-//! Changes of a region's replicas that a person asks for: replicas that come, go and move.
+//! Manual replica changes: the plans that add, remove and move replicas at a user's request.
 //!
 //! What was asked for together changes together. New replicas come as learners and are filled side by
 //! side. Then one joint change gives them their votes and takes those of the replicas that go. A leader
-//! that is to go hands over first. Only where all voters go does it stay until others can take over. A
-//! witness has no data to copy: one that moves makes place for the new one in a change of their own.
+//! that is to go transfers leadership first. Only where all voters go does it stay until others can
+//! take over. A witness has no data to copy: one that moves makes place for the new one in a change of
+//! their own.
 //!
-//! In every configuration on the way a majority of the voters answers, and not more than half of them
-//! are witnesses. No second witness is added. What would need another way, or makes no sense, is refused with the reason.
+//! In every configuration on the way a majority of the voters responds, and not more than half of them are witnesses.
+//! No second witness is added. What would need another way, or makes no sense, is refused with the reason.
 //!
 //! How many replicas the region is to have from then on follows from what was asked for: see `wanted`.
 
@@ -65,7 +66,7 @@ pub enum MoveError {
     #[error("it would have several witnesses, and may have one: add a voter with data instead")]
     SecondWitness,
     #[error(
-        "only {responsive} of {voters} voters would answer, and it needs a majority: start the stores \
+        "only {responsive} of {voters} voters would respond, and it needs a majority: start the stores \
          that are down, or replace their replicas first"
     )]
     TooFewResponsive { responsive: usize, voters: usize },
@@ -75,7 +76,7 @@ pub enum MoveError {
     )]
     TooFewLeft { left: usize, wanted: usize },
     #[error(
-        "the voters that answer would be no majority beside a new witness: add voters, or start the \
+        "the voters that respond would be no majority beside a new witness: add voters, or start the \
          stores that are down, first"
     )]
     WitnessNeeded,
@@ -141,7 +142,7 @@ impl MoveError {
     }
 }
 
-/// Stores in a list for people.
+/// Stores in a list for users.
 fn list(stores: &[StoreId]) -> String {
     let names: Vec<_> = stores.iter().map(StoreId::to_string).collect();
     names.join(", ")
@@ -236,8 +237,8 @@ fn check_store(view: &View<'_>, store: StoreId) -> Result<(), MoveError> {
     let why = match view.health(store) {
         StoreHealth::Good if view.is_full(store) => "has a full disk",
         StoreHealth::Good => return Ok(()),
-        StoreHealth::Silent => "does not answer",
-        StoreHealth::Down => "is down or damaged",
+        StoreHealth::Silent => "does not respond",
+        StoreHealth::Down => "is down or corrupt",
         StoreHealth::Draining => "is being emptied",
         StoreHealth::Gone => "has left the cluster",
     };
@@ -397,7 +398,7 @@ impl<'a> Change<'a> {
             if self.moved_witness().is_none() && votes.iter().any(|vote| !vote.has_data) {
                 return Err(MoveError::SecondWitness);
             }
-            // The others must not need it before it answers.
+            // The others must not need it before it responds.
             let unheard = Vote { store: new.store, has_data: false, is_responsive: false };
             let beside = check_votes(&[&votes[..], &[unheard]].concat());
             beside.map_err(|error| match error {
@@ -588,13 +589,14 @@ pub(super) fn exchange(
     }
 }
 
-/// How many replicas a region is to have when some have come and gone at a person's wish. `known` is how
+/// How many replicas a region is to have when some have come and gone at a user's wish. `known` is how
 /// many it was to have before, and `present` how many it has.
 ///
-/// More of a kind come than go: it is to have as many as it has then. So a person who helps out with a
-/// replica that was missing anyway does not get another one. Fewer come: it is to have so many fewer.
-/// One that was missing before is still added, and one that was too many may be the one that goes. As many come as go: nothing changes, because they only moved. Of those that go, `released` are
-/// the ones on stores that are well. Any other is to be replaced where nothing comes for it.
+/// More of a kind come than go: it is to have as many as it has then. So a user who helps out with a replica that was
+/// missing anyway does not get another one. Fewer come: it is to have so many fewer. One that was missing before is
+/// still added, and one that was too many may be the one that goes. As many come as go: nothing changes, because they
+/// only moved. Of those that go, `released` are the ones on stores that are well. Any other is to be replaced where
+/// nothing comes for it.
 fn wanted(
     known: ReplicaCounts,
     present: ReplicaCounts,

@@ -10,9 +10,9 @@
 //!
 //! A store of weight 0 gives away every replica that another store can hold as well.
 //!
-//! Of a store's regions a few are looked at, and the one moves that evens out most. A follower moves rather
-//! than a leader. A leader hands over to another voter, so what its clients ask counts against the move. A region
-//! that lacks a replica is repaired first. One that was moved, or whose replicas a person has changed, stays where it
+//! Of a store's regions a few are examined, and the one moves that evens out most. A follower moves rather than a
+//! leader. A leader transfers leadership to another voter, so what its clients ask counts against the move. A region
+//! that lacks a replica is repaired first. One that was moved, or whose replicas a user has changed, stays where it
 //! is for a while.
 
 use esker_model::{PeerId, RegionId};
@@ -23,13 +23,13 @@ use super::shares::{Goal, Measure, Shares};
 use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
-/// Stores that one round looks at for the data, and as many for the number of replicas.
+/// Stores that one round examines for the data, and as many for the number of replicas.
 const MAX_STORES_PER_ROUND: usize = 128;
 /// Replicas that one round has moved, at most.
 const MAX_MOVES_PER_ROUND: usize = 64;
-/// Regions of one store that are looked at for one move.
+/// Regions of one store that are examined for one move.
 const SAMPLED_REGIONS: usize = 16;
-/// Stores that could get a replica, of which each region is looked at.
+/// Stores that could get a replica, of which each region is examined.
 const MAX_TARGET_STORES: usize = 8;
 /// A region is small that has less than this part of what one has on average.
 const SMALL_REGION_RATIO: f64 = 0.5;
@@ -104,7 +104,7 @@ fn even_out(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> Optio
         let Some(from) = shares.most(measure, |at| !spent[at]) else { return };
         let targets = takers(shares, from, goal);
         if targets.is_empty() {
-            // All others have even less to give, or nobody has room.
+            // All others have even less to give, or nobody has capacity.
             return;
         }
         spent[from] = true;
@@ -138,7 +138,7 @@ pub(super) fn takers(shares: &Shares, from: usize, goal: &Goal) -> Vec<usize> {
     shares.lowest(measure, MAX_TARGET_STORES, |at| shares.may_receive(at) && has_less(at))
 }
 
-/// What two stores have, for a person.
+/// What two stores have, for a user.
 pub(super) fn reason(shares: &Shares, from: usize, to: usize, measure: Measure) -> String {
     let what = match measure {
         Measure::Leaders => "the leaders",

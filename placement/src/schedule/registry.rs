@@ -1,4 +1,4 @@
-//! The schedulers as persons know them: their names, and what each is for.
+//! The scheduler registry: the name and the purpose of each scheduler.
 //!
 //! Repairs are not among them. A region that lacks a replica gets one, whatever is paused.
 
@@ -50,7 +50,7 @@ impl Scheduler {
         Self::ALL.into_iter().find(|scheduler| scheduler.name() == name)
     }
 
-    /// What it does, for a person.
+    /// What it does, for a user.
     pub fn purpose(self) -> &'static str {
         match self {
             Self::EvictLeader => {

@@ -1,7 +1,7 @@
 //! The replica checker: brings every region to the healthy replicas that its rule wants, or that somebody has
 //! chosen for it.
 //!
-//! It looks at one region and proposes the next operator, or nothing. It reads only the present
+//! It examines one region and proposes the next operator, or nothing. It reads only the present
 //! state, so it also finishes what an earlier operator left half done. It takes a region out of a
 //! joint configuration, and promotes or removes a learner that was left over.
 //!
@@ -11,12 +11,12 @@
 //!
 //! Where the parts of a rule compete for stores, one replica at a time is not enough: see `target.rs`.
 //!
-//! Two rules hold in every proposal. A replica that answers loses its vote only when as many others
-//! as wanted have all data and keep theirs, or in the same change in which a caught-up replica gets it. And the
-//! leader is moved away before its replica is touched.
+//! Two rules hold in every proposal. A replica that responds loses its vote only when as many others as wanted
+//! have all data and keep theirs, or in the same change in which a caught-up replica gets it. And the leader is
+//! moved away before its replica is touched.
 //!
-//! A region in which a rule begins or ends is cut first. Until then it loses no replica that is well: other keys of it
-//! may need it.
+//! A region in which a rule begins or ends is split first. Until then it loses no replica that is well: other keys of
+//! it may need it.
 //!
 //! A witness counts as a voter, and its place is given to another witness. Where there is no rule, whether a region
 //! has one is for others to decide. But of too many voters, a witness that nobody has chosen is the first to go.
@@ -90,7 +90,7 @@ pub fn is_well_placed(view: &View<'_>, report: &RegionReport) -> bool {
 }
 
 /// Proposes to move a replica of a region to where it lies better. Does nothing as long as [`check`] has something
-/// to do, or a replica does not answer.
+/// to do, or a replica does not respond.
 pub fn misplaced(
     view: &View<'_>,
     report: &RegionReport,
@@ -152,7 +152,7 @@ impl<'a> Replicas<'a> {
                 .find(|down| down.peer == peer.id)
                 .map_or(0, |down| down.seconds.saturating_mul(1_000));
             let health = match view.health(peer.store) {
-                // The replica's store lives, but the replica does not answer.
+                // The replica's store lives, but the replica does not respond.
                 StoreHealth::Good if down_for >= view.config.stores.down_after_ms => {
                     StoreHealth::Down
                 }
@@ -190,7 +190,7 @@ impl<'a> Replicas<'a> {
             .or_else(|| self.other_kind(fresh_peer))
     }
 
-    /// A replica with data that has to be replaced. One that does not answer comes before one that does.
+    /// A replica with data that has to be replaced. One that does not respond comes before one that does.
     fn bad_voter(&self) -> Option<&Replica> {
         self.bad(|voter| !voter.peer.witness)
     }
@@ -239,7 +239,7 @@ impl<'a> Replicas<'a> {
         self.voters.len() < self.wanted && !self.lacks_witness()
     }
 
-    /// Voters that have all data and answer, beside one that goes.
+    /// Voters that have all data and respond, beside one that goes.
     fn able_beside(&self, gone: &Replica) -> usize {
         let others = self.voters.iter().filter(|voter| voter.peer.id != gone.peer.id);
         others.filter(|voter| voter.health.is_live() && voter.is_caught_up).count()
@@ -344,7 +344,7 @@ impl<'a> Replicas<'a> {
             && self.view.is_silent(learner.peer.store)
             && self.choose_store(ReplicaKind::Voter, bad).is_some()
         {
-            let why = "a learner is on a store that does not answer";
+            let why = "a learner is on a store that does not respond";
             let steps = vec![Step::Remove(location(&learner.peer))];
             return Some(operator(self.view, self.report, why, steps));
         }
@@ -391,7 +391,7 @@ impl<'a> Replicas<'a> {
         if self.lacks_data() || self.bad_voter().is_some() {
             Some(ReplicaKind::Voter)
         } else if self.lacks_witness() {
-            // A witness votes before it answers, so it comes when the others are well.
+            // A witness votes before it responds, so it comes when the others are well.
             Some(ReplicaKind::Witness)
         } else {
             (self.learners.len() < self.wanted_learners).then_some(ReplicaKind::Learner)
@@ -432,8 +432,8 @@ impl<'a> Replicas<'a> {
     /// Gives the place of a witness that is lost, or has to go, to a new one.
     fn witness(&self, fresh_peer: &mut dyn FnMut() -> Option<PeerId>) -> Option<Operator> {
         let bad = self.bad(|voter| voter.peer.witness)?;
-        // The new one votes before it answers. Until the others can decide without it, the region is free
-        // for other repairs.
+        // The new one votes before it responds. Until the others can decide without it, the region is
+        // free for other repairs.
         let stays = |voter: &&Replica| voter.peer.id != bad.peer.id && voter.health.is_live();
         if self.voters.iter().filter(stays).count() * 2 <= self.voters.len() {
             return None;

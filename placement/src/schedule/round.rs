@@ -1,6 +1,6 @@
-//! One round of balance: what it looks at, and what it has proposed so far.
+//! One round of balance: the regions that it samples, and the operators that it has proposed so far.
 //!
-//! A store may have hundreds of thousands of regions. So a few of them are looked at, and others in the next
+//! A store may have hundreds of thousands of regions. So a few of them are examined, and others in the next
 //! round. Which ones follows from the time, so that the same view always leads to the same proposals.
 
 use std::collections::{BTreeSet, HashSet};
@@ -15,10 +15,10 @@ use super::{View, moves, replicas, rule_placement, transferee_on};
 use crate::map::{Flows, StoreLoad};
 use crate::operator::{Operator, OperatorKind, Status, Step};
 
-/// How long a store is not asked again to cut a region that it has cut, in milliseconds. Before that, nobody knows how
-/// busy the parts are.
+/// How long a store is not asked again to split a region that it has split, in milliseconds. Before that, nobody knows
+/// how busy the parts are.
 const SPLIT_COOLDOWN_MS: u64 = 20_000;
-/// The same if it has not cut it.
+/// The same if it has not split it.
 pub(super) const SPLIT_RETRY_MS: u64 = 5 * 60_000;
 
 /// What a round works with.
@@ -76,7 +76,7 @@ impl<'a> Round<'a> {
         regions.range(from..).chain(regions.range(..from)).take(count).copied().collect()
     }
 
-    /// Which stores do not have their turns in this round, of which each can look at so many. Otherwise those for
+    /// Which stores do not have their turns in this round, of which each can examine so many. Otherwise those for
     /// which nothing can be done would keep the others waiting for ever, where there are very many stores.
     pub fn skipped_stores(&self, budget: usize) -> Vec<bool> {
         let groups = self.shares.count().div_ceil(budget).max(1) as u64;
@@ -85,7 +85,7 @@ impl<'a> Round<'a> {
         (0..self.shares.count()).map(|at| !is_selected(at)).collect()
     }
 
-    /// Whether balance may touch a region now, where what has moved rests for so long.
+    /// Whether balance may touch a region now, where the cooldown after a move is so long.
     fn is_free(&self, region: RegionId, cooldown_ms: u64) -> bool {
         !self.view.is_cooling_down(region, cooldown_ms)
             && !self.taken.contains(&region)
@@ -116,7 +116,7 @@ impl<'a> Round<'a> {
         for region in regions {
             let Some(report) = view.regions.get(region) else { continue };
             let Some(from) = self.shares.place(report.leader.store) else { continue };
-            // The regions of a store that does not answer elect new leaders by themselves.
+            // The regions of a store that does not respond elect new leaders by themselves.
             let is_able = self.shares.is_live(from) && self.shares.may_transfer(from);
             if !is_able || !self.is_free(region, view.config.leader_cooldown_ms) {
                 continue;
@@ -180,8 +180,9 @@ impl<'a> Round<'a> {
         transferee.and_then(|transferee| self.shares.place(transferee.store)).unwrap_or(to)
     }
 
-    /// What it upsets that the heir gets all that clients ask of a region. That it leads one region more does not
-    /// count: any other leader makes up for that, and regions with one replica could hardly move otherwise.
+    /// What it upsets that the transferee gets all that clients ask of a region. That it leads one region more
+    /// does not count: any other leader makes up for that, and regions with one replica could hardly move
+    /// otherwise.
     fn transferee_imbalance(&self, report: &RegionReport, from: usize, to: usize) -> f64 {
         let mut asked = of_leader(self.flows.of(report.region.id));
         asked[Measure::Leaders as usize] = 0.0;
@@ -249,7 +250,7 @@ impl<'a> Round<'a> {
             && !self.is_chosen(report.region.id)
     }
 
-    /// Whether a person has changed the region's replicas lately, or it was merged.
+    /// Whether a user has changed the region's replicas lately, or it was merged.
     fn is_chosen(&self, region: RegionId) -> bool {
         let last = self.view.operators.last_settled(region);
         let cooldown_ms = self.view.config.merge_cooldown_ms;
@@ -288,7 +289,7 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Proposes to have a region cut where its requests divide, if it may be touched.
+    /// Proposes to have a region split by load, if it may be touched.
     pub fn split_by_load(&mut self, region: RegionId, why: &str) {
         let Some(report) = self.view.regions.get(region) else { return };
         let last = self.view.operators.last_finished(region);
@@ -311,7 +312,7 @@ impl<'a> Round<'a> {
 }
 
 /// One of some regions, another one for each number. Ids may have large gaps, so the space between the
-/// first and the last one is cut in two until one is left, and both halves have the same chance.
+/// first and the last one is bisected until one is left, and both parts have the same chance.
 fn any(regions: &BTreeSet<RegionId>, number: u64) -> Option<RegionId> {
     let (mut first, mut last) = (*regions.first()?, *regions.last()?);
     let mut choices = splitmix64(number);

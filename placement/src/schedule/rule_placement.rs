@@ -1,5 +1,5 @@
-//! What can wait: replicas that would lie better elsewhere, leaders that their region's rule wants elsewhere, and
-//! regions in which a rule begins or ends.
+//! The scheduler `place`, for rule work that can wait: replicas that would be better placed elsewhere, leaders that
+//! their region's rule wants elsewhere, and regions in which a rule begins or ends.
 //!
 //! Nothing of that is done to a region that lacks something. A replica is only moved to where it lies better, and a
 //! leader only to where the rule wants it. So all of it comes to an end, and nothing goes to and fro. After stores
@@ -96,7 +96,7 @@ pub(super) fn keeps_leader(view: &View<'_>, report: &RegionReport, to: StoreId) 
     !view.should_shed_leaders(here) && is_wanted(here) && !is_wanted(to)
 }
 
-/// Orders to cut regions where a rule begins or ends. They are given again until the regions are cut.
+/// Commands to split regions where a rule begins or ends. They are given again until the regions are split.
 pub fn split_commands(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<SchedulingCommand> {
     let is_idle = |report: &&Arc<RegionReport>| {
         !report.region.in_joint() && view.operators.concerning(report.region.id).is_none()

@@ -1,8 +1,8 @@
-//! Spreads the replicas and the leaders of some regions over the stores, because a person or a client asks
-//! for it.
+//! Scatter: it spreads the replicas and the leaders of some regions over the stores, at the request of a user or a
+//! client.
 //!
 //! A plan says for each region what is to change, and the regions are then changed one by one, like any
-//! that a person names ([`super::moves`]). The regions are spread as a group: replicas, and then leaders,
+//! that a user names ([`super::moves`]). The regions are spread as a group: replicas, and then leaders,
 //! go one by one from the store that has most of them to one that has fewest. Where that leaves a choice,
 //! all regions of the stores count. A move that does not help is not made.
 //!
@@ -20,7 +20,7 @@ use super::moves::{self, MoveError};
 use super::{View, replicas};
 use crate::operator::OperatorKind;
 
-/// How often the plan is looked at again for a move that helps. A few times are enough, as a rule.
+/// How often the plan is examined again for a move that helps. A few times are enough, as a rule.
 const MAX_ROUNDS: usize = 16;
 /// Ways for a replica to move that one plan compares at most, because look-ups wait for it. What it does not get to
 /// stays where it is.
@@ -157,8 +157,8 @@ fn changes_of(view: &View<'_>, regions: Vec<&RegionReport>) -> Vec<(RegionId, Re
     let mut planned = Vec::new();
     for spread in &spread {
         let Some(changes) = spread.changes() else { continue };
-        // One move may have made a better place for what was moved before. What is not looked at now is
-        // looked at when it is to be done.
+        // One move may have made a better place for what was moved before. What is not examined now is
+        // examined when it is to be done.
         if budget == 0 || moves::are_kept(view, spread.report, &changes) {
             planned.push((spread.report.region.id, changes));
         }

@@ -1,8 +1,8 @@
-//! What each store has of everything that is spread, and what its share of that is.
+//! Store shares: each store's amount of every balanced measure, and its fair share of that.
 //!
 //! A store's *level* is what it has divided by its share. At 1.1 it has a tenth too much. A usual store has
-//! the same share of the leaders as any other, and of the data a share that fits its disk. A person may
-//! give it another weight. Running operators count as if they had succeeded.
+//! the same share of the leaders as any other, and of the data a share that fits its disk. A user may give
+//! it another weight. Running operators count as if they had succeeded.
 //!
 //! **A move has to be worth it** ([`Shares::worth`]). It evens out two stores in some measures, and may
 //! drive them apart in others. What it evens out must outweigh that. The sum of all differences, squared,
@@ -46,7 +46,7 @@ const MEASURE_COUNT: usize = 8;
 pub type Amounts = [f64; MEASURE_COUNT];
 
 /// The least share of a store. A hundredth of it makes no difference to anybody. A store has time for many more
-/// requests than this. But a leader moves at next to no cost, and people see a store that has thrice as many as the
+/// requests than this. But a leader moves at next to no cost, and users see a store that has thrice as many as the
 /// others.
 const MIN_SHARES: Amounts = [
     25.0,
@@ -76,9 +76,9 @@ pub fn busy(measure: Measure) -> f64 {
     BUSY_THRESHOLDS[measure as usize]
 }
 
-/// What a difference weighs. What is read shows in three measures, and what is written in two. A region more
-/// or less costs a store little, so the number of regions gives way to their data. And where no store is busy, what
-/// clients do gives way to the rest.
+/// What a difference weighs. What is read shows in three measures, and what is written in two. A region more or
+/// less costs a store little, so the number of regions yields to their data. And where no store is busy, what
+/// clients do yields to the other measures.
 const MEASURE_WEIGHTS: Amounts = [1.0, 1.0 / 3.0, 1.0 / 3.0, 1.0 / 3.0, 1.0, 0.2, 0.5, 0.5];
 
 /// Differences that are smaller come from rounding.
@@ -272,7 +272,7 @@ impl Shares {
         self.rows[at].store
     }
 
-    /// Whether the store at a place answers.
+    /// Whether the store at a place responds.
     pub fn is_live(&self, at: usize) -> bool {
         self.rows[at].is_live
     }
@@ -445,7 +445,7 @@ impl Shares {
         *headroom = if is_large { 0 } else { headroom.saturating_sub(1) };
     }
 
-    /// Counts so much as moved, which takes none of the stores' room for operators.
+    /// Counts so much as moved, which takes none of the stores' headroom for operators.
     pub fn shift(&mut self, from: usize, to: usize, amounts: &Amounts) {
         for (at, amount) in amounts.iter().enumerate() {
             let has = &mut self.rows[from].has[at];

@@ -1,10 +1,10 @@
-//! Finds stores that are slow, by how long they take to write their logs.
+//! Slow-store detection, by the latency of log writes.
 //!
 //! A store is slow when its writes take several times as long as those of the other stores, and long enough
-//! for anybody to notice, for a whole minute. So is one that gives way by itself for that long, because
-//! its disk does not keep up. It counts as slow until its writes have been nearly as fast as those of the
-//! others for ten minutes: so leaders do not go to and fro with every bad moment. That a store is slow is
-//! written down, and persons see it. [`super::evict`] moves its leaders away.
+//! for anybody to notice, for a whole minute. So is one that sheds its leaders by itself for that long,
+//! because its disk does not keep up. It counts as slow until its writes have been nearly as fast as those
+//! of the others for ten minutes: so leaders do not go to and fro with every bad moment. That a store is
+//! slow is written down, and users see it. [`super::evict`] moves its leaders away.
 //!
 //! Where all stores are as slow, none is: nobody would do better. And of ten stores, one at most is,
 //! because the others have to lead what it led.
@@ -34,7 +34,7 @@ pub type Suspicions = BTreeMap<StoreId, Time>;
 /// is what was in doubt before.
 pub fn judge(view: &View<'_>, suspicions: &Suspicions) -> (Vec<(StoreId, bool)>, Suspicions) {
     let is_slow = |store: &Store| view.config.tuning.store(store.descriptor.id).is_slow;
-    // A store that does not answer says nothing of its disk.
+    // A store that does not respond says nothing of its disk.
     let is_heard = |store: &&Store| view.health(store.descriptor.id) == StoreHealth::Good;
     let heard: Vec<&Store> = view.stores.iter().filter(is_heard).collect();
     let mut latencies: Vec<u64> = heard.iter().map(|store| store.stats.log_write_us).collect();
@@ -94,7 +94,7 @@ mod tests {
         }
 
         /// For so many seconds each store writes with its latency, in milliseconds. A latency of 0 stands for
-        /// a store that gives way. Returns the stores that count as slow then.
+        /// a store that sheds its leaders. Returns the stores that count as slow then.
         fn pass(&mut self, seconds: u64, latencies: &[u64]) -> Vec<u64> {
             for _ in 0..seconds / 5 {
                 self.now = self.now.plus_millis(5_000);

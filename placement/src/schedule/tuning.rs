@@ -1,4 +1,4 @@
-//! What persons have decided about the schedulers and the stores, and which stores were found to be slow. All
+//! Scheduler tuning: users' decisions about schedulers and stores, and the stores that were found to be slow. All
 //! of this is durable, and holds under every leader of placement.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ pub struct StorePolicy {
     pub leader_weight: u32,
     /// How much data it has beside a usual store with a disk of the same size, in hundredths.
     pub data_weight: u32,
-    /// A person wants it to lead no region.
+    /// A user wants it to lead no region.
     pub leads_nothing: bool,
     /// It was found to be slow, and so leads no region.
     pub is_slow: bool,

@@ -1,5 +1,5 @@
-//! What operators ask of placement by its pages: changes of regions, schedulers, settings, stores and members.
-//! Each operation is one function here, and does what the command of `esker` does. The pages only translate for it.
+//! The operations behind the HTTP API: changes of regions, schedulers, settings, stores and members. Each is one
+//! function here, and does what the command of `esker` does. The endpoints only translate for it.
 //!
 //! What placement does not do is refused, with what to do instead.
 
@@ -145,7 +145,7 @@ pub fn cancel_all(leader_state: &LeaderState) {
     }
 }
 
-/// Asks the leader of a region to cut it: at keys, or without any where it finds the middle.
+/// Asks the leader of a region to split it: at keys, or without any where it finds the middle.
 pub fn split(
     leader_state: &LeaderState,
     region: RegionId,
@@ -158,24 +158,24 @@ pub fn split(
     let keys = if keys.is_empty() { keys } else { splits::checked_keys(keys)? };
     if keys.len() > MAX_SPLIT_KEYS || report.region.range.split_at(&keys).is_none() {
         return Err(Refusal::invalid(format!(
-            "region {region} is cut at up to {MAX_SPLIT_KEYS} keys that lie inside it"
+            "region {region} is split at up to {MAX_SPLIT_KEYS} keys that lie inside it"
         )));
     }
     leader_state.ask_split(&report, keys);
     Ok(())
 }
 
-/// Has another member lead placement: the one with this name, or any that answers. Every member can be asked.
+/// Has another member lead placement: the one with this name, or any that responds. Every member can be asked.
 pub async fn transfer_leadership(shared: &Shared, to: Option<&str>) -> Result<(), Refusal> {
     let leader = shared.leader().ok_or_else(|| Refusal::Status(shared.not_leader()))?;
-    // The leader knows which of the others have a vote, and answer.
+    // The leader knows which of the others have a vote, and respond.
     let name = to.unwrap_or_default().to_owned();
     let (dialer, within) = (&shared.config.dialer, MEMBER_CHANGE_TIMEOUT);
     let asked = members::transfer_leader(dialer, &leader.address, name.clone(), within).await;
     of_member(shared, &name, asked.map_err(unavailable)?)
 }
 
-/// Takes a member of placement out for good. Every member can be asked.
+/// Takes a member of placement out permanently. Every member can be asked.
 pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
     let (dialer, within) = (&shared.config.dialer, MEMBER_CHANGE_TIMEOUT);
     let until = Instant::now() + within;
@@ -187,7 +187,7 @@ pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
         match asked {
             Ok(refusal) => return of_member(shared, name, refusal),
             Err(why) if Instant::now() >= until => return Err(unavailable(why)),
-            // A leader that is to go hands over first, and the next one goes on.
+            // A leader that is to go transfers leadership first, and the next one goes on.
             Err(_) => sleep(MEMBER_CHANGE_RETRY_DELAY).await,
         }
     }

@@ -222,7 +222,7 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
         let keys = keys.unwrap_or_default();
         let range = convert::key_range(keys.start_key, keys.end_key)?;
         let mut counts = ReplicaCounts::try_from(counts.unwrap_or_default())?;
-        // An earlier release let persons choose several.
+        // An earlier release let users choose several.
         if counts.witnesses > 1 {
             tracing::warn!(
                 ?range,
@@ -235,7 +235,7 @@ pub fn chosen_replicas(message: wire::ChosenReplicas) -> Result<ChosenReplicas, 
     Ok(chosen)
 }
 
-/// What persons have decided, as it is stored. The time of this process means nothing to the next, so the ends
+/// What users have decided, as it is stored. The time of this process means nothing to the next, so the ends
 /// of pauses are stored by the wall clock.
 pub fn tuning_message(tuning: &Tuning, now: Time, wall_ms: u64) -> wire::StoredTuning {
     let settings = tuning.set.iter();
@@ -322,7 +322,7 @@ pub fn limits(message: wire::CopyLimits) -> StoreLimits {
     }
 }
 
-/// An order for a region's leader, as a message.
+/// A command for a region's leader, as a message.
 pub fn command(cluster_id: u64, command: &SchedulingCommand) -> pdpb::RegionHeartbeatResponse {
     pdpb::RegionHeartbeatResponse {
         header: Some(pdpb::ResponseHeader { cluster_id, error: None }),

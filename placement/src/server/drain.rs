@@ -1,5 +1,5 @@
-//! What operators ask of single stores: to leave the cluster, to stay after all, and to have other labels. What the
-//! schedulers are to give a store is in [`super::scheduling`].
+//! Store administration: decommissioning, its cancellation, and labels. Weights and limits are in
+//! [`super::scheduling`].
 //!
 //! Everything is durable before the caller hears of it.
 

@@ -135,7 +135,7 @@ pub async fn hold_snapshots(
     leader_state: Arc<LeaderState>,
     request: wire::HoldSnapshotsRequest,
 ) -> Result<wire::HoldSnapshotsResponse, Refusal> {
-    // Under the lock, so that no point is published between this answer and the hold.
+    // Under the lock, so that no point is published between this response and the hold.
     let facts = leader_state.facts.lock().await;
     leader_state.gc.automatic.lock().hold(request.client_id, request.oldest_ts.map(Timestamp));
     Ok(esker_rpc::message!(wire::HoldSnapshotsResponse { safe_point: facts.gc_safe_point }))
@@ -177,7 +177,7 @@ fn barrier_id(id: &str) -> Result<Vec<u8>, Refusal> {
 }
 
 /// Moves the transactions' safe point forward: to the target, or to the first barrier before it. Returns the
-/// turn, and that barrier for a person. A target that was passed already changes nothing.
+/// guard, and that barrier for a user. A target that was passed already changes nothing.
 pub(super) async fn advance(
     leader_state: &LeaderState,
     mut facts: WriteGuard,
@@ -288,7 +288,7 @@ pub async fn set_gc_barrier(
     Ok(pdpb::SetGcBarrierResponse { new_barrier_info: Some(message), ..Default::default() })
 }
 
-/// Has barriers hold for as long as they were to, although time is about to leap by so many milliseconds.
+/// Has barriers hold for as long as they were to, although time is about to jump by so many milliseconds.
 pub(super) async fn extend_barriers(
     leader_state: &LeaderState,
     facts: WriteGuard,
@@ -308,7 +308,7 @@ pub(super) async fn extend_barriers(
     facts.commit(writes.collect(), |_, facts| facts.services.extend(services)).await
 }
 
-/// Gives up a barrier. The response has it, if there was one.
+/// Removes a barrier. The response has it, if there was one.
 pub async fn delete_gc_barrier(
     leader_state: Arc<LeaderState>,
     request: pdpb::DeleteGcBarrierRequest,

@@ -1,9 +1,9 @@
-//! The pages that tools read and change the cluster by: JSON under the paths and in the shapes that users
-//! of `pd-ctl` know.
+//! The HTTP API, by which tools read and change the cluster: JSON under the paths and in the formats that users of
+//! `pd-ctl` know.
 //!
-//! Most pages are the leader's. Another member passes a request for one on to the leader, once, and hands
-//! the response back. So it does not matter which member a tool knows. A response goes out only while the
-//! lease holds under which it was made.
+//! Most endpoints are the leader's. Another member passes a request for one on to the leader, once, and
+//! hands the response back. So it does not matter which member a tool knows. A response goes out only
+//! while the lease holds under which it was made.
 //!
 //! The modules below only translate. Everything that changes the cluster is done by the functions that
 //! the gRPC methods use, or by those in `server/control.rs`. So it is as durable, and as checked.
@@ -44,12 +44,12 @@ use crate::state::MemberInfo;
 /// The most bytes of a request's body.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// The lead, for a page that only the leader has.
+/// The leader state, for an endpoint that only the leader serves.
 type LeaderExtension = Extension<Arc<LeaderState>>;
-/// A page, or why there is none.
+/// A response, or why there is none.
 type JsonResult = Result<Json<Value>, ApiError>;
 
-/// The page after a change that has nothing to tell.
+/// The response after a change that has nothing to return.
 const DONE: Json<Value> = Json(Value::Null);
 
 pub(super) fn router(shared: Arc<Shared>) -> Router {
@@ -71,7 +71,7 @@ pub(super) fn router(shared: Arc<Shared>) -> Router {
         .with_state(shared)
 }
 
-/// Has a page made with this member's lead, or by the member that leads.
+/// Has a response made with this member's leader state, or by the member that leads.
 async fn on_leader(
     State(shared): State<Arc<Shared>>,
     mut request: Request,
@@ -118,7 +118,7 @@ async fn forward_to_leader(shared: &Shared, leader: MemberInfo, request: Request
             relayed
         }
         Err(why) => {
-            ApiError::no_leader(format!("the leader does not answer: {why}")).into_response()
+            ApiError::no_leader(format!("the leader does not respond: {why}")).into_response()
         }
     }
 }

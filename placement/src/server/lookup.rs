@@ -1,4 +1,4 @@
-//! Whether a lookup is answered with stored or with rounded boundaries, and which regions it then finds.
+//! Lookup views: the choice between stored and rounded boundaries, and the regions that a lookup then finds.
 //!
 //! A lookup does not say which kind of client sends it. A client that decodes boundaries always asks for encoded
 //! keys, so such a lookup gets [`rounded`] regions. That is safe for a raw client as well.

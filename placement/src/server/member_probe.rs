@@ -1,13 +1,13 @@
-//! The roll call: which members answer, and which one leads. A member returns its result for
+//! The member probe: it finds which members respond, and which one leads. A member returns its result for
 //! `GetMembers`.
 //!
 //! Published clients ask the members in the order in which they are listed, and wait for each
-//! answer without a limit. A frozen member still has its sockets, so a client that is sent to it
+//! response without a limit. A frozen member still has its sockets, so a client that is sent to it
 //! waits for as long as it is frozen. Raft does not know enough to prevent that. A follower hears
 //! only from the leader, and trusts the leader for an election timeout after its last message. So
-//! before it answers, a member asks all the others, at once.
+//! before it responds, a member asks all the others, at once.
 //!
-//! What it promises: the leader that it names has answered since the request came that it leads
+//! What it promises: the leader that it names has responded since the request came that it leads
 //! under a lease. When there is no such leader, it waits for one, up to [`PROBE_TIMEOUT`], and then
 //! names none. Members that were heard from come before those that were not.
 //!
@@ -34,45 +34,44 @@ use tracing::debug;
 use super::Shared;
 use crate::state::MemberInfo;
 
-/// How long a roll call waits for a member that leads: longer than an election takes, or two in a
-/// row.
+/// How long a probe waits for a member that leads: longer than an election takes, or two in a row.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the members are asked again while none of them leads.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the other members may take when the leader is known.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long an answer may take. After that the connection counts as dead, and the next question
+/// How long a response may take. After that the connection counts as dead, and the next question
 /// opens another.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Answers that wait for a roll call to read them.
+/// Responses that wait for a probe to read them.
 const MAX_QUEUED_RESPONSES: usize = 64;
 
-/// The result of a roll call.
+/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProbeResult {
-    /// All members: the leader first, then those that answered, then the others. Among the others,
+    /// All members: the leader first, then those that responded, then the others. Among the others,
     /// those that were heard from last come first.
     pub members: Vec<MemberInfo>,
     pub leader: Option<MemberInfo>,
-    /// The members that answered, and this member.
+    /// The members that responded, and this member.
     pub present: BTreeSet<MemberId>,
 }
 
-/// The roll calls of one member.
+/// The probes of one member.
 #[derive(Default)]
 pub(crate) struct MemberProbe {
-    /// The result of the latest roll call and the time of its answers. Held by the task that asks.
+    /// The result of the latest probe and the time of its responses. Held by the task that asks.
     latest: tokio::sync::Mutex<Option<(Instant, Arc<ProbeResult>)>>,
     others: Arc<Mutex<HashMap<MemberId, Other>>>,
 }
 
-/// Another member, as far as roll calls know it.
+/// Another member, as far as probes know it.
 struct Other {
     client: MemberClient,
     heard: Option<Instant>,
-    /// The member did not answer the latest question.
+    /// The member did not respond the latest question.
     silent: bool,
-    /// Questions to the member that are not answered.
+    /// Questions to the member that are not responded.
     asked: usize,
 }
 
@@ -84,7 +83,7 @@ struct ProbeResponse {
 }
 
 impl MemberProbe {
-    /// Which members answer now.
+    /// Which members respond now.
     pub async fn take(&self, shared: &Shared) -> Arc<ProbeResult> {
         let wanted = Instant::now();
         let mut latest = self.latest.lock().await;
@@ -99,7 +98,7 @@ impl MemberProbe {
         probe
     }
 
-    /// `wanted` is when the request came, so that the wait for an earlier roll call counts.
+    /// `wanted` is when the request came, so that the wait for an earlier probe counts.
     async fn call(&self, shared: &Shared, wanted: Instant) -> (Instant, ProbeResult) {
         let me = shared.state.me();
         let members = shared.state.members();
@@ -167,7 +166,7 @@ impl MemberProbe {
         (as_of, self.sorted_result(members, leader, present, me))
     }
 
-    /// The members that a roll call waits for: those that were not silent when last asked.
+    /// The members that a probe waits for: those that were not silent when last asked.
     fn expected(&self, members: &[MemberInfo], me: MemberId) -> BTreeSet<MemberId> {
         let others = self.others.lock();
         let is_silent = |id| others.get(&id).is_some_and(|other: &Other| other.silent);
@@ -186,18 +185,18 @@ impl MemberProbe {
         for member in members.iter().filter(|member| member.id != me) {
             let Some(client) = self.client(&shared.config.dialer, member) else { continue };
             let (member, others, sender) = (member.id, Arc::clone(&self.others), sender.clone());
-            // An answer that comes after the end of the roll call is still of use to the next one,
-            // so this is a task of its own.
+            // A response that comes after the end of the probe is still of use to the next one, so
+            // this is a task of its own.
             tokio::spawn(async move {
                 let asked = Instant::now();
                 let status = match client.status(RESPONSE_TIMEOUT).await {
                     Ok(status) if is_from(&status, member, cluster) => Some(status),
                     Ok(status) => {
-                        debug!(%member, ?status, "another one answers in a member's place");
+                        debug!(%member, ?status, "another one responds in a member's place");
                         None
                     }
                     Err(reason) => {
-                        debug!(%member, reason, "a member does not answer");
+                        debug!(%member, reason, "a member does not respond");
                         None
                     }
                 };
@@ -226,13 +225,13 @@ impl MemberProbe {
                 return None;
             }
         };
-        // The member has its first chance to answer, so it is not silent.
+        // The member has its first chance to respond, so it is not silent.
         let heard = others.get(&member.id).and_then(|other| other.heard);
         others.insert(member.id, Other { client: client.clone(), heard, silent: false, asked: 1 });
         Some(client)
     }
 
-    /// Notes the members that did not answer in time, so that the next roll call does not wait for
+    /// Notes the members that did not respond in time, so that the next probe does not wait for
     /// them.
     fn record_silent(&self, accounted: &BTreeSet<MemberId>, present: &BTreeSet<MemberId>) {
         for (id, other) in self.others.lock().iter_mut() {
@@ -262,8 +261,8 @@ impl MemberProbe {
     }
 }
 
-/// What the clocks of the other members show, of those that answer. `None` for a member of an earlier
-/// release, which does not say. Hardly ever needed, so it has connections of its own.
+/// What the clocks of the other members show, of those that respond. `None` for a member of an
+/// earlier release, which does not say. Hardly ever needed, so it has connections of its own.
 pub(super) async fn clocks(shared: &Shared) -> Vec<Option<u64>> {
     let (me, cluster) = (shared.state.me(), shared.cluster_id());
     let others = shared.state.members().into_iter().filter(|member| member.id != me);
@@ -275,7 +274,7 @@ pub(super) async fn clocks(shared: &Shared) -> Vec<Option<u64>> {
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// Whether an answer is from the member that was asked. Another process may have its address by
+/// Whether a response is from the member that was asked. Another process may have its address by
 /// now.
 fn is_from(status: &MemberStatusResponse, member: MemberId, cluster: Option<u64>) -> bool {
     let is_of_cluster =

@@ -2,7 +2,7 @@
 //!
 //! A key whose region's leader has not reported yet is in a gap. A lookup of such a key waits for
 //! the heartbeat that closes the gap, and returns an error only after that wait. Clients retry
-//! after the error. After an answer without a region they would give up or ask in a tight loop.
+//! after the error. After a response without a region they would give up or ask in a tight loop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,8 +130,8 @@ pub async fn get_region_by_id(
     }
 }
 
-/// A limit from the wire. Zero and less mean all. One region more than an answer holds shows that there are
-/// too many.
+/// A limit from the wire. Zero and less mean all. One region more than a response holds shows that there
+/// are too many.
 fn limit_of(limit: i32) -> usize {
     match usize::try_from(limit) {
         Ok(limit) if limit > 0 => limit.min(MAX_SCAN_REGIONS + 1),
@@ -139,8 +139,8 @@ fn limit_of(limit: i32) -> usize {
     }
 }
 
-/// Scans when no gap is left, or when the patience ends, whatever is known by then. Refuses if more is asked for
-/// than one answer holds: a caller takes fewer regions than it has asked for to be all.
+/// Scans when no gap is left, or when the wait times out, whatever is known by then. Refuses if more is asked
+/// for than one response holds: a caller takes fewer regions than it has asked for to be all.
 async fn scan(
     leader_state: &LeaderState,
     view: View,
@@ -157,7 +157,7 @@ async fn scan(
     };
     if found.len() > MAX_SCAN_REGIONS {
         let why = format!(
-            "there are more than {MAX_SCAN_REGIONS} regions for one answer: ask for at most so many at a time"
+            "there are more than {MAX_SCAN_REGIONS} regions for one response: ask for at most so many at a time"
         );
         validation::decline(&why);
         return Err(Refusal::invalid(why));
@@ -193,7 +193,7 @@ pub async fn batch_scan_regions(
     bootstrapped(&leader_state)?;
     if request.ranges.len() > MAX_RANGES {
         return Err(Refusal::invalid(format!(
-            "{} ranges in one request: at most {MAX_RANGES} are answered",
+            "{} ranges in one request: at most {MAX_RANGES} are served",
             request.ranges.len()
         )));
     }

@@ -29,7 +29,7 @@ use crate::state::Fact;
 
 /// What all rules may take together, in bytes. So they fit in one value of placement's state.
 const MAX_BYTES: usize = 1 << 20;
-/// How long one answer may look at regions.
+/// How long one response may examine regions.
 const AUDIT_TIME_LIMIT: Duration = Duration::from_secs(1);
 /// Voters that the default rule may want.
 const MAX_VOTERS: usize = 9;
@@ -415,7 +415,7 @@ pub(super) async fn set_location_labels(
     changed.await
 }
 
-/// Sets how many voters a region has where there is no rule, as a person has typed it. Returns why nothing was
+/// Sets how many voters a region has where there is no rule, as a user has typed it. Returns why nothing was
 /// changed, if that is so.
 pub(crate) async fn set_voters(
     leader_state: &LeaderState,

@@ -1,4 +1,5 @@
-//! The schedulers and placement's settings, as persons see them; and what persons decide of these and of stores.
+//! The scheduling API: it shows schedulers and cluster settings, and carries out users' decisions about these and
+//! about stores.
 
 use std::sync::Arc;
 
@@ -53,7 +54,7 @@ pub(super) async fn decide(
     if let Err(error) = decided {
         return Ok(Some(error.to_string()));
     }
-    tracing::info!(?decision, "somebody has decided");
+    tracing::info!(?decision, "a user changed the scheduling");
     leader_state.save_tuning().await?;
     Ok(None)
 }

@@ -1,6 +1,6 @@
-//! Regions that are cut at keys because a client asks for it, before a load comes.
+//! Pre-splitting: regions are split at keys on a client's request, before a load comes.
 //!
-//! The leader of placement asks the leaders of the regions that reach over a key to cut them, looks at
+//! The leader of placement asks the leaders of the regions that reach over a key to split them, examines
 //! its map, and asks again. It remembers nothing of this, so a crash or a new leader, here or on a store,
 //! costs one more look.
 
@@ -19,12 +19,12 @@ use super::regions::{self, bootstrapped};
 use crate::cluster::Cluster;
 use crate::leader::{LeaderError, LeaderState};
 
-/// How long after an order to split the next order is given, if the regions are not cut yet.
+/// How long after a command to split the next command is given, if the regions are not split yet.
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
-/// The least time between two looks at the map. Stores report many regions in a second.
+/// The least time between two checks of the map. Stores report many regions in a second.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a request waits for its regions to be cut: less than the three seconds after which published
-/// clients give up. They ask again for what is not done.
+/// How long a request waits for its regions to be split: less than the three seconds after which
+/// published clients give up. They ask again for what is not done.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The keys at which no region begins, each with the region that reaches over it if that is known.
@@ -35,8 +35,8 @@ fn pending_splits(cluster: &Cluster, keys: &[Bytes]) -> Vec<(Bytes, Option<Arc<R
     pending_splits.map(|(key, holder)| (key.clone(), holder.cloned())).collect()
 }
 
-/// Has regions cut at `keys`, which are in ascending order, and waits until they are. Returns the keys at
-/// which no region begins when the time is over.
+/// Has regions split at `keys`, which are in ascending order, and waits until they are. Returns the keys
+/// at which no region begins when the time is over.
 pub async fn split_and_wait(
     leader_state: &LeaderState,
     keys: Vec<Bytes>,
@@ -55,7 +55,7 @@ pub async fn split_and_wait(
         for (key, holder) in missing {
             let Some(holder) = holder else { continue };
             let (_, keys) = regions.entry(holder.region.id).or_insert_with(|| (holder, Vec::new()));
-            // The rest follows when these are cut.
+            // The remainder follows when these are split.
             if keys.len() < MAX_SPLIT_KEYS {
                 keys.push(key);
             }
@@ -66,8 +66,8 @@ pub async fn split_and_wait(
             leader_state.ask_split(&report, keys);
         }
         asked.sort_unstable();
-        // Waits until the map has the cuts, or until it is time to ask again. A report of some other
-        // region is no reason to ask again.
+        // Waits until the map has the splits, or until it is time to ask again. A report of some
+        // other region is no reason to ask again.
         let again = deadline.min(now + RESEND_INTERVAL);
         loop {
             changes.mark_unchanged();
@@ -91,7 +91,7 @@ pub async fn split_and_wait(
     }
 }
 
-/// Keys at which regions can be cut, in ascending order and each once.
+/// Keys at which regions can be split, in ascending order and each once.
 pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
     if keys.is_empty() || keys.len() > MAX_SPLIT_REQUEST_KEYS {
         let count = keys.len();
@@ -110,7 +110,7 @@ pub fn checked_keys(mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Refusal> {
     Ok(keys)
 }
 
-/// How a request to cut regions went.
+/// How a request to split regions went.
 pub struct SplitOutcome {
     /// Of the keys, those at which a region begins now.
     pub percentage: u64,
@@ -118,7 +118,7 @@ pub struct SplitOutcome {
     pub regions: Vec<RegionId>,
 }
 
-/// Has regions cut, as far as that is done in time.
+/// Has regions split, as far as that is done in time.
 pub async fn split_at_keys(
     leader_state: &LeaderState,
     keys: Vec<Bytes>,
@@ -146,7 +146,7 @@ pub async fn split_regions(
     })
 }
 
-/// Cuts regions, and begins to spread those that begin at the keys over the stores.
+/// Splits regions, and begins to spread those that begin at the keys over the stores.
 pub async fn split_and_scatter_regions(
     leader_state: Arc<LeaderState>,
     request: pdpb::SplitAndScatterRegionsRequest,

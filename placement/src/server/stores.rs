@@ -16,7 +16,7 @@ use crate::state::{Fact, ServiceSafePoint};
 pub(super) const MAX_GC_SERVICES: usize = 1_024;
 /// The longest name of such a service, in bytes.
 pub(super) const MAX_GC_SERVICE_ID: usize = 256;
-/// Stores whose memory is made durable in one write.
+/// Stores whose stamp is made durable in one write.
 const MAX_STORES_PER_WRITE: usize = 256;
 
 pub fn not_bootstrapped() -> Refusal {
@@ -154,7 +154,7 @@ pub async fn put_store(
     };
     let mut put = Vec::new();
     if let Some(replaced) = replaced {
-        tracing::warn!(store = %replaced.id, by = %store.id, "a store is replaced for good");
+        tracing::warn!(store = %replaced.id, by = %store.id, "a store is permanently replaced");
         put.push(replaced);
         put.push(StoreDescriptor { state: StoreState::Up, ..store });
     } else {
@@ -173,8 +173,8 @@ pub async fn put_store(
     Ok(pdpb::PutStoreResponse::default())
 }
 
-/// Takes stores out of the cluster that are lost for good: all, or none. They cannot come back, and
-/// their replicas are replaced from now on.
+/// Takes stores out of the cluster that are permanently lost: all, or none. They cannot come back,
+/// and their replicas are replaced from now on.
 pub async fn remove_stores(
     leader_state: Arc<LeaderState>,
     request: wire::RemoveStoresRequest,
@@ -208,7 +208,7 @@ pub async fn remove_stores(
         .commit(facts.collect(), move |leader_state, _| {
             let mut cluster = leader_state.cluster.write();
             for store in removed {
-                tracing::warn!(store = %store.id, "a store is given up for good");
+                tracing::warn!(store = %store.id, "a store is permanently removed");
                 cluster.put_store(store, now);
             }
         })
@@ -298,9 +298,9 @@ pub async fn store_heartbeat(
     Ok(pdpb::StoreHeartbeatResponse { state, ..Default::default() })
 }
 
-/// Makes a store's memory durable, and the fact that it was heard of. So a later leader, too,
-/// recognises an older copy of its directory. Those of the stores that wait for the same are written together:
-/// when a leader begins, all of them do.
+/// Makes a store's stamp durable, and the fact that it was heard of. So a later leader, too, recognises an
+/// older copy of its directory. Those of the stores that wait for the same are written together: when a leader
+/// begins, all of them do.
 async fn save_stamps(leader_state: &LeaderState, id: StoreId) -> Result<(), Refusal> {
     let guard = leader_state.lock_facts().await;
     let facts: Vec<Fact> = {
@@ -374,7 +374,7 @@ pub async fn update_gc_safe_point(
     })
 }
 
-/// Holds, moves or (with no time to live) gives up a service's safe point. A safe point below the
+/// Holds, moves or (with no time to live) removes a service's safe point. A safe point below the
 /// smallest that any service holds is not accepted, because what it is to keep may be collected
 /// already. The response has the smallest safe point and its service.
 ///

@@ -1,4 +1,4 @@
-//! How the cluster version advances, and the service `upgradepb.Upgrade`.
+//! Cluster upgrades: the advance of the cluster version, and the service `upgradepb.Upgrade`.
 //!
 //! Flows in: the releases of stores and members, and an operator's hold. Flows out: [`Versions`], in two
 //! durable steps.
@@ -74,7 +74,7 @@ fn is_older(store: &StoreDescriptor, version: ClusterVersion) -> bool {
     ClusterVersion::of_release(&store.version).is_some_and(|series| series < version)
 }
 
-/// Refuses a store whose release is below the floor. The caller has the turn.
+/// Refuses a store whose release is below the floor. The caller holds the write lock.
 pub(super) fn check_release(
     leader_state: &LeaderState,
     store: &StoreDescriptor,
@@ -92,7 +92,7 @@ pub(super) fn check_release(
     Err(Refusal::header(ErrorType::IncompatibleVersion, why))
 }
 
-/// Whether all members support the latest version. One that is still being founded can tell that, too.
+/// Whether all members support the latest version. One that is still bootstrapping can tell that, too.
 pub(super) async fn members_support_latest(shared: &Shared) -> bool {
     let members = shared.state.members();
     let responses =
@@ -170,6 +170,7 @@ async fn follow_floor(shared: &Shared, leader_state: &LeaderState) -> Result<(),
 }
 
 async fn commit(guard: WriteGuard, versions: Versions) -> Result<(), LeaderError> {
+    debug_assert!(versions.floor >= versions.current, "the floor is never below the version");
     guard
         .commit(vec![Fact::Versions(versions)], move |leader_state, _| show(leader_state, versions))
         .await

@@ -1,4 +1,4 @@
-//! What stores and tools send to the placement driver, compared with what is possible.
+//! Message validation: plausibility checks of everything that stores and tools send to the placement driver.
 //!
 //! In: a message that `convert` has read. Out: nothing, or [`Malformed`] and no effect. There are
 //! two kinds of checks. Bounds ensure that everything kept has a limit, and that no sum of it

@@ -2,7 +2,7 @@
 //! have reported.
 //!
 //! They are beside the other durable facts, and not among them: a new leader needs those before it serves,
-//! and reads these afterwards. Nothing rests on them, so one that cannot be read is left out.
+//! and reads these afterwards. Nothing depends on them, so one that cannot be read is left out.
 
 use bytes::Bytes;
 use esker_model::{RegionId, RegionReport};

@@ -1,4 +1,4 @@
-//! Ids and timestamps that go on behind a later one, because a tool asks for it. It brings data from elsewhere, in
+//! Advancing ids and timestamps past a given value, at a tool's request. The tool brings data from elsewhere, in
 //! which some are used already.
 //!
 //! Both sequences only move forward, and only into a window that is durable. So no crash and no other leader
@@ -26,7 +26,7 @@ impl LeaderState {
     }
 
     /// Has all timestamps that are drawn from now on be later than `last`. They may be ahead of the clock then,
-    /// and go on at half the pace until it has caught up.
+    /// and go on at half speed until it has caught up.
     pub async fn advance_timestamps_past(&self, last: Timestamp) -> Result<(), LeaderError> {
         let (mut windows, deadline) = (self.windows.subscribe(), Instant::now() + REQUEST_TIMEOUT);
         let at = Reading::of(&*self.clock);

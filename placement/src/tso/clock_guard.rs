@@ -1,26 +1,26 @@
-//! Which time timestamps have, where the clock of the member that hands them out is not to be trusted.
+//! The clock guard: it derives the physical time of timestamps from a member's clock, which is not to be trusted.
 //!
-//! Timestamps never go back. So a clock that leaps ahead would take them along for ever, if they followed it
-//! at once. And if they stood still while they are ahead of the clock, whatever clients let run out by them,
+//! Timestamps never go back. So a clock that jumps ahead would take them along for ever, if they followed it
+//! at once. And if they stopped while they are ahead of the clock, whatever clients let run out by them,
 //! such as the lock of a client that is gone, would not run out. This stands between the clocks of the
 //! leader and the [oracle](crate::tso::oracle):
 //!
-//! - **A leap ahead is not followed**, unless most members have a clock that is as late ([`is_shared`]).
-//!   Time goes on meanwhile at the pace of the monotonic clock, which nobody can set. A lone member asks the
+//! - **A jump ahead is not followed**, unless most members have a clock that is as late ([`is_shared`]).
+//!   Time goes on meanwhile at the rate of the monotonic clock, which nobody can set. A lone member asks the
 //!   clocks of the stores instead ([`is_time_of_stores`]).
-//! - **Time that is ahead of the clock** goes on at half the pace, until the clock has caught up: after a
+//! - **Time that is ahead of the clock** goes on at half speed, until the clock has caught up: after a
 //!   clock was set back, under a new leader, which begins behind the window of the one before, and where an
-//!   earlier leader did follow a leap.
+//!   earlier leader did follow a jump.
 //!
-//! Flows in: readings of the leader's clocks, and the order to follow a leap. Flows out: milliseconds since
-//! 1970, for [`TimestampOracle::allocate`](crate::tso::oracle::TimestampOracle::allocate). It has no I/O:
-//! [`office`](crate::leader::term) asks the other members.
+//! Flows in: readings of the leader's clocks, and the command to follow a jump. Flows out: milliseconds
+//! since 1970, for [`TimestampOracle::allocate`](crate::tso::oracle::TimestampOracle::allocate). It has no
+//! I/O: [`office`](crate::leader::term) asks the other members.
 
 use esker_model::{Clock, Time};
 use esker_mutants::bug;
 
 /// How far the clock may be ahead of the timestamps and is followed at once, in milliseconds. Clocks that
-/// are kept right differ by far less, and a cluster may stand still for so long without any question.
+/// are kept right differ by far less, and a cluster may stall for so long without any question.
 pub const MAX_CLOCK_JUMP_MS: u64 = 60_000;
 
 /// What both clocks of a member show at one moment.
@@ -39,7 +39,7 @@ impl Reading {
 /// How time goes on in the timestamps of one leader.
 #[derive(Debug)]
 pub struct ClockGuard {
-    /// When the clock was right last, or the term of office began, and the time that it was then, in
+    /// When the clock was right last, or the leader term began, and the time that it was then, in
     /// milliseconds. The monotonic clock says from this what the wall clock should show.
     right: (Time, u64),
     /// The latest time that timestamps had, and when. Every other time goes on from this, so none is smaller.
@@ -72,8 +72,8 @@ impl ClockGuard {
         at.wall_ms
     }
 
-    /// How far the clock is ahead of the timestamps, in milliseconds, if it has leapt and they do not
-    /// follow it.
+    /// How far the clock is ahead of the timestamps, in milliseconds, if it has jumped and they do
+    /// not follow it.
     pub fn jump(&self, at: Reading) -> Option<u64> {
         let (since, ms) = self.right;
         let expected = ms.saturating_add(at.now.millis_since(since));
@@ -95,9 +95,9 @@ impl ClockGuard {
 }
 
 /// Whether a clock that shows `wall_ms` is right, as far as the other members know. `others` is what the clocks
-/// of those show that have answered: more must be as late than not, and at least half of all `members` with
-/// this one. A member of an earlier release answers without its clock. It counts as if it agreed, because that
-/// release follows every leap.
+/// of those show that have responded: more must be as late than not, and at least half of all `members` with
+/// this one. A member of an earlier release responds without its clock. It counts as if it agreed, because that
+/// release follows every jump.
 pub fn is_shared(wall_ms: u64, others: &[Option<u64>], members: usize) -> bool {
     let agree =
         1 + others.iter().filter(|other| other.is_none_or(|ms| is_as_late(ms, wall_ms))).count();
@@ -221,12 +221,12 @@ mod tests {
         for (others, members, expected) in [
             (&[right, early][..], 3, true),
             (&[early, early], 3, false),
-            // Of a member that does not answer nothing is known.
+            // Of a member that does not respond nothing is known.
             (&[early], 3, false),
             (&[right], 3, true),
             (&[right, early, early], 5, false),
             (&[right, right, early], 5, true),
-            // Of four, one stands by and another is away.
+            // Of four, one is a learner and another is away.
             (&[right], 4, true),
             (&[early], 4, false),
             (&[right, early, early], 4, false),

@@ -1,7 +1,7 @@
 //! The timestamp oracle: 64 bits, physical milliseconds `<< 18 | logical`, that never go back.
 //!
-//! Flows in: the wall clock, requests, and notices that a window is durable. Flows out: timestamps,
-//! and the bound that should be made durable next.
+//! Flows in: the wall clock, requests, and confirmations that a window is durable. Flows out:
+//! timestamps, and the bound that should be made durable next.
 //!
 //! Why they are monotone:
 //!

@@ -15,7 +15,7 @@ async fn hang_up(group: &Group, prefix: &[u8], call: impl Future<Output: Debug>)
     let before = group.count(prefix);
     group.hold_responses(true);
     tokio::select! {
-        response = call => panic!("answered before the write was: {response:?}"),
+        response = call => panic!("responded before the write was: {response:?}"),
         () = group.has_more(prefix, before) => {}
     }
     group.hold_responses(false);

@@ -1,4 +1,4 @@
-//! What TiKV's Go and Java clients rely on in PD's responses, and forwarding for them.
+//! Compatibility with TiKV's Go and Java clients: the parts of PD's responses that they rely on, and forwarding.
 
 use esker_model::memcomparable::is_encoded;
 use esker_rpc::proto::etcdserverpb::RangeRequest;

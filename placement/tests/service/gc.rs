@@ -58,7 +58,7 @@ async fn request(pd: &mut Served, safe_point: u64) -> pdpb::UpdateGcSafePointRes
     pd.client.update_gc_safe_point(request).await.unwrap().into_inner()
 }
 
-/// What stores are told.
+/// The safe point that stores receive.
 async fn published(pd: &mut Served) -> u64 {
     let request = pdpb::GetGcSafePointRequest { header: pd.header() };
     pd.client.get_gc_safe_point(request).await.unwrap().into_inner().safe_point

@@ -15,11 +15,11 @@ use tokio::sync::watch;
 /// What happens to the next writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The write is done, but there is no answer.
+    /// The write is done, but there is no response.
     LostResponse,
-    /// The write is not done, and there is no answer.
+    /// The write is not done, and there is no response.
     LostRequest,
-    /// There is no answer, and the write is done just before the next one.
+    /// There is no response, and the write is done just before the next one.
     LateRequest,
 }
 
@@ -29,7 +29,7 @@ struct Inner {
     term: u64,
     leader: Option<MemberId>,
     faults: Vec<Fault>,
-    /// Whether the leader may answer from memory.
+    /// Whether the leader may respond from memory.
     has_lease: bool,
     /// The member that takes over when the leader asks for that.
     successor: Option<u64>,
@@ -43,9 +43,9 @@ pub struct Group {
     inner: Arc<Mutex<Inner>>,
     members: Arc<Mutex<BTreeMap<MemberId, watch::Sender<Leadership>>>>,
     infos: Arc<Mutex<Vec<MemberInfo>>>,
-    /// Whether the answers to writes are held back.
+    /// Whether the responses to writes are held back.
     is_holding: watch::Sender<bool>,
-    /// Tells of every write.
+    /// Announces every write.
     written: watch::Sender<()>,
 }
 
@@ -113,7 +113,7 @@ impl Group {
         self.inner.lock().data.keys().filter(|key| key.starts_with(prefix)).count()
     }
 
-    /// Writes are done, and their answers are held back. Or these go out.
+    /// Writes are done, and their responses are held back. Or these go out.
     pub fn hold_responses(&self, is_holding: bool) {
         self.is_holding.send_replace(is_holding);
     }
@@ -234,7 +234,7 @@ impl ReplicatedState for Member {
     }
 }
 
-/// Clocks that stand still until a test moves them.
+/// Clocks that are frozen until a test moves them.
 pub struct TestClock {
     wall_ms: AtomicU64,
     moment: AtomicU64,

@@ -1,5 +1,5 @@
-//! What the HTTP pages promise while leaders change. Their shapes are tested with a real node, in
-//! `tests/http.rs`.
+//! The guarantees of the HTTP API while leaders change. Its formats are tested with a real node, in the system
+//! tests.
 
 use bytes::Bytes;
 use esker_rpc::proto::esker as wire;
@@ -34,10 +34,10 @@ async fn no_page_goes_out_when_the_lease_is_gone_under_which_it_was_made() {
     let (group, _, mut pd) = bootstrapped().await;
     let (_reports, mut commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
-    // Nobody cuts, so the page takes its time.
+    // Nobody splits, so the response takes its time.
     let asked = pd.send("POST", "/pd/api/v1/regions/split", json!({ "split_keys": ["6D"] }));
     let lost = async {
-        next_command(&mut commands).await.expect("an order to cut");
+        next_command(&mut commands).await.expect("a split command");
         group.set_lease(false);
     };
     let ((status, body), ()) = tokio::join!(asked, lost);
@@ -180,7 +180,7 @@ async fn what_a_backup_holds_back_goes_on_afterwards_and_what_was_removed_stays_
 /// The rules by which placement works: each with its name and how many replicas it wants.
 async fn rules(pd: &mut Served) -> Vec<String> {
     let request = wire::RulesRequest { header: pd.header(), with_regions: false };
-    let rules = pd.admin.rules(request).await.expect("an answer").into_inner().rules;
+    let rules = pd.admin.rules(request).await.expect("a response").into_inner().rules;
     let rules = rules.into_iter().filter_map(|state| state.rule);
     let described = rules.map(|rule| {
         let counts: Vec<_> = rule.parts.iter().map(|part| part.count.to_string()).collect();
@@ -233,7 +233,7 @@ async fn rules_of_tools_add_up_and_follow_the_default_and_the_next_leader_knows_
     ] {
         let rule = Some(rule);
         let request = wire::SetRuleRequest { header: first.header(), rule, ..Default::default() };
-        let said = first.admin.set_rule(request).await.expect("an answer").into_inner().refusal;
+        let said = first.admin.set_rule(request).await.expect("a response").into_inner().refusal;
         assert!(said.starts_with(refusal) && said.is_empty() == refusal.is_empty(), "{said}");
     }
     let known = ["tools: 2 and 1", "mine: 1", "default: 2"];

@@ -1,5 +1,4 @@
-//! The placement driver's services over real connections, on a group that the tests elect, depose
-//! and damage.
+//! The placement driver's services over real connections, on a group that the tests elect, depose and corrupt.
 
 mod cancellation;
 mod compatibility;
@@ -91,12 +90,12 @@ async fn report(
     (reports, commands)
 }
 
-/// The next order, or the end of the stream. Skips the signs of life.
+/// The next command, or the end of the stream. Skips the signs of life.
 async fn next_command(
     commands: &mut tonic::Streaming<pdpb::RegionHeartbeatResponse>,
 ) -> Result<pdpb::RegionHeartbeatResponse, tonic::Status> {
     loop {
-        let command = commands.message().await?.expect("an order");
+        let command = commands.message().await?.expect("a command");
         if command.region_id != 0 {
             return Ok(command);
         }
@@ -164,7 +163,7 @@ async fn a_store_needs_an_id_of_this_cluster_and_an_address_of_its_own() {
 
 async fn remove_stores(pd: &mut Served, stores: &[u64]) -> Option<(pdpb::ErrorType, String)> {
     let request = wire::RemoveStoresRequest { header: pd.header(), store_ids: stores.to_vec() };
-    error_of(&pd.admin.remove_stores(request).await.expect("an answer").into_inner().header)
+    error_of(&pd.admin.remove_stores(request).await.expect("a response").into_inner().header)
 }
 
 #[tokio::test]
@@ -254,7 +253,7 @@ async fn writes_without_a_known_outcome_neither_lose_nor_repeat_anything() {
     for faults in [
         vec![Fault::LostResponse],
         vec![Fault::LostRequest, Fault::LostResponse],
-        // More faults than there are attempts. The term of office ends and begins again.
+        // More faults than there are attempts. The leader term ends and begins again.
         vec![Fault::LostRequest; 5],
     ] {
         group.inject(&faults);
@@ -345,7 +344,7 @@ fn load_key_space(pd: &Served, name: &str) -> keyspacepb::LoadKeyspaceRequest {
     keyspacepb::LoadKeyspaceRequest { header: pd.header(), name: name.to_owned() }
 }
 
-/// The regions that a region becomes when it is cut at keys; the last one keeps its id.
+/// The regions that a region becomes when it is split at keys; the last one keeps its id.
 fn split_at_keys(whole: &metapb::Region, keys: &[Bytes], first_id: u64) -> Vec<metapb::Region> {
     let starts = [std::slice::from_ref(&whole.start_key), keys].concat();
     let ends = [keys, std::slice::from_ref(&whole.end_key)].concat();
@@ -372,10 +371,10 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
     let whole = region_message(2, &[(3, 1)], 1);
     let (reports, mut commands) = report(&mut pd, &whole).await;
 
-    // No leader cuts. The client gets an error after which it asks again, and the regions stay
+    // No leader splits. The client gets an error after which it asks again, and the regions stay
     // whole.
     let late = pd.keyspaces.load_keyspace(load_key_space(&pd, "DEFAULT")).await;
-    assert_eq!(late.expect_err("nothing was cut").code(), tonic::Code::Unavailable);
+    assert_eq!(late.expect_err("nothing was split").code(), tonic::Code::Unavailable);
 
     let mut keyspaces = pd.keyspaces.clone();
     let request = load_key_space(&pd, "DEFAULT");
@@ -388,7 +387,7 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
     assert_eq!(split.keys.len(), 4, "the bounds of raw and of transactional keys: {split:?}");
     assert!(split.keys.is_sorted(), "{split:?}");
 
-    // Two cuts come first, as if the leader had died halfway. The rest is asked for again.
+    // Two splits come first, as if the leader had died halfway. The remainder is asked for again.
     let parts = split_at_keys(&whole, &split.keys[..2], 10);
     for part in &parts {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
@@ -404,7 +403,7 @@ async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
     for part in &split_at_keys(&parts[2], &rest, 20) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
-    let found = loading.await.unwrap().expect("an answer").into_inner();
+    let found = loading.await.unwrap().expect("a response").into_inner();
     assert_eq!(error_of(&found.header), None);
     assert_eq!(found.keyspace.expect("the key space").id, Some(0));
 }

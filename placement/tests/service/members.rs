@@ -1,4 +1,4 @@
-//! Which members there are and who leads, as any of them says.
+//! The member list and the leader, as any member reports them.
 
 use std::time::{Duration, Instant};
 
@@ -78,7 +78,7 @@ fn names(response: &pdpb::GetMembersResponse) -> Vec<&str> {
 }
 
 /// Three members, of which the second is frozen. The system accepts connections for it, but there
-/// is no answer.
+/// is no response.
 async fn with_a_frozen_one() -> (Group, Served, tokio::net::TcpListener, Served) {
     let group = Group::default();
     let clock = TestClock::new(NOON);

@@ -1,4 +1,4 @@
-//! Regions, as their leaders report them and clients look them up, and the orders that leaders get.
+//! Regions, as their leaders report them and clients look them up, and the commands that leaders get.
 
 use bytes::Bytes;
 use esker_rpc::members::STREAM_KEEPALIVE_INTERVAL;
@@ -107,7 +107,7 @@ async fn a_replica_that_an_operator_has_added_is_remembered_by_the_next_leader()
     assert_eq!(first.alloc(4).await, 4);
     assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
     assert_eq!(first.put_store(store_message(4)).await, None);
-    // So no other order comes.
+    // So no other command comes.
     let request = pdpb::PutClusterConfigRequest {
         header: first.header(),
         cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
@@ -193,7 +193,7 @@ async fn a_new_leader_tells_clients_what_the_last_one_knew_of_a_region_that_nobo
 #[tokio::test]
 async fn a_region_is_merged_when_an_operator_asks_and_its_leader_obeys() {
     let (_, _, mut pd) = bootstrapped().await;
-    // One replica is enough here, so that no other order comes.
+    // One replica is enough here, so that no other command comes.
     let request = pdpb::PutClusterConfigRequest {
         header: pd.header(),
         cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
@@ -226,7 +226,7 @@ async fn a_region_is_merged_when_an_operator_asks_and_its_leader_obeys() {
         assert_eq!((error_of(&begun.header), begun.refusal.as_str()), (None, ""));
     }
     let command = next_command(&mut commands).await.unwrap();
-    let target = command.merge.and_then(|merge| merge.target).expect("an order to merge");
+    let target = command.merge.and_then(|merge| merge.target).expect("a merge command");
     assert_eq!((command.region_id, command.region_epoch, target.id), (2, left.region_epoch, 4));
     let response = pd.admin.merge_progress(progress.clone()).await.unwrap().into_inner();
     assert_eq!(response.state(), wire::MergeState::Running);
@@ -278,21 +278,21 @@ async fn a_leader_says_on_every_stream_that_it_leads_while_its_lease_holds() {
     let (group, _, mut pd) = bootstrapped().await;
     let (_reports, mut commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     for _ in 0..3 {
-        let keepalive = commands.message().await.unwrap().expect("a beat");
+        let keepalive = commands.message().await.unwrap().expect("a keepalive");
         assert_eq!(error_of(&keepalive.header), None);
         assert_eq!(keepalive.region_id, 0);
     }
     group.set_lease(false);
-    // One beat may be under way.
+    // One keepalive may be in flight.
     let mut late = 0;
     while let Ok(Ok(Some(_))) =
         tokio::time::timeout(3 * STREAM_KEEPALIVE_INTERVAL, commands.message()).await
     {
         late += 1;
     }
-    assert!(late <= 1, "{late} beats without a lease");
+    assert!(late <= 1, "{late} keepalives without a lease");
     group.set_lease(true);
-    assert_eq!(commands.message().await.unwrap().expect("a beat").region_id, 0);
+    assert_eq!(commands.message().await.unwrap().expect("a keepalive").region_id, 0);
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
-//! What clients and backup tools ask for beside lookups: settings that they share, key spaces, regions cut
-//! for a load that is to come, and versions that are to be kept.
+//! Requests of clients and backup tools beside lookups: shared settings, key spaces, pre-splitting, and versions
+//! that are to be kept.
 
 use bytes::Bytes;
 use esker_rpc::proto::{keyspacepb, pdpb};
@@ -63,7 +63,7 @@ async fn settings_outlive_the_leader_and_who_watches_them_hears_of_every_change(
     assert_eq!(changes.message().await.unwrap_err().code(), Code::Unavailable);
     // The next leader does not know what has changed since then, and says so.
     let mut changes = watch(&mut second, revision + 1).await;
-    let received = changes.message().await.unwrap().expect("an answer");
+    let received = changes.message().await.unwrap().expect("a response");
     let (kind, why) = error_of(&received.header).expect("an error");
     assert_eq!(kind, pdpb::ErrorType::DataCompacted, "{why}");
     let (known, revision) = load(&mut second).await;
@@ -143,7 +143,7 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
     for part in &split_at_keys(&whole, &keys, 10) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
-    let done = asked.await.unwrap().expect("an answer").into_inner();
+    let done = asked.await.unwrap().expect("a response").into_inner();
     assert_eq!((done.finished_percentage, done.regions_id), (100, vec![11, 2]));
 }
 
@@ -170,7 +170,7 @@ async fn regions_are_cut_and_scattered_in_one_request() {
     for part in &split_at_keys(&whole, &keys, 10) {
         reports.send(heartbeat(&pd, part, 0)).await.unwrap();
     }
-    let done = asked.await.unwrap().expect("an answer").into_inner();
+    let done = asked.await.unwrap().expect("a response").into_inner();
     let percentages = (done.split_finished_percentage, done.scatter_finished_percentage);
     assert_eq!((percentages, done.regions_id), ((100, 100), vec![2]));
 }

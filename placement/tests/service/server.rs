@@ -158,7 +158,7 @@ impl Served {
             store: Some(store_message(store)),
             region: Some(region_message(region, &[(peer, store)], 1)),
         };
-        self.client.bootstrap(request).await.expect("an answer").into_inner()
+        self.client.bootstrap(request).await.expect("a response").into_inner()
     }
 
     pub async fn put_store(&mut self, store: metapb::Store) -> Option<(pdpb::ErrorType, String)> {
@@ -167,7 +167,7 @@ impl Served {
             store: Some(store),
             ..Default::default()
         };
-        let response = self.client.put_store(request).await.expect("an answer");
+        let response = self.client.put_store(request).await.expect("a response");
         error_of(&response.into_inner().header)
     }
 
@@ -177,14 +177,14 @@ impl Served {
             region_key: Bytes::from_static(key),
             ..Default::default()
         };
-        self.client.get_region(request).await.expect("an answer").into_inner()
+        self.client.get_region(request).await.expect("a response").into_inner()
     }
 
-    /// The status and the JSON of an HTTP page, after a request with this body. `null` means none.
+    /// The status and the JSON of an HTTP response, after a request with this body. `null` means none.
     pub async fn send(&self, method: &str, path: &str, sent: Value) -> (u16, Value) {
         let mut stream = TcpStream::connect(self.address).await.expect("a connection");
         let sent = if sent.is_null() { String::new() } else { sent.to_string() };
-        // Under this version the page has no chunks, and ends with the connection.
+        // Under this version the response has no chunks, and ends with the connection.
         let head = format!("{method} {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n", sent.len());
         stream.write_all((head + &sent).as_bytes()).await.expect("written");
         let mut response = String::new();
@@ -194,7 +194,7 @@ impl Served {
         (status, serde_json::from_str(body).expect(body))
     }
 
-    /// The JSON of an HTTP page.
+    /// The JSON of an HTTP response.
     pub async fn json(&self, path: &str) -> Value {
         let (status, body) = self.send("GET", path, Value::Null).await;
         assert_eq!(status, 200, "{body}");

@@ -26,7 +26,7 @@ async fn drain(pd: &mut Served, store_id: u64) -> String {
 #[tokio::test]
 async fn a_store_that_was_emptied_is_told_to_go_and_its_address_is_free() {
     let (_, clock, mut pd) = bootstrapped().await;
-    // One replica is enough here, so that no order comes.
+    // One replica is enough here, so that no command comes.
     let request = pdpb::PutClusterConfigRequest {
         header: pd.header(),
         cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),

@@ -1,4 +1,4 @@
-//! Timestamps, over changes of leaders and clocks that leap.
+//! Timestamps, over changes of leaders and clocks that jump.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
         cluster_id: pd.header().unwrap().cluster_id ^ 1,
         ..Default::default()
     });
-    // More than are answered at once. Some cannot be met.
+    // More than are served at once. Some cannot be met.
     let counts: Vec<u32> = (0..1_000).map(|at| [1, 300, 0, 7, u32::MAX][at % 5]).collect();
     let requests: Vec<_> = counts
         .iter()
@@ -53,7 +53,7 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
     let mut responses = pd.client.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut last = 0;
     for count in counts {
-        let response = responses.message().await.unwrap().expect("one answer for each");
+        let response = responses.message().await.unwrap().expect("one response for each");
         let refused = error_of(&response.header).map(|(_, why)| why);
         let Some(given) = response.timestamp else {
             let why = refused.expect("a reason");
@@ -138,7 +138,7 @@ async fn a_lone_member_follows_its_clock_when_most_stores_have_the_same_time() {
         let response = pd.client.store_heartbeat(request).await.unwrap().into_inner();
         assert_eq!(error_of(&response.header), None);
     }
-    // It is looked at from when the leap was seen, so the time has to pass after that.
+    // It is examined from when the jump was seen, so the time has to pass after that.
     while pd.timestamp(1).await.unwrap() >> 18 < NOON + YEAR {
         clock.advance_moment(10);
         tokio::task::yield_now().await;
@@ -190,12 +190,12 @@ async fn a_deposed_leader_that_has_not_heard_of_it_gives_no_timestamp() {
     let refused = first.timestamp(1).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     // The first member is elected again, in a third term, before it heard of the second term. Its
-    // memory of the first term is void, although it has a lease.
+    // state from the first term is void, although it has a lease.
     group.elect_silently(1);
     let refused = first.timestamp(1).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     group.announce();
-    // It begins the new term of office, and only then serves.
+    // It begins the new leader term, and only then serves.
     let given = loop {
         if let Ok(given) = first.timestamp(1).await {
             break given;

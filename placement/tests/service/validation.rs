@@ -29,7 +29,7 @@ struct Scene {
 /// The message of the next error on a stream, past the signs of life.
 async fn refusal(commands: &mut Commands) -> String {
     loop {
-        let response = commands.message().await.unwrap().expect("an answer");
+        let response = commands.message().await.unwrap().expect("a response");
         if let Some((_, message)) = error_of(&response.header) {
             return message;
         }
@@ -39,7 +39,7 @@ async fn refusal(commands: &mut Commands) -> String {
 impl Scene {
     async fn new() -> Scene {
         let (_group, clock, mut pd) = bootstrapped().await;
-        // One replica is enough here, so that no order comes.
+        // One replica is enough here, so that no command comes.
         let request = pdpb::PutClusterConfigRequest {
             header: pd.header(),
             cluster: Some(metapb::Cluster { id: 0, max_peer_count: 1 }),
@@ -71,7 +71,7 @@ impl Scene {
         }
     }
 
-    /// Sends a report on the store's own stream. The answer must be an error.
+    /// Sends a report on the store's own stream. The response must be an error.
     async fn is_refused(&mut self, report: pdpb::RegionHeartbeatRequest, why: &str) {
         self.reports.send(report).await.unwrap();
         let message = refusal(&mut self.commands).await;
@@ -153,7 +153,7 @@ async fn a_heartbeat_with_a_false_range_takes_no_region_off_the_map() {
     ];
     for region in &false_ranges {
         scene.reports.send(heartbeat(&scene.pd, region, 0)).await.unwrap();
-        // Answers come in order, so the range was looked at before this error.
+        // Responses come in order, so the range was examined before this error.
         let absurd = pdpb::RegionHeartbeatRequest {
             approximate_size: u64::MAX,
             ..heartbeat(&scene.pd, &scene.left, 0)

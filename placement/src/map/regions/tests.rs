@@ -1,3 +1,5 @@
+//! Tests of the region map.
+
 use super::*;
 use crate::testing::{range, report};
 use esker_model::limits::MAX_EPOCH_JUMP;

@@ -1,3 +1,5 @@
+//! Tests of the store map.
+
 use super::*;
 
 fn descriptor(id: u64, address: &str) -> StoreDescriptor {
@@ -45,7 +47,7 @@ fn a_store_comes_back_with_all_that_it_remembered_or_not_at_all() {
     let stats = StoreStats { log_sequence: 500, ..StoreStats::default() };
     stores.heartbeat(StoreId(1), stats, Time::from_millis(1), 1).unwrap();
     assert!(stores.check_put(store(stamp(5, 78, 500))).is_ok());
-    assert!(stores.check_put(store(stamp(4, 77, 500))).is_ok(), "told twice");
+    assert!(stores.check_put(store(stamp(4, 77, 500))).is_ok(), "reported twice");
     let heartbeat = |generation, start| {
         let stats = StoreStats { start, generation, ..StoreStats::default() };
         stores.check_start(StoreId(1), &stats)

@@ -1,3 +1,5 @@
+//! Tests of manual replica changes.
+
 use std::cell::Cell;
 
 use super::ReplicaKind::{Learner, Voter, Witness};
@@ -65,7 +67,7 @@ impl Scene {
         self.plan(changes, None).expect_err("it makes no sense").to_string()
     }
 
-    /// Has the region's leader do all that was asked for. `watch` sees the region after each order.
+    /// Has the region's leader do all that was asked for. `watch` sees the region after each command.
     fn change(&mut self, changes: &ReplicaChanges, mut watch: impl FnMut(&RegionReport, &str)) {
         let Plan { steps, wanted } = self.plan(changes, None).unwrap();
         let mut region = (**self.regions.get(REGION).unwrap()).clone();
@@ -161,7 +163,7 @@ fn what_makes_no_sense_is_refused_with_the_reason_and_what_to_do() {
         (
             three().down(3, 30),
             changes(&[], &[2]),
-            "only 1 of 2 voters would answer, and it needs a majority: start the stores that are \
+            "only 1 of 2 voters would respond, and it needs a majority: start the stores that are \
              down, or replace their replicas first",
         ),
         (
@@ -183,7 +185,7 @@ fn what_makes_no_sense_is_refused_with_the_reason_and_what_to_do() {
         (
             one(),
             changes(&[(2, Witness)], &[]),
-            "the voters that answer would be no majority beside a new witness: add voters, or start \
+            "the voters that respond would be no majority beside a new witness: add voters, or start \
              the stores that are down, first",
         ),
         (
@@ -208,7 +210,7 @@ fn a_store_that_cannot_take_a_replica_is_named_with_what_is_wrong() {
     let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
     let corrupt = StoreStats { damage: "000012.sst".to_owned(), ..StoreStats::default() };
     let mut scene = Scene::new(three());
-    for (stats, why) in [(full, "has a full disk"), (corrupt, "is down or damaged")] {
+    for (stats, why) in [(full, "has a full disk"), (corrupt, "is down or corrupt")] {
         scene.stores.heartbeat(StoreId(4), stats, NOW, 0);
         assert_eq!(scene.refused(&add), format!("store 4 {why}: choose another one"));
     }
@@ -220,7 +222,7 @@ fn a_store_that_cannot_take_a_replica_is_named_with_what_is_wrong() {
     for store in [1, 2, 3] {
         scene.stores.heartbeat(StoreId(store), StoreStats::default(), NOW, 0);
     }
-    assert_eq!(scene.refused(&add), "store 4 does not answer: choose another one");
+    assert_eq!(scene.refused(&add), "store 4 does not respond: choose another one");
 }
 
 #[test]

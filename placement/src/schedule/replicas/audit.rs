@@ -1,6 +1,6 @@
-//! Counts the regions that are not as the rules want, for a person who asks, and what becomes of them.
+//! The rule audit: it counts, on request, the regions that violate their rules, by what will become of them.
 //!
-//! Heartbeats wait while the map is read. So the regions are looked at in parts, each of which takes a moment
+//! Heartbeats wait while the map is read. So the regions are examined in parts, each of which takes a moment
 //! however many stores there are.
 
 use bytes::Bytes;
@@ -19,17 +19,17 @@ const MAX_COMPARED_STORES: usize = 2_048;
 /// Whether a region has the replicas that it is to have, and what becomes of it otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It has them, all of them answer, and none could lie better on one of the stores that there are.
+    /// It has them, all of them respond, and none could lie better on one of the stores that there are.
     AsWanted,
     /// Placement changes it, now or in its turn.
     Changing,
     /// It needs a new replica, or one on another store, and no store can take it.
     Stranded,
-    /// One of its replicas does not answer, and is waited for before it is replaced.
+    /// One of its replicas does not respond, and is waited for before it is replaced.
     Silent,
 }
 
-/// How many of the regions that were looked at have each [`Verdict`] but the first.
+/// How many of the regions that were examined have each [`Verdict`] but the first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RuleAudit {
     pub changing: u64,
@@ -38,7 +38,7 @@ pub struct RuleAudit {
 }
 
 impl RuleAudit {
-    /// Looks at the next part of the regions, from a key on. Returns where the part after it begins, if there is one.
+    /// Examines the next part of the regions, from a key on. Returns where the part after it begins, if there is one.
     pub fn audit_batch(&mut self, view: &View<'_>, from: Bytes) -> Option<Bytes> {
         let (stores, mut searches, mut next) = (view.stores.iter().count(), 0, None);
         for report in view.regions.scan(&KeyRange::from(from), MAX_BATCH_REGIONS) {

@@ -1,10 +1,10 @@
-//! Brings a region to a placement that meets its rule, whenever the stores allow one.
+//! Target placement: the steps that bring a region to meet its rule, whenever the stores allow that.
 //!
-//! The checker's remedies look at one replica each. That is not enough where the parts of a rule compete for stores:
+//! The checker's remedies examine one replica each. That is not enough where the parts of a rule compete for stores:
 //! the only store that may hold the learner may hold a voter now. So for a region that violates its rule, a
 //! [`matching`] finds the nearest placement that meets it, the *target*. A remedy is used only if it shortens the
-//! distance to the nearest target. Otherwise the next step towards the target is taken. The distance cannot fall
-//! for ever, so the region arrives.
+//! distance to the nearest target. Otherwise the next step towards the target is taken. The distance cannot fall for
+//! ever, so the region arrives.
 //!
 //! No operator leaves fewer live voters than there were, unless as many remain as the rule wants. A witness counts
 //! as a voter. A voter and a learner change roles in place. A store changes between a witness and a replica with
@@ -255,7 +255,7 @@ impl<'a> Target<'a> {
         self.replicas.on(*store).is_none()
     }
 
-    /// Whether a store can get a vote with data: it is free, or has a learner that answers.
+    /// Whether a store can get a vote with data: it is free, or has a learner that responds.
     fn can_gain_vote(&self, store: &StoreId) -> bool {
         self.replicas.on(*store).is_none_or(|replica| {
             ReplicaKind::from(&replica.peer) == Learner && replica.health == StoreHealth::Good
@@ -335,7 +335,7 @@ impl<'a> Target<'a> {
     fn add_witness(&self, fresh_peer: FreshPeer<'_>) -> Option<Vec<Step>> {
         let store = self.stores_for(Witness).find(|store| self.is_free(store))?;
         let replaced = self.outgoing().into_iter().find(|voter| voter.peer.witness);
-        // A witness votes before it answers, so the others must be a majority without it.
+        // A witness votes before it responds, so the others must be a majority without it.
         let voters = self.replicas.voters.iter();
         let staying = voters.filter(|voter| replaced.is_none_or(|old| old.peer != voter.peer));
         let live = staying.clone().filter(|voter| voter.health.is_live()).count();
@@ -353,7 +353,7 @@ impl<'a> Target<'a> {
     fn remove_vote(&self) -> Option<Vec<Step>> {
         let replicas = self.replicas;
         let is_surplus = |gone: &&Replica| {
-            // A live voter is only given up for others that could decide now.
+            // A live voter is only removed for others that could decide now.
             let counts = |other: &&Replica| {
                 let is_able = other.health.is_live() && other.is_caught_up;
                 other.peer != gone.peer && (is_able || !gone.health.is_live())

@@ -1,3 +1,5 @@
+//! Tests of the replica checker.
+
 use super::ReplicaKind::{Learner, Voter, Witness};
 use super::*;
 use crate::map::{RegionMap, StoreDescriptor, StoreMap, StoreState, StoreStats};
@@ -44,14 +46,14 @@ fn a_learner_whose_store_went_away_before_it_was_filled_is_not_waited_for() {
     }
     let region = || report(1, "", "").voters(&[1, 2]).with(3, Role::Learner);
     let unfilled = || region().pending(3).down(3, 30);
-    let removed = "region 1: a learner is on a store that does not answer: remove 103 on store 3";
+    let removed = "region 1: a learner is on a store that does not respond: remove 103 on store 3";
     assert_eq!(checked(&stores, unfilled()), removed);
     let promoted = "region 1: 2 voters where 3 are wanted: promote 103 on store 3";
     assert_eq!(checked(&stores, region()), promoted, "it has all");
     let filled = region().pending(3);
     assert_eq!(checked(&stores, filled), promoted, "its leader hears of it");
     stores.heartbeat(StoreId(3), StoreStats::default(), NOW, 1);
-    assert_eq!(checked(&stores, unfilled()), promoted, "its store answers");
+    assert_eq!(checked(&stores, unfilled()), promoted, "its store responds");
 }
 
 /// What is wrong with a region, and what the checker does about it.
@@ -163,7 +165,7 @@ fn every_defect_of_a_region_has_its_remedy() {
             region().voters(&[1, 2, 3]).witness(3).with(4, Role::Learner),
             "region 1: a learner that nobody needs: remove 104 on store 4",
         ),
-        // The region could not decide before the new witness answers.
+        // The region could not decide before the new witness responds.
         (&[(3, Offline)], region().voters(&[1, 2, 3]).witness(3).down(2, 60), "nothing"),
         // Nobody has asked for the witness, or somebody has taken that back.
         (
@@ -213,7 +215,7 @@ fn a_store_without_free_disk_takes_no_replica_and_one_without_time_only_if_no_ot
 
 #[test]
 fn repair_reaches_three_voters_and_never_has_fewer_live_ones_on_the_way() {
-    // Store 3 is gone for good. The region's leader carries out its orders.
+    // Store 3 is permanently gone. The region's leader carries out its commands.
     let stores = five_stores(&[(3, StoreState::Tombstone)]);
     let mut region = report(1, "", "").voters(&[1, 2, 3]).build();
     let mut operators = OperatorSet::new(OperatorLimits::default());
@@ -332,7 +334,7 @@ fn a_region_loses_no_replica_to_a_rule_that_is_for_a_part_of_its_keys() {
     };
     let few = rule_for("", "m", 1, 0);
     let region = |end: &str| report(1, "", end).voters(&[1, 2, 3]);
-    assert_eq!(checked_by(&few, &stores, region("")), "nothing", "it is to be cut");
+    assert_eq!(checked_by(&few, &stores, region("")), "nothing", "it is to be split");
     let removed = "region 1: 3 voters where 1 are wanted: remove 103 on store 3";
     assert_eq!(checked_by(&few, &stores, region("m")), removed);
     let many = rule_for("m", "", 4, 1);
@@ -435,7 +437,7 @@ fn converged(
             return Err(format!("the last one does not go on: {described:#?}"));
         }
     }
-    Err(format!("it never comes to rest: {described:#?}"))
+    Err(format!("it never converges: {described:#?}"))
 }
 
 proptest! {

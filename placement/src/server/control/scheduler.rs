@@ -1,4 +1,4 @@
-//! The schedulers, as tools hold them back and have them go on.
+//! Scheduler control for tools: pause, resume, add and remove.
 
 use esker_model::StoreId;
 use esker_rpc::proto::pdpb;

@@ -257,7 +257,7 @@ fn flattened(sent: &Map<String, Value>) -> Vec<(&str, &Value)> {
     all
 }
 
-/// Changes settings for good: all that are named, or none.
+/// Changes settings permanently: all that are named, or none.
 pub async fn change_settings(
     leader_state: &LeaderState,
     sent: &Map<String, Value>,

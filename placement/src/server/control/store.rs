@@ -1,4 +1,4 @@
-//! What tools ask of single stores: to leave, to stay, and what is set of them.
+//! Store control for tools: decommissioning, its cancellation, labels, weights and limits.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ async fn decommission(
 }
 
 /// Begins to move everything away from a store, or to make it anew from the other replicas if the store does not
-/// answer. It leaves the cluster when nothing is on it.
+/// respond. It leaves the cluster when nothing is on it.
 pub async fn remove_store(leader_state: &Arc<LeaderState>, id: StoreId) -> Result<(), Refusal> {
     decommission(leader_state, id, wire::Retirement::Remove).await
 }

@@ -1,4 +1,4 @@
-//! What a new leader corrects in the durable state of garbage collection before it serves.
+//! Corrections to the durable state of garbage collection, which a new leader makes before it serves.
 
 use esker_model::Timestamp;
 use esker_rpc::proto::esker::SettingValue;

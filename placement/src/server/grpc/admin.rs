@@ -416,7 +416,7 @@ async fn map_faults(
     })
 }
 
-/// An operator for a person. One that came to its time names what it was waiting for.
+/// An operator for a user. One that came to its time names what it was waiting for.
 fn operator_message(operator: &Operator, status: &operator::Status, now: Time) -> wire::Operator {
     let (steps, done) = operator.steps();
     let (state, given_up) = match status {

@@ -41,7 +41,7 @@ impl EtcdService {
         Self { shared }
     }
 
-    /// Answers a call with this member's lead by `here`, or has the member that leads answer it by `there`.
+    /// Serves a call with this member's leader state by `here`, or has the member that leads serve it by `there`.
     async fn on_leader<Q, R, H, T>(
         &self,
         request: Request<Q>,

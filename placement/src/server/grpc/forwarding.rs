@@ -26,7 +26,7 @@ use crate::server::{FORWARD_TIMEOUT, FORWARDED_HEADER, Shared};
 use crate::state::MemberInfo;
 
 const FORWARDED_HOST: &str = "pd-forwarded-host";
-/// The methods that every member answers itself.
+/// The methods that every member serves itself.
 const LOCAL_PATHS: [&str; 2] = ["/pdpb.PD/GetMembers", "/pdpb.PD/GetClusterInfo"];
 
 /// The connection that forwarded calls share, and the address of the leader that it is for.
@@ -53,7 +53,7 @@ pub(in crate::server) fn leader_unavailable(
     leader: &MemberInfo,
     why: impl std::fmt::Display,
 ) -> Status {
-    Status::unavailable(format!("the leader does not answer: {}: {why}", leader.address))
+    Status::unavailable(format!("the leader does not respond: {}: {why}", leader.address))
 }
 
 /// A service of a placement member whose calls may be forwarded to the leader.

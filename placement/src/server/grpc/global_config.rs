@@ -1,7 +1,7 @@
 //! The settings that clients share: the methods of `pdpb.PD`. What they promise is in
 //! [`crate::global_config`].
 //!
-//! The requests have no header, and published clients do not look at the error in a response to a
+//! The requests have no header, and published clients do not examine the error in a response to a
 //! change. So a change is refused with a gRPC status.
 
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn refused(error: impl ToString) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-/// A status for who only looks at that.
+/// A status for who only examines that.
 fn ended(error: LeaderError) -> Status {
     match Refusal::from(error) {
         Refusal::Status(status) => status,

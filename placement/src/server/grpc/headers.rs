@@ -7,7 +7,7 @@ pub(crate) trait RequestWithHeader: Send + 'static {
     fn header(&self) -> Option<&pdpb::RequestHeader>;
 }
 
-/// A response whose header names the cluster that answers, or the error.
+/// A response whose header names the cluster that responds, or the error.
 pub(crate) trait ResponseWithHeader: Default + Send + 'static {
     fn set_header(&mut self, header: pdpb::ResponseHeader);
 }

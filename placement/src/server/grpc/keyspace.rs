@@ -1,9 +1,9 @@
-//! The gRPC service `keyspacepb.Keyspace`, and what the pages for key spaces do. Which changes are
-//! possible is in [`crate::keyspaces`].
+//! The gRPC service `keyspacepb.Keyspace`, and what the endpoints for key spaces do. Which changes
+//! are possible is in [`crate::keyspaces`].
 //!
 //! Clients that scan a key space to its end rely on a region that ends there. So the regions are
-//! cut at the key space's bounds before the first client that loads it gets its answer. They are
-//! not cut earlier, because a client without key spaces may see fewer keys where there are more
+//! split at the key space's bounds before the first client that loads it gets its response. They are
+//! not split earlier, because a client without key spaces may see fewer keys where there are more
 //! regions.
 
 use std::collections::HashMap;
@@ -51,7 +51,7 @@ impl From<KeyspaceError> for Refusal {
     }
 }
 
-/// Has the regions cut at the bounds of a key space, and waits until they are.
+/// Has the regions split at the bounds of a key space, and waits until they are.
 async fn split_at_bounds(
     leader_state: &LeaderState,
     keyspace: &KeyspaceMeta,
@@ -68,7 +68,7 @@ async fn split_at_bounds(
         Ok(Ok(left)) if left.is_empty() => Ok(()),
         Ok(Err(deposed)) => Err(deposed.into()),
         Ok(Ok(_)) | Err(_) => Err(Refusal::Status(Status::unavailable(format!(
-            "the regions are not cut at the bounds of key space {} yet; ask again",
+            "the regions are not split at the bounds of key space {} yet; ask again",
             keyspace.name
         )))),
     }
@@ -141,7 +141,7 @@ async fn put(guard: WriteGuard, keyspace: KeyspaceMeta) -> Result<KeyspaceMeta, 
     Ok(keyspace)
 }
 
-/// Makes a key space. Its regions are cut when the first client loads it.
+/// Makes a key space. Its regions are split when the first client loads it.
 pub(in crate::server) async fn create(
     leader_state: &LeaderState,
     name: &str,

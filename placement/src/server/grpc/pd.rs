@@ -1,5 +1,4 @@
-//! The gRPC service `pdpb.PD`: all its methods. What each method does is in the modules beside this
-//! one.
+//! The gRPC service `pdpb.PD`: all its methods. Their logic is in the other modules of [`crate::server`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -27,7 +26,7 @@ impl PdService {
         Self { shared }
     }
 
-    /// One request, answered by the leader for its own cluster only.
+    /// One request, served by the leader for its own cluster only.
     async fn unary<Q, R, F>(
         &self,
         request: Request<Q>,
@@ -85,8 +84,8 @@ where
     shared.respond(result.await?)
 }
 
-/// An answer that only the leader gives. Fails if this member does not lead, or does no longer when the
-/// answer is there.
+/// A response that only the leader gives. Fails if this member does not lead, or does no longer when
+/// the response is there.
 pub(in crate::server) async fn on_leader<R, F>(
     shared: &Shared,
     handler: impl FnOnce(Arc<LeaderState>) -> F + Send,
@@ -139,7 +138,7 @@ impl Pd for PdService {
         }))
     }
 
-    /// Every member answers this, for any header, because clients learn from it which cluster this
+    /// Every member serves this, for any header, because clients learn from it which cluster this
     /// is and which member leads. The order of the members matters: see `server/probe.rs`.
     async fn get_members(
         &self,

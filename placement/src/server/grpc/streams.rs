@@ -1,7 +1,7 @@
 //! The streams of heartbeats of regions, and of lookups in bulk. That of timestamps is in
 //! [`super::timestamps`].
 //!
-//! Each stream belongs to one term of office and ends with it, with an error that makes the client
+//! Each stream belongs to one leader term and ends with it, with an error that makes the client
 //! look up the leader again.
 
 use std::collections::{HashMap, HashSet};
@@ -26,14 +26,14 @@ use crate::server::convert::Malformed;
 use crate::server::lookup::{Client, View};
 use crate::server::{Refusal, Shared, convert, validation};
 
-/// Orders that wait for one store. More than one for each of its regions makes no sense. An order
-/// that does not fit comes again with the region's next report.
+/// Commands that wait for one store. More than one for each of its regions makes no sense. A
+/// command that does not fit comes again with the region's next report.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
 /// Keys and ids that one message of a bulk lookup may name.
 const MAX_QUERIES: usize = 16_384;
 
 /// The next message of a client. `None` when the client closed the stream or hung up; an error when
-/// the term of office ended.
+/// the leader term ended.
 pub(in crate::server) async fn next<T>(
     shared: &Shared,
     leader_state: &LeaderState,
@@ -51,7 +51,7 @@ pub(in crate::server) async fn next<T>(
     }
 }
 
-/// Puts an answer or an error under a header. Only an error because of which this member cannot go
+/// Puts a response or an error under a header. Only an error because of which this member cannot go
 /// on ends the stream.
 pub(in crate::server) fn reply<R: ResponseWithHeader>(
     shared: &Shared,
@@ -60,8 +60,8 @@ pub(in crate::server) fn reply<R: ResponseWithHeader>(
     shared.respond(result).map(tonic::Response::into_inner)
 }
 
-/// Answers messages one by one, in order, only as fast as the client reads. The stream ends with
-/// the term of office, but not before `least`.
+/// Serves messages one by one, in order, only as fast as the client reads. The stream ends with the
+/// leader term, but not before `least`.
 fn respond_to_each<Q, R, F>(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
@@ -97,7 +97,7 @@ where
 
 /// What changes of the durable facts, for a client that watches. `poll` returns what the client has not
 /// got yet, and is called at once and after every change. An error in the header is the last message.
-/// The stream ends with the term of office.
+/// The stream ends with the leader term.
 pub fn watch<R: ResponseWithHeader>(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
@@ -122,7 +122,7 @@ pub fn watch<R: ResponseWithHeader>(
                 None => {}
             }
             tokio::select! {
-                // The sender lives as long as the term of office.
+                // The sender lives as long as the leader term.
                 _ = changes.changed() => {}
                 () = leader_state.ended() => return Some((Err(shared.not_leader()), None)),
             }
@@ -162,7 +162,7 @@ fn query_regions(
     let count = request.keys.len() + request.prev_keys.len() + request.ids.len();
     if count > MAX_QUERIES {
         return Err(Refusal::invalid(format!(
-            "{count} lookups in one message: at most {MAX_QUERIES} are answered"
+            "{count} lookups in one message: at most {MAX_QUERIES} are served"
         )));
     }
     let may_round =
@@ -210,9 +210,9 @@ fn query_regions(
     })
 }
 
-/// Takes in reports, and sends orders. The two are not paired, because a scheduler's tick may also
-/// cause an order. While the lease holds, the store gets a sign of life at every beat. A store
-/// leaves a leader that is silent.
+/// Takes in reports, and sends commands. The two are not paired, because a scheduler's tick may
+/// also cause a command. While the lease holds, the store gets a sign of life at every keepalive
+/// interval. A store leaves a leader that is silent.
 pub fn region_heartbeats(
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
@@ -237,7 +237,7 @@ async fn take_reports(
             _ = keepalives.tick() => {
                 if leader_state.is_current() {
                     let keepalive = reply(&shared, Ok(pdpb::RegionHeartbeatResponse::default()));
-                    // If the queue is full, its orders are sign of life enough.
+                    // If the queue is full, its commands are sign of life enough.
                     let _ = commands.try_send(keepalive);
                 }
                 continue;
@@ -297,7 +297,7 @@ fn take_report(
     match heard {
         Ok(command) => {
             leader_state.map_changed();
-            // Without a lease the map may learn, but no order is sent.
+            // Without a lease the map may learn, but no command is sent.
             if leader_state.is_current() {
                 leader_state.send_commands(command);
             }

@@ -1,12 +1,12 @@
 //! The stream of timestamps.
 //!
-//! Flows in: the requests of one client, each for some timestamps. Flows out: one answer for each, in the
-//! order of the requests, because clients match them by that order.
+//! Flows in: the requests of one client, each for some timestamps. Flows out: one response for each, in
+//! the order of the requests, because clients match them by that order.
 //!
-//! The requests that have arrived are answered together. They share one look at the clocks, one lock, and
-//! one look at the lease, and their answers leave in as few packets as they fit in. All are drawn after
-//! the last of them has come, so no client gets a timestamp that is smaller than one which somebody had
-//! before it asked.
+//! The requests that have arrived are served together. They share one check of the clocks, one lock,
+//! and one check of the lease, and their responses leave in as few packets as they fit in. All are drawn
+//! after the last of them has come, so no client gets a timestamp that is smaller than one which somebody
+//! had before it asked.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
@@ -25,7 +25,7 @@ use crate::leader::{LeaderError, LeaderState};
 use crate::server::{MIN_STREAM_LIFE, Refusal, Shared};
 use crate::tso::oracle::TimestampError;
 
-/// Requests of one stream that are answered together. The next follow when these answers have left.
+/// Requests of one stream that are served together. The next follow when these responses have left.
 const MAX_BATCH_REQUESTS: usize = 256;
 
 /// A member's timestamps for callers in its process. It does not keep the member alive.
@@ -49,19 +49,19 @@ struct Open {
     shared: Arc<Shared>,
     leader_state: Arc<LeaderState>,
     requests: Streaming<TsoRequest>,
-    /// Answers that the client has not taken yet.
+    /// Responses that the client has not taken yet.
     responses: VecDeque<TsoResponse>,
 }
 
 /// What a stream does next.
 enum Phase {
     Leading(Box<Open>),
-    /// The term of office has ended, and this member may relay requests to the leader.
+    /// The leader term has ended, and this member may relay requests to the leader.
     Relaying(Box<(Arc<Shared>, Streaming<TsoRequest>)>),
     Ended,
 }
 
-/// Answers requests only as fast as the client reads. The stream ends with the term of office. With
+/// Serves requests only as fast as the client reads. The stream ends with the leader term. With
 /// `outlives_term`, an idle one stays open for as long as its requests are to be relayed.
 pub fn respond(
     shared: Arc<Shared>,
@@ -112,7 +112,7 @@ pub fn respond(
 }
 
 impl Open {
-    /// Answers a request, and all that have come after it.
+    /// Serves a request, and all that have come after it.
     async fn take(&mut self, first: TsoRequest) -> Result<(), Status> {
         let mut requests = vec![first];
         while requests.len() < MAX_BATCH_REQUESTS

@@ -1,4 +1,4 @@
-//! The cluster as a whole, and its settings, under the names that tools know.
+//! The endpoints for the cluster as a whole and for its settings, under the names that tools know.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ async fn all(Extension(leader_state): LeaderExtension) -> Json<Value> {
     }))
 }
 
-/// Changes the settings that the body names: for good, or for as long as the request says.
+/// Changes the settings that the body names: permanently, or for as long as the request says.
 async fn change(
     Extension(leader_state): LeaderExtension,
     query: Query,

@@ -1,4 +1,4 @@
-//! Refusals on pages: a status, and JSON with the reason and its type.
+//! HTTP errors: a status, and JSON with the reason and its type.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use tonic::Code;
 
 use crate::server::Refusal;
 
-/// Why there is no page, or no change. Tools print it as it is.
+/// Why a request failed. Tools print it as it is.
 #[derive(Debug)]
 pub struct ApiError {
     status: StatusCode,
@@ -106,6 +106,6 @@ fn record(error: &ApiError) {
     let times = REFUSALS.lock().failed(Instant::now());
     if let Some(times) = times {
         let ApiError { status, message, .. } = error;
-        tracing::info!(%status, times, "refused a request for a page: {message}");
+        tracing::info!(%status, times, "refused an HTTP request: {message}");
     }
 }

@@ -1,4 +1,4 @@
-//! What backup tools read and change of garbage collection.
+//! The endpoints by which backup tools read and change garbage collection.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ async fn safe_points(Extension(leader_state): LeaderExtension) -> Json<Value> {
     }))
 }
 
-/// Gives up the safe point of a service.
+/// Removes the safe point of a service.
 async fn remove_safe_point(
     Extension(leader_state): LeaderExtension,
     InPath(service): InPath,

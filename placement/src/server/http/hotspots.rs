@@ -1,4 +1,4 @@
-//! The regions that are used most, and what that means for the stores: as placement's schedulers see it, on average
+//! The endpoints for hot regions and the load that they put on stores: as placement's schedulers see it, on average
 //! over half a minute.
 
 use std::collections::BTreeMap;
@@ -134,7 +134,7 @@ async fn stores(Extension(leader_state): LeaderExtension) -> Json<Value> {
     }))
 }
 
-/// Regions are not divided any further.
+/// Regions have no buckets.
 async fn buckets() -> Json<Value> {
     Json(json!({}))
 }

@@ -1,5 +1,4 @@
-//! What a request for a page contains: in its path, behind the `?`, and in its body. All of it is checked
-//! and bounded here.
+//! HTTP request parsing: the path, the query and the body. All of it is checked and bounded here.
 //!
 //! Keys are bytes, and not always text. In a path and behind the `?` they are percent-encoded, or in
 //! hexadecimal with `format=hex`. In a body they are always in hexadecimal.
@@ -20,7 +19,7 @@ use serde_json::{Map, Value};
 use super::error::ApiError;
 use crate::keyspaces::MAX_KEYSPACE_ID;
 
-/// The most things that a page lists if the request says how many.
+/// The most things that a response lists if the request says how many.
 pub const MAX_LIMIT: u64 = 10_240;
 /// How many it lists if the request does not say.
 const DEFAULT_LIMIT: u64 = 16;
@@ -56,7 +55,7 @@ pub fn range(start: Bytes, end: Bytes) -> Result<KeyRange, ApiError> {
     convert::key_range(start, end).map_err(|error| ApiError::invalid(error.to_string()))
 }
 
-/// The part of a path that says what the page is about, or several.
+/// The part of a path that says what the request is about, or several.
 pub struct InPath<T = String>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for InPath<T> {
@@ -163,7 +162,7 @@ impl Query {
         }
     }
 
-    /// How many things the page is to list.
+    /// How many things the response is to list.
     pub fn limit(&self) -> Result<usize, ApiError> {
         let limit = self.number("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT);
         Ok(usize::try_from(limit).unwrap_or(usize::MAX))

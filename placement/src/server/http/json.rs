@@ -1,4 +1,4 @@
-//! Regions, stores and members as JSON, in the shapes that tools of the placement driver read.
+//! Regions, stores and members as JSON, in the formats that tools of the placement driver read.
 //!
 //! Keys are in upper-case hexadecimal. Sizes of regions are in MiB, at least 1 for one that is not empty.
 
@@ -100,7 +100,7 @@ fn gib(bytes: u64) -> String {
     format!("{:.4}GiB", bytes as f64 / GIB)
 }
 
-/// The state of a store, and its name for people.
+/// The state of a store, and its name for users.
 pub fn store_state(
     leader_state: &LeaderState,
     cluster: &Cluster,

@@ -1,4 +1,4 @@
-//! Key spaces, under `/pd/api/v2`.
+//! The endpoints for key spaces, under `/pd/api/v2`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
 use crate::server::grpc::keyspace;
 use crate::server::{Refusal, Shared};
 
-/// How many key spaces a page lists if the request does not say.
+/// How many key spaces a response lists if the request does not say.
 const DEFAULT_LIMIT: u64 = 100;
 
 pub fn routes() -> Router<Arc<Shared>> {

@@ -1,4 +1,4 @@
-//! The members of placement. Each of them answers, so these pages say most while none leads.
+//! The endpoints for the members of placement. Every member serves them, so they say most while none leads.
 
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ async fn leader(State(shared): State<Arc<Shared>>) -> JsonResult {
     }
 }
 
-/// Of itself a member knows whether there is a leader. Of the others it knows whether they answer.
+/// Of itself a member knows whether there is a leader. Of the others it knows whether they respond.
 async fn health(State(shared): State<Arc<Shared>>) -> Json<Value> {
     let probe = shared.probe_members().await;
     let me = shared.state.me();

@@ -1,4 +1,4 @@
-//! Operators, by which regions are changed.
+//! The endpoints for operators, by which regions are changed.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::server::{Refusal, Shared, control, regions};
 
 /// The kinds of operators that a request may name, by the words that tools have for them.
 const KINDS: [&str; 3] = ["admin", "leader", "region"];
-/// Operators that have ended, on one page.
+/// Operators that have ended, in one response.
 const MAX_RECORDS: usize = 4_096;
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -56,7 +56,7 @@ async fn running(Extension(leader_state): LeaderExtension, query: Query) -> Json
     Ok(Json(operators.map(Operator::to_string).collect()))
 }
 
-/// Makes durable what operators have changed for good. Who hears that one succeeded may rely on it.
+/// Makes durable what operators have changed permanently. Who hears that one succeeded may rely on it.
 async fn persist_outcomes(leader_state: &LeaderState) -> Result<(), ApiError> {
     Ok(leader_state.save_chosen().await.map_err(Refusal::from)?)
 }

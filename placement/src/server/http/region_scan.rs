@@ -1,6 +1,6 @@
-//! All regions, a part at a time. There may be a million of them, and heartbeats need the map, too.
+//! A batched scan of all regions. There may be a million of them, and heartbeats need the map, too.
 //!
-//! A region that is cut or merged meanwhile may be met in both of its shapes.
+//! A region that is split or merged meanwhile may be met in both of its ranges.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use futures_util::stream;
 use super::json::{region_json, regions_json};
 use crate::leader::{LeaderError, LeaderState};
 
-/// Regions that are looked at together, while others wait for the map.
+/// Regions that are examined together, while others wait for the map.
 const BATCH_REGIONS: usize = 1_024;
 
-/// Which regions a page lists.
+/// Which regions a response lists.
 pub type Filter = Box<dyn Fn(&RegionReport) -> bool + Send + Sync>;
 
 /// A walk over the regions of a range, in the order of their keys.

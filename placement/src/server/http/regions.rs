@@ -1,4 +1,4 @@
-//! Single regions and their neighbours, regions of a range, and requests to cut and to spread them.
+//! Single regions and their neighbours, regions of a range, and requests to split and to spread them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The schedulers, which keep the cluster in balance.
+//! The endpoints for the schedulers, which keep the cluster in balance.
 //!
 //! Tools have leaders moved away from a store by a scheduler that they add for that, and remove afterwards. So
 //! that one is listed only while there is such a store.

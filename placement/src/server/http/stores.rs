@@ -1,4 +1,4 @@
-//! Stores: what they report of themselves, and what is to become of them.
+//! The endpoints for stores: their statistics, states, labels, weights and limits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::map::{Label, Store, StoreState};
 use crate::server::control::{self, Copies};
 use crate::server::{Shared, drain, stores};
 
-/// The states of stores that a request may name. People know the names. The numbers say only what is to become of
+/// The states of stores that a request may name. Users know the names. The numbers say only what is to become of
 /// a store, so one that is silent has the number of one that is up.
 const STATES: [&str; 8] = ["0", "1", "2", "Up", "Disconnected", "Down", "Offline", "Tombstone"];
 
@@ -46,7 +46,7 @@ fn listed(leader_state: &LeaderState, is_listed: impl Fn(&Store, &str) -> bool) 
     Json(json!({ "count": stores.len(), "stores": stores }))
 }
 
-/// The stores in the states that the request names. If it names none, all that have not left for good.
+/// The stores in the states that the request names. If it names none, all that have not left permanently.
 async fn all(Extension(leader_state): LeaderExtension, query: Query) -> JsonResult {
     let wanted = query.texts("state");
     let is_state = |text: &&String| STATES.iter().any(|state| state.eq_ignore_ascii_case(text));
