@@ -17,16 +17,17 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+use crate::atomic_file::replace_file;
 use crate::error::EngineError;
 use crate::ident::{self, IdentFile};
 use crate::migration;
-use crate::stamp::{Part, Stamp, StampMismatch};
+use crate::stamp::{Ident, Part, Stamp, StampMismatch};
 use crate::watermark::WATERMARK;
 
 const LOCK: &str = "LOCK";
@@ -34,22 +35,11 @@ const LOCK: &str = "LOCK";
 pub const IDENT: &str = "IDENT";
 const DAMAGED: &str = "DAMAGED";
 const DISCARD: &str = "DISCARD";
-/// The extension of a file that is not yet complete.
-const NEW: &str = "new";
 /// The file that every RocksDB instance has.
 const CURRENT: &str = "CURRENT";
 pub(crate) const KV: &str = "kv";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAP: &str = "snap";
-
-/// Which store of which cluster a directory belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ident {
-    /// The cluster, or, for a placement member, its group.
-    pub cluster_id: u64,
-    /// The store. A placement member has the top bit set.
-    pub store_id: u64,
-}
 
 /// What a directory holds, for error messages that advise an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -450,20 +440,6 @@ fn ordinal(number: u64) -> String {
         _ => "th",
     };
     format!("{number}{ending}")
-}
-
-/// Writes a file, which is durable when this returns. A crash leaves the old file or the whole new
-/// one, because the new name is made durable only after the content.
-///
-/// # Errors
-/// When the disk fails.
-pub fn replace_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let new = folder.join(name).with_extension(NEW);
-    let mut file = File::create(&new)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&new, folder.join(name))?;
-    File::open(folder)?.sync_all()
 }
 
 /// Finishes an interrupted [`DataDir::discard`], and returns whether there was one. A `DISCARD` that

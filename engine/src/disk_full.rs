@@ -15,10 +15,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::error::{EngineError, Location};
-
-/// How RocksDB and the system name a disk without room.
-const NO_SPACE: &str = "No space left on device";
+use crate::error::EngineName;
 
 /// How often a write that waits is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,11 +23,6 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long RocksDB may refuse writes although there is room. There are places where it takes the want
 /// of room for something worse, and does not recover before it is opened again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Whether RocksDB gives this reason because the disk has no room.
-pub(crate) fn is_no_space(reason: &str) -> bool {
-    reason.contains(NO_SPACE)
-}
 
 /// Whether writes wait for room, and whether any does.
 #[derive(Default)]
@@ -69,7 +61,7 @@ impl DiskFullPolicy {
     }
 
     /// Waits for a moment. Returns whether to try again.
-    fn wait(&self, at: &Location) -> bool {
+    pub(crate) fn wait(&self, engine: EngineName, dir: &Path) -> bool {
         let mut outage = self.outage.lock();
         if !self.waits_for_space.load(Ordering::Acquire) {
             return false;
@@ -77,14 +69,11 @@ impl DiskFullPolicy {
         let now = Instant::now();
         let known = outage.get_or_insert_with(|| {
             self.is_full.store(true, Ordering::Release);
-            tracing::error!(
-                "the disk has no room for the {} in {}: its writes wait until there is some",
-                at.engine,
-                at.dir.display()
-            );
+            let dir = dir.display();
+            tracing::error!("the disk of the {engine} in {dir} is full: its writes wait for space");
             Outage { began: now, last_full: now }
         });
-        if free_bytes(&at.dir) < self.required_free_bytes {
+        if free_bytes(dir) < self.required_free_bytes {
             known.last_full = now;
         }
         if now - known.last_full > RECOVERY_TIMEOUT {
@@ -95,14 +84,16 @@ impl DiskFullPolicy {
     }
 
     /// A write was done.
-    fn record_success(&self, at: &Location) {
+    pub(crate) fn record_success(&self, engine: EngineName, dir: &Path) {
         if !self.is_full.load(Ordering::Acquire) {
             return;
         }
         if let Some(outage) = self.outage.lock().take() {
             self.is_full.store(false, Ordering::Release);
-            let (engine, dir, lasted) = (at.engine, at.dir.display(), outage.began.elapsed());
-            tracing::warn!("the disk has room again for the {engine} in {dir}, after {lasted:?}");
+            let (dir, lasted) = (dir.display(), outage.began.elapsed());
+            tracing::warn!(
+                "the disk has free space again for the {engine} in {dir}, after {lasted:?}"
+            );
         }
     }
 }
@@ -110,23 +101,4 @@ impl DiskFullPolicy {
 /// Zero where the system does not report it.
 fn free_bytes(dir: &Path) -> u64 {
     rustix::fs::statvfs(dir).map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize))
-}
-
-impl Location {
-    /// Does what needs room on the disk, again and again until it finds some.
-    pub fn retry_on_disk_full<T>(
-        &self,
-        mut attempt: impl FnMut() -> Result<T, EngineError>,
-    ) -> Result<T, EngineError> {
-        loop {
-            match attempt() {
-                Ok(done) => {
-                    self.disk_full_policy.record_success(self);
-                    return Ok(done);
-                }
-                Err(error) if error.is_no_space() && self.disk_full_policy.wait(self) => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
 }

@@ -2,12 +2,9 @@
 
 use std::ffi::{CStr, c_char};
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use thiserror::Error;
-
-use crate::corruption::CorruptionLatch;
-use crate::disk_full::{DiskFullPolicy, is_no_space};
 
 /// Which of the two RocksDB instances of a store an error comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,51 +122,10 @@ pub(crate) unsafe fn take_message(message: *mut c_char) -> Option<String> {
     })
 }
 
-/// Where an engine's files are. Turns RocksDB's errors into ours.
-pub(crate) struct Location {
-    pub engine: EngineName,
-    pub dir: PathBuf,
-    /// Every corruption that is turned into an error here is reported to it.
-    pub corruption_latch: CorruptionLatch,
-    pub disk_full_policy: DiskFullPolicy,
-}
+/// How RocksDB and the system name a disk without room.
+const NO_SPACE: &str = "No space left on device";
 
-impl Location {
-    /// `memtable_bytes` is the size of the engine's memtables.
-    pub fn new(engine: EngineName, dir: &Path, memtable_bytes: usize) -> Location {
-        let (dir, disk_full_policy) = (dir.to_path_buf(), DiskFullPolicy::new(memtable_bytes));
-        Location { engine, dir, corruption_latch: CorruptionLatch::default(), disk_full_policy }
-    }
-
-    pub fn open_error(&self, error: rocksdb::Error) -> EngineError {
-        EngineError::Open {
-            engine: self.engine,
-            dir: self.dir.clone(),
-            reason: error.into_string(),
-        }
-    }
-
-    /// For `map_err`. `action` is a noun for what was being done.
-    pub fn error(&self, action: &'static str) -> impl Fn(rocksdb::Error) -> EngineError + '_ {
-        move |error| {
-            if error.kind() == rocksdb::ErrorKind::Corruption {
-                self.corruption(action, error.into_string())
-            } else {
-                self.storage(action, error.into_string())
-            }
-        }
-    }
-
-    pub fn storage(&self, action: &'static str, reason: String) -> EngineError {
-        EngineError::Storage { engine: self.engine, dir: self.dir.clone(), action, reason }
-    }
-
-    pub fn corruption(&self, action: &'static str, reason: String) -> EngineError {
-        self.corruption_latch.report(&format!(
-            "{} in {}: {reason}",
-            self.engine,
-            self.dir.display()
-        ));
-        EngineError::Corruption { engine: self.engine, dir: self.dir.clone(), action, reason }
-    }
+/// Whether RocksDB gives this reason because the disk has no room.
+pub(crate) fn is_no_space(reason: &str) -> bool {
+    reason.contains(NO_SPACE)
 }

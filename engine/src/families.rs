@@ -14,8 +14,9 @@ use librocksdb_sys as ffi;
 use parking_lot::RwLock;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamilyDescriptor, DB, Options};
 
-use crate::error::{EngineError, Location, take_message};
+use crate::error::{EngineError, take_message};
 use crate::family::Cf;
+use crate::location::Location;
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
 

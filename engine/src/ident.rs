@@ -16,8 +16,9 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 
-use crate::directory::{DirError, IDENT, Ident, replace_file};
-use crate::stamp::Stamp;
+use crate::atomic_file::replace_file;
+use crate::directory::{DirError, IDENT};
+use crate::stamp::{Ident, Stamp};
 
 /// The format of a new directory: the oldest that opens without a migration.
 pub(crate) const BASE_FORMAT: u64 = 2;

@@ -22,11 +22,12 @@ use rocksdb::{
 };
 
 use crate::corruption::CorruptionLatch;
-use crate::disk_full::{DiskFullPolicy, is_no_space};
+use crate::disk_full::DiskFullPolicy;
 use crate::environment::Environment;
-use crate::error::{EngineError, EngineName, Location};
+use crate::error::{EngineError, EngineName, is_no_space};
 use crate::families::{Families, Family, options_of};
 use crate::family::Cf;
+use crate::location::Location;
 use crate::operations::{KEYS_END, Operations};
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;

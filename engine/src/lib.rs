@@ -35,6 +35,7 @@
 //! [`Environment::Memory`] the same engines run without a disk, for simulations of whole clusters
 //! with crashes.
 
+mod atomic_file;
 mod corruption;
 mod directory;
 mod disk_full;
@@ -46,6 +47,7 @@ mod family;
 mod files;
 mod ident;
 mod kv;
+mod location;
 mod log;
 mod migration;
 mod open;
@@ -61,8 +63,9 @@ mod usage;
 mod wal;
 mod watermark;
 
+pub use atomic_file::replace_file;
 pub use corruption::CorruptionLatch;
-pub use directory::{DataDir, DirError, IDENT, Ident, Kind, replace_file};
+pub use directory::{DataDir, DirError, IDENT, Kind};
 pub use disk_full::DiskFullPolicy;
 pub use durability::LogLoss;
 pub use environment::{Environment, MemoryEnv};
@@ -79,7 +82,7 @@ pub use options::{BlockCache, EngineOptions};
 pub use ranges::SizeDistribution;
 pub use snapshot::{KvIter, KvSnapshot, counting_deleted};
 pub use sst::{SstBuilder, SstFile};
-pub use stamp::{Part, Stamp, StampMismatch};
+pub use stamp::{Ident, Part, Stamp, StampMismatch};
 pub use statistics::EngineStatistics;
 pub use usage::FamilyUsage;
 pub use watermark::WATERMARK;

@@ -40,10 +40,11 @@ use rocksdb::{
 
 use crate::corruption::CorruptionLatch;
 use crate::disk_full::DiskFullPolicy;
-use crate::error::{EngineError, EngineName, Location};
+use crate::error::{EngineError, EngineName};
 use crate::family::Cf;
+use crate::location::Location;
 use crate::operations::Operations;
-use crate::options::EngineOptions;
+use crate::options::{EngineOptions, LOG_PREFIX_BYTES};
 use crate::ranges::approximate_size;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
@@ -62,6 +63,7 @@ const JOURNAL: u8 = 0x04;
 /// A kind and one number: a group's, or a note's.
 const NUMBER_KEY_BYTES: usize = 1 + 8;
 const ENTRY_KEY_BYTES: usize = 1 + 8 + 8;
+const _: () = assert!(LOG_PREFIX_BYTES == NUMBER_KEY_BYTES, "insert hints go by kind and number");
 
 /// The most entries that are deleted one by one. A range deletion is a single record, however long
 /// the range, but it slows down every later read of its memtable.
@@ -179,12 +181,14 @@ impl LogShared {
         if bug!(SkipLogSync) {
             options.set_sync(false);
         }
+        let synced_before = self.synced.load(Ordering::Acquire);
         let synced = self.at.retry_on_disk_full(|| {
             let batch = batch();
             let _no_unsynced_write = self.sync_order.read();
             self.db.write_opt(batch, &options).map_err(self.at.error("a write"))?;
             Ok(self.db.latest_sequence_number())
         })?;
+        assert!(synced >= synced_before, "the log went back from {synced_before} to {synced}");
         // After the fsync, and before the caller acknowledges anything.
         if let Some(watermark) = &*self.watermark.read() {
             watermark.advance(synced);
@@ -195,6 +199,7 @@ impl LogShared {
 
     /// Only for deletions: [`crate::wal`] takes a put for a synced write.
     fn write_unsynced(&self, batch: &LogBatch) -> Result<(), EngineError> {
+        assert!(batch.0.only_deletes(), "an unsynced write to the log may only delete");
         if batch.is_empty() {
             return Ok(());
         }
@@ -427,6 +432,7 @@ impl LogEngine {
 
     /// Durable when this returns.
     pub(crate) fn put_stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
+        assert!(stamp.log_sequence <= self.sequence(), "{stamp:?} is ahead of the synced log");
         let mut batch = LogBatch::new();
         batch.0.put(FAMILY, &[STAMP], &stamp.encode());
         self.write(&batch)

@@ -23,15 +23,14 @@ use std::path::{Path, PathBuf};
 
 pub(crate) use self::staging::resume;
 use self::staging::{COMMITTED_IDENT, MIGRATING_FROM, STAGING};
-use crate::directory::{
-    Created, DirError, IDENT, Ident, KV, Kind, LOG, SNAP, lock, replace_file, require_parts,
-};
+use crate::atomic_file::replace_file;
+use crate::directory::{Created, DirError, IDENT, KV, Kind, LOG, SNAP, lock, require_parts};
 use crate::ident::{self, IdentFile, NEWEST_FORMAT};
 use crate::kv::KvEngine;
 use crate::log::LogEngine;
 use crate::open::Engines;
 use crate::options::EngineOptions;
-use crate::stamp::Stamp;
+use crate::stamp::{Ident, Stamp};
 
 /// The format that is migrated.
 const OLD_FORMAT: u64 = 1;

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::directory::{DataDir, DirError, Ident};
+use crate::directory::{DataDir, DirError};
 use crate::kv::KvEngine;
 use crate::log::LogEngine;
 use crate::options::EngineOptions;
-use crate::stamp::{Stamp, check};
+use crate::stamp::{Ident, Stamp, check};
 use crate::watermark::{Slot, Watermark};
 
 /// The engines of one data directory.

@@ -110,6 +110,11 @@ impl Operations {
         self.list.clear();
     }
 
+    /// Whether every operation is a deletion.
+    pub fn only_deletes(&self) -> bool {
+        self.list.iter().all(|operation| !matches!(operation.kind, Kind::Put))
+    }
+
     /// The optional family of each put that goes to one.
     pub fn optional_families(&self) -> impl Iterator<Item = Cf> {
         let puts = self.list.iter().filter(|operation| matches!(operation.kind, Kind::Put));

@@ -47,7 +47,7 @@ const MANIFEST_PREALLOCATION_BYTES: usize = 64 * KIB;
 const INFO_LOG_BYTES: usize = 8 * MIB;
 const INFO_LOG_FILES: usize = 4;
 /// How many bytes of a key of the log say whose it is: the kind, and a group or a number.
-const LOG_PREFIX_BYTES: usize = 9;
+pub(crate) const LOG_PREFIX_BYTES: usize = 9;
 /// The same of the family for what a store knows of its regions.
 const META_PREFIX_BYTES: usize = 9;
 /// A simulated store's memory grows in steps of this size.

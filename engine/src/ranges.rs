@@ -6,9 +6,10 @@ use std::ptr;
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, DB};
 
-use crate::error::{EngineError, Location, take_message};
+use crate::error::{EngineError, take_message};
 use crate::family::Cf;
 use crate::kv::KvEngine;
+use crate::location::Location;
 use crate::operations::KEYS_END;
 
 /// The most chunks per family that the cuts are chosen from. So the parts
@@ -160,6 +161,7 @@ impl SizeDistribution {
             }
             before += u128::from(chunk.bytes);
         }
+        debug_assert!(keys.is_sorted_by(|a, b| a < b), "split keys ascend strictly");
         keys
     }
 }
@@ -193,6 +195,7 @@ impl Sampler {
             self.join_neighbours();
         }
         self.chunks.push(Chunk { key: key.to_vec(), bytes });
+        debug_assert!(self.chunks.len() <= MAX_CHUNKS);
     }
 
     fn join_neighbours(&mut self) {

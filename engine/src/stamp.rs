@@ -20,11 +20,18 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::directory::Ident;
-
 /// The first byte of a stored mark.
 const FORMAT: u8 = 1;
 const BYTES: usize = 1 + 5 * 8;
+
+/// Which store of which cluster a directory belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ident {
+    /// The cluster, or, for a placement member, its group.
+    pub cluster_id: u64,
+    /// The store. A placement member has the top bit set.
+    pub store_id: u64,
+}
 
 /// The record that one part of a data directory holds about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 
 use rocksdb::{AsColumnFamilyRef, DB, properties};
 
-use crate::error::{EngineError, Location};
+use crate::error::EngineError;
+use crate::location::Location;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineStatistics {

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{Buf, BufMut};
 use parking_lot::Mutex;
 
-use crate::directory::replace_file;
+use crate::atomic_file::replace_file;
 
 /// The name of the file in a data directory.
 pub const WATERMARK: &str = "WATERMARK";
@@ -112,6 +112,10 @@ impl Watermark {
     /// true. A full copy-on-write file system refuses even an overwrite.
     pub fn advance(&self, sequence: u64) {
         let mut writer = self.writer.lock();
+        debug_assert!(
+            self.durable.load(Ordering::Relaxed) <= writer.slot.sequence,
+            "the watermark is durable beyond what was written"
+        );
         if sequence <= writer.slot.sequence {
             return;
         }

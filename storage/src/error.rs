@@ -28,7 +28,6 @@ use esker_rpc::service::ScanQuirk;
 use tonic::Status;
 
 use crate::Storage;
-use crate::txn::key_error::abort;
 
 /// Why a request was not carried out.
 #[derive(Debug)]
@@ -95,6 +94,11 @@ impl From<EngineError> for StorageError {
     fn from(error: EngineError) -> Self {
         StorageError::Engine(error)
     }
+}
+
+/// The transaction cannot go on.
+pub(crate) fn abort(why: String) -> KeyError {
+    KeyError { abort: why, ..KeyError::default() }
 }
 
 /// What a client gets instead of an answer.

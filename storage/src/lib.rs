@@ -107,12 +107,11 @@ impl Storage {
         store: StoreId,
         request: P,
     ) -> Result<P::Response, String> {
-        let reply = match store == self.store_id() {
-            true => {
-                let response = self.handle(request.into(), Caller::default()).await;
-                response.map_err(|status| status.message().to_owned())?.reply
-            }
-            false => self.shared.cluster.call_store(store, request.into()).await?,
+        let reply = if store == self.store_id() {
+            let response = self.handle(request.into(), Caller::default()).await;
+            response.map_err(|status| status.message().to_owned())?.reply
+        } else {
+            self.shared.cluster.call_store(store, request.into()).await?
         };
         P::response(reply).ok_or_else(|| format!("store {store} answered another request"))
     }

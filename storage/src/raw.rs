@@ -137,15 +137,16 @@ pub(crate) async fn get(
         if size == 0 {
             return Ok((response, ResponsePermit::default()));
         }
-        let mut larger =
-            claim.take().unwrap_or_else(|| storage.reserve_response(caller.connection.clone()));
+        let mut larger = reservation
+            .take()
+            .unwrap_or_else(|| storage.reserve_response(caller.connection.clone()));
         if larger.try_reserve(size) {
             return Ok((response, larger.finish(size)));
         }
         // The value takes no room while its request waits for some.
         drop(response);
         larger.wait_for(size, size).await?;
-        claim = Some(larger);
+        reservation = Some(larger);
     }
 }
 
@@ -296,8 +297,8 @@ pub(crate) async fn compare_and_swap(
     // there is room for that before.
     let mut reservation = storage.reserve_response(caller.connection);
     let size = expected.as_ref().map_or(0, quota_bytes);
-    if !claim.try_reserve(size) {
-        claim.wait_for(size, size).await?;
+    if !reservation.try_reserve(size) {
+        reservation.wait_for(size, size).await?;
     }
     let registration = storage.begin_raw_write(cf, target, &[&request.key]).await?;
     let now_s = storage.now_s();
@@ -306,9 +307,10 @@ pub(crate) async fn compare_and_swap(
         cf,
         key: target.layout.stored(&request.key)?,
         expected,
-        then: match request.delete {
-            true => Swap::Delete,
-            false => Swap::Put { value: request.value, expires_at },
+        then: if request.delete {
+            Swap::Delete
+        } else {
+            Swap::Put { value: request.value, expires_at }
         },
         now_s,
     };
@@ -317,7 +319,7 @@ pub(crate) async fn compare_and_swap(
     record_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, quota_bytes);
-    if !claim.try_reserve(size) {
+    if !reservation.try_reserve(size) {
         // The value is another one, so nothing has changed.
         return Err(StorageError::QuotaExceeded);
     }
@@ -327,5 +329,5 @@ pub(crate) async fn compare_and_swap(
         previous_value: previous.unwrap_or_default(),
         ..Default::default()
     };
-    Ok((response, claim.finish(size)))
+    Ok((response, reservation.finish(size)))
 }

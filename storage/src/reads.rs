@@ -137,7 +137,7 @@ pub(crate) trait Read: Send + 'static {
 
 /// What a read may do before others have theirs.
 pub(crate) struct TimeSlice {
-    claim: Reservation,
+    reservation: Reservation,
     /// Bytes of the answer so far.
     response_bytes: usize,
     /// The end of the turn; `None` for a read that nobody has to wait for.
@@ -150,9 +150,9 @@ pub(crate) struct TimeSlice {
 }
 
 impl TimeSlice {
-    fn new(claim: Reservation) -> Self {
+    fn new(reservation: Reservation) -> Self {
         let (until, manner) = (None, ScanMode::Unlimited);
-        TimeSlice { claim, response_bytes: 0, until, unchecked_bytes: 0, manner, expired: 0 }
+        TimeSlice { reservation, response_bytes: 0, until, unchecked_bytes: 0, manner, expired: 0 }
     }
 
     fn begin(&mut self, length: Duration, manner: ScanMode) {
@@ -206,10 +206,11 @@ impl TimeSlice {
     /// When the answer would be too large, or there is no room for it now.
     pub fn add_pair(&mut self, key: usize, value: usize) -> Result<(), StorageError> {
         self.response_bytes += size_of::<KvPair>() + key + value;
-        check_response_size(&self.claim, self.response_bytes)?;
-        match self.claim.try_reserve(self.response_bytes) {
-            true => Ok(()),
-            false => Err(StorageError::QuotaExceeded),
+        check_response_size(&self.reservation, self.response_bytes)?;
+        if self.reservation.try_reserve(self.response_bytes) {
+            Ok(())
+        } else {
+            Err(StorageError::QuotaExceeded)
         }
     }
 }
@@ -218,14 +219,17 @@ impl TimeSlice {
 ///
 /// A larger one is refused as a whole. A client would take fewer pairs than it asked for to mean that there are
 /// no more.
-pub(crate) fn check_response_size(claim: &Reservation, bytes: usize) -> Result<(), StorageError> {
-    if bytes <= claim.max_bytes() {
+pub(crate) fn check_response_size(
+    reservation: &Reservation,
+    bytes: usize,
+) -> Result<(), StorageError> {
+    if bytes <= reservation.max_bytes() {
         return Ok(());
     }
     Err(StorageError::Refused(format!(
         "the answer is larger than {} MiB; ask for fewer keys at once, or raise the store's \
          unread-answers-mib",
-        claim.max_bytes() >> 20
+        reservation.max_bytes() >> 20
     )))
 }
 
@@ -248,9 +252,10 @@ impl Storage {
         begin: impl Fn(RegionSnapshot, u64) -> R + Send,
     ) -> Result<(R::Output, ResponsePermit), StorageError> {
         let mut slice = TimeSlice::new(self.reserve_response(connection));
-        let mut permit = match R::MAY_BE_SHORT || !self.shared.has_other_threads {
-            true => None,
-            false => Some(self.shared.reads.admit_long_read().await?),
+        let mut permit = if R::MAY_BE_SHORT || !self.shared.has_other_threads {
+            None
+        } else {
+            Some(self.shared.reads.admit_long_read().await?)
         };
         loop {
             slice.response_bytes = 0;
@@ -261,13 +266,15 @@ impl Storage {
             // What was read is dropped, with its view. Whoever waits holds nothing that others wait
             // for.
             match outcome {
-                Ok(Some(output)) => return Ok((output, slice.claim.finish(slice.response_bytes))),
+                Ok(Some(output)) => {
+                    return Ok((output, slice.reservation.finish(slice.response_bytes)));
+                }
                 Err(StorageError::QuotaExceeded) => {
                     let wanted = slice.response_bytes.saturating_mul(RESPONSE_GROWTH_FACTOR);
-                    slice.claim.wait_for(slice.response_bytes, wanted).await?;
+                    slice.reservation.wait_for(slice.response_bytes, wanted).await?;
                 }
                 Ok(None) | Err(StorageError::Engine(EngineError::TooManyDeleted)) => {
-                    slice.claim.release();
+                    slice.reservation.release();
                     permit = Some(self.shared.reads.admit_long_read().await?);
                 }
                 Err(error) => return Err(error),
@@ -385,9 +392,6 @@ impl Storage {
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        match self.shared.has_other_threads {
-            true => spawn_blocking(read).await,
-            false => Ok(read()),
-        }
+        if self.shared.has_other_threads { spawn_blocking(read).await } else { Ok(read()) }
     }
 }

@@ -58,14 +58,14 @@ pub(crate) struct Relay {
 struct Gathered {
     pairs: Vec<KvPair>,
     bytes: usize,
-    claim: Reservation,
+    reservation: Reservation,
 }
 
 impl Gathered {
     fn add(&mut self, pairs: Vec<KvPair>) -> Result<(), StorageError> {
         self.bytes += pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        check_response_size(&self.claim, self.bytes)?;
-        if !self.claim.try_reserve(self.bytes) {
+        check_response_size(&self.reservation, self.bytes)?;
+        if !self.reservation.try_reserve(self.bytes) {
             return Err(StorageError::QuotaExceeded);
         }
         self.pairs.extend(pairs);
@@ -73,7 +73,7 @@ impl Gathered {
     }
 
     fn finish(self) -> (Vec<KvPair>, ResponsePermit) {
-        (self.pairs, self.claim.finish(self.bytes))
+        (self.pairs, self.reservation.finish(self.bytes))
     }
 }
 
@@ -210,8 +210,8 @@ impl Relay {
     }
 
     fn gather(&self) -> Gathered {
-        let claim = self.storage.reserve_response(self.caller.connection.clone());
-        Gathered { pairs: Vec::new(), bytes: 0, claim }
+        let reservation = self.storage.reserve_response(self.caller.connection.clone());
+        Gathered { pairs: Vec::new(), bytes: 0, reservation }
     }
 
     async fn scan(

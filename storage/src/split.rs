@@ -241,10 +241,7 @@ pub(crate) async fn split(
     if keys.is_empty() {
         keys.push(request.split_key);
     }
-    let layout = match request.is_raw_kv {
-        true => target.layout,
-        false => KeyLayout::Memcomparable,
-    };
+    let layout = if request.is_raw_kv { target.layout } else { KeyLayout::Memcomparable };
     let keys = keys.iter().map(|key| layout.stored(key)).collect::<Result<_, _>>()?;
     let regions = storage.split_at(target.region, target.context.epoch, keys).await?;
     Ok(SplitRegionResponse {

@@ -30,7 +30,7 @@ pub(crate) mod commands;
 pub(crate) mod deadlock;
 pub(crate) mod gc;
 mod key;
-pub(crate) mod key_error;
+mod key_error;
 pub(crate) mod key_mode;
 mod latches;
 mod lock_table;

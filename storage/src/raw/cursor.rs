@@ -109,9 +109,10 @@ impl Cursor {
 
 /// Checks that a walk upwards begins in the region.
 fn begins_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
-    match region.contains(range.start()) {
-        true => Ok(()),
-        false => Err(key_not_in_region(region, range.start())),
+    if region.contains(range.start()) {
+        Ok(())
+    } else {
+        Err(key_not_in_region(region, range.start()))
     }
 }
 

@@ -56,6 +56,11 @@ impl Changes {
         lock: &Lock,
         commit_ts: Timestamp,
     ) -> Result<(), StorageError> {
+        assert!(!lock.is_pessimistic(), "only a prewritten lock becomes a version");
+        debug_assert!(
+            commit_ts > lock.start_ts && commit_ts >= lock.min_commit_ts,
+            "{lock:?} cannot commit at {commit_ts:?}"
+        );
         let kind = match lock.kind {
             LockKind::Put => WriteKind::Put,
             LockKind::Delete => WriteKind::Delete,

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::key_error::abort;
-use super::oracle::with_placement_timeout;
+use crate::cluster::ClusterFuture;
 use crate::{Storage, StorageError};
 
 /// For so many milliseconds after its last timestamp, a store believes that placement's time goes on as its
@@ -94,6 +94,15 @@ impl PlacementClock {
     }
 }
 
+/// Placement's response; `None` if the call fails, or takes longer than a client can be kept waiting.
+pub(super) async fn with_placement_timeout<T>(call: ClusterFuture<'_, T>) -> Option<T> {
+    let response = timeout(RETRY_TIMEOUT, call).await.ok().and_then(Result::ok);
+    if response.is_none() {
+        metrics::counter!("esker_txn_placement_failures_total").increment(1);
+    }
+    response
+}
+
 impl Storage {
     fn monotonic_ms(&self) -> i64 {
         (self.store().clock().now().0 / 1_000_000).cast_signed()
@@ -104,18 +113,15 @@ impl Storage {
         &self,
         region: RegionId,
     ) -> Result<Timestamp, StorageError> {
-        self.fresh_timestamps(region, 1).await
+        self.fresh_timestamps(1).await.ok_or_else(|| RequestError::ReadIndexNotReady(region).into())
     }
 
-    async fn fresh_timestamps(
-        &self,
-        region: RegionId,
-        count: u32,
-    ) -> Result<Timestamp, StorageError> {
+    /// The last of `count` such timestamps; `None` if placement does not respond in time.
+    pub(super) async fn fresh_timestamps(&self, count: u32) -> Option<Timestamp> {
         let asked_at = self.monotonic_ms();
-        let ts = with_placement_timeout(region, self.shared.cluster.timestamps(count)).await?;
+        let ts = with_placement_timeout(self.shared.cluster.timestamps(count)).await?;
         self.txn().clock.observe(ts, asked_at);
-        Ok(ts)
+        Some(ts)
     }
 
     /// A timestamp of a request, which placement may have handed out. One from the future would take all
@@ -201,7 +207,7 @@ impl Storage {
             if self.store().is_stopped() {
                 return Err(RequestError::Undetermined(region).into());
             }
-            let has_response = self.fresh_timestamps(region, count).await.is_ok();
+            let has_response = self.fresh_timestamps(count).await.is_some();
             count = 1;
             match lead() {
                 0 => {}

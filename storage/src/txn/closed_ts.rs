@@ -19,7 +19,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_model::{KeyRange, LogIndex, PeerId, RegionId, StoreId, Timestamp};
+use esker_model::{KeyRange, LogIndex, PeerId, StoreId, Timestamp};
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{LeaderWatch, ReadDelegate, RequestError};
 use esker_rpc::proto::kvrpcpb::*;
@@ -56,12 +56,11 @@ impl ClosedTsTracker {
     /// The timestamp up to which this replica can be read, and the entry that a view must have for that.
     fn of(&self, replica: &ReadDelegate) -> (Timestamp, LogIndex) {
         let (region, applied) = (replica.descriptor(), replica.position().applied());
-        self.incoming
-            .read()
-            .values()
-            .filter_map(|incoming| incoming.reached(&region, applied))
-            .max()
-            .unwrap_or_default()
+        let incoming = self.incoming.read();
+        let reached = incoming.values().filter_map(|incoming| incoming.reached(&region, applied));
+        let (ts, index) = reached.max().unwrap_or_default();
+        assert!(index <= applied, "{ts:?} is readable only at {index:?}, after {applied:?}");
+        (ts, index)
     }
 }
 
@@ -76,7 +75,7 @@ impl Storage {
                 leaders.retain(|store| *store != here);
                 let own = async {
                     // Placement may be away. Then nothing is closed until it is back.
-                    let _ = self.close().await;
+                    self.close().await;
                     self.fetch_closed(here).await;
                 };
                 tokio::join!(
@@ -96,8 +95,8 @@ impl Storage {
         }
     }
 
-    async fn close(&self) -> Result<(), StorageError> {
-        let ts = self.fresh_timestamp(RegionId(0)).await?;
+    async fn close(&self) {
+        let Some(ts) = self.fresh_timestamps(1).await else { return };
         let lock_table = &self.txn().lock_table;
         let _ = timeout(
             LOCK_TABLE_TIMEOUT,
@@ -109,7 +108,6 @@ impl Storage {
         let mut watch = closed.watch.lock();
         let updates = watch.poll(self.store().delegates(), now, &unapplied);
         closed.outgoing.lock().close(ts, updates);
-        Ok(())
     }
 
     async fn fetch_closed(&self, store: StoreId) {
@@ -165,9 +163,10 @@ impl Storage {
         // What is closed for another range says nothing of this one.
         let is_same = Arc::ptr_eq(&region, &replica.descriptor());
         if ts > safe_ts || !is_same {
-            return match replica.leads() {
-                true => Ok(None),
-                false => Err(RequestError::DataIsNotReady { region: region.id, peer, safe_ts }),
+            return if replica.leads() {
+                Ok(None)
+            } else {
+                Err(RequestError::DataIsNotReady { region: region.id, peer, safe_ts })
             };
         }
         target.stale = Some(index);

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{LogIndex, RegionId, Timestamp};
 use esker_raftstore::state::bounds;
-use esker_raftstore::{Mutation, RegionSnapshot};
+use esker_raftstore::{Mutation, RegionSnapshot, RequestError};
 use esker_rpc::proto::kvrpcpb::{GcRequest, GcResponse};
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
@@ -90,7 +90,7 @@ impl Storage {
             if !self.txn().is_used() {
                 continue;
             }
-            let Ok(safe_point) = self.fetch_safe_point(RegionId(0)).await else { continue };
+            let Some(safe_point) = self.fetch_safe_point().await else { continue };
             if safe_point == Timestamp::ZERO
                 || round < paused_until
                 || safe_point == last && round % ROUNDS_BETWEEN_CHECKS != 0
@@ -134,9 +134,10 @@ impl Storage {
         loop {
             sleep(ROUND_INTERVAL).await;
             let collections = self.store().delegates().collections();
-            quiet = match std::mem::replace(&mut last, collections) == collections {
-                true => quiet.map(|rounds| rounds + 1),
-                false => Some(0),
+            quiet = if std::mem::replace(&mut last, collections) == collections {
+                quiet.map(|rounds| rounds + 1)
+            } else {
+                Some(0)
             };
             if quiet.take_if(|rounds| *rounds >= ROUNDS_BEFORE_FLUSH).is_some() {
                 let engine = self.store().engine().clone();
@@ -245,8 +246,9 @@ fn collect(cx: CommandContext<'_>, safe_point: Timestamp) -> Result<usize, Stora
 pub(crate) async fn gc(storage: &Storage, request: GcRequest) -> Result<GcResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     storage.txn().set_used();
-    let (asked, safe_point) =
-        (Timestamp(request.safe_point), storage.fetch_safe_point(target.region).await?);
+    let safe_point = storage.fetch_safe_point().await;
+    let safe_point = safe_point.ok_or(RequestError::ReadIndexNotReady(target.region))?;
+    let asked = Timestamp(request.safe_point);
     if asked > safe_point {
         let why = format!(
             "the GC safe point is {}, not {}: move it at placement first",

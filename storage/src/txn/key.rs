@@ -14,10 +14,12 @@ use esker_model::{KeyRange, Region, Timestamp, memcomparable};
 use esker_rpc::convert::bound;
 use esker_rpc::display_key;
 
-use super::key_mode;
 use crate::StorageError;
 use crate::keys::KeyLayout;
 use crate::target::{Target, check_key};
+
+/// The first byte of raw keys in API version 2.
+const RAW_SPACE: u8 = b'r';
 
 /// A key of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +41,7 @@ impl Key {
 
     /// Checks that a transaction can lock this key. Fails as [`new`](Self::new) does.
     pub fn check(target: &Target, plain: &Bytes) -> Result<(), StorageError> {
-        key_mode::check_transactional_space(target.layout, plain)?;
+        check_transactional_space(target.layout, plain)?;
         Ok(KeyLayout::Plain.stored(plain).map(drop)?)
     }
 
@@ -78,13 +80,14 @@ impl Key {
     /// Checks that the region has all records of this key.
     pub fn check_in(&self, region: &Region) -> Result<(), StorageError> {
         check_key(region, &self.stored)?;
-        match self.straddles_end_of(region) {
-            false => Ok(()),
-            true => Err(StorageError::Refused(format!(
+        if self.straddles_end_of(region) {
+            Err(StorageError::Refused(format!(
                 "region {} was cut for raw keys in the middle of key {}: merge it with the next one",
                 region.id,
                 display_key(&self.plain)
-            ))),
+            )))
+        } else {
+            Ok(())
         }
     }
 }
@@ -109,4 +112,16 @@ pub(super) fn range(lower: &Bytes, upper: &Bytes) -> Option<KeyRange> {
 
 pub(super) fn no_key(stored: &[u8]) -> StorageError {
     StorageError::Corrupt(format!("{} is no key of a transaction", display_key(stored)))
+}
+
+pub(super) fn raw_key_error(key: &[u8]) -> StorageError {
+    StorageError::Refused(format!("key {} is a raw key: use a raw client for it", display_key(key)))
+}
+
+fn check_transactional_space(layout: KeyLayout, key: &[u8]) -> Result<(), StorageError> {
+    if layout == KeyLayout::Memcomparable && key.first() == Some(&RAW_SPACE) {
+        Err(raw_key_error(key))
+    } else {
+        Ok(())
+    }
 }

@@ -9,16 +9,12 @@ use esker_rpc::proto::kvrpcpb::*;
 use super::key::Key;
 use super::record::Lock;
 use crate::StorageError;
+pub(super) use crate::error::abort;
 
 impl From<KeyError> for StorageError {
     fn from(error: KeyError) -> Self {
         StorageError::Key(Box::new(error))
     }
-}
-
-/// The transaction cannot go on.
-pub(crate) fn abort(why: String) -> KeyError {
-    KeyError { abort: why, ..KeyError::default() }
 }
 
 pub(super) fn locked(key: &Bytes, lock: &Lock) -> KeyError {

@@ -17,10 +17,11 @@ use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::raw_value::StoredValue;
 use esker_raftstore::{RequestContext, RequestError};
 use esker_rpc::display_key;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use esker_rpc::quota::AsyncPermit;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::key::Key;
+use super::key::{Key, raw_key_error};
 use super::latches;
 use super::raw_writes::RawWrite;
 use super::reader::{Outcome, Reader};
@@ -29,29 +30,17 @@ use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// The first byte of keys in API version 2.
-const RAW_SPACE: u8 = b'r';
+/// The first byte of transactional keys in API version 2.
 const TRANSACTIONAL_SPACE: u8 = b'x';
 
 /// Of a raw request only so many keys are looked up. A client that is mistaken is so in all of them.
 const MAX_KEYS_LOOKED_UP: usize = 16;
-
-fn raw_key_error(key: &[u8]) -> StorageError {
-    StorageError::Refused(format!("key {} is a raw key: use a raw client for it", display_key(key)))
-}
 
 fn txn_key_error(key: &[u8]) -> StorageError {
     StorageError::Refused(format!(
         "key {} belongs to transactions: use a transaction for it",
         display_key(key)
     ))
-}
-
-pub(super) fn check_transactional_space(layout: KeyLayout, key: &[u8]) -> Result<(), StorageError> {
-    match layout == KeyLayout::Memcomparable && key.first() == Some(&RAW_SPACE) {
-        true => Err(raw_key_error(key)),
-        false => Ok(()),
-    }
 }
 
 fn has_raw_value(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<bool, StorageError> {
@@ -65,10 +54,7 @@ fn has_transactional_value(reader: Reader<'_>, key: &Key) -> Result<bool, Storag
 
 /// Checks that a key of a transaction has no raw value.
 pub(super) fn check_not_raw(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<(), StorageError> {
-    match has_raw_value(reader, key, now_s)? {
-        true => Err(raw_key_error(&key.plain)),
-        false => Ok(()),
-    }
+    if has_raw_value(reader, key, now_s)? { Err(raw_key_error(&key.plain)) } else { Ok(()) }
 }
 
 /// Checks that a key which the transaction of `start_ts` deletes has not only a raw value.
@@ -94,7 +80,7 @@ impl Storage {
     pub(crate) async fn hold_latches(
         &self,
         keys: &[Bytes],
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<AsyncPermit>,
     ) -> Option<oneshot::Sender<()>> {
         if keys.is_empty() {
             return None;

@@ -57,8 +57,7 @@ impl Latches {
                     granted
                 }
             };
-            // A sender is dropped only after it has sent.
-            let _ = granted.await;
+            granted.await.expect("a latch's queue drops a sender only after it has sent");
         }
         Held { latches: self, hashes }
     }
@@ -68,7 +67,9 @@ impl Drop for Held<'_> {
     fn drop(&mut self) {
         for hash in &self.hashes {
             let mut shard = self.latches.shard(*hash).lock();
-            let Entry::Occupied(mut latch) = shard.entry(*hash) else { continue };
+            let Entry::Occupied(mut latch) = shard.entry(*hash) else {
+                unreachable!("a held latch is in its shard")
+            };
             match latch.get_mut().pop_front() {
                 Some(next) => drop(next.send(())),
                 None => drop(latch.remove()),

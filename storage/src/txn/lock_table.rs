@@ -69,7 +69,10 @@ impl LockTable {
         let mut table = self.table.write();
         lock.min_commit_ts = lock.min_commit_ts.max(Timestamp(self.max_ts.load(SeqCst)).next());
         let pending = Arc::new(Pending { lock, keys, done: SetOnce::new() });
-        table.extend(pending.keys.iter().map(|key| (key.stored.clone(), pending.clone())));
+        for key in &pending.keys {
+            let previous = table.insert(key.stored.clone(), pending.clone());
+            debug_assert!(previous.is_none(), "{key:?} is published by two commands at once");
+        }
         Published { locks: self.clone(), pending }
     }
 
@@ -136,10 +139,15 @@ impl Drop for Published {
     fn drop(&mut self) {
         let mut table = self.locks.table.write();
         for key in &self.pending.keys {
-            table.remove(&key.stored);
+            let removed = table.remove(&key.stored);
+            debug_assert!(
+                removed.is_some_and(|removed| Arc::ptr_eq(&removed, &self.pending)),
+                "{key:?} changed owner in the lock table"
+            );
         }
         drop(table);
-        self.locks.writers.fetch_sub(1, SeqCst);
+        let writers = self.locks.writers.fetch_sub(1, SeqCst);
+        assert!(writers > 0, "every published command is counted");
         let _ = self.pending.done.set(());
     }
 }

@@ -140,6 +140,16 @@ impl WaitQueues {
         }
     }
 
+    /// Checks the invariants of `queues` and `count`, in debug builds.
+    fn check_invariants(&self, queues: &HashMap<Bytes, Queue>) {
+        debug_assert!(queues.values().all(|queue| !queue.waiters.is_empty()), "a queue is empty");
+        debug_assert_eq!(
+            queues.values().map(|queue| queue.waiters.len()).sum::<usize>(),
+            self.count.load(SeqCst)
+        );
+        debug_assert!(self.count.load(SeqCst) <= MAX_WAITERS);
+    }
+
     /// Which transaction waits for which.
     pub fn entries(&self) -> Vec<WaitForEntry> {
         let mut entries = Vec::new();
@@ -191,6 +201,7 @@ impl Waiter {
     /// Queues for a key whose latch the caller has, and whose lock this transaction holds. Returns whether there
     /// was room.
     pub fn join(&self, key: &Key, holder: Option<Timestamp>) -> bool {
+        assert_ne!(holder, Some(self.age.0), "a transaction does not wait for itself");
         let (mut queues, mut at) = (self.waits.queues.lock(), self.key.lock());
         if let Some(other) = at.take_if(|at| *at != key.stored) {
             self.leave(&mut queues, &other);
@@ -215,13 +226,15 @@ impl Waiter {
         if !self.state.is_first {
             self.waits.joined.notify_one();
         }
+        self.waits.check_invariants(&queues);
         true
     }
 
     fn leave(&self, queues: &mut HashMap<Bytes, Queue>, key: &Bytes) {
-        let Some(queue) = queues.get_mut(key) else { return };
+        let queue = queues.get_mut(key).expect("a waiter's queue exists");
         let was_first = queue.waiters.keys().next() == Some(&self.age);
-        queue.waiters.remove(&self.age);
+        let removed = queue.waiters.remove(&self.age);
+        assert!(removed.is_some(), "a waiter is in the queue of its key");
         self.waits.count.fetch_sub(1, SeqCst);
         if queue.waiters.is_empty() {
             queues.remove(key);
@@ -230,6 +243,7 @@ impl Waiter {
             let pause = if was_released { WAKE_UP_DELAY } else { Duration::ZERO };
             queue.wake_first(Signal::Passed(Instant::now() + pause));
         }
+        self.waits.check_invariants(queues);
     }
 
     /// Waits for its turn, until this time at most, and only for as long as the region has not moved.

@@ -9,8 +9,7 @@ use esker_raftstore::config::RETRY_TIMEOUT;
 use parking_lot::RwLock;
 use tokio::time::timeout;
 
-use super::clock::MAX_AHEAD_MS;
-use crate::cluster::ClusterFuture;
+use super::clock::{MAX_AHEAD_MS, with_placement_timeout};
 use crate::{Storage, StorageError};
 
 /// A term, and the version of a region's range.
@@ -24,21 +23,6 @@ pub(super) struct Oracle {
     /// One more than the snapshots that had come when the safe point was asked for; 0 before it was.
     safe_point_covers: AtomicU64,
     fetch_lock: tokio::sync::Mutex<()>,
-}
-
-/// Placement's answer, if it comes while a client can be let wait. Otherwise an error after which
-/// clients try again.
-pub(super) async fn with_placement_timeout<T>(
-    region: RegionId,
-    asked: ClusterFuture<'_, T>,
-) -> Result<T, StorageError> {
-    match timeout(RETRY_TIMEOUT, asked).await {
-        Ok(Ok(response)) => Ok(response),
-        Ok(Err(_)) | Err(_) => {
-            metrics::counter!("esker_txn_placement_failures_total").increment(1);
-            Err(RequestError::ReadIndexNotReady(region).into())
-        }
-    }
 }
 
 fn leader_epoch(region: &Region, term: Term) -> LeaderEpoch {
@@ -76,16 +60,13 @@ impl Storage {
         self.txn().oracle.synced.write().retain(|region, _| is_led(region));
     }
 
-    /// Asks placement for the safe point.
-    pub(super) async fn fetch_safe_point(
-        &self,
-        region: RegionId,
-    ) -> Result<Timestamp, StorageError> {
+    /// Asks placement for the safe point; `None` if it does not respond in time.
+    pub(super) async fn fetch_safe_point(&self) -> Option<Timestamp> {
         let (oracle, snapshots) = (&self.txn().oracle, self.store().delegates().snapshots());
-        let safe_point = with_placement_timeout(region, self.shared.cluster.safe_point()).await?;
+        let safe_point = with_placement_timeout(self.shared.cluster.safe_point()).await?;
         oracle.safe_point.fetch_max(safe_point.0, SeqCst);
         oracle.safe_point_covers.fetch_max(snapshots + 1, SeqCst);
-        Ok(safe_point)
+        Some(safe_point)
     }
 
     /// A safe point for which no view that was taken before this call lacks anything.
@@ -100,7 +81,7 @@ impl Storage {
             let learn = async {
                 let _alone = oracle.fetch_lock.lock().await;
                 if !is_known() {
-                    self.fetch_safe_point(region).await?;
+                    self.fetch_safe_point().await.ok_or(RequestError::ReadIndexNotReady(region))?;
                 }
                 Ok::<(), StorageError>(())
             };

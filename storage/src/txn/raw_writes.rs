@@ -68,11 +68,13 @@ impl RawWrites {
 impl Drop for RawWrite {
     fn drop(&mut self) {
         for hash in &self.hashes {
-            if let Entry::Occupied(mut key) = self.registry.shard(*hash).lock().entry(*hash) {
-                key.get_mut().writes -= 1;
-                if key.get().writes == 0 {
-                    key.remove();
-                }
+            let mut shard = self.registry.shard(*hash).lock();
+            let Entry::Occupied(mut key) = shard.entry(*hash) else {
+                unreachable!("a registered raw write is in its shard")
+            };
+            key.get_mut().writes -= 1;
+            if key.get().writes == 0 {
+                key.remove();
             }
         }
     }

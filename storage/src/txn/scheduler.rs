@@ -12,8 +12,9 @@ use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{ReadDelegate, RequestContext, RequestError};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
+use esker_rpc::quota::{AsyncPermit, AsyncQuota};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use super::Transactions;
 use super::changes::Changes;
@@ -40,15 +41,12 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Scheduler {
     pub latches: Latches,
-    in_flight: Arc<Semaphore>,
+    in_flight: AsyncQuota,
 }
 
 impl Default for Scheduler {
     fn default() -> Self {
-        Scheduler {
-            latches: Latches::default(),
-            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT_BYTES)),
-        }
+        Scheduler { latches: Latches::default(), in_flight: AsyncQuota::new(MAX_IN_FLIGHT_BYTES) }
     }
 }
 
@@ -117,21 +115,16 @@ impl Storage {
         target: Target,
         keys: &[Key],
         needs: Needs,
-    ) -> Result<OwnedSemaphorePermit, RequestError> {
+    ) -> Result<AsyncPermit, RequestError> {
         let size = needs.bytes + keys.iter().map(|key| key.stored.len()).sum::<usize>();
         let counted = size.max(keys.len() * MIN_KEY_BYTES);
         if counted > MAX_COMMAND_BYTES {
             let (size, limit) = (counted as u64, MAX_COMMAND_BYTES as u64);
             return Err(RequestError::EntryTooLarge { region: target.region, size, limit });
         }
-        let bytes = (COMMAND_OVERHEAD_BYTES + size + size_of_val(keys)) as u32;
-        let permit = &self.txn().scheduler.in_flight;
-        if let Ok(taken) = permit.clone().try_acquire_many_owned(bytes) {
-            return Ok(taken);
-        }
-        let taken =
-            Box::pin(timeout(RETRY_TIMEOUT, permit.clone().acquire_many_owned(bytes))).await;
-        taken.ok().and_then(Result::ok).ok_or_else(|| RequestError::ServerIsBusy {
+        let bytes = COMMAND_OVERHEAD_BYTES + size + size_of_val(keys);
+        let permit = self.txn().scheduler.in_flight.acquire_timeout(bytes, RETRY_TIMEOUT).await;
+        permit.ok_or_else(|| RequestError::ServerIsBusy {
             reason: "too many commands of transactions are under way".into(),
         })
     }
@@ -198,6 +191,11 @@ impl Storage {
         let (output, changes) =
             if is_short { run()? } else { Box::pin(self.read_long(region, run)).await? };
         let Changes { mutations, holders, published } = changes;
+        let is_latched = |key: &[u8]| self.txn().scheduler.latches.is_held(latches::hash(key));
+        debug_assert!(
+            holders.iter().all(|(key, _)| is_latched(key)),
+            "a command changes only locks whose latches it holds"
+        );
         if mutations.is_empty() {
             return Ok(output);
         }

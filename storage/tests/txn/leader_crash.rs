@@ -17,9 +17,10 @@ where
         let s = c.at(keys[0]);
         c.await_followers(&s);
         let others = || (1..=3).filter(|other| *other != s.store);
-        match survives {
-            true => others().for_each(|other| c.env.set_fault(other, s.store, LinkFault::Lost)),
-            false => c.env.partition(s.store),
+        if survives {
+            others().for_each(|other| c.env.set_fault(other, s.store, LinkFault::Lost))
+        } else {
+            c.env.partition(s.store)
         }
         let in_flight = s.propose(request.clone());
         c.until("they have it", || {

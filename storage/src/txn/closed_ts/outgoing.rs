@@ -33,6 +33,7 @@ impl Outgoing {
     pub fn close(&mut self, ts: Timestamp, updates: Vec<(RegionId, Option<LeaderPosition>)>) {
         let mut changes = Vec::new();
         for (region, after) in updates {
+            debug_assert!(after.as_ref().is_none_or(|(led, _)| led.id == region));
             let before = match &after {
                 Some(led) => self.regions.insert(region, led.clone()),
                 None => self.regions.remove(&region),
@@ -46,6 +47,7 @@ impl Outgoing {
             self.rounds.pop_front();
         }
         self.rounds.push_back((std::mem::replace(&mut self.ts, ts), changes));
+        assert!(self.rounds.len() <= MAX_ROUNDS_KEPT);
     }
 
     /// The answer to a store that knows the round of this timestamp. No two rounds have the same, also across

@@ -29,9 +29,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 fn requested_range(start: &Bytes, end: &Bytes) -> Result<Option<KeyRange>, StorageError> {
-    match !end.is_empty() && start > end {
-        true => Err(StorageError::Refused("the start of the range is after its end".into())),
-        false => Ok(key::range(start, end)),
+    if !end.is_empty() && start > end {
+        Err(StorageError::Refused("the start of the range is after its end".into()))
+    } else {
+        Ok(key::range(start, end))
     }
 }
 

@@ -144,9 +144,9 @@ async fn lock_or_wait(
     let mut locking = locking.clone();
     loop {
         let (asked, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
-        let claim = storage.reserve_response(connection.clone());
+        let reservation = storage.reserve_response(connection.clone());
         let attempt = storage.execute(target, keys.clone(), needs, move |cx| {
-            asked.decide(cx, queued.as_deref(), claim)
+            asked.decide(cx, queued.as_deref(), reservation)
         });
         match attempt.await {
             Ok(Attempt::Locked(got, permit)) => return Ok((got, permit)),
@@ -231,12 +231,13 @@ impl Locking {
         &self,
         mut cx: CommandContext<'_>,
         waiter: Option<&Waiter>,
-        mut claim: Reservation,
+        mut reservation: Reservation,
     ) -> Result<Attempt, StorageError> {
         let start_ts = self.lock.start_ts;
         if start_ts <= cx.safe_point {
             return Err(too_old(start_ts, cx.safe_point).into());
         }
+        assert_eq!(cx.keys.len(), self.must_be_new.len(), "one flag for each key");
         let mut own = Vec::with_capacity(cx.keys.len());
         for key in cx.keys {
             match cx.reader.lock(key)? {
@@ -263,15 +264,19 @@ impl Locking {
         for ((key, own), must_be_new) in cx.keys.iter().zip(own).zip(&self.must_be_new) {
             let got = self.lock_key(&mut cx, key, own, *must_be_new)?;
             bytes += got.value.as_ref().map_or(0, Bytes::len);
-            check_response_size(&claim, bytes)?;
-            if bytes > SMALL_VALUE_BYTES && !claim.try_reserve(bytes) {
+            check_response_size(&reservation, bytes)?;
+            if bytes > SMALL_VALUE_BYTES && !reservation.try_reserve(bytes) {
                 return Err(StorageError::QuotaExceeded);
             }
             all.push(got);
         }
         Ok(Attempt::Locked(
             all,
-            if bytes > SMALL_VALUE_BYTES { claim.finish(bytes) } else { ResponsePermit::default() },
+            if bytes > SMALL_VALUE_BYTES {
+                reservation.finish(bytes)
+            } else {
+                ResponsePermit::default()
+            },
         ))
     }
 
@@ -326,6 +331,7 @@ impl Locking {
             (lock.for_update_ts, lock.with_conflict) = (conflict, true);
             lock.min_commit_ts = lock.min_commit_ts.max(conflict.next());
         }
+        debug_assert!(lock.is_pessimistic() && lock.for_update_ts >= lock.start_ts, "{lock:?}");
         match own {
             Some(own) if own.for_update_ts >= lock.for_update_ts => {}
             Some(own) => {

@@ -236,6 +236,7 @@ impl Prewrite {
     }
 
     fn decide(self, cx: CommandContext<'_>) -> Result<PrewriteResponse, StorageError> {
+        assert_eq!(cx.keys.len(), self.changes.len(), "one change for each key");
         let (mut found, mut errors, mut failed_assertion) = (Vec::new(), Vec::new(), None);
         for (key, change) in cx.keys.iter().zip(&self.changes) {
             let error = match self.check(&cx, key, change) {
@@ -500,12 +501,20 @@ impl Prewrite {
                 }
                 None => {}
             }
+            debug_assert!(lock.short_value.as_ref().is_none_or(|value| {
+                kind == LockKind::Put && value.len() <= MAX_SHORT_VALUE_BYTES
+            }));
+            debug_assert!(
+                lock.secondaries.is_empty() || lock.is_async && key.plain == lock.primary
+            );
+            debug_assert!(!lock.is_async || lock.min_commit_ts > lock.start_ts);
             cx.changes.lock(key, lock);
         }
         let computed = computed.map_or(0, |ts| ts.0);
-        Ok(match is_one_phase {
-            true => PrewriteResponse { one_pc_commit_ts: computed, ..Default::default() },
-            false => PrewriteResponse { min_commit_ts: computed, ..Default::default() },
+        Ok(if is_one_phase {
+            PrewriteResponse { one_pc_commit_ts: computed, ..Default::default() }
+        } else {
+            PrewriteResponse { min_commit_ts: computed, ..Default::default() }
         })
     }
 }

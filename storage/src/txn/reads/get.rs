@@ -88,8 +88,8 @@ pub(crate) async fn get(
         found.as_ref().map(|(value, _)| value.len()).filter(|size| *size > SMALL_VALUE_BYTES)
     {
         let mut reservation = storage.reserve_response(caller.connection.clone());
-        if claim.try_reserve(size) {
-            permit = claim.finish(size);
+        if reservation.try_reserve(size) {
+            permit = reservation.finish(size);
         } else {
             // The value takes no room while its request waits for some.
             drop(found.take());

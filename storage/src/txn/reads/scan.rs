@@ -79,9 +79,10 @@ impl Read for Scan {
                 self.keep_samples(slice, &mut pairs);
             }
             pairs.truncate(self.options.limit - self.found.len());
-            match self.found.is_empty() {
-                true => self.found = pairs,
-                false => self.found.append(&mut pairs),
+            if self.found.is_empty() {
+                self.found = pairs
+            } else {
+                self.found.append(&mut pairs)
             }
             if is_over {
                 return Ok(None);
@@ -142,9 +143,10 @@ impl Scan {
         while records.valid()? {
             self.stored.clear();
             self.stored.extend_from_slice(key::parts(records.key())?.0);
-            let bytes = match is_reverse {
-                true => self.read_backward(slice, &mut records)?,
-                false => self.read_forward(slice, &mut records)?,
+            let bytes = if is_reverse {
+                self.read_backward(slice, &mut records)?
+            } else {
+                self.read_forward(slice, &mut records)?
             };
             let is_over = slice.charge(bytes);
             if is_over || self.chunk.len() >= wanted {
@@ -192,9 +194,10 @@ impl Scan {
                 };
             }
             steps += 1;
-            match steps < STEPS_BEFORE_SEEK || from == ts.previous() {
-                true => records.next(),
-                false => records.seek(&key::at(&self.stored, from)),
+            if steps < STEPS_BEFORE_SEEK || from == ts.previous() {
+                records.next()
+            } else {
+                records.seek(&key::at(&self.stored, from))
             }
         }
         Ok(0)
@@ -339,12 +342,11 @@ impl Scan {
         pairs.retain_mut(|pair| {
             let is_sample = self.seen.is_multiple_of(self.options.step) || pair.error.is_some();
             self.seen += 1;
-            match is_sample {
-                true => {
-                    (pair.key, pair.value) =
-                        (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value))
-                }
-                false => slice.remove_pair(pair.key.len(), pair.value.len()),
+            if is_sample {
+                (pair.key, pair.value) =
+                    (Bytes::copy_from_slice(&pair.key), Bytes::copy_from_slice(&pair.value))
+            } else {
+                slice.remove_pair(pair.key.len(), pair.value.len())
             }
             is_sample
         });
@@ -357,9 +359,10 @@ pub(crate) async fn scan(
     caller: Caller,
 ) -> Result<(ScanResponse, ResponsePermit), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
-    let range = match request.reverse {
-        true => key::range(&request.end_key, &request.start_key),
-        false => key::range(&request.start_key, &request.end_key),
+    let range = if request.reverse {
+        key::range(&request.end_key, &request.start_key)
+    } else {
+        key::range(&request.start_key, &request.end_key)
     };
     // Writers in other regions are no reason to wait. A region that is not known so is not read.
     let known = storage.store().delegates().get(target.region).map(|known| known.descriptor());

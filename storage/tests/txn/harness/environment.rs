@@ -189,10 +189,7 @@ impl Environment {
     }
 
     fn placement(&self) -> Result<(), String> {
-        match self.placement_is_down.load(SeqCst) {
-            true => Err("placement is away".into()),
-            false => Ok(()),
-        }
+        if self.placement_is_down.load(SeqCst) { Err("placement is away".into()) } else { Ok(()) }
     }
 }
 
