@@ -1,4 +1,4 @@
-//! Notice that stored bytes are not what was written.
+//! The corruption latch: an engine's first finding that stored bytes are not what was written.
 //!
 //! A reader of a block that does not match its checksum gets an error: a client's read, a snapshot
 //! being sent, an entry being applied. But the whole store must stop, because the next read could
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 type Listener = Box<dyn FnOnce(&str) + Send>;
 
-/// Whether an engine has found its data damaged. Clones share the finding.
+/// The first corruption that an engine has found, if any. Clones share the finding.
 #[derive(Clone, Default)]
 pub struct CorruptionLatch {
     inner: Arc<Inner>,
@@ -29,8 +29,8 @@ impl CorruptionLatch {
         self.inner.found.get().map(String::as_str)
     }
 
-    /// Calls `listener` once, with what was found: immediately, if damage was found before.
-    /// Otherwise the thread that finds the damage calls it. The listener must not block.
+    /// Calls `listener` once, with what was found: immediately, if corruption was found before.
+    /// Otherwise the thread that finds the corruption calls it. The listener must not block.
     pub fn on_found(&self, listener: impl FnOnce(&str) + Send + 'static) {
         let mut listeners = self.inner.listeners.lock();
         match self.inner.found.get() {

@@ -4,15 +4,15 @@
 //! LOCK       held by the process that uses the directory
 //! IDENT      its format, and which store of which cluster it belongs to, once it was started
 //! WATERMARK  how far the log is known to be synced
-//! DAMAGED    what was found damaged, if anything ever was
+//! DAMAGED    what was found corrupt, if anything ever was
 //! DISCARD    names the owner whose data is being deleted
 //! kv/        the key-value engine
 //! log/       the raft log
-//! snap/      snapshots under way
+//! snap/      snapshots in flight
 //! migration/ there during a migration, also in kv/ and log/
 //! ```
 //!
-//! `IDENT` is written last, when both engines carry the same mark (see [`crate::stamp`]). So a
+//! `IDENT` is written last, when both engines carry the same stamp (see [`crate::stamp`]). So a
 //! directory with an `IDENT` must have both engines, and a directory without one was never used.
 
 use std::ffi::OsStr;
@@ -59,7 +59,7 @@ impl Kind {
         }
     }
 
-    /// What to do when a part of the directory is lost for good.
+    /// What to do when a part of the directory is permanently lost.
     fn remedy(self, part: &Path) -> String {
         let then = match self {
             Kind::Store => "and start with --replace",
@@ -67,7 +67,7 @@ impl Kind {
         };
         let folder = part.parent().unwrap_or(part).display();
         format!(
-            "put the newest back (is a disk not mounted?); if it is lost for good, empty all of \
+            "put the newest back (is a disk not mounted?); if it is permanently lost, empty all of \
              {folder}, {then}"
         )
     }
@@ -76,11 +76,11 @@ impl Kind {
 /// Why a data directory cannot be used.
 #[derive(Debug, Error)]
 pub enum DirError {
-    /// A part of the directory is missing, new, older than the rest, or another owner's. To be
+    /// A part of the directory is missing, new, older than the others, or another owner's. To be
     /// expected when a disk is not mounted, or when a part was restored from a backup. Put the
-    /// newest part back; if it is lost for good, do what the message says.
+    /// newest part back; if it is permanently lost, do what the message says.
     #[error(
-        "{} is not whole: {} {what}; {}", kind.name(*owner), part.display(), kind.remedy(part)
+        "{} is incomplete: {} {what}; {}", kind.name(*owner), part.display(), kind.remedy(part)
     )]
     NotWhole {
         /// What the directory is for.
@@ -107,10 +107,9 @@ pub enum DirError {
         part: PathBuf,
     },
     /// Data in the directory did not match its checksum in an earlier run. Such a directory is
-    /// never used again. Look at the disk, then replace the store or the member as the message
-    /// says.
+    /// never used again. Check the disk, then replace the store or the member as the message says.
     #[error(
-        "{} was found damaged and must not be used any more: {what}; empty {} and {}",
+        "{} was found corrupt and must not be used any more: {what}; empty {} and {}",
         kind.name(*owner), path.display(), match kind {
             Kind::Store => "start with --replace: the other replicas fill it again",
             Kind::Member => "start, and run `esker placement replace` with this member's name",
@@ -171,7 +170,7 @@ pub enum DirError {
         found: u64,
     },
     /// The file that names the owner cannot be read, or makes no sense.
-    #[error("{} is damaged: {reason}", path.display())]
+    #[error("{} is corrupt: {reason}", path.display())]
     BadIdent {
         /// The file.
         path: PathBuf,
@@ -194,7 +193,7 @@ pub enum DirError {
 }
 
 impl DirError {
-    /// Whether the disk has no room. Then it may work later.
+    /// Whether the disk is full. Then it may work later.
     pub fn is_no_space(&self) -> bool {
         match self {
             DirError::Engine(error) => error.is_no_space(),
@@ -229,7 +228,7 @@ impl DataDir {
     ///
     /// # Errors
     /// See [`DirError`]. A directory that was used is refused when a part of it is missing or
-    /// damaged.
+    /// corrupt.
     pub fn open(path: &Path, kind: Kind) -> Result<DataDir, DirError> {
         let mut created = Created::default();
         match DataDir::open_recording(path, kind, &mut created) {
@@ -265,7 +264,7 @@ impl DataDir {
         Ok(stamp)
     }
 
-    /// Removes what is left of snapshots that were under way when the directory was last used. To
+    /// Removes what is left of snapshots that were in flight when the directory was last used. To
     /// be called when the store has finished the work that it had begun with them.
     pub fn empty_snapshots(&self) -> Result<(), DirError> {
         empty(&self.snap()).map_err(|source| DirError::Io {
@@ -311,7 +310,7 @@ impl DataDir {
         finish_discard(&self.path)
     }
 
-    /// The mark of the last start; `None` until the directory was used for the first time.
+    /// The stamp of the last start; `None` until the directory was used for the first time.
     pub fn stamp(&self) -> Option<Stamp> {
         self.stamp
     }
@@ -367,7 +366,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records for good that the directory's content cannot be relied on: the directory does not
+    /// Records permanently that the directory's content cannot be relied on: the directory does not
     /// open again. `what` names the file or the entry.
     ///
     /// # Errors
@@ -485,7 +484,7 @@ fn finish_discard(path: &Path) -> Result<(), DirError> {
     discard().map_err(|source| DirError::Io { path: path.to_owned(), what: "emptying it", source })
 }
 
-/// Checks that a directory that was used has both engines, and that nothing was found damaged.
+/// Checks that a directory that was used has both engines, and that nothing was found corrupt.
 pub(crate) fn require_parts(path: &Path, kind: Kind, owner: Ident) -> Result<(), DirError> {
     for name in [KV, LOG] {
         let part = path.join(name);

@@ -1,13 +1,13 @@
-//! What an engine does when its disk has no room: it waits for some.
+//! Full-disk handling: a write that fails for lack of space waits for free space, and is retried.
 //!
-//! A store refuses data long before its disk is full. But another program may fill the disk within a
-//! second, and a store that stopped then could not even start again. So a write that finds no room is
-//! tried again until there is some. It returns when it is done, and so nothing is acknowledged
-//! meanwhile, and nothing is lost.
+//! A store refuses data long before its disk is full. But another program may fill the disk within
+//! a second, and a store that stopped then could not even start again. So a write that finds no
+//! free space is tried again until there is some. It returns when it is done, and so nothing is
+//! acknowledged meanwhile, and nothing is lost.
 //!
-//! After the first such write RocksDB refuses all others. It looks every five seconds whether a
-//! memtable would fit on the disk. When one does, it flushes what it has in memory, begins a new WAL,
-//! and takes writes again.
+//! After the first such write RocksDB refuses all others. It checks every five seconds whether a
+//! memtable would fit on the disk. When one does, it flushes what it has in memory, begins a new
+//! WAL, and takes writes again.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,17 +20,17 @@ use crate::error::EngineName;
 /// How often a write that waits is tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long RocksDB may refuse writes although there is room. There are places where it takes the want
-/// of room for something worse, and does not recover before it is opened again.
+/// How long RocksDB may refuse writes although there is free space. There are places where it takes
+/// a lack of space for something worse, and does not recover before it is opened again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Whether writes wait for room, and whether any does.
+/// Whether writes wait for free space, and whether any does.
 #[derive(Default)]
 pub struct DiskFullPolicy {
     /// Free bytes with which RocksDB recovers.
     required_free_bytes: u64,
     waits_for_space: AtomicBool,
-    /// Some write has found no room, and none has found any since.
+    /// Some write has found no free space, and none has found any since.
     is_full: AtomicBool,
     outage: Mutex<Option<Outage>>,
     changed: Condvar,
@@ -38,7 +38,7 @@ pub struct DiskFullPolicy {
 
 struct Outage {
     began: Instant,
-    /// When there was last too little room.
+    /// When there was last too little free space.
     last_full: Instant,
 }
 
@@ -51,9 +51,9 @@ impl DiskFullPolicy {
         }
     }
 
-    /// Whether writes are to wait for room from now on. At first they do not: an engine that does not
-    /// open, or a store that does not start, is tried again from the beginning. When a store stops,
-    /// writes that wait fail.
+    /// Whether writes are to wait for free space from now on. At first they do not: an engine that
+    /// does not open, or a store that does not start, is tried again from the beginning. When a
+    /// store stops, writes that wait fail.
     pub fn set_wait_for_space(&self, waits_for_space: bool) {
         let _outage = self.outage.lock();
         self.waits_for_space.store(waits_for_space, Ordering::Release);

@@ -1,4 +1,5 @@
-//! The one place that decides whether a log still has everything that it synced.
+//! The log's durability check: the one place that decides whether a log still has everything that
+//! it synced.
 //!
 //! A replica that has lost a suffix of its synced log has forgotten votes and acknowledgements, and
 //! must never speak again. Stores and placement members get their engines only from
@@ -53,7 +54,8 @@ enum Verdict {
     /// The log has all that is known to have been synced, and perhaps a torn tail.
     Intact(Scan),
     Lost(LogLoss),
-    /// There is no log, or not the one of the last start. The [marks](crate::stamp) say what it is.
+    /// There is no log, or not the one of the last start. The [stamps](crate::stamp) say what it
+    /// is.
     OtherLog,
 }
 
@@ -106,7 +108,7 @@ impl DataDir {
             Tail::Ambiguous(_) | Tail::Torn => scan,
         };
         let Some(ident) = ident else { return Ok(Verdict::Intact(scan)) };
-        // A start flushes the log before it writes its mark, which may be lost with the WAL.
+        // A start flushes the log before it writes its stamp, which may be lost with the WAL.
         let is_of_last_start = scan.stamp.or(flushed_stamp).is_some_and(|stamp| {
             (stamp.owner, stamp.lineage) == (ident.owner, ident.lineage)
                 && (stamp.generation >= ident.generation || flushed >= ident.log_sequence)

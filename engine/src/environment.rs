@@ -1,5 +1,4 @@
-//! Where the files of an engine live: on the disk, or in memory for simulated
-//! stores.
+//! The file system of an engine: the disk, or memory for simulated stores.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

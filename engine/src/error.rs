@@ -1,4 +1,4 @@
-//! What can go wrong in an engine, each with a message of one line.
+//! The errors of an engine, each with a message of one line.
 
 use std::ffi::{CStr, c_char};
 use std::fmt;
@@ -40,7 +40,7 @@ pub enum EngineError {
     /// Data on disk is not what was written. The store must stop, because further reads could
     /// return wrong data.
     #[error(
-        "the {engine} in {} is damaged, found by {action}: {reason}; \
+        "the {engine} in {} is corrupt, found by {action}: {reason}; \
          take this store out of the cluster and let its replicas be rebuilt",
         dir.display()
     )]
@@ -49,7 +49,7 @@ pub enum EngineError {
         engine: EngineName,
         /// Its directory.
         dir: PathBuf,
-        /// What the engine was doing when it found the damage.
+        /// What the engine was doing when it found the corruption.
         action: &'static str,
         /// RocksDB's own message. For a failed checksum it names the file and the offset.
         reason: String,
@@ -96,7 +96,7 @@ impl EngineError {
         matches!(self, EngineError::Corruption { .. })
     }
 
-    /// Whether the disk has no room. Then it may work later.
+    /// Whether the disk is full. Then it may work later.
     pub fn is_no_space(&self) -> bool {
         match self {
             EngineError::Open { reason, .. }
@@ -122,10 +122,10 @@ pub(crate) unsafe fn take_message(message: *mut c_char) -> Option<String> {
     })
 }
 
-/// How RocksDB and the system name a disk without room.
+/// How RocksDB and the system name a full disk.
 const NO_SPACE: &str = "No space left on device";
 
-/// Whether RocksDB gives this reason because the disk has no room.
+/// Whether RocksDB gives this reason because the disk is full.
 pub(crate) fn is_no_space(reason: &str) -> bool {
     reason.contains(NO_SPACE)
 }

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// A column family. Raw keys and those of transactions share none, so neither can damage the other.
+/// A column family. Raw keys and those of transactions share none, so neither can corrupt the
+/// other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Cf {
     /// Raw keys.

@@ -1,4 +1,4 @@
-//! Whole files of the key-value engine: taken in, and removed.
+//! Ingestion and deletion of whole SST files of the key-value engine.
 //!
 //! A region comes to a store and leaves it as files. That costs neither a memtable nor a compaction,
 //! if the engine has nothing else where a file is to go. RocksDB puts a file at the lowest level at
@@ -121,7 +121,7 @@ impl KvEngine {
         let oldest = shared
             .db
             .property_int_value(OLDEST_SNAPSHOT)
-            .map_err(shared.at.error("a look at its snapshots"))?;
+            .map_err(shared.at.error("a query of its snapshots"))?;
         Ok(oldest.is_none_or(|oldest| oldest != 0 && oldest <= sequence))
     }
 
@@ -158,10 +158,10 @@ impl KvEngine {
         })
     }
 
-    /// Has the files of the last level begin where regions do: then a region that comes later finds room
-    /// there between its neighbours. `starts` returns where regions begin, above the first key that it gets and
-    /// up to the second. The engine's threads call it when they begin to rewrite files. It may wait for
-    /// others that use the engine, and should not take long.
+    /// Has the files of the last level begin where regions do: then a region that comes later fits
+    /// there between its neighbours. `starts` returns where regions begin, above the first key that
+    /// it gets and up to the second. The engine's threads call it when they begin to rewrite files.
+    /// It may wait for others that use the engine, and should not take long.
     pub fn partition_files_at(
         &self,
         starts: impl Fn(&[u8], &[u8]) -> Vec<Bytes> + Send + Sync + 'static,
@@ -173,7 +173,7 @@ impl KvEngine {
     pub fn lsm_shape(&self, cf: Cf) -> Result<LsmShape, EngineError> {
         let shared = self.shared();
         let Some(family) = shared.family(cf) else { return Ok(LsmShape::default()) };
-        let failed = || shared.at.error("a look at its files");
+        let failed = || shared.at.error("a query of its files");
         let mut shape = LsmShape::default();
         for name in
             [properties::NUM_ENTRIES_ACTIVE_MEM_TABLE, properties::NUM_ENTRIES_IMM_MEM_TABLES]

@@ -79,7 +79,7 @@ impl<'a> IdentFile<'a> {
         Ok(Ident { cluster_id: self.number("cluster")?, store_id: self.number("store")? })
     }
 
-    /// The mark of a directory that this version can open as it is.
+    /// The stamp of a directory that this version can open as it is.
     pub fn stamp(&self) -> Result<Stamp, DirError> {
         // The format comes first, because another format may have other fields.
         let found = self.format()?;
@@ -111,7 +111,7 @@ pub(crate) fn identity(stamp: &Stamp) -> String {
     format!("cluster = {cluster_id}\nstore = {store_id}\nlineage = {lineage}\n")
 }
 
-/// Replaces the mark durably, and keeps the format.
+/// Replaces the stamp durably, and keeps the format.
 pub(crate) fn write_stamp(directory: &Path, stamp: &Stamp) -> Result<(), DirError> {
     let _rewriting = REWRITE.lock();
     let format = IdentFile::read(directory)?.map_or(Ok(BASE_FORMAT), |file| file.format())?;
@@ -149,7 +149,7 @@ pub fn is_rollback_forbidden(directory: &Path) -> Result<bool, DirError> {
     IdentFile::read(directory)?.map_or(Ok(false), |file| Ok(file.format()? > BASE_FORMAT))
 }
 
-/// The rest of the message of [`DirError::UnknownFormat`]. That variant cannot gain a field without
+/// The end of the message of [`DirError::UnknownFormat`]. That variant cannot gain a field without
 /// breaking its callers, so the writer's version is read here.
 pub(crate) fn explain_format(directory: &Path, found: u64) -> String {
     if found < BASE_FORMAT {

@@ -5,8 +5,9 @@
 //! It has **no WAL**. The raft log is the truth: every change here comes from a committed entry
 //! that is synced there, and the applied index of a region is written in the same batch as the
 //! changes. A crash loses the memtables. All families are flushed together ([atomic flush]), so the
-//! state after some prefix of the writes survives, and the log replays the rest. An entry may leave
-//! the log only when a [point](KvEngine::set_flush_watermark) that was set behind its effects is durable.
+//! state after some prefix of the writes survives, and the log replays the others. An entry may leave
+//! the log only when a [flush watermark](KvEngine::set_flush_watermark) that was set behind its
+//! effects is durable.
 //!
 //! [atomic flush]: https://github.com/facebook/rocksdb/wiki/Atomic-flush
 
@@ -35,9 +36,9 @@ use crate::snapshot::KvSnapshot;
 use crate::stamp::Stamp;
 use crate::statistics::EngineStatistics;
 
-/// The mark's key in the family `meta`. It sorts below every record about regions.
+/// The stamp's key in the family `meta`. It sorts below every record about regions.
 const STAMP: &[u8] = b"\0mark";
-/// The key in the family `meta` of the newest point in the order of the writes.
+/// The key in the family `meta` of the newest flush watermark.
 const FLUSH_WATERMARK: &[u8] = b"\0point";
 
 static WRITE_SECONDS: LazyLock<Histogram> =
@@ -151,7 +152,7 @@ impl KvEngine {
         Arc::strong_count(&self.shared)
     }
 
-    /// Whether the engine's data was found damaged.
+    /// Whether the engine's data was found corrupt.
     pub fn corruption_latch(&self) -> &CorruptionLatch {
         &self.shared.at.corruption_latch
     }
@@ -186,15 +187,15 @@ impl KvEngine {
         shared.db.get_cf_opt(family, key, &options).map_err(shared.at.error("a read"))
     }
 
-    /// Sets a point in the order of the writes. When the point is durable, all writes that returned
-    /// before this call are. Points ascend.
+    /// Sets a flush watermark: a position in the order of the writes. When it is durable, all
+    /// writes that returned before this call are. Flush watermarks ascend.
     pub fn set_flush_watermark(&self, number: u64) -> Result<(), EngineError> {
         let mut batch = KvBatch::new();
         batch.put(Cf::Meta, FLUSH_WATERMARK, &number.to_be_bytes());
         self.write(&batch)
     }
 
-    /// The newest point that a crash at this moment would leave, or 0. Reads the disk.
+    /// The newest flush watermark that a crash at this moment would leave, or 0. Reads the disk.
     pub fn durable_flush_watermark(&self) -> Result<u64, EngineError> {
         let stored = self.get_durable(Cf::Meta, FLUSH_WATERMARK)?;
         Ok(stored.and_then(|stored| stored.try_into().ok()).map_or(0, u64::from_be_bytes))
@@ -214,7 +215,7 @@ impl KvEngine {
         get_many(&self.shared, cf, keys, &ReadOptions::default())
     }
 
-    /// The mark of this part of a data directory.
+    /// The stamp of this part of a data directory.
     pub(crate) fn stamp(&self) -> Result<Option<Stamp>, EngineError> {
         Ok(self.get(Cf::Meta, STAMP)?.and_then(|stored| Stamp::decode(&stored)))
     }
@@ -226,7 +227,7 @@ impl KvEngine {
         self.write(&batch)
     }
 
-    /// Whether nothing but a mark was ever written.
+    /// Whether nothing but a stamp was ever written.
     pub(crate) fn is_blank(&self) -> Result<bool, EngineError> {
         let view = self.snapshot();
         for cf in Cf::ALL {

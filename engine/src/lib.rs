@@ -27,11 +27,12 @@
 //! return [`EngineError::Corruption`], which names the file. The engine also reports the corruption
 //! to its [`CorruptionLatch`], so that the store can be stopped.
 //!
-//! When their disk is full, the engines of a running store wait for room: see [`DiskFullPolicy`].
+//! When their disk is full, the engines of a running store wait for free space: see
+//! [`DiskFullPolicy`].
 //!
-//! [`DataDir`] is the folder on disk around them: locked by one process, and marked with the
+//! [`DataDir`] is the folder on disk around them: locked by one process, and stamped with the
 //! cluster and store that it belongs to. It opens the [`Engines`], and refuses parts that do not
-//! belong together: a store that has lost a part of its memory must not send messages. With
+//! belong together: a store that has lost a part of its durable state must not send messages. With
 //! [`Environment::Memory`] the same engines run without a disk, for simulations of whole clusters
 //! with crashes.
 

@@ -57,7 +57,7 @@ impl Location {
         EngineError::Corruption { engine: self.engine, dir: self.dir.clone(), action, reason }
     }
 
-    /// Does what needs room on the disk, again and again until it finds some.
+    /// Runs an operation that needs disk space, and retries it while the disk is full.
     pub fn retry_on_disk_full<T>(
         &self,
         mut attempt: impl FnMut() -> Result<T, EngineError>,

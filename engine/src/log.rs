@@ -11,10 +11,10 @@
 //!
 //! | key                          | value                                      |
 //! |------------------------------|--------------------------------------------|
-//! | `01`                         | the mark of the data directory             |
+//! | `01`                         | the stamp of the data directory            |
 //! | `02` group (8 bytes)         | the group's raft state                     |
 //! | `03` group, index (8 bytes)  | the entry                                  |
-//! | `04` number (8 bytes)        | a note of the store's journal              |
+//! | `04` number (8 bytes)        | a record of the store's journal            |
 //!
 //! The first nine bytes of a key are its group's, in each kind. The memtable remembers where it put
 //! the last key with such a beginning, and the next one comes right behind: what an append costs
@@ -60,7 +60,7 @@ const STATE: u8 = 0x02;
 const ENTRY: u8 = 0x03;
 const JOURNAL: u8 = 0x04;
 
-/// A kind and one number: a group's, or a note's.
+/// A kind and one number: a group's, or a journal record's.
 const NUMBER_KEY_BYTES: usize = 1 + 8;
 const ENTRY_KEY_BYTES: usize = 1 + 8 + 8;
 const _: () = assert!(LOG_PREFIX_BYTES == NUMBER_KEY_BYTES, "insert hints go by kind and number");
@@ -140,8 +140,8 @@ impl Drop for LogShared {
     }
 }
 
-/// The last sequence number in the SST files of the log in `dir`, and the mark there. Changes nothing.
-/// `without_wal` is any directory that has no WAL files.
+/// The last sequence number in the SST files of the log in `dir`, and the stamp there. Changes
+/// nothing. `without_wal` is any directory that has no WAL files.
 pub(crate) fn flushed_state(
     dir: &Path,
     without_wal: &Path,
@@ -174,7 +174,7 @@ impl LogShared {
         self.db.raw_iterator_cf_opt(self.family(), options)
     }
 
-    /// Writes and syncs what `batch` returns, which is asked again if there was no room for it.
+    /// Writes and syncs what `batch` returns, which is asked again after a full disk.
     fn write_synced(&self, batch: impl Fn() -> WriteBatch) -> Result<(), EngineError> {
         let mut options = WriteOptions::default();
         options.set_sync(true);
@@ -354,9 +354,9 @@ impl LogEngine {
         self.numbered(STATE, "the reading of states", visit)
     }
 
-    /// Calls `visit` with every note of the journal, in the order of their numbers.
+    /// Calls `visit` with every record of the journal, in the order of their numbers.
     pub fn journal_records(&self, visit: impl FnMut(u64, &[u8])) -> Result<(), EngineError> {
-        self.numbered(JOURNAL, "the reading of notes", visit)
+        self.numbered(JOURNAL, "the reading of journal records", visit)
     }
 
     fn numbered(
@@ -378,8 +378,8 @@ impl LogEngine {
         self.check(&iter)
     }
 
-    /// Drops the notes `[from, to)`. The deletion is not synced: after a crash the notes may be
-    /// back.
+    /// Drops the journal records `[from, to)`. The deletion is not synced: after a crash the
+    /// journal records may be back.
     pub fn delete_journal_records(&self, from: u64, to: u64) -> Result<(), EngineError> {
         let mut batch = LogBatch::new();
         batch.delete_numbers(from, to, journal_key);
@@ -396,7 +396,7 @@ impl LogEngine {
         Arc::strong_count(&self.shared)
     }
 
-    /// Whether the log's data was found damaged.
+    /// Whether the log's data was found corrupt.
     pub fn corruption_latch(&self) -> &CorruptionLatch {
         &self.shared.at.corruption_latch
     }
@@ -424,8 +424,8 @@ impl LogEngine {
         *self.shared.watermark.write() = Some(watermark);
     }
 
-    /// The mark of this part of a data directory.
-    /// What the directory's last start noted here; `None` if the engine belongs to no directory.
+    /// The stamp that the directory's last start wrote here; `None` if the engine belongs to no
+    /// directory.
     pub fn stamp(&self) -> Result<Option<Stamp>, EngineError> {
         Ok(self.get(&[STAMP])?.and_then(|stored| Stamp::decode(&stored)))
     }
@@ -438,7 +438,7 @@ impl LogEngine {
         self.write(&batch)
     }
 
-    /// Whether nothing but a mark was ever written.
+    /// Whether nothing but a stamp was ever written.
     pub(crate) fn is_blank(&self) -> Result<bool, EngineError> {
         let mut iter = self.shared.iter(&[STAMP + 1], &[u8::MAX]);
         iter.seek_to_first();
@@ -541,7 +541,7 @@ impl LogBatch {
         }
     }
 
-    /// Writes a note of the store's journal. Numbers ascend, and none is used twice.
+    /// Writes a record of the store's journal. Numbers ascend, and none is used twice.
     pub fn put_journal_record(&mut self, number: u64, record: &[u8]) {
         self.0.put(FAMILY, &journal_key(number), record);
     }

@@ -135,8 +135,8 @@ impl Migration {
             .map_err(self.failed("staging a record"))
     }
 
-    /// Marks the converted engines, closes them, and makes all that is staged durable. `lineage` is
-    /// drawn at random.
+    /// Stamps the converted engines, closes them, and makes all that is staged durable. `lineage`
+    /// is drawn at random.
     ///
     /// # Errors
     /// When the disk fails.

@@ -1,4 +1,5 @@
-//! A data directory's two engines, opened only if they belong together.
+//! The opening and stamping of a data directory's two engines. They open only if they belong
+//! together.
 
 use std::path::PathBuf;
 
@@ -17,8 +18,8 @@ pub struct Engines {
 }
 
 impl DataDir {
-    /// Opens both engines. In a directory that was used, both engines must carry its mark. In a new
-    /// directory, both must be blank.
+    /// Opens both engines. In a directory that was used, both engines must carry its stamp. In a
+    /// new directory, both must be blank.
     ///
     /// # Errors
     /// When an engine does not open, when a part is new, older than the others, or another
@@ -34,7 +35,7 @@ impl DataDir {
                 whole.map_err(|(part, mismatch)| self.incomplete(ident.owner, part, mismatch))?;
             }
             None => {
-                // A first use that a crash interrupted left a mark of no generation.
+                // A first use that a crash interrupted left a stamp of no generation.
                 let used = |stamp: Option<Stamp>| stamp.is_some_and(|stamp| stamp.generation > 0);
                 let parts: [(PathBuf, bool); 2] = [
                     (self.kv(), used(kv.stamp()?) || !kv.is_blank()?),
@@ -48,7 +49,7 @@ impl DataDir {
         Ok(Engines { kv, log })
     }
 
-    /// Makes `owner` the directory's owner, for good. `lineage` is drawn at random.
+    /// Makes `owner` the directory's owner, permanently. `lineage` is drawn at random.
     ///
     /// # Errors
     /// When the disk fails, or the directory is another owner's.
@@ -84,7 +85,7 @@ impl DataDir {
         Ok(next)
     }
 
-    /// Writes the marks in the order that [`crate::stamp`] requires.
+    /// Writes the stamps in the order that [`crate::stamp`] requires.
     fn stamp_all(&mut self, stamp: Stamp, engines: &Engines) -> Result<(), DirError> {
         let Stamp { lineage, generation, .. } = stamp;
         let slot = Slot { lineage, generation, sequence: engines.log.sequence() };
@@ -100,7 +101,7 @@ impl DataDir {
 impl KvEngine {
     /// Records how far the log has come, so that an older copy of the log is detected. The record
     /// is durable with the next [`persist`](Self::persist). Engines without a directory have no
-    /// mark and need none. Returns whether there was anything to record.
+    /// stamp and need none. Returns whether there was anything to record.
     ///
     /// # Errors
     /// When the disk fails.

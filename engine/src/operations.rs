@@ -1,4 +1,4 @@
-//! The changes that a batch collects, before RocksDB sees them.
+//! The operations of a write batch, held as plain data before RocksDB sees them.
 //!
 //! RocksDB's own batch needs the open engine to name a column family. A batch of ours is plain
 //! data, so it can be built, merged and reused anywhere. This costs one more copy of the bytes,

@@ -1,4 +1,4 @@
-//! How the two RocksDB instances of a store are tuned, in one place.
+//! The tuning of the two RocksDB instances of a store.
 //!
 //! The block cache is shared by both, because a node has one memory. The `kv`
 //! instance is tuned for mixed reads and writes of small values. The `log`

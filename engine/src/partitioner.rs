@@ -1,4 +1,4 @@
-//! Where the files of the last level begin.
+//! The SST partitioner, which begins the files of the last level at region boundaries.
 //!
 //! A region comes to a store as files. They land at the last level, where they stay, if no file there
 //! reaches over their keys. But between two regions of a store there are often others, which it does not
@@ -57,7 +57,7 @@ impl Regions {
     }
 }
 
-/// A compaction that is under way. Its keys ascend.
+/// A compaction that is in flight. Its keys ascend.
 struct Compaction {
     /// Who is yet to be asked where regions begin, between the smallest and the largest key. RocksDB makes a
     /// partitioner while it holds the lock that every reader needs. Whoever knows the regions may read

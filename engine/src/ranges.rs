@@ -1,4 +1,5 @@
-//! How much data a range holds, and where to cut it.
+//! Size estimates and split keys of a range. Estimates read indexes; split keys come from a full
+//! scan.
 
 use std::ffi::c_char;
 use std::ptr;
@@ -12,8 +13,8 @@ use crate::kv::KvEngine;
 use crate::location::Location;
 use crate::operations::KEYS_END;
 
-/// The most chunks per family that the cuts are chosen from. So the parts
-/// differ by at most about `2 / MAX_CHUNKS` of the whole.
+/// The most chunks per family that split keys are chosen from. So the parts differ by at most about
+/// `2 / MAX_CHUNKS` of the whole.
 const MAX_CHUNKS: usize = 4096;
 
 /// About the bytes that `[start, end)` takes in one family, memtables included.
@@ -112,9 +113,9 @@ impl KvEngine {
     }
 }
 
-/// How the data of a range is spread over its keys, to find out where to cut it.
+/// How the data of a range is spread over its keys, to find out where to split it.
 ///
-/// The keys of a cut are as stored. Where stored keys have a suffix that must not be part of a cut,
+/// Split keys are as stored. Where stored keys have a suffix that must not be part of a split key,
 /// the caller removes the suffix.
 pub struct SizeDistribution {
     start: Vec<u8>,
@@ -129,8 +130,8 @@ impl SizeDistribution {
         self.bytes
     }
 
-    /// Up to `parts - 1` keys, ascending and strictly inside the range, that cut the data into about
-    /// equal parts. The result is shorter where single pairs are too large to be cut.
+    /// Up to `parts - 1` keys, ascending and strictly inside the range, that split the data into
+    /// about equal parts. The result is shorter where single pairs are too large to be split.
     pub fn split_keys_by_count(&self, parts: u32) -> Vec<Vec<u8>> {
         let (total, parts) = (u128::from(self.bytes), u128::from(parts.max(1)));
         self.split_keys(parts - 1, |part| (part * total).div_ceil(parts))
@@ -143,7 +144,7 @@ impl SizeDistribution {
         self.split_keys(count, |part| part * bytes)
     }
 
-    /// Cuts where the parts end, which are counted from 1.
+    /// The keys at which the parts end, which are counted from 1.
     fn split_keys(&self, count: u128, end_of: impl Fn(u128) -> u128) -> Vec<Vec<u8>> {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         let mut before: u128 = 0;
@@ -172,8 +173,8 @@ struct Chunk {
     bytes: u64,
 }
 
-/// Cuts a stream of pairs into chunks of about equal size without knowing the
-/// stream's length. When there are too many chunks, neighbours are joined.
+/// Groups a stream of pairs into chunks of about equal size without knowing the stream's length.
+/// When there are too many chunks, neighbours are joined.
 #[derive(Default)]
 struct Sampler {
     chunks: Vec<Chunk>,

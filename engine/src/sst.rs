@@ -1,4 +1,4 @@
-//! Building SST files beside an engine, which then ingests them whole.
+//! The builder of SST files, which are written beside an engine and then ingested whole.
 //!
 //! A region's snapshot arrives as sorted pairs. Writing them to a file of the
 //! engine's own format and ingesting the file costs neither memtable nor

@@ -1,9 +1,9 @@
-//! Whether the parts of a data directory belong together.
+//! Directory stamps, which show whether the parts of a data directory belong together.
 //!
 //! `IDENT`, `kv/` and `log/` may lie on different disks, and be lost, restored from a copy or
-//! exchanged one by one. A store that went on with only a part of its memory would break its
-//! promises: votes and acknowledged writes. So each part carries a mark. The mark holds the owner,
-//! a number drawn when the directory was first used, and the **generation**: how often the
+//! exchanged one by one. A store that went on with only a part of its durable state would break its
+//! promises: votes and acknowledged writes. So each part carries a stamp. The stamp holds the
+//! owner, a number drawn when the directory was first used, and the **generation**: how often the
 //! directory was started. A start writes the next generation
 //!
 //! ```text
@@ -15,12 +15,12 @@
 //! records how far the log had come when `kv/` was last made durable ([`Stamp::log_sequence`]). A
 //! log that ends before that is an old copy, too.
 //!
-//! No mark can show that a copy of the whole directory was put back. Only placement and the other
+//! No stamp can show that a copy of the whole directory was put back. Only placement and the other
 //! replicas, which remember the store, can find that out.
 
 use bytes::{Buf, BufMut};
 
-/// The first byte of a stored mark.
+/// The first byte of a stored stamp.
 const FORMAT: u8 = 1;
 const BYTES: usize = 1 + 5 * 8;
 
@@ -41,7 +41,7 @@ pub struct Stamp {
     pub lineage: u64,
     /// How often the directory was started.
     pub generation: u64,
-    /// The log's sequence number when the mark was written. The log reached at least this number.
+    /// The log's sequence number when the stamp was written. The log reached at least this number.
     pub log_sequence: u64,
 }
 
@@ -61,7 +61,7 @@ impl Stamp {
         out
     }
 
-    /// Returns `None` for bytes that are no mark of this version.
+    /// Returns `None` for bytes that are no stamp of this version.
     pub(crate) fn decode(mut stored: &[u8]) -> Option<Stamp> {
         if stored.len() != BYTES || stored.get_u8() != FORMAT {
             return None;
@@ -81,9 +81,9 @@ impl Stamp {
 pub enum StampMismatch {
     /// The part holds nothing of the owner's: it was made anew.
     New,
-    /// The part is from an earlier start than the rest.
+    /// The part is from an earlier start than the others.
     Older { generation: u64, newest: u64 },
-    /// The log ends before a sequence number that a mark has recorded of it.
+    /// The log ends before a sequence number that a stamp has recorded of it.
     Behind { sequence: u64, seen: u64 },
     /// The part was taken from another directory.
     Foreign { owner: Ident },
@@ -97,7 +97,7 @@ pub enum Part {
     Log,
 }
 
-/// Checks that three marks belong to one directory, and that no part is old. `sequence` is the
+/// Checks that three stamps belong to one directory, and that no part is old. `sequence` is the
 /// log's own.
 pub(crate) fn check(
     ident: &Stamp,

@@ -1,4 +1,4 @@
-//! An engine's statistics, for metrics and for the store's report.
+//! An engine's statistics, for metrics and for the store's heartbeat.
 
 use rocksdb::{AsColumnFamilyRef, DB, properties};
 
@@ -25,7 +25,7 @@ impl EngineStatistics {
         let property = |family: &F, name| {
             db.property_int_value_cf(family, name)
                 .map(Option::unwrap_or_default)
-                .map_err(at.error("a look at its statistics"))
+                .map_err(at.error("a query of its statistics"))
         };
         let mut statistics = EngineStatistics::default();
         for &family in families {

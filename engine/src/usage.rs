@@ -1,4 +1,4 @@
-//! How many keys a range holds, and how much of its space holds none.
+//! Space usage of a range: its number of keys, and the bytes that hold no live pair.
 //!
 //! RocksDB schedules compactions by the sizes of its levels and by the share of deletions in a file.
 //! Neither notices a few deletions of large values, a deleted range, or small values that replace large

@@ -1,4 +1,4 @@
-//! Reads the log's WAL files before RocksDB recovers them.
+//! The WAL scanner, which reads the log's WAL files before RocksDB recovers them.
 //!
 //! RocksDB's recovery cannot be the judge of a WAL. It takes a corrupt length in the last block for
 //! the end of the file, replays a file whose predecessor is missing, refuses a torn record that was
@@ -27,7 +27,7 @@ use crate::stamp::Stamp;
 const BLOCK_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 7;
 const BATCH_HEADER_BYTES: usize = 12;
-/// How much of a batch is looked at: enough for one that holds the directory's mark.
+/// How much of a batch is read: enough for one that holds the directory's stamp.
 const BATCH_PREFIX_BYTES: usize = 64;
 /// A file that ends in so many zeros was extended by a write whose data did not reach the disk.
 const MIN_UNWRITTEN_BYTES: usize = 32;
@@ -45,7 +45,7 @@ const PUT: u8 = 1;
 pub(crate) struct Scan {
     /// The last sequence number before the first gap or flaw.
     pub end: u64,
-    /// The last mark of the directory up to there.
+    /// The last stamp of the directory up to there.
     pub stamp: Option<Stamp>,
     pub tail: Tail,
     /// RocksDB always leaves at least one file.
@@ -57,7 +57,7 @@ pub(crate) struct Scan {
 /// What lies behind the intact prefix.
 #[derive(Debug)]
 pub(crate) enum Tail {
-    /// Nothing, or a batch that is cut short or ends in zeros.
+    /// Nothing, or a batch that is truncated or ends in zeros.
     Torn,
     /// Writes that a power loss tore, or corrupt last ones: the bytes do not say which.
     Ambiguous(Position),
@@ -184,7 +184,8 @@ struct Fragment<'a> {
 }
 
 impl Fragment<'_> {
-    /// The fragment at `at`, or in the next block if this one has no room for a header. Unverified.
+    /// The fragment at `at`, or in the next block if this one is too short for a header.
+    /// Unverified.
     fn locate(data: &[u8], at: usize) -> Result<Fragment<'_>, Flaw> {
         let left = BLOCK_BYTES - at % BLOCK_BYTES;
         let (at, left) =
@@ -246,7 +247,7 @@ impl Batch {
         self.changes.first() == Some(&PUT)
     }
 
-    /// The directory's mark, which is always written alone.
+    /// The directory's stamp, which is always written alone.
     fn stamp(&self) -> Option<Stamp> {
         match self.changes.as_slice() {
             [PUT, 1, STAMP, _length, value @ ..] => Stamp::decode(value),

@@ -1,5 +1,6 @@
-//! Every request passes here, so that its client gets boundaries that it can decode, and an answer for the
-//! boundaries that it knows. The rules are in `esker_rpc::boundaries`.
+//! Boundary rounding for requests and responses. Every request passes here, so that its client gets
+//! boundaries that it can decode, and a response for the boundaries that it knows. The rules are in
+//! `esker_rpc::boundaries`.
 
 use std::future::ready;
 
@@ -77,7 +78,7 @@ impl Storage {
     }
 }
 
-/// Tells a raw client the region as it is stored.
+/// Returns to a raw client the region as it is stored.
 fn epoch_not_match(request: &Request, region: &Region, caller: &Caller) -> ResponseFuture {
     let error = RequestError::EpochNotMatch { region: region.id, current: vec![region.clone()] };
     refuse(request, &error, caller)

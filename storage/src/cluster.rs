@@ -1,12 +1,12 @@
-//! What a store needs of the rest of its cluster to answer requests.
+//! The interface to placement and to other stores, which a store needs to serve requests.
 
 use esker_model::{NewRegion, Region, StoreId, Timestamp};
 use esker_rpc::proto::kvrpcpb::{CheckTxnStatusRequest, CheckTxnStatusResponse, LockInfo};
 use esker_rpc::service::{Reply, Request};
 use futures_util::future::BoxFuture;
 
-/// The answer of placement or of another store, or why there is none. It may take any time: the caller
-/// sets the limit.
+/// The response of placement or of another store, or why there is none. It may take any time: the
+/// caller sets the limit.
 pub type ClusterFuture<'a, T> = BoxFuture<'a, Result<T, String>>;
 
 /// The placement driver and the other stores.

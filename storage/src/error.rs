@@ -1,14 +1,14 @@
-//! Why a request was not carried out, and how its client learns of that.
+//! The errors of requests, and their mapping to responses.
 //!
-//! Every failure is a [`StorageError`], and becomes an answer in one place. A failure that concerns
-//! the region becomes a region error, which clients act on. A fault of the request itself becomes a
-//! message for the user.
+//! Every failure is a [`StorageError`], and becomes a response in one place. A failure that
+//! concerns the region becomes a region error, which clients act on. A fault of the request itself
+//! becomes a message for the user.
 //!
 //! An error goes where every client looks for one:
 //!
 //! | response | who ignores its `error` | so a failure is |
 //! |---|---|---|
-//! | `KvCheckSecondaryLocks` | client-go, which takes the empty rest for "rolled back" | a final region error |
+//! | `KvCheckSecondaryLocks` | client-go, which takes the otherwise empty response for "rolled back" | a final region error |
 //! | `RawChecksum` | client-go, which takes it for an empty region | a final region error |
 //! | `KvScan`, `KvBatchGet` | `tikv-client` and client-java | also in a pair |
 //! | raw scans and `RawBatchGet` | it has none, and clients take a pair with an error for data | a status |
@@ -40,7 +40,7 @@ pub enum StorageError {
     Refused(String),
     /// The request is for another cluster, which perhaps had this address before.
     OtherCluster { asked: u64, here: u64 },
-    /// There is no room for the answer, because clients do not take theirs.
+    /// The response quota is exhausted, because clients do not read their responses.
     QuotaExceeded,
     /// The engine cannot read data that it should hold.
     Engine(EngineError),
@@ -101,7 +101,7 @@ pub(crate) fn abort(why: String) -> KeyError {
     KeyError { abort: why, ..KeyError::default() }
 }
 
-/// What a client gets instead of an answer.
+/// What a client gets instead of a response.
 enum Refusal {
     /// Inside the response, where the client's region logic acts on it.
     Region(Box<errorpb::Error>),
@@ -132,8 +132,8 @@ impl Refusal {
                 let reason = QuotaExhausted.to_string();
                 Refusal::Region(Box::new(RequestError::ServerIsBusy { reason }.to_proto()))
             }
-            // The store has begun to hand its regions over, and another replica has the data. So
-            // the client is sent there, as when a store stops.
+            // The store has begun to shed its leaders, and another replica has the data. So the
+            // client is sent there, as when a store stops.
             StorageError::Engine(error) if error.is_corruption() => {
                 let (store, region) = (storage.shared.store.store_id(), RegionId(0));
                 Refusal::Region(Box::new(RequestError::Stopped { store, region }.to_proto()))
@@ -301,7 +301,7 @@ fn both(error: Box<KeyError>) -> (Vec<KvPair>, Option<Box<KeyError>>) {
     (vec![KvPair { key, error: Some(error.clone()), ..KvPair::default() }], Some(error))
 }
 
-/// The answer. A failure is put into the response where the response has a place for it.
+/// The response. A failure is put into the response where the response has a place for it.
 pub(crate) fn into_response<R: Refusable>(
     storage: &Storage,
     result: Result<R, StorageError>,
@@ -321,8 +321,8 @@ pub(crate) fn into_response<R: Refusable>(
     Ok(response)
 }
 
-/// The answer to a scan for a client that ignores region errors. The client gets a status in their
-/// place.
+/// The response to a scan for a client that ignores region errors. The client gets a status in
+/// their place.
 pub(crate) fn apply_scan_quirk(
     result: Result<RawScanResponse, Status>,
     quirk: ScanQuirk,

@@ -1,9 +1,9 @@
-//! Under which key a client's key is stored.
+//! Key layouts: the mapping between a client's keys and stored keys.
 //!
 //! Clients of API version 2 ask placement for the memcomparable form of a key, and expect the
 //! bounds of regions in that form. But the keys in their requests are plain. So their keys are
-//! stored in memcomparable form, and decoded for answers. Clients of version 1 see keys and bounds
-//! as they are stored. The keys of transactions are in memcomparable form in both versions.
+//! stored in memcomparable form, and decoded for responses. Clients of version 1 see keys and
+//! bounds as they are stored. The keys of transactions are in memcomparable form in both versions.
 
 use std::borrow::Cow;
 
@@ -50,8 +50,8 @@ impl KeyLayout {
         }
     }
 
-    /// A client's range, cut off at the stored end of its region if it goes no further than the rounded end.
-    /// No key of this layout lies between the two.
+    /// A client's range, clipped at the stored end of its region if it goes no further than the
+    /// rounded end. No key of this layout lies between the two.
     pub fn clip(self, range: KeyRange, region: &Region) -> KeyRange {
         match (self, range.end(), region.range.end()) {
             (KeyLayout::Memcomparable, Some(asked), Some(end))

@@ -1,4 +1,4 @@
-//! What a request means on a region.
+//! The request layer of a store: raw and transactional requests, carried out on its regions.
 //!
 //! A request flows in as a wire type, through the one entrance, [`StoreService`]. It becomes reads
 //! of one view of a region, or one atomic write to it. The reply flows out. Nothing here knows a
@@ -8,10 +8,10 @@
 //! |---|---|
 //! | [`raw`] | requests on raw keys: one function for each, with its meaning |
 //! | `txn` | requests of transactions: locks, versions, waits, closed timestamps, garbage collection |
-//! | `sweep` | walks in the background that remove what nobody can read |
+//! | `sweep` | background scans that remove what nobody can read |
 //! | [`cluster`] | what a store needs of placement and of other stores |
-//! | [`reads`] | where and when reads go on that take long or return much |
-//! | [`split`] | the request to cut a region |
+//! | [`reads`] | time slices, threads and response quota for reads that take long or return much |
+//! | [`split`] | the request to split a region |
 //! | `boundaries`, `relay` | requests and replies of clients that know a region by rounded boundaries |
 //! | [`keys`] | under which key a client's key is stored |
 //! | [`target`] | which region a request is for, and what its client knows of that region |
@@ -49,7 +49,7 @@ use raw::ttl::ExpiryTracker;
 use reads::Reads;
 use txn::{Transactions, commands};
 
-/// Answers the requests to a store from its regions. Cheap to clone, which every request does.
+/// Serves the requests to a store from its regions. Cheap to clone, which every request does.
 #[derive(Clone)]
 pub struct Storage {
     shared: Arc<Shared>,
@@ -67,7 +67,7 @@ struct Shared {
 }
 
 impl Storage {
-    /// Answers the requests to `store`, which belongs to this cluster. The caller runs its
+    /// Serves the requests to `store`, which belongs to this cluster. The caller runs its
     /// [`run_background_tasks`](Self::run_background_tasks).
     pub fn new(
         store: StoreHandle,
@@ -113,7 +113,7 @@ impl Storage {
         } else {
             self.shared.cluster.call_store(store, request.into()).await?
         };
-        P::response(reply).ok_or_else(|| format!("store {store} answered another request"))
+        P::response(reply).ok_or_else(|| format!("store {store} responded to another request"))
     }
 
     /// The same on no other thread than that of its caller, whatever a request reads.
@@ -134,7 +134,7 @@ impl Storage {
         self.shared.store.clock().wall_s()
     }
 
-    /// Answers a request that is served here; `None` for any other.
+    /// Dispatches a request that is served here; `None` for any other.
     fn dispatch(self, request: Request, caller: Caller) -> Option<ResponseFuture> {
         macro_rules! reply {
             ($variant:ident, $result:expr) => {{
@@ -145,7 +145,7 @@ impl Storage {
                 })
             }};
         }
-        // For what may return much: the response comes with the room that it takes.
+        // For what may return much: the response comes with its memory permit.
         macro_rules! large_reply {
             ($variant:ident, $result:expr) => {{
                 Box::pin(async move {
@@ -264,7 +264,7 @@ impl Storage {
     }
 }
 
-/// An answer, and the room that it takes.
+/// Separates a result from its memory permit.
 fn split_permit<T>(
     result: Result<(T, ResponsePermit), StorageError>,
 ) -> (Result<T, StorageError>, ResponsePermit) {

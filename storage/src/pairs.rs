@@ -1,4 +1,4 @@
-//! The pairs of an answer that may become large.
+//! The buffer for the pairs of a response that may become large.
 
 use bytes::{Bytes, BytesMut};
 use esker_rpc::proto::kvrpcpb::{KeyError, KvPair};
@@ -38,7 +38,7 @@ impl Pairs {
         self.pairs.push_mut(KvPair { key, value, ..KvPair::default() })
     }
 
-    /// Adds a key that cannot be read, if there is room for the reason.
+    /// Adds a key that cannot be read, if the response quota has bytes for the reason.
     pub fn push_error(
         &mut self,
         slice: &mut TimeSlice,

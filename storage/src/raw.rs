@@ -65,7 +65,7 @@ fn malformed(error: MalformedRawValue, key: &[u8]) -> StorageError {
     StorageError::Corrupt(format!("value of key {}: {error}", display_key(key)))
 }
 
-/// A key's value, and the time at which it was found to be alive, in seconds: a second look at the
+/// A key's value, and the time at which it was found to be alive, in seconds: a second read of the
 /// clock might find it expired.
 async fn found(
     storage: &Storage,
@@ -115,7 +115,7 @@ fn expires_at(now_s: u64, ttl: u64) -> Option<u64> {
     (ttl != 0).then(|| now_s.saturating_add(ttl))
 }
 
-/// What an answer with this value alone takes of the room for answers.
+/// The bytes of response quota that a response with this value alone takes.
 fn quota_bytes(value: &Bytes) -> usize {
     Some(value.len()).filter(|size| *size > SMALL_VALUE_BYTES).unwrap_or(0)
 }
@@ -143,7 +143,7 @@ pub(crate) async fn get(
         if larger.try_reserve(size) {
             return Ok((response, larger.finish(size)));
         }
-        // The value takes no room while its request waits for some.
+        // The value holds no quota while its request waits for some.
         drop(response);
         larger.wait_for(size, size).await?;
         reservation = Some(larger);
@@ -293,8 +293,8 @@ pub(crate) async fn compare_and_swap(
     let target = storage.target(request.context.as_ref())?;
     let cf = writable_family(storage, &request.cf).await?;
     let expected = (!request.previous_not_exist).then_some(request.previous_value);
-    // The answer to a swap that takes place has the expected value. A write cannot be taken back, so
-    // there is room for that before.
+    // The response to a swap that takes place has the expected value. A write cannot be taken back,
+    // so its quota is reserved before.
     let mut reservation = storage.reserve_response(caller.connection);
     let size = expected.as_ref().map_or(0, quota_bytes);
     if !reservation.try_reserve(size) {
@@ -315,7 +315,7 @@ pub(crate) async fn compare_and_swap(
         now_s,
     };
     let result = write(storage, target, vec![Mutation::CompareAndSwap(swap)], registration).await?;
-    let swap = result.swap.expect("a compare-and-swap answers with its result");
+    let swap = result.swap.expect("a compare-and-swap returns its result");
     record_expiry(storage, target, expires_at.filter(|_| swap.swapped));
     let previous = swap.previous.map(|previous| previous.value);
     let size = previous.as_ref().map_or(0, quota_bytes);

@@ -1,15 +1,15 @@
-//! Reads that may take long or return much: scans, gets of many keys, checksums.
+//! The executor of reads that may take long or return much: scans, gets of many keys, checksums.
 //!
-//! Such a read is a `Read`, which goes on in turns. The first turn is a short one on the thread of
-//! the caller, and most reads need no other. The thread serves other clients, too, and heartbeats.
-//! So what is not done then goes on in turns of [`TIME_SLICE`] on threads for blocking work, of which the
-//! reads share a few. Between two turns it waits in line behind the others. Reads that have just come
-//! there have threads of their own, so that a scan of some thousand pairs is not held up by those of
-//! whole regions.
+//! Such a read is a `Read`, which goes on in time slices. The first time slice is a short one on
+//! the thread of the caller, and most reads need no other. The thread serves other clients, too,
+//! and heartbeats. So what is not done then goes on in time slices of [`TIME_SLICE`] on threads for
+//! blocking work, of which the reads share a few. Between two time slices it waits in line behind
+//! the others. Reads that have just come there have threads of their own, so that a scan of some
+//! thousand pairs is not held up by those of whole regions.
 //!
-//! Each turn watches two things: the time, and the room that the answer takes (see
-//! [`esker_rpc::admission::responses`]). A read that finds no more room is dropped, with its view of the data, and
-//! begins again when there is room for an answer that is several times as large.
+//! Each time slice watches two things: the time, and the memory quota that the response takes (see
+//! [`esker_rpc::admission::responses`]). A read that exhausts the quota is dropped, with its view
+//! of the data, and begins again when there is quota for a response that is several times as large.
 
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ use tokio::time::timeout;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// An answer of many small pairs is mostly this.
+/// A response of many small pairs is mostly this.
 const _: () = assert!(size_of::<KvPair>() <= 96);
 
 /// How long a read may keep the thread on which it begins.
@@ -41,29 +41,29 @@ const FIRST_TIME_SLICE: Duration = Duration::from_millis(1);
 /// How long a read that takes long goes on before others get its thread.
 pub const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// A turn that is not over after this long stands before very many deleted pairs, which is one step
-/// of the engine. Others get another thread then.
+/// A time slice that is not over after this long stands before very many deleted pairs, which is
+/// one step of the engine. Others get another thread then.
 const STUCK_AFTER: Duration = Duration::from_millis(50);
 
-/// Turns that may be stuck so at the same time. Further ones hold up the reads behind them.
+/// Time slices that may be stuck so at the same time. Further ones hold up the reads behind them.
 pub const MAX_STUCK_READS: usize = 16;
 
-/// Reads that take long and are under way at the same time. Each keeps a view of the engine.
+/// Reads that take long and are in flight at the same time. Each keeps a view of the engine.
 pub const MAX_LONG_READS: usize = 256;
 
 /// Reads that wait to be among them, without a view. A further one is refused at once.
 pub const MAX_WAITING_READS: usize = 1 << 10;
 
-/// Surveys of whole regions, for operators, at the same time. Others wait.
+/// Scans of whole regions, for operators, at the same time. Others wait.
 pub const MAX_REGION_SCANS: usize = 2;
 
-/// An answer that has outgrown its room waits for room for one that is so many times as large. Were it
-/// less, many large answers at once would outgrow their room again and again, and none would be
-/// finished. Were it always room for the largest answer, those of a few megabytes would wait for each
-/// other.
+/// A response that has outgrown its reservation waits for quota for one that is so many times as
+/// large. Were it less, many large responses at once would outgrow their reservations again and
+/// again, and none would be finished. Were it always quota for the largest response, those of a few
+/// megabytes would wait for each other.
 const RESPONSE_GROWTH_FACTOR: usize = 16;
 
-/// Bytes that are read between two looks at the clock. A pair counts as a kilobyte more.
+/// Bytes that are read between two checks of the clock. A pair counts as a kilobyte more.
 const CLOCK_CHECK_BYTES: usize = 64 << 10;
 
 /// What an operator may set.
@@ -71,7 +71,8 @@ const CLOCK_CHECK_BYTES: usize = 64 << 10;
 pub struct ReadLimits {
     /// Threads for reads that take long. As many again are for those that have just come there.
     pub threads: usize,
-    /// Bytes of answers that clients have not taken. One answer may have about two thirds of them.
+    /// Bytes of responses that clients have not taken. One response may have about two thirds of
+    /// them.
     pub response_bytes: usize,
 }
 
@@ -86,7 +87,7 @@ pub(crate) struct Reads {
     quota: Arc<ResponseQuota>,
     in_flight: Arc<Semaphore>,
     waiting: Semaphore,
-    /// Threads for the first turn on such a thread, and for all later ones.
+    /// Threads for the first time slice on such a thread, and for all later ones.
     first: Semaphore,
     later: Semaphore,
     stuck: Semaphore,
@@ -106,7 +107,7 @@ impl Reads {
         })
     }
 
-    /// A place among the reads that take long.
+    /// A permit for one of the reads that take long.
     ///
     /// # Errors
     /// When there is none within the time that a client is let wait.
@@ -131,18 +132,18 @@ pub(crate) trait Read: Send + 'static {
     /// Whether the read begins on the thread of its caller, because it may well be short.
     const MAY_BE_SHORT: bool = true;
 
-    /// Goes on until the read is done, or until its turn is over: then this returns `None`.
+    /// Goes on until the read is done, or until its time slice is over: then this returns `None`.
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Self::Output>, StorageError>;
 }
 
 /// What a read may do before others have theirs.
 pub(crate) struct TimeSlice {
     reservation: Reservation,
-    /// Bytes of the answer so far.
+    /// Bytes of the response so far.
     response_bytes: usize,
-    /// The end of the turn; `None` for a read that nobody has to wait for.
+    /// The end of the time slice; `None` for a read that nobody has to wait for.
     until: Option<Instant>,
-    /// Bytes since the last look at the clock.
+    /// Bytes since the last check of the clock.
     unchecked_bytes: usize,
     manner: ScanMode,
     /// Pairs that were passed over because their time to live was over.
@@ -161,12 +162,13 @@ impl TimeSlice {
         self.manner = manner;
     }
 
-    /// How ranges are to be read in this turn.
+    /// How ranges are to be read in this time slice.
     pub fn manner(&self) -> ScanMode {
         self.manner
     }
 
-    /// To be asked between two steps. `bytes` is what the last of them read.
+    /// Counts the `bytes` of a step, and returns whether the time slice is used up. To be called
+    /// between two steps.
     pub fn charge(&mut self, bytes: usize) -> bool {
         const PAIR_OVERHEAD_BYTES: usize = 1 << 10;
         self.unchecked_bytes += PAIR_OVERHEAD_BYTES + bytes;
@@ -177,7 +179,7 @@ impl TimeSlice {
         self.until.is_some_and(|until| until <= Instant::now())
     }
 
-    /// Tells operators what the turn passed over without a use for its client.
+    /// Counts in metrics what the time slice passed over without a use for its client.
     fn count(&mut self, deleted: u64) {
         for (reason, pairs) in
             [("expired", std::mem::take(&mut self.expired)), ("deleted", deleted)]
@@ -194,16 +196,16 @@ impl TimeSlice {
         self.expired += 1;
     }
 
-    /// A pair that was added is not in the answer after all.
+    /// A pair that was added is not in the response after all.
     pub fn remove_pair(&mut self, key: usize, value: usize) {
         self.response_bytes -= size_of::<KvPair>() + key + value;
     }
 
-    /// Makes sure that there is room for one more pair of these sizes in the answer. A key of one
-    /// byte without a value is no small thing.
+    /// Reserves quota for one more pair of these sizes in the response. A key of one byte without a
+    /// value is no small thing.
     ///
     /// # Errors
-    /// When the answer would be too large, or there is no room for it now.
+    /// When the response would be too large, or the quota is exhausted now.
     pub fn add_pair(&mut self, key: usize, value: usize) -> Result<(), StorageError> {
         self.response_bytes += size_of::<KvPair>() + key + value;
         check_response_size(&self.reservation, self.response_bytes)?;
@@ -215,7 +217,7 @@ impl TimeSlice {
     }
 }
 
-/// Checks that the store's memory quota can hold an answer of so many bytes at all.
+/// Checks that the store's memory quota can hold a response of so many bytes at all.
 ///
 /// A larger one is refused as a whole. A client would take fewer pairs than it asked for to mean that there are
 /// no more.
@@ -227,24 +229,24 @@ pub(crate) fn check_response_size(
         return Ok(());
     }
     Err(StorageError::Refused(format!(
-        "the answer is larger than {} MiB; ask for fewer keys at once, or raise the store's \
-         unread-answers-mib",
+        "the response is larger than {} MiB; ask for fewer keys at once, or raise the store's \
+         response-quota-mib",
         reservation.max_bytes() >> 20
     )))
 }
 
-/// What comes of a turn: the answer, or nothing yet.
+/// What comes of a time slice: the response, or nothing yet.
 type Outcome<A> = Result<Option<A>, StorageError>;
 
 impl Storage {
-    /// A claim for one answer that leaves by this connection.
+    /// A reservation for one response that leaves by this connection.
     pub(crate) fn reserve_response(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
         self.shared.reads.quota.claim(connection)
     }
 
-    /// Carries out a read of one view of a region, and returns its answer with the room that it
-    /// takes. `begin` gets the view, and the wall clock in seconds from after it was taken: what was
-    /// dead before a write that the view shows is not alive beside it.
+    /// Carries out a read of one view of a region, and returns its response with its memory permit.
+    /// `begin` gets the view, and the wall clock in seconds from after it was taken: what was dead
+    /// before a write that the view shows is not alive beside it.
     pub(crate) async fn read<R: Read>(
         &self,
         target: Target,
@@ -282,8 +284,8 @@ impl Storage {
         }
     }
 
-    /// Reads until there is an answer or an error. Without either, and where it would pass over too
-    /// much that is deleted, the read must begin again with a place among those that take long.
+    /// Reads until there is a response or an error. Without either, and where it would pass over
+    /// too much that is deleted, the read must begin again with a permit for those that take long.
     async fn attempt<R: Read>(
         &self,
         region: RegionId,
@@ -308,8 +310,8 @@ impl Storage {
                 }
             }
         };
-        // A turn does not end when its client gives up. So it belongs to a task of its own, which
-        // has its place, its thread and its room until then.
+        // A time slice does not end when its client cancels. So it belongs to a task of its own,
+        // which holds its permit, its thread and its reservation until then.
         let (done, ended) = oneshot::channel();
         tokio::spawn(self.clone().run_long_read(read, slice, permit, done));
         let stopped = RequestError::Stopped { store: self.shared.store.store_id(), region };
@@ -360,7 +362,7 @@ impl Storage {
         }
     }
 
-    /// Surveys a whole region on a thread that may be blocked.
+    /// Scans a whole region on a thread that may be blocked.
     pub async fn scan_region<T: Send + 'static>(
         &self,
         region: RegionId,

@@ -1,9 +1,9 @@
-//! Raw requests that were routed by rounded boundaries (`esker_rpc::boundaries`).
+//! The relay for raw requests that were routed by rounded boundaries (`esker_rpc::boundaries`).
 //!
-//! Such a client takes the raw keys between a region's stored end and its rounded end for keys of the region. It
-//! would skip them in a scan, and placement would give it the same route again after an error. So the store
-//! sends each part of the request to the region that holds it, and answers for the rounded range as a whole.
-//! Requests that the stored range answers alike are not relayed.
+//! Such a client takes the raw keys between a region's stored end and its rounded end for keys of
+//! the region. It would skip them in a scan, and placement would give it the same route again after
+//! an error. So the store sends each part of the request to the region that holds it, and responds
+//! for the rounded range as a whole. Requests that the stored range serves alike are not relayed.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use crate::{Storage, StorageError};
 /// How long placement, or the store of one part, may take to respond.
 const PART_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the answer to a raw request depends on where its client thinks that the region ends.
+/// Whether the response to a raw request depends on where its client thinks that the region ends.
 pub(crate) fn depends_on_boundaries(request: &Request) -> bool {
     matches!(
         request,
@@ -92,7 +92,8 @@ impl Relay {
         Relay { storage, region, rounded, caller, has_written: false }
     }
 
-    /// Whether the request is valid for the rounded range, and the stored range would answer it otherwise.
+    /// Whether the request is valid for the rounded range, and the stored range would serve it
+    /// otherwise.
     pub fn is_needed(&self, request: &Request) -> bool {
         let any_range = |ranges: &[kvrpcpb::KeyRange], reverse| {
             let ranges =
@@ -103,7 +104,8 @@ impl Relay {
         match request {
             Request::RawScan(scan) => {
                 scanned(&scan.start_key, &scan.end_key, scan.reverse).is_some_and(|range| {
-                    // This client asks no second region. The region refuses what it cannot answer alone.
+                    // This client asks no second region. The region refuses what it cannot serve
+                    // alone.
                     let stops = self.caller.scans == ScanQuirk::StopsOrWraps
                         && range.end().is_none()
                         && !self.holds_last_key();
@@ -145,7 +147,7 @@ impl Relay {
             && keys.any(|key| !self.region.contains(key))
     }
 
-    /// Answers a request for which [`Relay::is_needed`].
+    /// Serves a request for which [`Relay::is_needed`].
     pub async fn run(mut self, request: Request) -> Result<StoreResponse, Status> {
         let (reply, permit) = match request {
             Request::RawScan(scan) => {

@@ -4,8 +4,9 @@
 //! (`esker_rpc::boundaries`). The exception is one that extends an encoded key, since it could separate that key's
 //! lock and versions. It is allowed only among raw keys, and only while the encoded key has no record.
 //!
-//! Until the cluster version allows rounding, clients decode the stored boundaries. So splits are then made as
-//! release 0.1.0 makes them: never behind an encoded key, and with fences around raw boundaries.
+//! Until the cluster version allows rounding, clients decode the stored boundaries. So splits are
+//! then made as release 0.1.0 makes them: never behind an encoded key, and with guard keys around
+//! raw boundaries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -103,7 +104,8 @@ fn check_split_keys(store: &StoreHandle, keys: &[Bytes]) -> Result<(), String> {
     })
 }
 
-/// Checks that an operator has not named raw keys to cut a region that holds only those of transactions.
+/// Checks that an operator has not named raw keys to split a region that holds only those of
+/// transactions.
 ///
 /// # Errors
 /// When that is so. A raw key need not divide the keys of transactions where the operator means it to.
@@ -127,10 +129,10 @@ pub fn check_key_mode(
 }
 
 impl Storage {
-    /// Cuts a region that this store leads at keys that lie inside it, as they are stored.
+    /// Splits a region that this store leads at keys that lie inside it, as they are stored.
     ///
     /// # Errors
-    /// When the region is not led here, has changed, or cannot be cut there.
+    /// When the region is not led here, has changed, or cannot be split there.
     pub async fn split_at(
         &self,
         region: RegionId,
@@ -170,7 +172,7 @@ impl Storage {
         let later = keys.split_off(keys.len().min(MAX_SPLIT_KEYS));
         let mut regions = self.split_once(region, epoch, keys, &ids).await?;
         for keys in later.chunks(MAX_SPLIT_KEYS) {
-            // The last part keeps the region's id and its leader, and has the rest of the keys.
+            // The last part keeps the region's id and its leader, and has the remaining keys.
             let last = regions.pop().expect("a split has parts");
             let parts = self.split_again(&last, keys, &ids).await;
             regions.extend(parts.ok_or(RequestError::Undetermined(region))?);
@@ -178,8 +180,8 @@ impl Storage {
         Ok(regions)
     }
 
-    /// Splits a region that has just been split. Its leader hears of that a moment after the caller, and
-    /// placement may be changing its members by then.
+    /// Splits a region that has just been split. Its leader learns of that a moment after the
+    /// caller, and placement may be changing its members by then.
     async fn split_again<'a>(
         &self,
         region: &Region,

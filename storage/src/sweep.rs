@@ -1,4 +1,5 @@
-//! Walks in the background over the regions that a store leads, to remove what nobody can read any more.
+//! Sweeps: background scans of the regions that a store leads, which remove what nobody can read
+//! any more.
 //!
 //! A sweep reads a bounded part of a region in one view, has the region's log remove what it found, and goes on. It
 //! may end anywhere, and the next leader begins anew.
@@ -13,7 +14,7 @@ use crate::keys::KeyLayout;
 use crate::target::Target;
 use crate::{Storage, StorageError};
 
-/// The pause between two looks at what is due.
+/// The pause between two checks of what is due.
 pub(crate) const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After a read a sweep pauses so many times as long as the read took: where something is known to be there, and

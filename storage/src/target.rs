@@ -1,4 +1,5 @@
-//! Which region a request is for, and what its client knows of that region.
+//! The target of a request: its region, and what its client knows of that region. A wire context
+//! flows in and is checked; views of the region flow out.
 
 use bytes::Bytes;
 use esker_engine::Cf;

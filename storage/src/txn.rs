@@ -9,18 +9,18 @@
 //! | `key`, `record` | how locks, versions and values are stored |
 //! | `reader`, `changes` | the records of one key in a view, and what a command changes of them |
 //! | `latches`, `scheduler` | the order of commands on the same key, from their view until they are applied |
-//! | `recent` | which keys were written lately, so that commands on others search for no conflict |
+//! | `recent_writes` | which keys were written lately, so that commands on others search for no conflict |
 //! | `commands` | requests that write: a file each, which opens with its cases |
 //! | `reads` | requests that read |
 //! | `lock_table` | the largest timestamp that was read, and locks that are not applied yet |
 //! | `clock` | what is known of placement's time, and the commit wait |
 //! | `oracle` | what is known of other stores' reads and of the safe point |
-//! | `waits`, `deadlock` | requests that wait for a lock, and cycles among them |
-//! | `closed` | up to which timestamp a replica can be read without its leader |
+//! | `lock_wait`, `deadlock` | requests that wait for a lock, and cycles among them |
+//! | `closed_ts` | up to which timestamp a replica can be read without its leader |
 //! | `gc` | the removal of versions that nobody can read |
-//! | `apart` | that no key is both raw and transactional |
+//! | `key_mode` | that no key is both raw and transactional |
 //! | `raw_writes` | raw writes in flight, which commands on the same key wait for |
-//! | `straddling` | rollbacks on a key whose versions a region boundary divides |
+//! | `straddling` | rollbacks on a key whose versions straddle a region boundary |
 //! | `key_error` | why a request was not carried out for a key |
 
 mod changes;
@@ -85,7 +85,8 @@ impl Storage {
         &self.shared.transactions
     }
 
-    /// Whether this store has met a transaction, be it only as a follower.
+    /// Checks the engine for records of transactions until it finds one, and remembers that.
+    /// Returns whether this store has met a transaction, be it only as a follower.
     fn detect_transactions(&self) -> bool {
         if !self.txn().is_used()
             && holds_records(&self.store().engine().snapshot(), &KeyRange::all())

@@ -1,3 +1,5 @@
+//! The data directory: its lock, its owner, its format, and the refusal of incomplete ones.
+
 use std::fs;
 use std::path::Path;
 
@@ -216,7 +218,7 @@ fn another_stores_part_is_named_with_its_owner() {
 fn a_first_start_that_a_crash_interrupted_is_begun_again() {
     let folder = folder();
     let path = folder.path().join("store");
-    // Engines, and marks without IDENT.
+    // Engines, and stamps without IDENT.
     drop(open(&path).and_then(|d| d.open_engines(&EngineOptions::default())).expect("engines"));
     let mut directory = open(&path).expect("a directory");
     let engines = directory.open_engines(&EngineOptions::default()).expect("two engines");
@@ -224,7 +226,7 @@ fn a_first_start_that_a_crash_interrupted_is_begun_again() {
     drop((directory, engines));
     fs::remove_file(path.join("IDENT")).expect("the ident");
     used(&path, 1);
-    // Marks of the next start, but not IDENT's, several times in a row: a full disk does that.
+    // Stamps of the next start, but not IDENT's, several times in a row: a full disk does that.
     let before = fs::read(path.join("IDENT")).expect("the ident");
     for _ in 0..3 {
         used(&path, 1);
@@ -238,7 +240,7 @@ fn a_directory_marked_corrupt_does_not_open_again() {
     let folder = folder();
     used(folder.path(), 1);
     DataDir::mark_corrupt(folder.path(), "000012.sst: block checksum mismatch\nat 17")
-        .expect("a note");
+        .expect("a record");
     let error = open(folder.path()).expect_err("a refusal").to_string();
     assert!(error.contains("000012.sst") && error.contains("--replace"), "{error}");
     assert!(!error.contains('\n'), "{error}");

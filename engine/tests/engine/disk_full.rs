@@ -15,7 +15,7 @@ const DISK_MIB: usize = 64;
 
 /// Longer than a write takes that need not wait.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
-/// RocksDB looks every five seconds whether there is room again.
+/// RocksDB checks every five seconds whether there is space again.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A small file system in memory, gone when this is dropped.
@@ -51,7 +51,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Memtables that the disk has room for.
+/// Memtables that fit on the disk.
 fn options() -> EngineOptions {
     EngineOptions {
         block_cache_bytes: MIB,
@@ -62,8 +62,8 @@ fn options() -> EngineOptions {
     }
 }
 
-/// Calls `write` with one number after another while the disk is full, until a call waits. Then makes
-/// room, and returns how many calls have returned when that one has, too.
+/// Calls `write` with one number after another while the disk is full, until a call waits. Then
+/// frees space, and returns how many calls have returned when that one has, too.
 fn write_through(disk: &SmallDisk, write: impl Fn(u64) + Send) -> u64 {
     let filler = disk.fill();
     let (done, is_done) = mpsc::channel();
@@ -127,7 +127,7 @@ fn kv_writes_resume_when_a_full_disk_has_space_again() {
         batch.put(Cf::Default, &number.to_be_bytes(), &value);
         kv.write(&batch).expect("a write that waits does not fail");
     });
-    kv.persist().expect("there is room");
+    kv.persist().expect("there is space");
     for number in 1..=written {
         let found = kv.get(Cf::Default, &number.to_be_bytes()).expect("a read");
         assert_eq!(found.as_ref(), Some(&value), "{number}");

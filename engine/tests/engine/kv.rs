@@ -1,3 +1,5 @@
+//! The key-value engine: durability, batches, snapshots and iterators.
+
 use std::fs;
 
 use esker_engine::{Cf, EngineError, EngineOptions, KvBatch, KvEngine, counting_deleted};
@@ -278,7 +280,7 @@ fn a_corrupt_file_is_named_and_no_value_is_returned() {
         .expect("a flushed file");
     let mut bytes = fs::read(&file).expect("the file");
     bytes[100] ^= 1;
-    fs::write(&file, bytes).expect("the file is damaged");
+    fs::write(&file, bytes).expect("the file is overwritten");
 
     let engine = fixture.kv();
     let error = engine.get(Cf::Default, b"key").expect_err("a failed checksum");

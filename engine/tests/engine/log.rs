@@ -1,3 +1,5 @@
+//! The log engine: durability, reads, truncation and compaction.
+
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 
@@ -63,7 +65,7 @@ fn a_torn_write_is_lost_as_a_whole_and_the_ones_before_it_are_not() {
         .expect("a WAL");
     let file = OpenOptions::new().write(true).open(&wal).expect("the WAL");
     let length = file.metadata().expect("its length").len();
-    file.set_len(length - 3).expect("the WAL is cut");
+    file.set_len(length - 3).expect("the WAL is truncated");
 
     let log = fixture.log();
     assert_eq!(log.bounds(1).expect("a read"), Some((1, 3)));

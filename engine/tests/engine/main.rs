@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
 use tempfile::TempDir;
 
-/// A store's place on disk or in memory. Closing an engine in it is a crash.
+/// A store's folder on disk or in memory. Closing an engine in it is a crash.
 pub struct Fixture {
     pub options: EngineOptions,
     folder: PathBuf,

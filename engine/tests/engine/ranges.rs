@@ -1,3 +1,5 @@
+//! Size estimates and split keys.
+
 use esker_engine::{Cf, KvBatch, KvEngine, SizeDistribution};
 
 use crate::on_disk_and_in_memory;
@@ -33,7 +35,7 @@ fn bytes_between(engine: &KvEngine, start: &[u8], end: Option<&[u8]>) -> usize {
 }
 
 fn size_distribution(engine: &KvEngine, start: &[u8], end: Option<&[u8]>) -> SizeDistribution {
-    engine.size_distribution(start, end, &|| true).expect("a survey").expect("it goes on")
+    engine.size_distribution(start, end, &|| true).expect("a scan").expect("it goes on")
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! How much disk space the log takes before it is used, what that is good for, and when it comes back.
+//! The log's disk space: preallocation, its cost, and reclamation.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

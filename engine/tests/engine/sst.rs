@@ -1,3 +1,5 @@
+//! Building and ingestion of SST files.
+
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -190,7 +192,7 @@ fn an_engine_reports_whether_an_older_snapshot_is_open() {
         };
         write();
         let before = engine.sequence();
-        let is_read = || engine.has_snapshot_up_to(before).expect("an answer");
+        let is_read = || engine.has_snapshot_up_to(before).expect("a property");
         assert!(!is_read());
         let view = engine.snapshot();
         assert!(is_read());

@@ -20,7 +20,7 @@ use crate::{Storage, StorageError};
 /// A key as it is stored, and as its client knows it.
 type KeyPair = (Bytes, Bytes);
 
-/// Gets that are under way.
+/// Gets that are in flight.
 struct Gets {
     view: RegionSnapshot,
     now_s: u64,

@@ -1,8 +1,8 @@
-//! A walk over the pairs of a range in one region, which may go on in another turn.
+//! A cursor over the raw pairs of a range in one region, which can resume in another time slice.
 //!
-//! A range may reach beyond the region. The walk covers the part inside, and the client goes on with
-//! the next region. That is safe where the walk *begins* inside. Where it would begin elsewhere, the
-//! region's keys are not the first keys of the range, so the walk is refused.
+//! A range may reach beyond the region. The cursor covers the part inside, and the client goes on
+//! with the next region. That is safe where the cursor *begins* inside. Where it would begin
+//! elsewhere, the region's keys are not the first keys of the range, so the cursor is refused.
 
 use bytes::Bytes;
 use esker_engine::Cf;
@@ -29,7 +29,7 @@ pub(super) enum Direction {
     Backward,
 }
 
-/// A place in a range of stored pairs.
+/// A position in a range of stored pairs.
 pub(super) struct Cursor {
     cf: Cf,
     range: KeyRange,
@@ -39,11 +39,11 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// Begins at the first pair, or at the last one for a walk downwards; `None` where no part of
-    /// the range lies in the region.
+    /// Begins at the first pair, or at the last one for a reverse scan; `None` where no part of the
+    /// range lies in the region.
     ///
     /// # Errors
-    /// When the walk does not begin in the region.
+    /// When the cursor does not begin in the region.
     pub fn begin(
         view: &RegionSnapshot,
         cf: Cf,
@@ -63,7 +63,7 @@ impl Cursor {
         Ok(Some(Cursor { cf, range, direction, manner, iter }))
     }
 
-    /// Goes on in the manner of a new turn.
+    /// Resumes in the scan mode of a new time slice.
     pub fn resume(&mut self, view: &RegionSnapshot, manner: ScanMode) -> Result<(), StorageError> {
         if self.manner == manner || !self.iter.valid()? {
             return Ok(());
@@ -78,7 +78,7 @@ impl Cursor {
     }
 
     /// Shows the pairs that are alive to `visit`, which returns whether it wants more. Returns
-    /// whether the walk is done: if not, it goes on in the next turn.
+    /// whether the cursor is done: if not, it goes on in the next time slice.
     pub fn run_slice(
         &mut self,
         slice: &mut TimeSlice,
@@ -107,7 +107,7 @@ impl Cursor {
     }
 }
 
-/// Checks that a walk upwards begins in the region.
+/// Checks that a forward scan begins in the region.
 fn begins_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
     if region.contains(range.start()) {
         Ok(())
@@ -116,7 +116,7 @@ fn begins_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
     }
 }
 
-/// Checks that a walk downwards begins in the region.
+/// Checks that a reverse scan begins in the region.
 fn ends_in(range: &KeyRange, region: &Region) -> Result<(), StorageError> {
     let ends_above = match (range.end(), region.range.end()) {
         (_, None) => false,

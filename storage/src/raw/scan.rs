@@ -61,7 +61,7 @@ impl ScanOptions {
     }
 }
 
-/// A scan that is under way.
+/// A scan that is in flight.
 struct Scan {
     view: RegionSnapshot,
     now_s: u64,
@@ -186,8 +186,8 @@ pub(crate) async fn batch_scan(
     Ok((RawBatchScanResponse { kvs: found.pairs, ..Default::default() }, permit))
 }
 
-/// Checks that a client with this habit comes to the right result with an answer of so many pairs.
-/// Where it would not ask for the rest although it should, it gets an error instead.
+/// Checks that a client with this quirk comes to the right result with a response of so many pairs.
+/// Where it would not ask for the remaining pairs although it should, it gets an error instead.
 fn check_scan_quirk(
     quirk: ScanQuirk,
     region: &Region,

@@ -34,10 +34,10 @@ const MAX_READ_BYTES: usize = 4 << 20;
 /// How long a region is led before it is searched, on a store that has met no value that expires.
 const SEARCH_AFTER: Duration = Duration::from_secs(600);
 
-/// Every so many rounds a store looks which regions it has begun to lead.
+/// Every so many rounds a store checks which regions it has begun to lead.
 const ROUNDS_BETWEEN_CHECKS: u64 = 30;
 
-/// A region rests so many times as long as its sweep took, in which it was read as a whole.
+/// A region's cooldown is so many times as long as its sweep took, in which it was read as a whole.
 const COOLDOWN_FACTOR: u32 = 4;
 
 /// What a store knows of values that expire.
@@ -68,7 +68,7 @@ struct RegionSweep {
     cooldown_until: Instant,
 }
 
-/// What a look at a part of a region has found.
+/// What a scan of a part of a region has found.
 struct Expired {
     keys: Vec<Bytes>,
     /// Where to go on.

@@ -33,11 +33,11 @@ const REGION: RegionId = RegionId(7);
 /// More than an engine passes over in a few milliseconds.
 const VERY_MANY: u32 = 300_000;
 
-/// Much longer than all turns of one read take on the thread of its caller, and much less than it
-/// takes to read [`VERY_MANY`] pairs.
+/// Much longer than all time slices of one read take on the thread of its caller, and much less
+/// than it takes to read [`VERY_MANY`] pairs.
 const BRIEF: Duration = Duration::from_millis(12);
 
-/// Nobody hears this store.
+/// A cluster that drops this store's messages and fails its calls.
 struct NoCluster;
 
 impl Outbox for NoCluster {
@@ -192,7 +192,7 @@ async fn a_short_scan_completes_on_its_callers_thread() {
     fixture.fill(1_000, |key| put(key, vec![b'v'; 1_000], None)).await;
     let connection = Arc::default();
     for reverse in [false, true] {
-        // The lease may have run out, or others have the core for the whole of its turn.
+        // The lease may have run out, or others have the core for the whole of its time slice.
         let mut attempts =
             (0..100).map(|_| fixture.scan(100, reverse, Some(&connection)).now_or_never());
         let (response, permit) = attempts.find_map(|result| result).expect("it goes nowhere else");
@@ -247,12 +247,12 @@ async fn an_unread_response_holds_quota_but_no_snapshot() {
     };
     timeout(RETRY_TIMEOUT, released).await.expect("it keeps a view of the engine");
 
-    // There is room for one such answer.
+    // The quota suffices for one such response.
     let (response, _) = fixture.scan(PAIRS, false, Some(&other)).await;
-    let busy = response.region_error.expect("no room, and no data").server_is_busy;
+    let busy = response.region_error.expect("no quota, and no data").server_is_busy;
     assert!(busy.is_some() && response.kvs.is_empty());
     let (small, _) = fixture.scan(1, false, None).await;
-    assert_eq!(small.kvs.len(), 1, "who is in the same process takes no room");
+    assert_eq!(small.kvs.len(), 1, "a caller in the same process takes no quota");
 
     let waiting = fixture.scan(PAIRS, true, Some(&other));
     let (result, ()) = futures_util::join!(waiting, async { drop(unread) });

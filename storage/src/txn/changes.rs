@@ -1,4 +1,5 @@
-//! What a command changes: the few ways in which locks come, and become versions or rollbacks.
+//! The mutations of a command: the few ways in which locks are written, and become versions or
+//! rollbacks.
 
 use bytes::Bytes;
 use esker_engine::Cf;

@@ -1,8 +1,10 @@
-//! What a store knows of placement's time: which timestamps were issued for certain, and an estimate of the present.
+//! A store's view of placement's clock: the timestamps that were issued for certain, and an
+//! estimate of the present.
 //!
-//! Requests are admitted by the estimate, so that a read needs no call to placement. No guarantee rests on it. A
-//! commit at a timestamp that the store has computed is acknowledged only when placement has issued the timestamp
-//! before it (*commit wait*). So every transaction that begins afterwards sees the commit.
+//! Requests are admitted by the estimate, so that a read needs no call to placement. No guarantee
+//! depends on it. A commit at a timestamp that the store has computed is acknowledged only when
+//! placement has issued the timestamp before it (*commit wait*). So every transaction that begins
+//! afterwards sees the commit.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -211,7 +213,7 @@ impl Storage {
             count = 1;
             match lead() {
                 0 => {}
-                // Placement's time may stand still, so the timestamps in between are used up.
+                // Placement's time may stall, so the timestamps in between are used up.
                 lead if has_response && lead <= 2 * MAX_LOGICAL_LEAD => count = lead as u32,
                 _ if has_response => sleep(clock.time_until(commit_ts)).await,
                 _ => sleep(RETRY_PAUSE).await,

@@ -1,15 +1,16 @@
 //! Closed timestamps: up to where a replica can be read without its leader.
 //!
-//! Once a second a store **closes** one timestamp for all regions that it leads. It gets the timestamp from
-//! placement, does what it would do before a read of all keys at it, and then notes how far each region that
-//! has a lease is committed. A replica that has applied so far has the locks or the versions of every transaction
-//! that commits at that timestamp or before:
+//! Once a second a store **closes** one timestamp for all regions that it leads. It gets the
+//! timestamp from placement, does what it would do before a read of all keys at it, and then
+//! records how far each region that has a lease is committed. A replica that has applied so far has
+//! the locks or the versions of every transaction that commits at that timestamp or before:
 //!
 //! - One of two phases had all its locks before it got its commit timestamp, which was before this one.
 //! - A computed commit timestamp is above this one from now on, also under later leaders, which ask placement.
 //!
-//! The other stores ask for that once a second, and are told only of regions that have changed. So a region at rest
-//! costs no message, no entry and no turn of its worker. It is not even looked at: see [`LeaderWatch`].
+//! The other stores ask for that once a second, and receive only the regions that have changed. So
+//! a quiescent region costs no message, no entry and no time of its worker. It is not even checked:
+//! see [`LeaderWatch`].
 
 mod incoming;
 mod outgoing;
@@ -74,7 +75,7 @@ impl Storage {
                 let here = self.store().store_id();
                 leaders.retain(|store| *store != here);
                 let own = async {
-                    // Placement may be away. Then nothing is closed until it is back.
+                    // Placement may be down. Then nothing is closed until it is back.
                     self.close().await;
                     self.fetch_closed(here).await;
                 };
@@ -134,8 +135,9 @@ impl Storage {
         self.forget_synced();
     }
 
-    /// Has `target` lead to this replica's own data, for a read at `ts`, and returns the replica. Returns nothing
-    /// where it can answer as the leader, or is not here: then the read is an ordinary one.
+    /// Has `target` lead to this replica's own data, for a read at `ts`, and returns the replica.
+    /// Returns nothing where it can serve it as the leader, or is not here: then the read is an
+    /// ordinary one.
     ///
     /// # Errors
     /// When the timestamp is not closed here.

@@ -92,7 +92,7 @@ impl Storage {
         let find = move || {
             keys.iter().try_for_each(|key| check_key(view.descriptor(), &key.stored))?;
             for key in &keys {
-                // A pessimistic lock that is left over may name a primary that was given up.
+                // A pessimistic lock that is left over may name a primary that was abandoned.
                 let lock = Reader(view.uncounted()).own_lock(key, start_ts)?;
                 if let Some(lock) = lock.filter(|lock| !lock.is_pessimistic()) {
                     return Ok(Some(lock.primary));

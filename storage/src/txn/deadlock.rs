@@ -1,12 +1,14 @@
-//! Cycles of transactions that wait for each other.
+//! Deadlock detection: cycles of transactions that wait for each other.
 //!
-//! There is no detector that keeps a graph. A store on which a request has waited for some milliseconds asks all
-//! stores which transactions wait there, and looks for cycles in their answers. Of each cycle the wait that began
-//! last is refused, by the store that has it. So no role has to move with a region (tikv#6126), no wait is
-//! remembered after its end, and no message queues (tikv#19846).
+//! There is no detector that keeps a graph. A store on which a request has waited for some
+//! milliseconds asks all stores which transactions wait there, and looks for cycles in their
+//! responses. Of each cycle the wait that began last is refused, by the store that has it. So no
+//! role has to move with a region (tikv#6126), no wait is remembered after its end, and no message
+//! queues (tikv#19846).
 //!
-//! The answers are of slightly different moments. So a cycle may be found that a timeout has just ended: that
-//! costs a retry, and nothing else. A cycle through a store that does not answer ends with its waits.
+//! The responses are of slightly different moments. So a cycle may be found that a timeout has just
+//! ended: that costs a retry, and nothing else. A cycle through a store that does not respond ends
+//! with its waits.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -22,9 +24,9 @@ use crate::{Storage, StorageError};
 
 /// Most waits are over sooner, and cost no message.
 const DETECTION_DELAY: Duration = Duration::from_millis(10);
-/// The pause between two looks, while there are such waits.
+/// The pause between two rounds of detection, while there are such waits.
 const DETECTION_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a look waits for the last store, and for placement.
+/// How long a round waits for the last store, and for placement.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a list of the stores is used.
 const STORE_LIST_TTL: Duration = Duration::from_secs(2);
@@ -72,7 +74,7 @@ impl Storage {
             .collect();
         let mut elsewhere = Vec::new();
         let mut refused = HashSet::new();
-        // After each answer, so that a slow store holds up no cycle among the others.
+        // After each response, so that a slow store holds up no cycle among the others.
         loop {
             for cycle in cycles(&waits.entries(), &elsewhere) {
                 let victim = cycle[cycle.len() - 1].clone();
@@ -90,7 +92,7 @@ impl Storage {
     }
 }
 
-/// The answer to the last wait of a cycle.
+/// The response to the last wait of a cycle.
 fn deadlock(cycle: Vec<WaitForEntry>) -> Deadlock {
     let (blocked, victim) = (&cycle[cycle.len() - 2], &cycle[cycle.len() - 1]);
     Deadlock {

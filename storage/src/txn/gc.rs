@@ -39,11 +39,12 @@ const MAX_RECORDS_PER_STEP: usize = 1 << 14;
 /// Regions that are collected at the same time.
 const MAX_CONCURRENT_REGIONS: usize = 4;
 
-/// Every so many rounds the regions are looked at although the safe point is the same: others may be led here now.
+/// Every so many rounds the regions are checked although the safe point is the same: others may be
+/// led here now.
 const ROUNDS_BETWEEN_CHECKS: u64 = 10;
 
-/// A walk is followed by a round of pause for so many records that it has read, up to a limit. The safe point
-/// moves all the time, and a store with much data would otherwise never stop reading it.
+/// A sweep is followed by a round of pause for so many records that it has read, up to a limit. The
+/// safe point moves all the time, and a store with much data would otherwise never stop reading it.
 const RECORDS_PER_PAUSED_ROUND: u64 = 100_000;
 const MAX_PAUSED_ROUNDS: u64 = 600;
 
@@ -69,7 +70,7 @@ impl Collected {
     }
 }
 
-/// What a look at a part of a region has found.
+/// What a scan of a part of a region has found.
 struct Garbage {
     keys: Vec<Key>,
     /// Where to go on.

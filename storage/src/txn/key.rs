@@ -82,7 +82,7 @@ impl Key {
         check_key(region, &self.stored)?;
         if self.straddles_end_of(region) {
             Err(StorageError::Refused(format!(
-                "region {} was cut for raw keys in the middle of key {}: merge it with the next one",
+                "region {} was split for raw keys in the middle of key {}: merge it with the next one",
                 region.id,
                 display_key(&self.plain)
             )))

@@ -1,4 +1,4 @@
-//! Why a request was not carried out for a key, in the terms that clients act on.
+//! Key errors: the reasons for which a request fails on a key, in the terms that clients act on.
 
 use bytes::Bytes;
 use esker_model::Timestamp;

@@ -1,11 +1,11 @@
-//! No key is both raw and transactional.
+//! The key-mode check: no key is both raw and transactional.
 //!
-//! The two kinds share no column family, so neither can damage the other. But a client that mixes them up
-//! would find nothing, or write a value that its readers never see. So it is told.
+//! The two kinds share no column family, so neither can corrupt the other. But a client that mixes
+//! them up would find nothing, or write a value that its readers never see. So it gets an error.
 //!
-//! In API version 2 the first byte of a key says which kind it is. In version 1 only the data does, and a
-//! store looks at what it holds itself. The two forms of a key lie in the same region as a rule.
-//! There, writes of the two kinds that arrive together exclude each other: see `raw_writes`.
+//! In API version 2 the first byte of a key says which kind it is. In version 1 only the data does,
+//! and a store checks what it holds itself. The two forms of a key lie in the same region as a
+//! rule. There, writes of the two kinds that arrive together exclude each other: see `raw_writes`.
 //!
 //! Elsewhere a key may come to have a value of each kind. A delete is refused only if it would remove nothing, or such
 //! a key could never be removed.

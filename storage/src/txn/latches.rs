@@ -1,4 +1,4 @@
-//! One command at a time on each key, in the order in which they came.
+//! Latches: one command at a time on each key, in the order in which the commands came.
 //!
 //! A latch exists only while it is held, so keys share none but by the collision of a hash of 64 bits. A
 //! region that cannot commit holds up no other.

@@ -1,4 +1,5 @@
-//! The largest timestamp at which this store was read, and the locks that are not applied yet.
+//! The in-memory lock table: `max_ts`, the largest timestamp at which this store was read, and the
+//! locks that are not applied yet. TiKV calls it the concurrency manager.
 //!
 //! An async commit or a one-phase commit gets its timestamp from no oracle. It must still be after every
 //! read that has missed it. So
@@ -76,8 +77,8 @@ impl LockTable {
         Published { locks: self.clone(), pending }
     }
 
-    /// What a read at `ts` does before it takes its view. It waits for the writers, which takes less time
-    /// than to tell its client of them.
+    /// What a read at `ts` does before it takes its view. It waits for the writers, which takes
+    /// less time than to report them to its client.
     ///
     /// # Errors
     /// The lock of a writer that takes too long.

@@ -1,4 +1,4 @@
-//! Requests that wait for the lock of a key, the oldest transaction first.
+//! Lock wait queues: the requests that wait for the lock of a key, the oldest transaction first.
 //!
 //! A waiter is given no lock here. It is woken, and its request is decided again. It keeps its place until that
 //! request ends, and while the key is free, younger transactions queue behind it. Nothing of this outlives a
@@ -20,14 +20,14 @@ use tokio::time::{Instant, timeout_at};
 use super::key::Key;
 use super::latches::hash;
 
-/// Requests that wait on one store. A further one is told of the lock at once.
+/// Requests that wait on one store. A further one gets the error `locked` at once.
 pub(super) const MAX_WAITERS: usize = 1 << 14;
 
 /// A waiter that was woken and went without the lock has met a conflict, as a rule. So long the others wait for
 /// it to come back with a later timestamp.
 const WAKE_UP_DELAY: Duration = Duration::from_millis(20);
 
-/// How often a waiter looks whether its region is still led here.
+/// How often a waiter checks whether its region is still led here.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The start of a waiter's transaction, and a number that tells its requests apart.
@@ -40,7 +40,7 @@ pub(super) struct WaitQueues {
     /// The waiters in all queues.
     count: AtomicUsize,
     numbers: AtomicU64,
-    /// Told when a waiter comes that may be in a deadlock.
+    /// Notified when a waiter comes that may be in a deadlock.
     pub joined: Notify,
 }
 
@@ -198,8 +198,8 @@ impl Waiter {
             })
     }
 
-    /// Queues for a key whose latch the caller has, and whose lock this transaction holds. Returns whether there
-    /// was room.
+    /// Queues for a key whose latch the caller has, and whose lock this transaction holds. Returns
+    /// `false` if [`MAX_WAITERS`] requests wait already.
     pub fn join(&self, key: &Key, holder: Option<Timestamp>) -> bool {
         assert_ne!(holder, Some(self.age.0), "a transaction does not wait for itself");
         let (mut queues, mut at) = (self.waits.queues.lock(), self.key.lock());

@@ -1,4 +1,5 @@
-//! What a store knows of other stores' reads and of placement's safe point, and when it has to ask.
+//! A store's cache of what placement knows: a bound on other stores' reads, and the GC safe point.
+//! Each is fetched when a request depends on it and it may be stale.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -17,7 +18,8 @@ type LeaderEpoch = (Term, u64);
 
 #[derive(Default)]
 pub(super) struct Oracle {
-    /// Regions for which `max_ts` covers the reads of other stores: in this reign, by this timestamp.
+    /// Regions for which `max_ts` covers the reads of other stores: in this term and range, by this
+    /// timestamp.
     synced: RwLock<HashMap<RegionId, (LeaderEpoch, Timestamp)>>,
     safe_point: AtomicU64,
     /// One more than the snapshots that had come when the safe point was asked for; 0 before it was.

@@ -1,15 +1,17 @@
-//! Raw writes between their check for a transactional value and their outcome.
+//! The registry of raw writes in flight, between their check for a transactional value and their
+//! outcome.
 //!
 //! A raw write and a transaction each check the data for a value of the other kind, and neither check sees a write
 //! that is not applied yet. So they exclude each other on a key, as the readers and the writer of a lock do:
 //!
-//! - A raw write registers here, and then looks at the key's latch. If that is held, it waits for the latch.
+//! - A raw write registers here, and then checks the key's latch. If that is held, it waits for the latch.
 //! - A command that takes locks holds the latch, and then waits until no raw write of the key is registered.
 //!
-//! Each announces itself before it looks, so at least one sees the other. Raw writes do not wait for each other.
+//! Each announces itself before it checks, so at least one sees the other. Raw writes do not wait
+//! for each other.
 //!
-//! A registration travels with the proposal, so it outlives a cancelled request. Of a batch, only the keys that
-//! `apart` looks up are registered: the first 16.
+//! A registration travels with the proposal, so it outlives a cancelled request. Of a batch, only
+//! the keys that `key_mode` looks up are registered: the first 16.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

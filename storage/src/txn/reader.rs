@@ -1,4 +1,4 @@
-//! The records of one key, as a view has them.
+//! The MVCC reader: the lock, versions and values of one key, as a view has them.
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvIter, KvSnapshot};
@@ -35,7 +35,7 @@ impl Version {
     }
 }
 
-/// A place among the records of one key, which goes from newer ones to older ones.
+/// A cursor over the records of one key, which goes from newer ones to older ones.
 pub(super) struct Versions<'a> {
     reader: Reader<'a>,
     key: &'a Key,

@@ -40,7 +40,7 @@ struct ReadContext {
     mode: ReadMode,
 }
 
-/// The replica that answers.
+/// The replica that serves the read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadMode {
     Leader,

@@ -1,4 +1,5 @@
-//! Which keys have recent records, so that a command on another key need not search for one.
+//! A filter of recently written keys, so that a command on another key need not search for a
+//! conflict.
 //!
 //! A prewrite looks for a record since its transaction began, and a commit for a rollback at its own timestamp.
 //! There is hardly ever one, and the search may read a block of each level. So a store keeps the newest timestamp

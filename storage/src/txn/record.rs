@@ -11,8 +11,8 @@ use crate::StorageError;
 /// Raw values begin with 0 or 1.
 const FORMAT: u8 = 0x80;
 
-/// A value up to this size lies in its lock and in its version. It is written twice then, and read with
-/// one look instead of two.
+/// A value up to this size lies in its lock and in its version. It is written twice then, and read
+/// with one lookup instead of two.
 pub(super) const MAX_SHORT_VALUE_BYTES: usize = 2 << 10;
 
 /// What a lock is for.

@@ -1,4 +1,4 @@
-//! The way of a command: latches, a view, its decision, one write, and its answer.
+//! The command scheduler: latches, a view, a decision, one write, and the response.
 //!
 //! A command holds the latches of its keys from before its view until its write is applied. So the view has
 //! every earlier command of this leader on these keys. It has those of earlier leaders anyway, and the write
@@ -26,7 +26,7 @@ use super::straddling::fence_rollbacks;
 use crate::target::{Target, check_key};
 use crate::{Storage, StorageError};
 
-/// Bytes of the commands that are under way, and what each counts for at least.
+/// Bytes of the commands that are in flight, and what each counts for at least.
 const MAX_IN_FLIGHT_BYTES: usize = 128 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 4 << 10;
 
@@ -36,7 +36,7 @@ const MIN_KEY_BYTES: usize = 256;
 /// A command with more keys decides on a thread that may be blocked.
 pub(super) const MAX_INLINE_KEYS: usize = 64;
 
-/// How often a command whose write is not answered looks whether this store still leads.
+/// How often a command whose write is in flight checks whether this store still leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Scheduler {
@@ -99,7 +99,7 @@ impl Storage {
         let permit = self.reserve_command(target, &keys, needs).await?;
         let context = RequestContext { replica_read: false, tag: None, ..target.context };
         let (storage, target) = (self.clone(), Target { context, ..target });
-        // The caller may go away, or cease to look, while the write is under way. Its latches must
+        // The caller may go away, or cease to poll, while the write is in flight. Its latches must
         // neither go nor stay with it.
         let (mut done, output) = oneshot::channel();
         tokio::spawn(async move {
@@ -125,7 +125,7 @@ impl Storage {
         let bytes = COMMAND_OVERHEAD_BYTES + size + size_of_val(keys);
         let permit = self.txn().scheduler.in_flight.acquire_timeout(bytes, RETRY_TIMEOUT).await;
         permit.ok_or_else(|| RequestError::ServerIsBusy {
-            reason: "too many commands of transactions are under way".into(),
+            reason: "too many commands of transactions are in flight".into(),
         })
     }
 
@@ -151,7 +151,8 @@ impl Storage {
         if target.context.term.is_some_and(|asked| asked != term) {
             return Err(RequestError::StaleCommand(region).into());
         }
-        // A divided key is never locked. Its transaction must still be able to end, or its other locks would stay.
+        // A straddling key is never locked. Its transaction must still be able to end, or its other
+        // locks would stay.
         let mut straddling = None;
         for key in keys.iter() {
             check_key(view.descriptor(), &key.stored)?;
@@ -213,8 +214,9 @@ impl Storage {
             }
             () = self.deposed(&leader) => drop(held),
         }
-        // The outcome may be unknown here for long. No later term has a view that lacks this write, if it
-        // happens. So the commands and reads behind it can go, and hear that another store leads.
+        // The outcome may be unknown here for long. No later term has a view that lacks this write,
+        // if it happens. So the commands and reads behind it can go, and learn that another store
+        // leads.
         tokio::select! {
             biased;
             written = write => written.map(|_| output).map_err(Into::into),

@@ -1,4 +1,4 @@
-//! Rollbacks on a key whose versions a boundary among raw keys divides.
+//! Rollback fences, for a key whose versions straddle a boundary among raw keys.
 //!
 //! Such a key is never locked, but its transaction must be able to end, or its other locks would stay. Whoever rolls
 //! it back counts on the key to refuse a late prewrite, also after a merge has made the key whole again. The place
@@ -34,7 +34,8 @@ fn fence(reader: Reader<'_>, key: &Key) -> Result<Timestamp, StorageError> {
     })
 }
 
-/// Takes the changes of a divided key out of a command, and raises the key's fence to the rollbacks among them.
+/// Takes the changes of a straddling key out of a command, and raises the key's fence to the
+/// rollbacks among them.
 pub(super) fn fence_rollbacks(
     reader: Reader<'_>,
     straddling: &Key,

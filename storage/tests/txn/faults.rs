@@ -1,4 +1,4 @@
-//! A store that cannot read its data says so where every client looks.
+//! Read errors of a store, which are reported where every client looks.
 
 use esker_model::memcomparable;
 use esker_rpc::service::{Caller, Procedure, StoreService};

@@ -1,4 +1,4 @@
-//! What is removed in the background: old versions, and raw values whose time is over.
+//! Background removal of old versions and of expired raw values.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Stores with threads and engines in memory, whose leaders change only when a test says so.
 //!
-//! An election timeout is longer than a test, and [`Stores::elect`] moves the clock past it. Requests and a store's
-//! upkeep run on the test's thread, while the test waits for something.
+//! An election timeout is longer than a test, and [`Stores::elect`] moves the clock past it.
+//! Requests and a store's background tasks run on the test's thread, while the test waits for
+//! something.
 
 mod endpoint;
 mod environment;
@@ -54,7 +55,7 @@ pub struct Stores {
     runtime: Rc<Runtime>,
 }
 
-/// Runs requests and upkeep until something holds.
+/// Runs requests and background tasks until something holds.
 #[track_caller]
 fn until(runtime: &Runtime, what: &str, holds: &mut dyn FnMut() -> bool) {
     let began = Instant::now();
@@ -169,8 +170,8 @@ impl Stores {
         }
     }
 
-    /// The first round of the upkeep of these stores, one after the other: each closes a timestamp, and asks the
-    /// leaders what they have closed.
+    /// The first round of the background tasks of these stores, one after the other: each closes a
+    /// timestamp, and asks the leaders what they have closed.
     pub fn close(&self, stores: &[u64]) {
         let _inside = self.runtime.enter();
         for store in stores {
@@ -277,7 +278,8 @@ impl Stores {
         leader.unwrap()
     }
 
-    /// Lets time pass until each region has a leader among the stores that run and are not cut off.
+    /// Lets time pass until each region has a leader among the stores that run and are not
+    /// partitioned.
     pub fn elect(&self) {
         let storages: Vec<_> = self.env.reachable().iter().map(|id| self.storage(*id)).collect();
         self.until("all regions have leaders", || {
@@ -319,7 +321,7 @@ impl Stores {
         self.at(key)
     }
 
-    /// Cuts the region before this key, and returns both parts.
+    /// Splits the region before this key, and returns both parts.
     #[track_caller]
     pub fn split(&self, key: &str) -> (Endpoint, Endpoint) {
         let leader = self.at(key);

@@ -38,7 +38,7 @@ fn no_split_key_lies_among_the_versions_of_a_key() {
     assert_eq!(split_keys(storage.store(), &s.region, records.clone()), whole);
     let among = storage.split_at(s.region.id, s.region.epoch, vec![records[3].clone()]);
     assert!(format!("{:?}", c.run(among)).contains("among the versions"));
-    // The first key of a region is no place to cut it.
+    // The first key of a region is no place to split it.
     assert!(split_keys(storage.store(), &c.split("exactly8").1.region, records).is_empty());
 }
 

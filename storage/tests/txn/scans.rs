@@ -1,11 +1,11 @@
-//! Scans that take longer than a turn.
+//! Scans that take longer than a time slice.
 
 use esker_rpc::service::{Caller, Procedure, StoreService};
 use futures_util::FutureExt;
 
 use crate::harness::*;
 
-/// No machine passes so many keys in the first turn of a read.
+/// No machine passes so many keys in the first time slice of a read.
 const MANY: usize = 30_000;
 
 /// The pairs of a scan, and whether they were there without another thread.
@@ -15,11 +15,11 @@ fn scanned(c: &Stores, s: &Endpoint, request: ScanRequest) -> (String, bool) {
         let mut pending = c.storage(s.store).handle(request.into(), Caller::default());
         let at_once = (&mut pending).now_or_never();
         let is_short = at_once.is_some();
-        let answered = match at_once {
-            Some(answered) => answered,
+        let handled = match at_once {
+            Some(handled) => handled,
             None => pending.await,
         };
-        let response = ScanRequest::response(answered.unwrap().reply).unwrap();
+        let response = ScanRequest::response(handled.unwrap().reply).unwrap();
         assert!(response.is_ok(), "{response:?}");
         (shown(&response.pairs), is_short)
     })

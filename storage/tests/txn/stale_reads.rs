@@ -103,17 +103,17 @@ fn what_is_closed_for_a_region_says_nothing_of_the_keys_that_it_takes_over() {
     assert_eq!(merged.stale(3).value("z", closed), "1");
 }
 
-fn rests(c: &Stores) -> bool {
+fn is_quiescent(c: &Stores) -> bool {
     (1..=3).all(|store| c.storage(store).store().quiesce_counts().quiescent() == 1)
 }
 
-/// A region at rest in which `k` is 1.
+/// A quiescent region in which `k` is 1.
 fn at_rest() -> (Stores, Endpoint) {
     let (c, s) = Stores::with(3, |config| config.quiesce_idle_regions = true);
     c.put("k", "1");
-    c.until("it rests", || {
+    c.until("it is quiescent", || {
         c.env.clock.skip(Duration::from_millis(20));
-        rests(&c)
+        is_quiescent(&c)
     });
     (c, s)
 }
@@ -128,7 +128,7 @@ fn closing_timestamps_leaves_a_quiescent_region_quiescent() {
     let later = c.ts();
     c.close(&[1, 2]);
     assert_eq!(s.stale(2).value("k", later), "1");
-    assert!(rests(&c));
+    assert!(is_quiescent(&c));
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_quiescent_leader_stops_closing_timestamps_when_its_followers_fall_silent() 
     while s.has_lease() {
         c.env.clock.skip(Duration::from_millis(100));
     }
-    // And so does one that an answer renews which was under way.
+    // And so does one that a response renews which was in flight.
     c.env.clock.skip(Duration::from_secs(1));
     c.close(&[1]);
     assert_eq!(s.safe_ts(), closed);
@@ -199,12 +199,12 @@ fn the_safe_timestamp_of_a_store_with_many_locks_or_tombstones_comes_at_once_and
         let first = s.safe_ts();
         assert_eq!(first == t.start - 1, !are_committed);
 
-        // A survey would take another thread.
+        // A scan would take another thread.
         let at_once = c.run(async {
             let request = StoreSafeTsRequest::default().into();
             c.storage(1).handle(request, Caller::default()).now_or_never()
         });
-        let response = StoreSafeTsRequest::response(at_once.expect("no survey").unwrap().reply);
+        let response = StoreSafeTsRequest::response(at_once.expect("no scan").unwrap().reply);
         assert_eq!(response.unwrap().safe_ts, first);
 
         s.ok(t.resolve(0));

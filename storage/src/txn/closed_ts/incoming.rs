@@ -1,4 +1,5 @@
-//! What one store has said of its closed timestamps, and what follows from that for a replica here.
+//! The closed timestamps received from one store, and the read state that follows for each replica
+//! here.
 
 use std::collections::HashMap;
 
@@ -26,10 +27,10 @@ struct ReadState {
 }
 
 impl RegionState {
-    /// The store's timestamp `ts` is the last one for which the latest point holds.
+    /// The store's timestamp `ts` is the last one for which the latest read state holds.
     fn end_latest(&mut self, ts: Timestamp, applied: Option<LogIndex>) {
         let Some(state) = self.latest.take() else { return };
-        // A replica that lags keeps the point that it has.
+        // A replica that lags keeps the read state that it has.
         let has_reached = |state: ReadState| applied.is_some_and(|applied| state.index <= applied);
         if has_reached(state) || self.earlier.is_none() {
             self.earlier = Some((ts, state));
@@ -42,7 +43,8 @@ impl Incoming {
         self.ts
     }
 
-    /// Takes the answer to a request that named [`ts`](Self::ts). `applied` says how far a replica here is.
+    /// Takes the response to a request that named [`ts`](Self::ts). `applied` says how far a
+    /// replica here is.
     pub fn take(
         &mut self,
         response: ClosedTimestampsResponse,

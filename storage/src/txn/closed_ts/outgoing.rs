@@ -1,4 +1,5 @@
-//! What a store has closed for the regions that it leads, and what has changed of that in its last rounds.
+//! The closed timestamps that a store publishes for the regions that it leads, with the changes of
+//! its last rounds.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use esker_model::{LogIndex, Region, RegionId, StoreId, Timestamp};
 use esker_raftstore::LeaderPosition;
 use esker_rpc::proto::kvrpcpb::{ClosedRegion, ClosedTimestampsResponse};
 
-/// A store that has not asked for more rounds is told of all regions.
+/// A store that has not asked for more rounds receives all regions.
 const MAX_ROUNDS_KEPT: usize = 8;
 
 #[derive(Default)]
@@ -50,8 +51,8 @@ impl Outgoing {
         assert!(self.rounds.len() <= MAX_ROUNDS_KEPT);
     }
 
-    /// The answer to a store that knows the round of this timestamp. No two rounds have the same, also across
-    /// restarts.
+    /// The response to a store that knows the round of this timestamp. No two rounds have the same,
+    /// also across restarts.
     pub fn since(&self, known: Timestamp, requester: StoreId) -> ClosedTimestampsResponse {
         let has_requester = |region: &Region| region.peer_on(requester).is_some();
         let first = self.rounds.iter().position(|(before, _)| *before == known);

@@ -1,8 +1,9 @@
 //! `GetStoreSafeTS`: a timestamp at which all replicas here of a range can be read, without meeting a lock. It is 0
 //! where there is none.
 //!
-//! Every Go client polls every store for it, so a request does bounded work. Where the exact value would take more,
-//! the response is that of the last survey of the whole store. An older or lower safe timestamp is still safe.
+//! Every Go client polls every store for it, so a request does bounded work. Where the exact value
+//! would take more, the response is that of the last scan of the whole store. An older or lower
+//! safe timestamp is still safe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,17 +20,17 @@ use crate::txn::key;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
-/// The replicas, and the locks, that a request looks at by itself.
+/// The replicas, and the locks, that a request checks by itself.
 const MAX_INLINE_ITEMS: usize = 256;
 
-/// A request waits for a new survey if the last one is older: nobody has polled for a while.
+/// A request waits for a new scan if the last one is older: nobody has polled for a while.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(10);
 
-/// The last survey of the whole store.
+/// The last scan of the whole store.
 #[derive(Default)]
 pub(super) struct Cache {
     last: Mutex<Option<(Timestamp, Instant)>>,
-    /// Held during a survey.
+    /// Held during a scan.
     refreshing: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -102,7 +103,7 @@ impl Storage {
         Ok(Some(least))
     }
 
-    /// The result of a recent survey. The next one begins in the background, at most once in a round.
+    /// The result of a recent scan. The next one begins in the background, at most once in a round.
     async fn cached_safe_ts(&self) -> Result<Timestamp, StorageError> {
         let cache = &self.txn().closed.safe_ts;
         let Some(recent) = cache.younger_than(MAX_CACHE_AGE) else {
@@ -117,7 +118,7 @@ impl Storage {
         {
             let storage = self.clone();
             tokio::spawn(async move {
-                // If it keeps failing, a request runs the survey itself and reports the error.
+                // If it keeps failing, a request runs the scan itself and reports the error.
                 let _ = storage.refresh_safe_ts().await;
                 drop(refreshing);
             });

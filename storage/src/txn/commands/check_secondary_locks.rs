@@ -1,10 +1,10 @@
 //! `KvCheckSecondaryLocks`: whether an async commit has all its locks, and so is committed.
 //!
-//! | the keys have | answer | effect |
+//! | the keys have | response | effect |
 //! |---|---|---|
 //! | all a prewritten lock of the transaction | these locks | none |
 //! | one its commit | that timestamp | none |
-//! | one its pessimistic lock, its rollback, or nothing of it | no locks, and no timestamp | a protected rollback on that key, so that the answer stays true |
+//! | one its pessimistic lock, its rollback, or nothing of it | no locks, and no timestamp | a protected rollback on that key, so that the response stays true |
 //! | one that no transaction can lock, such as a key that is too long | no locks, and no timestamp | none |
 
 use esker_rpc::proto::kvrpcpb::{CheckSecondaryLocksRequest, CheckSecondaryLocksResponse};

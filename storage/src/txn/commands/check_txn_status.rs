@@ -1,6 +1,6 @@
 //! `KvCheckTxnStatus`: what became of a transaction, by its primary key. One whose time is over is rolled back.
 //!
-//! | the primary has | answer | effect |
+//! | the primary has | response | effect |
 //! |---|---|---|
 //! | a lock of it that names another primary | `primary_mismatch` | none (tidb#42937) |
 //! | the same, pessimistic, and the caller has met a prewritten one | as without a lock | the lock goes |

@@ -1,6 +1,6 @@
 //! `KvCommit`: the second phase, which turns locks into versions.
 //!
-//! | the key has | answer | effect |
+//! | the key has | response | effect |
 //! |---|---|---|
 //! | this transaction's prewritten lock | success | a version takes its place |
 //! | the same, with a `min_commit_ts` above the commit | `commit_ts_expired` | none: a reader has passed the lock |

@@ -105,7 +105,7 @@ async fn delete_in(
         .ok_or_else(|| RequestError::NotLeader { region: region.id, leader: None }.to_string())?;
     request.context = Some(context_of(region.id, region.epoch));
     let response = timeout(RESPONSE_TIMEOUT, storage.call_store(leader, request)).await;
-    let response = response.map_err(|_| format!("store {leader} does not answer"))??;
+    let response = response.map_err(|_| format!("store {leader} does not respond"))??;
     match response.region_error {
         Some(error) => Err(error.message),
         None if response.error.is_empty() => Ok(()),

@@ -1,7 +1,7 @@
 //! `KvPessimisticLock`: locks keys before their values are known, all or none. The locks go through Raft like
 //! any write, so no change of leader or of the region loses one.
 //!
-//! | the key has | answer |
+//! | the key has | response |
 //! |---|---|
 //! | another's lock | the request waits, and is then decided again; `locked` or `deadlock` if that is in vain |
 //! | no lock, and an older transaction waits for it | the request waits behind that one |
@@ -43,8 +43,8 @@ use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
-/// The longest wait of one request, and that of a request which names none. Its client then looks whether the
-/// holder is alive, and asks again.
+/// The longest wait of one request, and that of a request which names none. Its client then checks
+/// whether the holder is alive, and asks again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]

@@ -36,7 +36,7 @@ use crate::txn::scheduler::{CommandContext, Needs};
 use crate::txn::straddling::check_fence;
 use crate::{Storage, StorageError};
 
-/// Locks of others that one answer names.
+/// Locks of others that one response names.
 const MAX_REPORTED_LOCKS: usize = 256;
 
 /// What is to be done to one key.
@@ -268,8 +268,8 @@ impl Prewrite {
         }
     }
 
-    /// The answer to an attempt that comes after the commit, which others may have carried out. An error
-    /// would tell the client that its transaction has failed (tikv#10600, tikv#12369).
+    /// The response to an attempt that comes after the commit, which others may have carried out.
+    /// An error would tell the client that its transaction has failed (tikv#10600, tikv#12369).
     fn as_committed(
         &self,
         cx: &CommandContext<'_>,

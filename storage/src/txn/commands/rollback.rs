@@ -1,6 +1,6 @@
 //! `KvBatchRollback`, and `KvCleanup`, its older form for one key whose lock may still be alive.
 //!
-//! | the key has | answer | effect |
+//! | the key has | response | effect |
 //! |---|---|---|
 //! | this transaction's commit | `abort`; cleanup: its timestamp | none |
 //! | this transaction's lock, which is alive at cleanup's `current_ts` | `locked` | none |

@@ -1,6 +1,6 @@
 //! `KvTxnHeartBeat`: a coordinator says that it is alive.
 //!
-//! | the primary has | answer | effect |
+//! | the primary has | response | effect |
 //! |---|---|---|
 //! | this transaction's lock, of any kind | its time to live | that grows to what was asked for, and never shrinks |
 //! | anything else | `txn_not_found` | none |

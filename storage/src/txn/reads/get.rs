@@ -91,7 +91,7 @@ pub(crate) async fn get(
         if reservation.try_reserve(size) {
             permit = reservation.finish(size);
         } else {
-            // The value takes no room while its request waits for some.
+            // The value holds no quota while its request waits for some.
             drop(found.take());
             let mut pairs;
             (pairs, permit) =
@@ -108,7 +108,7 @@ pub(crate) async fn get(
     Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, permit))
 }
 
-/// Gets that are under way.
+/// Gets that are in flight.
 struct Gets {
     view: RegionSnapshot,
     reading: Arc<ReadContext>,

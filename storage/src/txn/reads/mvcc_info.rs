@@ -20,7 +20,7 @@ use crate::{Storage, StorageError};
 const MAX_RECORDS_SHOWN: usize = 10_000;
 const MAX_VALUE_BYTES_SHOWN: usize = 16 << 20;
 
-/// A look at one key. It is bounded, and takes one turn.
+/// A read of all records of one key. It is bounded, and takes one time slice.
 struct KeyInfoRead(RegionSnapshot, Key);
 
 impl Read for KeyInfoRead {

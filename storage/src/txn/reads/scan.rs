@@ -1,8 +1,8 @@
 //! `KvScan`: the pairs of a range at a timestamp, upwards or downwards, as far as it lies in the region.
 //!
-//! A key that is locked is a pair with an error, and the scan goes on. A scan reads a stretch of versions first,
-//! and then the locks of that stretch alone. Locks come and go all the time: to look for the next one behind the
-//! last pair could mean to pass very many that are deleted.
+//! A key that is locked is a pair with an error, and the scan goes on. A scan reads a chunk of
+//! versions first, and then the locks of that chunk alone. Locks come and go all the time: to look
+//! for the next one behind the last pair could mean to pass very many that are deleted.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::{Storage, StorageError};
 /// Records of one key that are passed one by one. Past more of them a seek is faster.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// Pairs of one stretch. Where only samples are wanted, that bounds what is read and dropped.
+/// Pairs of one chunk. Where only samples are wanted, that bounds what is read and dropped.
 const MAX_CHUNK_PAIRS: usize = 1 << 10;
 
 struct ScanOptions {
@@ -42,7 +42,7 @@ struct ScanOptions {
     step: usize,
 }
 
-/// A scan that is under way.
+/// A scan that is in flight.
 struct Scan {
     view: RegionSnapshot,
     options: Arc<ScanOptions>,
@@ -51,7 +51,7 @@ struct Scan {
     found: Vec<KvPair>,
     /// Pairs that were seen, also those that are no samples.
     seen: usize,
-    /// The pairs of the present stretch.
+    /// The pairs of the present chunk.
     chunk: Pairs,
     /// The present key, as it is stored and as its client knows it.
     stored: Vec<u8>,
@@ -108,7 +108,7 @@ fn check_reverse_start(range: &KeyRange, region: &Region) -> Result<(), StorageE
     Ok(())
 }
 
-/// The part of a range that is read when a key is done, and the rest.
+/// The part of a range that is read when a key is done, and the remainder.
 fn split_after(
     range: &KeyRange,
     stored: &[u8],
@@ -122,7 +122,8 @@ fn split_after(
 }
 
 impl Scan {
-    /// Reads the versions of the next keys. Returns the range that it has covered, and whether the turn is over.
+    /// Reads the versions of the next keys. Returns the range that it has covered, and whether the
+    /// time slice is over.
     fn read_versions(
         &mut self,
         slice: &mut TimeSlice,
@@ -277,8 +278,8 @@ impl Scan {
         )?
     }
 
-    /// The pairs of a stretch as its locks leave them. Where the turn is over before all locks are read, these
-    /// are the pairs up to the key that is returned.
+    /// The pairs of a chunk as its locks leave them. Where the time slice is over before all locks
+    /// are read, these are the pairs up to the key that is returned.
     fn with_locks(
         &mut self,
         slice: &mut TimeSlice,
@@ -299,7 +300,7 @@ impl Scan {
         if !locks.valid()? {
             return Ok((pairs, None));
         }
-        // With as many the scan is done, whatever else the stretch has.
+        // With as many the scan is done, whatever else the chunk has.
         let enough = (limit - self.found.len()).saturating_mul(*step);
         let (mut pairs, merged) = (pairs.into_iter().peekable(), &mut self.chunk);
         while merged.len() < enough && locks.valid()? {

@@ -20,7 +20,7 @@ use crate::txn::lock_table::Span;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
-/// A search for locks that is under way.
+/// A search for locks that is in flight.
 struct Locks<F> {
     view: RegionSnapshot,
     /// What is not read yet.

@@ -2,7 +2,7 @@
 
 use crate::harness::*;
 
-/// A read that is answered at all has this value.
+/// A read that is served at all has this value.
 #[track_caller]
 fn assert_refused_or(response: GetResponse, value: &str) {
     assert!(response.region_error.is_some() || response.value == value, "{response:?}");

@@ -8,7 +8,7 @@ fn tikv_10600_a_retried_prewrite_does_not_commit_twice() {
     let t = c.begin("a");
     let prewrite = t.prewrite_async(&[put("a", "1"), put("b", "1")], &["b"]);
     let commit_ts = s.ok(prewrite.clone()).min_commit_ts;
-    // Its answer is lost, and a reader commits it.
+    // Its response is lost, and a reader commits it.
     s.ok(t.resolve(commit_ts));
     s.value("a", c.ts());
     assert_eq!(s.idle(prewrite).min_commit_ts, commit_ts);

@@ -1,4 +1,4 @@
-//! Rollbacks that get lost, and rollbacks that damage a commit.
+//! Rollbacks that get lost, and rollbacks that corrupt a commit.
 
 use crate::harness::*;
 

@@ -1,4 +1,4 @@
-//! Where requests go, and what is expected of their answers.
+//! The endpoint of one replica: it sends requests, and asserts on their responses.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -92,12 +92,12 @@ pub struct Endpoint {
     quirk: ScanQuirk,
 }
 
-/// A request that is under way.
+/// A request that is in flight.
 pub struct Pending<P>(Rc<Runtime>, JoinHandle<Reply>, PhantomData<P>);
 
 #[track_caller]
 fn reply(runtime: &Runtime, task: JoinHandle<Reply>) -> Reply {
-    runtime.block_on(async { timeout(TIMEOUT, task).await }).expect("an answer").unwrap()
+    runtime.block_on(async { timeout(TIMEOUT, task).await }).expect("a response").unwrap()
 }
 
 impl<P: Procedure<Response: HasErrors>> Pending<P> {
@@ -113,7 +113,7 @@ impl<P: Procedure<Response: HasErrors>> Pending<P> {
 
     #[track_caller]
     pub fn response(self) -> P::Response {
-        let response = P::response(reply(&self.0, self.1)).expect("the answer to its request");
+        let response = P::response(reply(&self.0, self.1)).expect("the response to its request");
         assert!(response.region_error().is_none() || response.errors().is_empty(), "{response:?}");
         response
     }

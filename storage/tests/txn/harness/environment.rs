@@ -1,4 +1,4 @@
-//! What is around the stores: their clock, their network, and placement.
+//! The environment of the stores: their clock, their network, and placement.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -73,7 +73,7 @@ pub struct Environment {
     safe_point: AtomicU64,
     ids: AtomicU64,
     pub placement_is_down: AtomicBool,
-    /// What the answer to the next store that asks for a timestamp waits for.
+    /// What the response to the next store that asks for a timestamp waits for.
     pub delay: Mutex<Option<oneshot::Receiver<()>>>,
     /// The lock of an async commit that a store wants to have ended, and how it hears that it is.
     pub to_end: Mutex<Option<(LockInfo, oneshot::Sender<()>)>>,
@@ -133,7 +133,7 @@ impl Environment {
         held.into_iter().for_each(|message| self.deliver(message));
     }
 
-    /// The stores that run and are not cut off.
+    /// The stores that run and are not partitioned.
     pub(super) fn reachable(&self) -> Vec<u64> {
         self.stores_but(|fault| fault == LinkFault::Lost)
     }
@@ -189,7 +189,7 @@ impl Environment {
     }
 
     fn placement(&self) -> Result<(), String> {
-        if self.placement_is_down.load(SeqCst) { Err("placement is away".into()) } else { Ok(()) }
+        if self.placement_is_down.load(SeqCst) { Err("placement is down".into()) } else { Ok(()) }
     }
 }
 
@@ -204,7 +204,7 @@ impl Outbox for Link {
         let mut network = self.env.network.lock();
         match network.faults.get(&(self.store, message.address.to.store.0)) {
             None => {
-                // The receiver may answer on this thread.
+                // The receiver may respond on this thread.
                 drop(network);
                 self.env.deliver(message);
             }
