@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_is_answered_with_the_next_step_of_its_region() {
+    fn a_heartbeat_returns_the_next_step_of_its_region() {
         let mut cluster = cluster(3);
         let mut next = 900;
         let mut fresh = || {
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_is_given_up_when_the_store_that_it_counts_on_is_lost() {
+    fn an_operator_is_cancelled_when_the_store_that_it_counts_on_is_lost() {
         let mut cluster = cluster(4);
         let mut next = 900;
         let mut fresh = || {
@@ -487,7 +487,8 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_order_for_a_region_that_nobody_reports_is_sent_again_however_many_others_there_are() {
+    fn a_lost_command_for_a_region_that_nobody_reports_is_sent_again_however_many_others_there_are()
+    {
         let mut cluster = cluster(4);
         let (now, count) = (Time::from_millis(1), PATROL_BATCH_REGIONS as u64 + 3);
         let key = |id: u64| if id == 1 { String::new() } else { format!("{id:04}") };
@@ -504,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_store_has_reported_that_was_replaced_gives_way_to_a_new_region() {
+    fn reports_of_a_replaced_store_yield_to_a_new_region() {
         let mut cluster = cluster(2);
         let now = Time::from_millis(1);
         for _ in 0..2 {

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_so_many_pairs_and_one_that_is_there_can_always_be_put_again() {
+    fn pairs_are_bounded_and_an_existing_one_can_always_be_overwritten() {
         let mut pairs = EtcdPairs::resume(Vec::new());
         (0..MAX_PAIRS).for_each(|key| put(&mut pairs, key, b"old").unwrap());
         assert_eq!(put(&mut pairs, MAX_PAIRS, b""), Err(PutError::Full));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_so_many_bytes_and_a_shorter_value_makes_room() {
+    fn bytes_are_bounded_and_a_shorter_value_frees_some() {
         let (mut pairs, large) = (EtcdPairs::resume(Vec::new()), vec![0; MAX_VALUE_BYTES]);
         let kept = (0..).take_while(|key| put(&mut pairs, *key, &large).is_ok()).count();
         assert_eq!(kept, MAX_BYTES / MAX_VALUE_BYTES - 1, "the keys count, too");

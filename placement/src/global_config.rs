@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_from_what_was_read_misses_nothing_under_any_leader() {
+    fn a_watch_from_a_read_revision_misses_nothing_under_any_leader() {
         let mut first = GlobalConfig::resume(Vec::new(), 0);
         let read = first.revision();
         first.apply(vec![put("/a/1", "x"), put("/b/1", "x")]);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_together_is_forgotten_together() {
+    fn changes_of_one_revision_are_compacted_together() {
         let mut config = GlobalConfig::resume(Vec::new(), 0);
         let many = |count: usize| (0..count).map(|n| put(&n.to_string(), "")).collect::<Vec<_>>();
         config.apply(many(3));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_so_much_and_no_more() {
+    fn items_and_bytes_are_bounded() {
         let mut config = GlobalConfig::resume(Vec::new(), 0);
         let value = "x".repeat(MAX_VALUE_BYTES);
         assert!(config.check(&[put("a", &value)]).is_ok());

@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn who_watches_sees_all_key_spaces_once_and_then_those_that_change() {
+    fn a_watch_sees_all_key_spaces_once_and_then_those_that_change() {
         let mut keyspaces = with(&["one", "two"]);
         let (seen, all) = keyspaces.since(0);
         assert_eq!(all.len(), 3);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn all_key_spaces_together_have_a_bound_and_are_told_in_parts() {
+    fn all_key_spaces_together_have_a_bound_and_are_sent_in_parts() {
         let mut keyspaces = Keyspaces::default();
         let large = |count: usize| -> HashMap<String, String> {
             let value = "x".repeat(MAX_SETTING_BYTES);

@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_leader_knows_what_persons_have_decided() {
+    async fn the_next_leader_knows_what_users_have_decided() {
         let state = Member::leading();
         let leader_state = leader_state(state.clone());
         let (now, wall_ms) = (leader_state.clock.awake(), leader_state.clock.wall_ms());

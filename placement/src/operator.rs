@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_does_not_wait_for_a_heir_that_somebody_else_has_removed() {
+    fn an_operator_does_not_wait_for_a_transferee_that_somebody_else_has_removed() {
         for kind in [OperatorKind::Replica, OperatorKind::Admin] {
             let alone = region(&[1]).conf_ver(2).build();
             assert_eq!(

@@ -357,8 +357,8 @@ mod tests {
         let bounds = ["b", "m", "c", "", "z"].map(|key| rules.have_bound(key.as_bytes()));
         assert_eq!(bounds, [true, true, false, false, false]);
         let regions = [("", ""), ("b", "n"), ("", "c"), ("b", "m"), ("", "b"), ("n", "")];
-        let to_be_cut = regions.map(|(start, end)| rules.have_bound_in(&range(start, end)));
-        assert_eq!(to_be_cut, [true, true, true, false, false, false]);
+        let needs_split = regions.map(|(start, end)| rules.have_bound_in(&range(start, end)));
+        assert_eq!(needs_split, [true, true, true, false, false, false]);
         assert_eq!(of(&rules, "b", "n"), None, "it has keys of both");
         rules.set(rule("a", "c", "d", &voters(5))).unwrap();
         assert_eq!((of(&rules, "b", "c"), rules.iter().count()), (None, 2));

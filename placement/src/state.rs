@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_a_later_format_or_a_damaged_one_is_an_error_that_names_its_key() {
+    fn a_value_of_a_later_format_or_a_corrupt_one_is_an_error_that_names_its_key() {
         for value in [vec![], vec![FORMAT + 1, 0], vec![FORMAT, 1, 2]] {
             let corrupt = DurableState::decode(vec![(CLUSTER_ID.to_vec(), value)]);
             assert!(corrupt.unwrap_err().to_string().contains("pd/cluster_id"));

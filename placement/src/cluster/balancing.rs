@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_scheduler_rests_until_its_time_is_over() {
+    fn a_paused_scheduler_does_nothing_until_its_pause_ends() {
         let mut cluster = cluster(3);
         for (id, start, end) in [(1, "", "f"), (2, "f", "m"), (3, "m", "")] {
             let region = report(id, start, end).voters(&[1, 2, 3]).build();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_move_that_would_replace_a_lost_voter_after_the_witness_gives_way_to_the_repair() {
+    fn a_move_that_would_replace_a_lost_voter_after_the_witness_yields_to_the_repair() {
         let mut cluster = cluster(5);
         let mut region = report(1, "", "").voters(&[1, 2, 3]).build();
         region.region.peers[2].witness = true;

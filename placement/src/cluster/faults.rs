@@ -58,12 +58,11 @@ impl Cluster {
             let silent_ms = now.millis_since(heard);
             (silent_ms >= max_wait).then_some((region, Leaderless { report, silent_ms }))
         });
-        let remembered = self.region_cache.lost().take(MAX_LISTED).map(|(known, since)| {
+        let cached = self.region_cache.lost().take(MAX_LISTED).map(|(known, since)| {
             let silent_ms = now.millis_since(since);
             (known.region.id, Leaderless { report: Arc::clone(known), silent_ms })
         });
-        let all: BTreeMap<RegionId, Leaderless> =
-            reported.take(MAX_LISTED).chain(remembered).collect();
+        let all: BTreeMap<RegionId, Leaderless> = reported.take(MAX_LISTED).chain(cached).collect();
         let mut all: Vec<_> = all.into_values().collect();
         let start = |region: &Leaderless| region.report.region.range.start().clone();
         all.sort_by_cached_key(start);
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_is_missed_whose_store_was_given_up_until_another_one_leads_it() {
+    fn a_region_of_a_removed_store_is_leaderless_until_another_store_leads_it() {
         let mut cluster = cluster();
         let region = |leader| report(1, "", "").voters(&[1, 2, 3]).leader(leader).build();
         hear(&mut cluster, region(2), NOW);

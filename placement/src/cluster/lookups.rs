@@ -18,24 +18,27 @@ impl Cluster {
     pub fn region_of(&self, key: &[u8]) -> Option<&Arc<RegionReport>> {
         self.regions
             .by_key(key)
-            .or_else(|| self.region_cache.by_key(key).filter(|of| self.lives(of)))
+            .or_else(|| self.region_cache.by_key(key).filter(|of| self.is_leader_store_alive(of)))
     }
 
     /// The region with this id.
     pub fn region(&self, id: RegionId) -> Option<&Arc<RegionReport>> {
-        self.regions.get(id).or_else(|| self.region_cache.get(id).filter(|of| self.lives(of)))
+        self.regions
+            .get(id)
+            .or_else(|| self.region_cache.get(id).filter(|of| self.is_leader_store_alive(of)))
     }
 
     /// The region that ends where the region that holds `key` starts.
     pub fn region_before(&self, key: &[u8]) -> Option<&Arc<RegionReport>> {
         let start = self.region_of(key)?.region.range.start();
-        let remembered = || self.region_cache.ending_at(start).filter(|of| self.lives(of));
-        self.regions.ending_at(start).or_else(remembered)
+        let cached =
+            || self.region_cache.ending_at(start).filter(|of| self.is_leader_store_alive(of));
+        self.regions.ending_at(start).or_else(cached)
     }
 
     /// Whether the store that led a remembered region has been heard of since this leader of placement began.
-    fn lives(&self, remembered: &RegionReport) -> bool {
-        let store = remembered.leader.store;
+    fn is_leader_store_alive(&self, cached: &RegionReport) -> bool {
+        let store = cached.leader.store;
         self.regions.leader_count(store) > 0
             || self.stores.get(store).is_some_and(|store| store.is_heard)
     }
@@ -51,8 +54,9 @@ impl Cluster {
         scan_ranges(ranges, limit, need_all, |range, limit| {
             let mut found = self.regions.scan(range, limit);
             let before = found.len();
-            let remembered = self.region_cache.within(range).filter(|of| self.lives(of));
-            found.extend(remembered.take(limit).cloned());
+            let cached =
+                self.region_cache.within(range).filter(|of| self.is_leader_store_alive(of));
+            found.extend(cached.take(limit).cloned());
             if found.len() > before {
                 found
                     .sort_by(|one, other| one.region.range.start().cmp(other.region.range.start()));
@@ -110,7 +114,7 @@ mod tests {
     const NOW: Time = Time::from_millis(1_000_000);
 
     /// What a new leader knows when it has read the records of two regions.
-    fn recalled(stores: StoreMap) -> Cluster {
+    fn restored(stores: StoreMap) -> Cluster {
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         let mut cluster = Cluster::new(stores, config, limits);
         for record in [report(1, "", "g"), report(2, "g", "")] {
@@ -130,8 +134,8 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_what_an_earlier_leader_knew_until_a_leader_reports_for_the_same_keys() {
-        let mut cluster = recalled(stores(3, NOW));
+    fn cached_regions_are_served_until_a_leader_reports_the_same_keys() {
+        let mut cluster = restored(stores(3, NOW));
         assert_eq!(found(&cluster, "agz"), [Some(1), Some(2), Some(2)]);
         assert_eq!(cluster.region(RegionId(2)).unwrap().region.id, RegionId(2));
         assert_eq!(cluster.region_before(b"z").unwrap().region.id, RegionId(1));
@@ -151,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_for_long_what_no_leader_repeats() {
-        let mut cluster = recalled(stores(3, NOW));
+    fn a_cached_region_that_no_leader_reports_expires() {
+        let mut cluster = restored(stores(3, NOW));
         cluster.heartbeat(report(1, "", "g").build(), NOW, &mut || None).unwrap();
         cluster.tick(NOW.plus_millis(CLAIM_MS - 1), &mut || None);
         assert_eq!(found(&cluster, "az"), [Some(1), Some(2)]);
@@ -169,7 +173,7 @@ mod tests {
             let known = StoreDescriptor { id, address, ..StoreDescriptor::default() };
             stores.resume(known, 1, 1, NOW);
         }
-        let mut cluster = recalled(stores);
+        let mut cluster = restored(stores);
         assert_eq!(found(&cluster, "az"), [None, None]);
         assert!(cluster.regions_in(&[range("", "")], 9, true).is_err());
         // Store 1 has led both. It reports one of them, and is about to report the other.
@@ -178,8 +182,8 @@ mod tests {
     }
 
     #[test]
-    fn only_what_clients_would_be_told_otherwise_is_written_again() {
-        let mut cluster = recalled(stores(3, NOW));
+    fn only_routing_changes_are_persisted() {
+        let mut cluster = restored(stores(3, NOW));
         let unsaved = |cluster: &mut Cluster| {
             let mut taken = Vec::new();
             for (id, known) in cluster.take_unsaved(9, usize::MAX, |_| 1) {
@@ -208,7 +212,7 @@ mod tests {
 
     #[test]
     fn one_write_takes_no_more_than_was_asked_for() {
-        let mut cluster = recalled(stores(3, NOW));
+        let mut cluster = restored(stores(3, NOW));
         for (id, start, end) in [(1, "", "c"), (7, "c", "g"), (8, "g", "")] {
             let new = report(id, start, end).version(2).build();
             cluster.heartbeat(new, NOW, &mut || None).unwrap();

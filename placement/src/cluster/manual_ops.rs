@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_asked_for_is_begun_once_and_stays_when_it_is_done() {
+    fn what_a_user_asked_for_is_begun_once_and_stays_when_it_is_done() {
         let (mut cluster, mut region, request) = asked();
         // From then on it would be undone.
         let now = Time::from_millis(1 + REMOVAL_GRACE_MS);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_of_placement_undoes_nothing_before_the_one_who_asked_for_it_comes() {
+    fn a_new_leader_undoes_no_manual_change_before_its_client_retries() {
         let (_, _, request) = asked();
         let now = Time::from_millis(1);
         let begun = report(1, "", "").voters(&[1, 2, 3]).with(4, Role::Learner).pending(4).build();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_who_waits_for_a_store_that_falls_silent_hears_that_soon() {
+    fn a_manual_change_is_cancelled_soon_when_its_store_falls_silent() {
         let (mut cluster, mut region, request) = asked();
         let now = Time::from_millis(1);
         let begun = cluster.change_replicas(&request, now, &mut || Some(PeerId(901))).unwrap();

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_person_may_let_a_store_lead_that_was_found_to_be_slow() {
+    fn a_user_may_let_a_store_lead_that_was_found_to_be_slow() {
         let mut cluster = cluster();
         let slow = StorePolicy { is_slow: true, data_weight: 50, ..StorePolicy::default() };
         cluster.config.tuning.decide(StoreId(1), slow);

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_does_not_answer_leaves_when_all_of_its_replicas_have_been_replaced() {
+    fn a_store_that_does_not_respond_leaves_when_all_of_its_replicas_have_been_replaced() {
         let at = Time::from_millis;
         let limits = OperatorLimits::default();
         let mut cluster = Cluster::new(stores(4, at(0)), ScheduleConfig::default(), limits);

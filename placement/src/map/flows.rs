@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_counts_where_the_data_is_and_the_rest_where_it_is_led() {
+    fn writes_count_at_every_replica_and_other_traffic_at_the_leader() {
         let mut scene = Scene::new();
         let region = || report(1, "", "").voters(&[1, 2, 3]).witness(3);
         scene.report(&region, 1_000_000, 30);
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_as_busy_as_before_when_a_region_was_cut() {
+    fn a_store_is_as_busy_as_before_when_a_region_was_split() {
         let mut scene = Scene::new();
         let region = || report(1, "", "").voters(&[1, 2, 3]);
         scene.report(&region, 1_000_000, 30);

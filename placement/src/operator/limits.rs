@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn balance_has_half_of_the_places_and_repairs_have_them_all() {
+    fn balance_may_use_half_of_the_slots_and_repairs_all() {
         let store = StoreLimits { incoming: 4, ..StoreLimits::default() };
         let limits = OperatorLimits { total: 6, store, ..OperatorLimits::default() };
         let mut set = OperatorSet::new(limits);

@@ -437,7 +437,8 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_succeeds_when_the_neighbour_has_the_range_and_is_given_up_when_the_region_goes_on() {
+    fn a_merge_succeeds_when_the_neighbour_has_the_range_and_is_cancelled_when_the_region_goes_on()
+    {
         let at = |version| report(1, "", "m").voters(&[1, 2, 3]).version(version).build();
         // Until the region has stopped taking requests.
         let begun = || {
@@ -475,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_is_cut_as_soon_as_another_one_has_a_part_of_it() {
+    fn a_region_is_split_as_soon_as_another_one_has_a_part_of_it() {
         let mut set = set();
         let (kind, why) = (OperatorKind::Split, "for the test".to_owned());
         let region = report(1, "", "").build();
@@ -522,7 +523,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_that_is_not_carried_out_is_given_up_after_a_minute_and_the_reason_is_told() {
+    fn an_ignored_command_times_out_after_a_minute_with_a_reason() {
         let mut set = set();
         set.admit(add_replica(1, 2)).unwrap();
         let empty = report(1, "", "").build();

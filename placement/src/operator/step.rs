@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_to_lose_its_vote_hands_over_first() {
+    fn a_leader_that_is_to_lose_its_vote_transfers_leadership_first() {
         let three = report(1, "", "").voters(&[1, 2, 3]);
         let mut region = three.with(4, Role::Learner).with(5, Role::Learner).pending(4).build();
         let step = exchange(&[4, 5], &[1, 2]);
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chosen_heir_leads_if_it_can() {
+    fn the_chosen_transferee_leads_if_it_can() {
         let votes = Exchange {
             promote: Vec::new(),
             demote: locations(&[1]),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_are_not_taken_where_the_rest_would_be_no_majority() {
+    fn votes_are_not_taken_where_the_remaining_voters_would_be_no_majority() {
         let region = report(1, "", "").voters(&[1, 2, 3]).down(3, 30);
         assert_eq!(exchange(&[], &[2]).progress(&region.build()), Progress::Wait);
         let four = || report(1, "", "").voters(&[1, 2, 3, 4]).down(3, 30);
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_that_changed_in_part_are_nobodys_plan() {
+    fn a_partly_applied_vote_exchange_is_impossible() {
         let region = report(1, "", "").voters(&[1, 2, 4]).with(3, Role::Learner);
         let region = region.with(5, Role::Learner).build();
         assert!(matches!(exchange(&[4, 5], &[3]).progress(&region), Progress::Impossible(_)));

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_room_for_many_choices_and_each_is_made_at_once() {
+    fn many_replica_choices_fit_and_each_is_fast() {
         let began = Instant::now();
         let mut chosen = ChosenReplicas::default();
         let key = |number: usize| format!("{number:08}");

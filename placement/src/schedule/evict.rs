@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn all_leaders_leave_a_store_that_is_not_to_lead_and_the_reason_is_told() {
+    fn all_leaders_leave_a_store_that_is_not_to_lead_and_the_reason_is_given() {
         let key = |id: u64| format!("{id:02}");
         let region = |id: u64| report(id, &key(id), &key(id + 1)).voters(&[1, 2, 3]);
         let two = || [region(1), region(2).pending(2)];

@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_too_much_for_any_store_is_to_be_cut_and_moves_nothing() {
+    fn a_region_that_is_too_much_for_any_store_is_to_be_split_and_moves_nothing() {
         let mut scene = Scene::new(3, led(&[(1, 40_000), (1, 300), (1, 200), (2, 100), (3, 100)]));
         let split = "region 1: store 1 is too busy, and one region has much of that: \
                    split it by load";

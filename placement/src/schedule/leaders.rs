@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_within_the_tolerance_is_left_alone_and_a_larger_one_is_halved() {
+    fn a_difference_within_the_tolerance_is_left_alone_and_a_larger_one_is_reduced_by_half() {
         assert!(Scene::new([3, 2, 2]).balance().is_empty());
         assert_eq!(Scene::new([4, 2, 3]).balance().len(), 1);
         assert!(Scene::new([102, 98, 100]).balance().is_empty());
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_was_moved_rests() {
+    fn a_moved_region_has_a_cooldown() {
         let mut scene = Scene::new([2, 0, 0]);
         scene.operators.admit(scene.balance()[0].clone()).unwrap();
         let moved = scene.operators.iter().next().unwrap().region;
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_does_not_answer_is_not_asked_to_give_leaders() {
+    fn a_store_that_does_not_respond_is_not_asked_to_give_leaders() {
         let mut scene = Scene::new([6, 0, 0]);
         scene.now = scene.now.plus_millis(scene.config.stores.disconnected_after_ms);
         for store in [2, 3] {
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_with_a_full_disk_gives_all_its_leaders_away_and_gets_them_back_when_it_has_room() {
+    fn a_store_with_a_full_disk_sheds_its_leaders_until_it_has_free_space() {
         let mut scene = Scene::new([4, 4, 4]);
         let mut rounds = |full: &[u64]| {
             for _ in 0..10 {

@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_with_a_learner_that_somebody_wants_is_not_merged() {
+    fn a_region_with_a_learner_that_a_user_wants_is_not_merged() {
         let with_learner = on_three(1, "", "m").with(4, Role::Learner);
         let mut scene = Scene::new([with_learner, on_three(2, "m", "")]);
         let wanted = ReplicaCounts { voters: 3, learners: 1, witnesses: 0 };
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn few_merges_run_at_once_unless_somebody_asks() {
+    fn few_merges_run_at_once_unless_a_user_asks() {
         let key = |at: u64| format!("{at:02}");
         let regions = (1..=20).map(|id| {
             let region = report(id, &key(id), &key(id + 1));

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_moves_to_the_store_without_data_and_the_reason_is_told() {
+    fn a_replica_moves_to_the_store_without_data_and_the_reason_is_given() {
         let described = balanced(|_, _| {}, [region(1, 10), region(2, 10)]);
         // Whichever of the two regions it is.
         let why =
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_worth_it_or_not_possible_is_not_done() {
+    fn useless_and_impossible_moves_are_not_proposed() {
         let nothing = |described: String, why: &str| assert_eq!(described, "nothing", "{why}");
         nothing(balanced(|_, _| {}, [region(1, 0), region(2, 0)]), "there is no data");
         let even =
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_replica_of_a_busy_leader_stays_where_its_heir_would_have_too_much_to_do() {
+    fn the_replica_of_a_busy_leader_stays_where_its_transferee_would_have_too_much_to_do() {
         // Each store is as busy as the others. Store 1 has a little too much data, and leads what could move.
         let described = |requests: u64| {
             let two = |_: &mut StoreMap, config: &mut ScheduleConfig| config.max_replicas = 2;

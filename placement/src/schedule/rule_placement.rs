@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_missing_or_does_not_answer_comes_first() {
+    fn a_replica_that_is_missing_or_does_not_respond_comes_first() {
         let labels = ["zone=a", "zone=a", "zone=b", "zone=c"];
         for region in [
             report(1, "", "").voters(&[1, 2]),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_region_is_cut_where_a_rule_begins_and_ends_unless_it_is_being_changed() {
+    fn a_region_is_split_where_a_rule_begins_and_ends_unless_it_is_being_changed() {
         let mut scene = Scene::new(&["", "", "", ""]);
         let voters = [(ReplicaKind::Voter, 3, vec![])];
         scene.config.rules.set(rule("some", "g", "p", &voters)).unwrap();

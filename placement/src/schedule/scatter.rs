@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spread_stays_and_a_store_without_room_gets_nothing() {
+    fn scattered_regions_stay_and_a_store_without_capacity_gets_nothing() {
         let led = |id: u64| region(id).leader(id % 3 + 1);
         let (replicas, leaders, moved) = scattered(3, (1..=6).map(led), &[1, 2, 3, 4, 5, 6], &[]);
         assert_eq!((replicas, leaders, moved), (vec![6; 3], vec![2; 3], 0));

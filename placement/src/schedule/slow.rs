@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_gives_way_for_long_counts_as_slow_and_only_one_at_a_time() {
+    fn a_store_that_sheds_leaders_for_long_counts_as_slow_and_only_one_at_a_time() {
         let mut scene = Scene::new(3);
         assert_eq!(scene.pass(120, &[2, 0, 2]), [2]);
         assert_eq!(scene.pass(120, &[2, 0, 300]), [2]);

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_ends_at_its_time_or_when_somebody_ends_it() {
+    fn a_pause_ends_at_its_time_or_when_a_user_ends_it() {
         let mut tuning = Tuning::default();
         let at = Time::from_millis;
         tuning.paused.insert(Scheduler::Merge, Some(at(500)));

@@ -66,7 +66,7 @@ mod tests {
     use crate::testing::report;
 
     #[test]
-    fn a_record_is_read_as_it_was_written_and_one_that_is_damaged_left_out() {
+    fn a_record_is_read_as_it_was_written_and_one_that_is_corrupt_left_out() {
         let known = report(70_000, "d", "m").voters(&[1, 2, 3]).leader(2).version(7).build();
         let StateWrite::Put { key, value } = write(&known) else { panic!("it is a put") };
         assert_eq!(delete(known.region.id), StateWrite::Delete { key: key.clone() });

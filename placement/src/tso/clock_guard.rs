@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_leaps_ahead_is_not_followed_and_time_goes_on() {
+    fn a_clock_that_jumps_ahead_is_not_followed_and_time_goes_on() {
         let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
         assert_eq!(clock_guard.time(at(10, 0)), NOON + 10);
         for jump in [HOUR, 30 * YEAR] {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn time_goes_on_when_a_clock_that_has_leapt_ahead_for_long_is_set_back_too_far() {
+    fn time_goes_on_when_a_clock_that_has_jumped_ahead_for_long_is_set_back_too_far() {
         let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
         for second in 1..=3_600 {
             assert_eq!(
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_is_ahead_of_the_clock_goes_on_at_half_the_pace_until_the_clock_has_caught_up() {
+    fn time_that_is_ahead_of_the_clock_goes_on_at_half_speed_until_the_clock_has_caught_up() {
         let mut clock_guard = ClockGuard::resume(NOON + HOUR, at(0, 0));
         assert_eq!(clock_guard.time(at(1_000, 0)), NOON + HOUR + 500);
         assert_eq!(clock_guard.time(at(HOUR, 0)), NOON + HOUR + HOUR / 2);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn time_never_goes_back_whatever_the_clock_does_and_never_stands_still() {
+    fn time_never_goes_back_whatever_the_clock_does_and_never_stops() {
         // The clock is an hour ahead for an hour, then an hour behind, then ahead again.
         let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
         assert_eq!(clock_guard.time(at(HOUR, HOUR.cast_signed())), NOON + HOUR);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_is_to_be_later_goes_on_from_there() {
+    fn advanced_time_continues_from_its_new_value() {
         let mut clock_guard = ClockGuard::resume(NOON, at(0, 0));
         clock_guard.reach(NOON - 5, at(10, 0));
         assert_eq!(clock_guard.time(at(20, 0)), NOON + 20, "it never goes back");
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leap_is_right_when_most_members_have_made_it() {
+    fn a_jump_is_right_when_most_members_have_made_it() {
         let (right, early) = (Some(NOON + HOUR), Some(NOON));
         for (others, members, expected) in [
             (&[right, early][..], 3, true),

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_answered_by_its_last_timestamp() {
+    fn a_batch_returns_its_last_timestamp() {
         let mut oracle = started(NOON);
         assert_eq!(oracle.allocate(10, NOON), Ok(Timestamp::new(NOON, 9)));
         assert_eq!(oracle.allocate(1, NOON), Ok(Timestamp::new(NOON, 10)));
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_asks_for_very_many_takes_nobody_into_the_future() {
+    fn large_requests_do_not_push_timestamps_far_ahead_of_the_clock() {
         let mut oracle = started(NOON);
         let mut all = |now: u64| {
             let given = std::iter::from_fn(|| {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_leaps_ahead_waits_for_its_window_and_goes_on_meanwhile() {
+    fn a_clock_that_jumps_ahead_waits_for_its_window_and_goes_on_meanwhile() {
         let mut oracle = started(NOON);
         let jump = NOON + 86_400_000;
         assert_eq!(oracle.allocate(1, jump), Ok(Timestamp::new(NOON + WINDOW_MS - 1, 0)));

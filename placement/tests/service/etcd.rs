@@ -111,7 +111,7 @@ async fn what_placement_does_not_have_of_etcd_is_refused_with_the_reason_and_cha
 }
 
 #[tokio::test]
-async fn a_call_is_passed_on_once_and_a_deposed_leader_does_not_answer_it() {
+async fn a_call_is_forwarded_once_and_a_deposed_leader_does_not_serve_it() {
     let (group, _, mut first, mut second) = pair().await;
     let mut passed_on = Request::new(reading(SAFE_POINT, ""));
     passed_on.metadata_mut().insert("esker-passed-on", "1".parse().unwrap());

@@ -9,7 +9,7 @@ use crate::server::{Served, error_of, region_message, store_message};
 use crate::{bootstrapped, heartbeat, next_command, pair, report, split_at_keys};
 
 #[tokio::test]
-async fn any_member_can_be_asked_for_a_page_and_for_a_change() {
+async fn any_member_serves_http_reads_and_changes() {
     let (group, _, first, second) = pair().await;
     let path = "/pd/api/v1/config/replicate";
     let changed = second.send("POST", path, json!({ "max-replicas": 5 })).await;
@@ -30,7 +30,7 @@ async fn any_member_can_be_asked_for_a_page_and_for_a_change() {
 }
 
 #[tokio::test]
-async fn no_page_goes_out_when_the_lease_is_gone_under_which_it_was_made() {
+async fn no_http_response_is_sent_after_its_lease_is_lost() {
     let (group, _, mut pd) = bootstrapped().await;
     let (_reports, mut commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);

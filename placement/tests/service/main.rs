@@ -167,7 +167,7 @@ async fn remove_stores(pd: &mut Served, stores: &[u64]) -> Option<(pdpb::ErrorTy
 }
 
 #[tokio::test]
-async fn a_lost_store_is_out_for_good_and_neither_one_that_lives_nor_the_last_is() {
+async fn only_a_lost_store_that_is_not_the_last_is_removed_permanently() {
     let (_, clock, mut pd) = bootstrapped().await;
     let second = pd.alloc(1).await;
     assert_eq!(pd.put_store(store_message(second)).await, None);
@@ -214,7 +214,7 @@ async fn a_request_for_another_cluster_is_an_error_on_a_connection_that_stays() 
 }
 
 #[tokio::test]
-async fn without_a_lease_nothing_is_answered_and_with_it_again_everything() {
+async fn requests_are_served_only_under_a_lease() {
     let (group, _, mut pd) = bootstrapped().await;
     group.set_lease(false);
     assert_eq!(pd.timestamp(1).await.unwrap_err().code(), Code::Unavailable);
@@ -293,7 +293,7 @@ async fn a_leader_that_loads_its_state_again_knows_of_writes_that_were_still_on_
 }
 
 #[tokio::test]
-async fn a_damaged_state_stops_the_member_with_the_key_that_is_damaged() {
+async fn a_corrupt_state_stops_the_member_with_the_key_that_is_corrupt() {
     let group = Group::default();
     group.damage(b"pd/id_bound", b"\x01short");
     let (mut listening, members) = listeners(1).await;
@@ -364,7 +364,7 @@ fn split_at_keys(whole: &metapb::Region, keys: &[Bytes], first_id: u64) -> Vec<m
 }
 
 #[tokio::test]
-async fn a_key_space_is_loaded_once_the_regions_are_cut_at_its_bounds() {
+async fn a_key_space_is_loaded_once_the_regions_are_split_at_its_bounds() {
     let (_, _, mut pd) = bootstrapped().await;
     // The parts below have ids that were given.
     pd.alloc(100).await;
@@ -473,7 +473,7 @@ async fn a_silent_store_is_disconnected_and_then_down_with_its_age_by_the_leader
 }
 
 #[tokio::test]
-async fn the_pages_show_regions_stores_members_and_health() {
+async fn the_http_api_shows_regions_stores_members_and_health() {
     let (_, clock, mut pd) = bootstrapped().await;
     let request = pdpb::StoreHeartbeatRequest {
         header: pd.header(),

@@ -151,7 +151,7 @@ async fn a_leader_that_has_slept_does_not_name_itself_before_its_lease_is_back()
 }
 
 #[tokio::test]
-async fn without_a_leader_that_answers_none_is_named() {
+async fn without_a_leader_that_responds_none_is_named() {
     let (group, mut first, _frozen, _third) = with_a_frozen_one().await;
     group.elect(1);
     first.server.serving().await;

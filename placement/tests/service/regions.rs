@@ -27,7 +27,7 @@ async fn a_lookup_in_a_gap_waits_for_the_heartbeat_and_without_one_is_a_retryabl
 }
 
 #[tokio::test]
-async fn a_region_grows_to_three_voters_by_the_orders_on_its_leaders_stream() {
+async fn a_region_grows_to_three_voters_by_the_commands_on_its_leaders_stream() {
     let (_, _, mut pd) = bootstrapped().await;
     for _ in 0..2 {
         let id = pd.alloc(1).await;
@@ -102,7 +102,7 @@ async fn leaders_are_spread_and_a_scatter_that_cannot_be_done_is_refused() {
 }
 
 #[tokio::test]
-async fn a_replica_that_an_operator_has_added_is_remembered_by_the_next_leader() {
+async fn the_next_leader_keeps_a_manually_added_replica() {
     let (group, _, mut first, mut second) = pair().await;
     assert_eq!(first.alloc(4).await, 4);
     assert_eq!(error_of(&first.bootstrap(1, 2, 3).await.header), None);
@@ -296,7 +296,7 @@ async fn a_leader_says_on_every_stream_that_it_leads_while_its_lease_holds() {
 }
 
 #[tokio::test]
-async fn the_end_of_an_office_ends_its_streams() {
+async fn the_end_of_a_leader_term_ends_its_streams() {
     let (group, _, mut first, _second) = pair().await;
     assert_eq!(first.alloc(3).await, 3);
     first.bootstrap(1, 2, 3).await;
@@ -308,7 +308,7 @@ async fn the_end_of_an_office_ends_its_streams() {
 }
 
 #[tokio::test]
-async fn more_regions_than_one_answer_holds_are_refused_and_not_cut_short() {
+async fn a_scan_too_large_for_one_response_is_refused_and_not_truncated() {
     const MAX_SCAN_REGIONS: usize = 16_384;
     let (_, _, mut pd) = bootstrapped().await;
     pd.alloc(20_000).await;

@@ -116,7 +116,7 @@ async fn key_spaces_are_made_and_disabled_and_the_next_leader_knows_them() {
 }
 
 #[tokio::test]
-async fn regions_are_cut_at_keys_before_a_load_comes() {
+async fn regions_are_split_at_keys_before_a_load_comes() {
     let (_, _, mut pd) = bootstrapped().await;
     // The parts below have ids that were given.
     pd.alloc(100).await;
@@ -148,7 +148,7 @@ async fn regions_are_cut_at_keys_before_a_load_comes() {
 }
 
 #[tokio::test]
-async fn regions_are_cut_and_scattered_in_one_request() {
+async fn regions_are_split_and_scattered_in_one_request() {
     let (_, _, mut pd) = bootstrapped().await;
     // The parts below have ids that were given.
     pd.alloc(100).await;
@@ -274,7 +274,7 @@ async fn no_service_is_promised_what_may_be_collected_already() {
 }
 
 #[tokio::test]
-async fn a_clock_that_leaps_ends_no_barrier() {
+async fn a_clock_that_jumps_ends_no_barrier() {
     const YEAR: u64 = 365 * 24 * 3_600_000;
     let (_, clock, mut pd) = alone().await;
     let header = pd.header();

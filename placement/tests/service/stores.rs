@@ -24,7 +24,7 @@ async fn drain(pd: &mut Served, store_id: u64) -> String {
 }
 
 #[tokio::test]
-async fn a_store_that_was_emptied_is_told_to_go_and_its_address_is_free() {
+async fn a_store_that_was_drained_is_told_to_go_and_its_address_is_free() {
     let (_, clock, mut pd) = bootstrapped().await;
     // One replica is enough here, so that no command comes.
     let request = pdpb::PutClusterConfigRequest {

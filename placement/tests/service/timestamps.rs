@@ -35,7 +35,7 @@ async fn timestamps_grow_over_a_change_of_leader_whose_clock_is_behind() {
 }
 
 #[tokio::test]
-async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself() {
+async fn requests_that_arrive_together_are_served_in_order_and_each_for_itself() {
     let (_, _, mut pd) = alone().await;
     let wrong = Some(pdpb::RequestHeader {
         cluster_id: pd.header().unwrap().cluster_id ^ 1,
@@ -74,7 +74,7 @@ async fn requests_that_arrive_together_are_answered_in_order_and_each_for_itself
 }
 
 #[tokio::test]
-async fn one_clock_that_leaps_takes_no_timestamps_along_and_a_time_that_most_have_does() {
+async fn timestamps_follow_a_clock_jump_only_on_most_members() {
     let group = Group::default();
     let clocks = [(); 3].map(|()| TestClock::new(NOON));
     let (listening, members) = listeners(3).await;

@@ -57,12 +57,12 @@ impl Scene {
         let (reports, commands) = report(&mut pd, &left).await;
         reports.send(heartbeat(&pd, &right, 0)).await.unwrap();
         let mut scene = Scene { pd, clock, left, right, reports, commands, _group };
-        scene.is_as_it_was().await;
+        scene.assert_unchanged().await;
         scene
     }
 
     /// Both regions are found, whole and with their leaders.
-    async fn is_as_it_was(&mut self) {
+    async fn assert_unchanged(&mut self) {
         for (key, region) in [(&b"a"[..], &self.left), (b"z", &self.right)] {
             let found = self.pd.region_of(key).await;
             assert_eq!(error_of(&found.header), None);
@@ -72,7 +72,7 @@ impl Scene {
     }
 
     /// Sends a report on the store's own stream. The response must be an error.
-    async fn is_refused(&mut self, report: pdpb::RegionHeartbeatRequest, why: &str) {
+    async fn assert_refused(&mut self, report: pdpb::RegionHeartbeatRequest, why: &str) {
         self.reports.send(report).await.unwrap();
         let message = refusal(&mut self.commands).await;
         assert!(message.contains(why), "`{why}` is not in: {message}");
@@ -114,9 +114,9 @@ async fn a_heartbeat_with_an_absurd_size_does_not_panic_placement() {
         for region in [scene.left.clone(), scene.right.clone()] {
             let mut report = heartbeat(&scene.pd, &region, 0);
             change(&mut report);
-            scene.is_refused(report, why).await;
+            scene.assert_refused(report, why).await;
         }
-        scene.is_as_it_was().await;
+        scene.assert_unchanged().await;
     }
     // The largest size that is accepted, several times, so that it adds up.
     for _ in 0..3 {
@@ -129,8 +129,8 @@ async fn a_heartbeat_with_an_absurd_size_does_not_panic_placement() {
     // A refused report after them shows that they were taken in.
     let absurd =
         pdpb::RegionHeartbeatRequest { term: u64::MAX, ..heartbeat(&scene.pd, &scene.left, 0) };
-    scene.is_refused(absurd, "a term").await;
-    scene.is_as_it_was().await;
+    scene.assert_refused(absurd, "a term").await;
+    scene.assert_unchanged().await;
 }
 
 #[tokio::test]
@@ -158,14 +158,14 @@ async fn a_heartbeat_with_a_false_range_takes_no_region_off_the_map() {
             approximate_size: u64::MAX,
             ..heartbeat(&scene.pd, &scene.left, 0)
         };
-        scene.is_refused(absurd, "more bytes").await;
-        scene.is_as_it_was().await;
+        scene.assert_refused(absurd, "more bytes").await;
+        scene.assert_unchanged().await;
         let request = pdpb::ReportBatchSplitRequest {
             header: scene.pd.header(),
             regions: vec![region.clone()],
         };
         scene.pd.client.report_batch_split(request).await.unwrap();
-        scene.is_as_it_was().await;
+        scene.assert_unchanged().await;
     }
     // A possible range is accepted. It is forgotten when the leader goes on to report otherwise.
     let plausible = at(&scene.left, "", "c", 2);
@@ -176,7 +176,7 @@ async fn a_heartbeat_with_a_false_range_takes_no_region_off_the_map() {
         scene.reports.send(heartbeat(&scene.pd, region, 0)).await.unwrap();
     }
     while scene.pd.region_of(b"b").await.region.as_ref() == Some(&plausible) {}
-    scene.is_as_it_was().await;
+    scene.assert_unchanged().await;
 }
 
 #[tokio::test]
@@ -195,18 +195,18 @@ async fn a_store_reports_what_it_leads_with_ids_and_stores_of_this_cluster() {
     ];
     for (region, why) in cases {
         let false_report = heartbeat(&scene.pd, &region, 0);
-        scene.is_refused(false_report, why).await;
-        scene.is_as_it_was().await;
+        scene.assert_refused(false_report, why).await;
+        scene.assert_unchanged().await;
     }
     let mut region = scene.right.clone();
     region.id = 5_000_000;
     let of_no_region = heartbeat(&scene.pd, &region, 0);
-    scene.is_refused(of_no_region, "an id that this cluster never gave").await;
+    scene.assert_refused(of_no_region, "an id that this cluster never gave").await;
     // A stream of a store that the cluster does not know.
     let (_reports, mut commands) = report(&mut scene.pd, &with(&[(3, 77)])).await;
     let why = refusal(&mut commands).await;
     assert!(why.contains("a store that is not in the cluster"), "{why}");
-    scene.is_as_it_was().await;
+    scene.assert_unchanged().await;
 }
 
 #[tokio::test]
@@ -234,7 +234,7 @@ async fn stores_describe_themselves_within_bounds() {
     };
     let response = scene.pd.client.store_heartbeat(request).await.unwrap().into_inner();
     assert!(error_of(&response.header).is_some());
-    scene.is_as_it_was().await;
+    scene.assert_unchanged().await;
 }
 
 #[tokio::test]

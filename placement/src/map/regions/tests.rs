@@ -68,7 +68,7 @@ fn ranges_that_share_a_region_get_it_once() {
 }
 
 #[test]
-fn a_gap_is_an_error_only_for_who_needs_the_whole_range() {
+fn a_gap_is_an_error_only_when_the_whole_range_is_needed() {
     let map = map_with_a_gap();
     assert_eq!(ids(&in_ranges(&map, &[range("e", "")], 10, false).unwrap()), [2, 3]);
     let gap = in_ranges(&map, &[range("e", "")], 10, true).unwrap_err();
@@ -197,7 +197,7 @@ fn the_map_knows_since_when_a_region_has_its_range_and_when_it_was_used() {
 }
 
 #[test]
-fn what_nobody_repeats_gives_way_to_what_a_leader_says() {
+fn an_expired_report_yields_to_a_fresh_one() {
     let mut map = map_with_a_gap();
     // The report is possible, but false.
     map.report(report(2, "e", "f").version(1_000).term(9).build()).unwrap();
@@ -215,7 +215,7 @@ fn what_nobody_repeats_gives_way_to_what_a_leader_says() {
 }
 
 #[test]
-fn what_is_repeated_of_a_region_that_rests_holds_until_it_is_reported_again() {
+fn a_repeated_report_of_a_quiescent_region_holds_until_the_next_one() {
     let mut map = RegionMap::default();
     let part = || RegionReport { rests: true, ..report(1, "", "m").version(2).build() };
     let late = || report(1, "", "").build();

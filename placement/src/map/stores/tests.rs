@@ -25,7 +25,7 @@ fn an_address_belongs_to_one_store_until_that_is_a_tombstone() {
 }
 
 #[test]
-fn a_restart_does_not_undo_that_a_store_is_being_emptied() {
+fn a_restart_does_not_undo_that_a_store_is_being_drained() {
     let mut stores = StoreMap::default();
     let offline = StoreDescriptor { state: StoreState::Offline, ..descriptor(1, "a:1") };
     stores.put(offline, Time::from_millis(0));
@@ -34,7 +34,7 @@ fn a_restart_does_not_undo_that_a_store_is_being_emptied() {
 }
 
 #[test]
-fn a_store_comes_back_with_all_that_it_remembered_or_not_at_all() {
+fn a_store_with_an_older_stamp_is_refused() {
     let stamp = |generation, start, log_sequence| StoreStamp {
         lineage: 9,
         generation,
@@ -70,7 +70,7 @@ fn a_store_comes_back_with_all_that_it_remembered_or_not_at_all() {
 }
 
 #[test]
-fn a_store_that_lost_its_memory_is_replaced_when_it_is_silent_and_by_a_newcomer_only() {
+fn a_store_that_lost_its_data_is_replaced_only_when_silent_and_by_a_new_store() {
     let mut stores = StoreMap::default();
     stores.put(descriptor(1, "a:1"), Time::from_millis(0));
     stores.put(descriptor(2, "b:1"), Time::from_millis(0));
@@ -97,7 +97,7 @@ fn the_only_store_is_not_replaced() {
 }
 
 #[test]
-fn a_silence_goes_on_under_the_next_leader() {
+fn the_silence_of_a_store_carries_over_to_the_next_leader() {
     let config = StoreConfig { disconnected_after_ms: 20_000, down_after_ms: 1_800_000 };
     let liveness = |heartbeat_ms: u64, newest_ms: u64, after: u64| {
         let mut stores = StoreMap::default();
@@ -130,7 +130,7 @@ fn a_silence_goes_on_under_the_next_leader() {
 }
 
 #[test]
-fn a_damaged_store_is_left_at_once() {
+fn a_corrupt_store_is_left_at_once() {
     let mut stores = StoreMap::default();
     stores.put(descriptor(1, "a:1"), Time::from_millis(0));
     let stats = StoreStats { damage: "000012.sst".to_owned(), ..StoreStats::default() };
@@ -140,7 +140,7 @@ fn a_damaged_store_is_left_at_once() {
 }
 
 #[test]
-fn a_store_that_lives_is_not_given_up() {
+fn a_live_store_is_not_force_removed() {
     let mut stores = StoreMap::default();
     stores.put(descriptor(1, "a:1"), Time::from_millis(0));
     stores.heartbeat(StoreId(1), StoreStats::default(), Time::from_millis(5_000), 1).unwrap();
@@ -167,7 +167,7 @@ fn a_silent_store_is_first_disconnected_then_down() {
 }
 
 #[test]
-fn the_clocks_of_stores_that_answer_are_known() {
+fn the_clocks_of_stores_that_respond_are_known() {
     let (mut stores, config) = (StoreMap::default(), StoreConfig::default());
     let at = Time::from_millis;
     for (id, clock_s) in [(1, 1_000), (2, 0), (3, 77)] {

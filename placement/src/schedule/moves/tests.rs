@@ -269,7 +269,7 @@ fn a_region_loses_most_of_its_voters_only_by_force() {
 }
 
 #[test]
-fn somebody_who_moves_a_replica_away_from_its_best_place_is_told_to_leave_it_there() {
+fn a_user_who_moves_a_replica_away_from_its_best_place_is_told_to_leave_it_there() {
     let mut scene = Scene::new(three());
     scene.stores = labelled(&["zone=a", "zone=b", "zone=c", "zone=a", "zone=a", "zone=c"], NOW);
     let back = "store 4 is nearer to its other replicas than store 2, where it has one now, and placement would \
@@ -335,7 +335,7 @@ fn several_votes_change_hands_in_one_joint_change() {
 }
 
 #[test]
-fn what_somebody_asked_for_is_not_undone_and_can_be_taken_back() {
+fn what_a_user_asked_for_is_not_undone_and_can_be_taken_back() {
     let steps: [(ReplicaChanges, &[(u64, ReplicaKind)]); 6] = [
         (changes(&[(4, Voter)], &[]), &[(1, Voter), (2, Voter), (3, Voter), (4, Voter)]),
         (changes(&[], &[1, 2]), &[(3, Voter), (4, Voter)]),
@@ -372,7 +372,7 @@ fn a_replica_that_moves_is_what_it_is_when_it_moves() {
 }
 
 #[test]
-fn a_witness_leaves_a_store_that_does_not_answer() {
+fn a_witness_leaves_a_store_that_does_not_respond() {
     let mut scene = Scene::new(report(1, "", "").voters(&[1, 2]).witness(3).down(3, 30));
     scene.change(&changes(&[(4, Witness)], &[3]), |region, described| {
         let votes = |peer: &&Peer| matches!(peer.role, Role::Voter | Role::IncomingVoter);
@@ -382,7 +382,7 @@ fn a_witness_leaves_a_store_that_does_not_answer() {
 }
 
 #[test]
-fn a_lost_replica_is_replaced_as_often_as_somebody_wants_it() {
+fn a_lost_replica_is_replaced_as_often_as_a_user_wants_it() {
     let mut scene = Scene::new(three());
     scene.change(&changes(&[(4, Voter), (5, Learner)], &[]), |_, _| {});
     let scene = scene.with(2, StoreState::Tombstone);
@@ -398,7 +398,7 @@ fn a_lost_replica_is_replaced_as_often_as_somebody_wants_it() {
 }
 
 #[test]
-fn a_learner_that_somebody_wants_outlives_a_restart_of_its_store() {
+fn a_learner_that_a_user_wants_outlives_a_restart_of_its_store() {
     let mut scene = Scene::new(three().with(4, Role::Learner).down(4, 30));
     scene.config.choose(&KeyRange::all(), [Voter, Voter, Voter, Learner].into_iter().collect());
     scene.stores = stores(6, Time(NOW.0 - Time::from_millis(30_000).0));
@@ -409,7 +409,7 @@ fn a_learner_that_somebody_wants_outlives_a_restart_of_its_store() {
 }
 
 #[test]
-fn a_region_is_to_have_as_many_replicas_as_somebody_meant() {
+fn a_region_is_to_have_as_many_replicas_as_a_user_meant() {
     let counts = |voters, learners| ReplicaCounts { voters, learners, witnesses: 0 };
     let two = || report(1, "", "").voters(&[1, 2]);
     type Case = (ReportBuilder, ReplicaChanges, ReplicaCounts);

@@ -443,7 +443,7 @@ fn converged(
 proptest! {
     /// From any state, on any stores. A region that has lost its majority has no leader, and is not checked.
     #[test]
-    fn a_checked_region_comes_to_rest_and_never_has_fewer_live_voters_than_before(
+    fn a_checked_region_converges_and_never_has_fewer_live_voters_than_before(
         at in prop::collection::vec((0..PLACES.len(), 0u8..8, 0u8..8), 1..9),
         number in 0usize..7,
     ) {
@@ -482,7 +482,7 @@ proptest! {
 
     /// Whatever zones there are, three replicas are in as many of them as there can be.
     #[test]
-    fn at_rest_no_two_replicas_are_in_one_zone_if_a_store_in_another_is_there(
+    fn converged_replicas_share_no_zone_if_another_zone_has_a_store(
         at in prop::collection::vec(0usize..4, 3..8),
     ) {
         let zones = ["zone=a", "zone=b", "zone=c", "zone=d"];

@@ -68,10 +68,10 @@ impl EtcdService {
         }
         let silent = |why: String| leader_unavailable(&leader, why);
         let channel = shared.channel_to(&leader)?;
-        let mut onward = Request::new(request);
-        onward.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
+        let mut forwarded = Request::new(request);
+        forwarded.metadata_mut().insert(FORWARDED_HEADER, MetadataValue::from_static("1"));
         // The metadata of what comes back is about the connection between the members.
-        match tokio::time::timeout(FORWARD_TIMEOUT, there(channel, onward)).await {
+        match tokio::time::timeout(FORWARD_TIMEOUT, there(channel, forwarded)).await {
             Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
             // The connection has failed. Clients repeat a read only after `UNAVAILABLE`.
             Ok(Err(status)) if status.source().is_some() => Err(silent(describe(&status))),

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_lists_neither_nothing_nor_a_billion_things() {
+    fn a_list_limit_is_bounded_at_both_ends() {
         assert_eq!(Query::parse("").limit().unwrap(), 16);
         assert_eq!(Query::parse("limit=10240").limit().unwrap(), 10_240);
         for wrong in ["0", "10241", "1000000000", "-1", "1e3", "x", "99999999999999999999999"] {

@@ -210,7 +210,7 @@ mod tests {
     use crate::testing::report;
 
     #[test]
-    fn a_region_has_the_shape_that_tools_read() {
+    fn a_region_has_the_json_format_that_tools_read() {
         let mut known = report(7, "b", "").voters(&[1, 2, 3]).with(4, Role::Learner).witness(3);
         known = known.pending(4).down(2, 60).size(3 * MIB + 1).version(5).conf_ver(9);
         let mut known = known.build();
