@@ -6,7 +6,7 @@
 //!
 //! **Revisions.** Every change has a number, one more than the change before, whichever member leads.
 //! A client reads the settings as of a revision, and then watches from there or from the next one. It
-//! misses nothing: either all changes since that revision are remembered, or it is told to read the
+//! misses nothing: either all changes since that revision are kept, or it is told to read the
 //! settings again. A new leader remembers no changes. It counts its beginning as one, in which nothing
 //! changes. So a client that read the settings from it can watch from there.
 
@@ -25,7 +25,7 @@ pub const MAX_BYTES: usize = 16 << 20;
 /// Settings that are changed together, and their bytes.
 pub const MAX_CHANGES: usize = 256;
 pub const MAX_CHANGED_BYTES: usize = 1 << 20;
-/// Changed settings that are remembered for those who watch.
+/// Changed settings that are kept for those who watch.
 pub const MAX_HISTORY_CHANGES: usize = 256;
 
 /// Why settings were not changed. Nothing was.
@@ -73,7 +73,7 @@ pub struct GlobalConfig {
     bytes: usize,
     /// The number of the last change.
     revision: u64,
-    /// Changes up to this one are not remembered.
+    /// Changes up to this one are not kept.
     forgotten: u64,
     /// Oldest first. What changed together has the same number.
     changes: VecDeque<(u64, Change)>,
@@ -165,7 +165,7 @@ impl GlobalConfig {
         {
             self.forgotten = revision;
         }
-        // What changed together is remembered as a whole, or not at all.
+        // What changed together is kept as a whole, or not at all.
         while self.changes.front().is_some_and(|(revision, _)| *revision <= self.forgotten) {
             self.changes.pop_front();
         }

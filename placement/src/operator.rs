@@ -3,7 +3,7 @@
 //! A scheduler, or a user, proposes an [`Operator`]. [`OperatorSet`] admits it when its region has none
 //! and its stores have capacity. From then on every heartbeat of the region is compared with the current
 //! step: the step is done, is to be sent, is to be waited for, or is no longer possible. Nothing is
-//! remembered of what was sent. Only what leaders report counts, so a lost command is sent again, and a
+//! kept of what was sent. Only what leaders report counts, so a lost command is sent again, and a
 //! step that was already taken in another way is not taken twice. If anybody else changed the region's
 //! members, the operator ends: it was planned for the members that it saw. While a region is to be merged,
 //! its neighbour gets no operator either.

@@ -2,7 +2,7 @@
 //! `esker.PlacementAdmin`, a part of etcd's, and the HTTP endpoints that tools read. Requests for the last
 //! two are passed on to the leader.
 //!
-//! A member that does not lead responds to `GetMembers` with the leader's address (`server/probe.rs`), and
+//! A member that does not lead responds to `GetMembers` with the leader's address (`server/member_probe.rs`), and
 //! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
 //! again. The wait matters, because published clients retry at once a small number of times, but
 //! look up the leader at most once a second. For the calls that it forwards instead, see

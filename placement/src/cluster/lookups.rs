@@ -36,7 +36,7 @@ impl Cluster {
         self.regions.ending_at(start).or_else(cached)
     }
 
-    /// Whether the store that led a remembered region has been heard of since this leader of placement began.
+    /// Whether the store that led a cached region has been heard of since this leader of placement began.
     fn is_leader_store_alive(&self, cached: &RegionReport) -> bool {
         let store = cached.leader.store;
         self.regions.leader_count(store) > 0

@@ -10,7 +10,7 @@ use esker_model::{KeyRange, RegionId, RegionReport, StoreId, Time};
 
 use super::CLAIM_MS;
 
-/// The most of them that are remembered.
+/// The most of them that are kept.
 const MAX_CONFLICTS: usize = 256;
 /// A report is one of these when it was refused, and refused again so much later.
 const REPEATED_AFTER_MS: u64 = 5_000;

@@ -15,7 +15,7 @@ use esker_model::{RegionId, RegionReport, StoreId, Time};
 
 /// The time over which averages are taken, in milliseconds.
 const AVERAGING_WINDOW_MS: u64 = 30_000;
-/// Regions with most traffic that are remembered for each store.
+/// Regions with most traffic that are kept for each store.
 const MAX_BUSIEST: usize = 32;
 
 /// What happens in a second.

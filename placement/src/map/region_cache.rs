@@ -2,11 +2,11 @@
 //!
 //! A new leader has no map. It is made of what the regions' leaders report, and where there are very many
 //! of them, it takes many seconds until all have. So each leader makes durable which region has which keys
-//! and which replica leads it, and the next one responses clients from that.
+//! and which replica leads it, and the next one serves clients from that.
 //!
 //! It is only ever a hint, and it may be out of date:
 //!
-//! - A report takes the place of everything that is remembered of its keys.
+//! - A report takes the place of everything that is cached of its keys.
 //! - Clients are not served a region whose store has not been heard of yet. It may have died together with
 //!   the last leader of placement. Any other store knows better where something is out of date, and says so
 //!   to the client.
@@ -27,7 +27,7 @@ use esker_model::{KeyRange, Peer, Region, RegionId, RegionReport, Time, Traffic}
 
 use super::CLAIM_MS;
 
-/// How long clients are served what is remembered: as long as a report holds that is not repeated.
+/// How long cached regions are served: as long as a report holds that is not repeated.
 const CACHE_TTL_MS: u64 = CLAIM_MS;
 
 /// A report that says nothing of a region but who leads it.
@@ -53,9 +53,9 @@ pub struct RegionCache {
     /// By their first keys. They overlap neither each other nor a region of the map.
     by_start: BTreeMap<Bytes, Arc<RegionReport>>,
     starts: BTreeMap<RegionId, Bytes>,
-    /// When the first of them was remembered.
+    /// When the first of them was cached.
     since: Option<Time>,
-    /// Whether clients are served them no more.
+    /// Whether they are no longer served.
     is_over: bool,
     /// Regions whose records are not as the map has them.
     unsaved: BTreeSet<RegionId>,
@@ -94,7 +94,7 @@ impl RegionCache {
         self.is_over |= self.since.is_some_and(is_late);
     }
 
-    /// A leader has reported a region. Forgets what is remembered of it, and of its keys.
+    /// A leader has reported a region. Forgets what is cached of it, and of its keys.
     pub fn invalidate(&mut self, region: &Region) {
         if self.by_start.is_empty() {
             return;
@@ -134,7 +134,7 @@ impl RegionCache {
         self.by_start.get(self.starts.get(&id)?)
     }
 
-    /// The same, as long as clients are served it.
+    /// The same, as long as it is served.
     pub fn get(&self, id: RegionId) -> Option<&Arc<RegionReport>> {
         self.recorded(id).filter(|_| !self.is_over)
     }
@@ -166,7 +166,7 @@ impl RegionCache {
         served.into_iter().flatten()
     }
 
-    /// Regions of which no leader has reported in all the time in which clients were served them, and since
+    /// Regions of which no leader has reported in all the time in which they were served, and since
     /// when they were waited for.
     pub fn lost(&self) -> impl Iterator<Item = (&Arc<RegionReport>, Time)> {
         let since = self.since.filter(|_| self.is_over);

@@ -348,7 +348,7 @@ impl RegionMap {
         self.by_start.keys().next().is_some_and(Bytes::is_empty) && self.loose_ends.is_empty()
     }
 
-    /// The keys for which no region is known, in their order. Examines these alone, and at no region.
+    /// The keys for which no region is known, in their order. Examines these alone, and no region.
     pub fn holes(&self) -> impl Iterator<Item = KeyRange> {
         let begins_late = self.by_start.keys().next().is_none_or(|first| !first.is_empty());
         let lowest = begins_late.then(Bytes::new);

@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::limits::{OperatorLimits, StoreHeadroom, Usage, part};
 use super::{Advance, Operator, OperatorKind, Status};
 
-/// Ended operators that are remembered, for a question about how one ended, and so that a moved region has its
+/// Ended operators that are kept, for a question about how one ended, and so that a moved region has its
 /// cooldown. Where most stores lead nothing, some hundreds end in a second.
 const MAX_FINISHED_OPERATORS: usize = 16_384;
 /// A command is resent after this long without a report that shows it done.

@@ -25,7 +25,7 @@ pub struct RangeMap<T> {
 
 /// How many replicas operators have chosen for single regions, by the keys of the regions.
 ///
-/// They are remembered for the keys, and not for the region's id: what is split off keeps them.
+/// They are kept for the keys, and not for the region's id: what is split off keeps them.
 pub type ChosenReplicas = RangeMap<ReplicaCounts>;
 
 impl<T> Default for RangeMap<T> {

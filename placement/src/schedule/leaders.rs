@@ -58,7 +58,7 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
             None => {
                 spent.mark(end);
                 unexecuted_reason += 1;
-                // The next round would examine the same stores first. Each of the others takes up to two looks.
+                // The next round would examine the same stores first. Each of the others examines up to two.
                 if unexecuted_reason == budget / 2 {
                     spent.skip_stores(&round.skipped_stores(budget / 4));
                 }

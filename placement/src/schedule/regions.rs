@@ -11,7 +11,7 @@
 //! A store of weight 0 gives away every replica that another store can hold as well.
 //!
 //! Of a store's regions a few are examined, and the one moves that evens out most. A follower moves rather than a
-//! leader. A leader transfers leadership to another voter, so what its clients ask counts against the move. A region
+//! leader. Leadership moves to another voter, so what its clients ask counts against the move. A region
 //! that lacks a replica is repaired first. One that was moved, or whose replicas a user has changed, stays where it
 //! is for a while.
 

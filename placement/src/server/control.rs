@@ -187,7 +187,7 @@ pub async fn remove_member(shared: &Shared, name: &str) -> Result<(), Refusal> {
         match asked {
             Ok(refusal) => return of_member(shared, name, refusal),
             Err(why) if Instant::now() >= until => return Err(unavailable(why)),
-            // A leader that is to go transfers leadership first, and the next one goes on.
+            // A leader that is to go first transfers leadership, and the next one goes on.
             Err(_) => sleep(MEMBER_CHANGE_RETRY_DELAY).await,
         }
     }

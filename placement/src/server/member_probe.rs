@@ -69,9 +69,9 @@ pub(crate) struct MemberProbe {
 struct Other {
     client: MemberClient,
     heard: Option<Instant>,
-    /// The member did not respond the latest question.
+    /// The member did not respond to the latest question.
     silent: bool,
-    /// Questions to the member that are not responded.
+    /// Questions to the member that have no response yet.
     asked: usize,
 }
 

@@ -283,7 +283,7 @@ impl Wanted {
         Ok(new.into_iter().map(|rule| rule.range.clone()).collect())
     }
 
-    /// What is to be remembered of what tools have set: nothing but their groups, if all rules were set by command.
+    /// What is to be kept of what tools have set: nothing but their groups, if all rules were set by command.
     fn of_tools(&self) -> Layers {
         let commanded = Layers::of(&self.rules, self.default_layer(), &self.layers);
         if commanded == self.layers { commanded.without_layers() } else { self.layers.clone() }

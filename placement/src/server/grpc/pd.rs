@@ -139,7 +139,7 @@ impl Pd for PdService {
     }
 
     /// Every member serves this, for any header, because clients learn from it which cluster this
-    /// is and which member leads. The order of the members matters: see `server/probe.rs`.
+    /// is and which member leads. The order of the members matters: see `server/member_probe.rs`.
     async fn get_members(
         &self,
         request: Request<pdpb::GetMembersRequest>,
