@@ -23,7 +23,7 @@ use crate::node::migration::{self, Folder};
 use crate::node::{
     Node, NodeBuilder, NodeConfig, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of,
 };
-use crate::placement_member::registry::Members;
+use crate::placement_member::members::Members;
 use crate::store::local_transport::LocalTransport;
 
 /// The most stores of `esker playground`. With more, the cluster only gets slower.

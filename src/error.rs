@@ -338,8 +338,8 @@ impl Error {
         }
     }
 
-    /// Whether only the durable state of one store is at fault, so that the rest of the node is not
-    /// affected.
+    /// Whether only the durable state of one store is at fault, so that the node's other parts are
+    /// not affected.
     pub(crate) fn concerns_one_store(&self) -> bool {
         match self {
             _ if self.is_no_space() => true,

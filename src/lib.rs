@@ -72,12 +72,13 @@ pub mod parts {
     pub use crate::placement_member::bootstrap::{
         GroupRecord, MemberIdentity, PendingMember, initial_group, nonce,
     };
-    pub use crate::placement_member::join::{MemberSlot, MembershipService};
+    pub use crate::placement_member::ids::{member_of, store_of};
+    pub use crate::placement_member::join::MemberSlot;
     pub use crate::placement_member::lock_resolver::ClientResolver;
-    pub use crate::placement_member::registry::{MemberRegistry, Members};
-    pub use crate::placement_member::state::{
-        MemberState, first_region, member_of, store_config, store_of,
-    };
+    pub use crate::placement_member::members::Members;
+    pub use crate::placement_member::registry::MemberRegistry;
+    pub use crate::placement_member::service::MembershipService;
+    pub use crate::placement_member::state::{MemberState, first_region, store_config};
     pub use crate::store::admin::AdminService;
     pub use crate::store::bootstrap::{RegisteredStore, Registration, register};
     pub use crate::store::heartbeats;

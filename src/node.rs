@@ -31,7 +31,7 @@ use tokio::task::JoinHandle;
 
 use crate::Error;
 use crate::node::health::Health;
-use crate::placement_member::registry::Members;
+use crate::placement_member::members::Members;
 use crate::store::local_transport::LocalTransport;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;

@@ -6,10 +6,13 @@
 //! state never votes under its old id.
 
 pub mod bootstrap;
+pub mod ids;
 pub mod join;
 pub mod lock_resolver;
+pub mod members;
 mod membership;
 pub mod registry;
+pub mod service;
 pub mod stale_dir;
 pub mod state;
 mod unsafe_recovery;

@@ -528,7 +528,7 @@ mod tests {
         for listen in ["0.0.0.0:1", "[::]:1", "[::ffff:0.0.0.0]:1", "[0:0::0]:1"] {
             let refused = checked(listen, None, &["a:1"]);
             assert!(matches!(refused, Err(AddressesError::Everywhere { .. })), "{refused:?}");
-            let accepted = checked(listen, Some("a:9"), &["a:9"]).expect("others are told a:9");
+            let accepted = checked(listen, Some("a:9"), &["a:9"]).expect("a:9 is advertised");
             let bound = "0.0.0.0:1".parse().expect("a socket");
             assert_eq!(accepted.own(bound), address("a:9"));
             let refused = checked("b:1", Some(listen), &["a:1"]);

@@ -26,8 +26,8 @@ use super::{Address, tag_of};
 use crate::Error;
 use crate::error::{Cause, ErrorKind};
 use crate::placement_member::bootstrap;
-use crate::placement_member::registry::Members;
-use crate::placement_member::state::store_of;
+use crate::placement_member::ids::store_of;
+use crate::placement_member::members::Members;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of the staged engines' memtables and block cache.

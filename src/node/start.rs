@@ -37,9 +37,10 @@ use crate::Error;
 use crate::cluster;
 use crate::node::health::{Health, Part};
 use crate::placement_member::bootstrap::{self as member_bootstrap, MemberIdentity, PendingMember};
-use crate::placement_member::join::{Known, MemberSlot, MembershipService};
+use crate::placement_member::join::{Known, MemberSlot};
 use crate::placement_member::lock_resolver::ClientResolver;
-use crate::placement_member::registry::Members;
+use crate::placement_member::members::Members;
+use crate::placement_member::service::MembershipService;
 use crate::placement_member::stale_dir::{self, SeenStamps};
 use crate::placement_member::state::{MemberDirectory, MemberStore};
 use crate::store::admin::AdminService;
@@ -447,8 +448,8 @@ async fn find_placement(
     }
 }
 
-/// Reports to placement. When the store was emptied and has left the cluster, stops it by calling `stop`, which
-/// blocks. The rest of the node lives on.
+/// Reports to placement. When the store was emptied and has left the cluster, stops it by calling
+/// `stop`, which blocks. The node's other parts keep running.
 async fn run_until_removed(
     reports: impl Future<Output = heartbeats::Ended>,
     health: Health,

@@ -20,8 +20,8 @@
 //!   keeps what it heard for later starts.
 //! - A member that hears of a group without its nonce is a joining member. It waits until an
 //!   operator runs `esker placement replace NAME`, or `esker placement add NAME ADDRESS`. Then the
-//!   leader records its nonce under a new id and adds that id. The joining member joins under the
-//!   id, empty, and gets the data. A directory that is emptied again has another nonce, and waits
+//!   leader records its nonce under a new id and adds that id. The member joins under the id,
+//!   empty, and gets the data. A directory that is emptied again has another nonce, and waits
 //!   again.
 //! - A node that its own list does not have bootstraps nothing either: the others have another
 //!   list. It can only be added.
@@ -44,10 +44,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
-use super::registry::Members;
+use super::members::Members;
 use crate::Error;
 
-const FOUNDING: &str = "FOUNDING";
+const NONCE_FILE: &str = "FOUNDING";
 pub(super) const MEMBERS: &str = "MEMBERS";
 const FORMAT: u32 = 1;
 
@@ -160,21 +160,21 @@ fn parse<T: for<'a> Deserialize<'a>>(
 /// The number of an empty directory, drawn once, and durable before it is sent anywhere. Also the
 /// cluster that was asked for at the member's address at an earlier start, if any.
 pub fn nonce(data: &DataDir) -> Result<(u64, Option<u64>), Error> {
-    if let Some(record) = data.read_record(FOUNDING)? {
-        let waiting = parse(data, FOUNDING, &record, |waiting: &Waiting| waiting.format)?;
+    if let Some(record) = data.read_record(NONCE_FILE)? {
+        let waiting = parse(data, NONCE_FILE, &record, |waiting: &Waiting| waiting.format)?;
         return Ok((waiting.nonce, Some(waiting.lost).filter(|cluster| *cluster != 0)));
     }
     let waiting = Waiting { format: FORMAT, nonce: rand::random::<u64>().max(1), lost: 0 };
-    data.write_record(FOUNDING, to_text(&waiting)?.as_bytes())?;
+    data.write_record(NONCE_FILE, to_text(&waiting)?.as_bytes())?;
     Ok((waiting.nonce, None))
 }
 
 /// Records for later starts that a cluster was asked for.
 pub fn record_lost_cluster(folder: &Path, nonce: u64, lost: u64) -> Result<(), Error> {
     let text = to_text(&Waiting { format: FORMAT, nonce, lost })?;
-    replace_file(folder, FOUNDING, text.as_bytes()).map_err(|source| Error::File {
+    replace_file(folder, NONCE_FILE, text.as_bytes()).map_err(|source| Error::File {
         what: "cannot write",
-        path: folder.join(FOUNDING),
+        path: folder.join(NONCE_FILE),
         source,
     })
 }
@@ -182,7 +182,7 @@ pub fn record_lost_cluster(folder: &Path, nonce: u64, lost: u64) -> Result<(), E
 /// Removes the nonce, before the member sends messages. From now on an empty directory is another
 /// one.
 pub fn remove_nonce(data: &DataDir) -> Result<(), Error> {
-    Ok(data.remove_record(FOUNDING)?)
+    Ok(data.remove_record(NONCE_FILE)?)
 }
 
 /// The group that members with these names and nonces bootstrap. Every member computes the same.
@@ -326,7 +326,7 @@ async fn probe_all(dialer: &Dialer, others: &[MemberInfo]) -> BTreeMap<String, M
     join_all(responses).await.into_iter().flatten().collect()
 }
 
-/// A member whose directory is empty, and that looks for its group.
+/// A member whose directory is empty, and that searches for its group.
 pub struct PendingMember<'a> {
     pub members: &'a Members,
     /// How it reaches them.

@@ -27,8 +27,9 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::bootstrap;
+use super::ids::{REGION, store_of};
 use super::registry::{record_member, record_removal};
-use super::state::{MemberState, REGION, store_of};
+use super::state::MemberState;
 use super::voters::{self, MAX_MEMBERS, MemberStatus, statuses};
 use crate::node::Address;
 

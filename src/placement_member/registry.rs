@@ -1,12 +1,13 @@
 //! The member registry: the ids, names and addresses of the placement driver's members.
 //!
-//! Three things know a member: the replicated state, which has those that came after the initial
+//! A member has three sources: the replicated state, which has those that came after the initial
 //! members; the [`GroupRecord`] of the group in this node's directory; and this node's own list. An
 //! address that was recorded counts more than the list, so that a node may be started with another
 //! `--join` when members have come and gone. Only members that share a process, and one that is
 //! alone, may be elsewhere with each start. Of these the list is right.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use esker_engine::{Cf, KvEngine, KvSnapshot};
@@ -15,11 +16,13 @@ use esker_placement::{MemberId, MemberInfo, Pairs, StateError, StateWrite};
 use esker_raftstore::StoreHandle;
 use esker_raftstore::state::{RegionState, region_state};
 use esker_rpc::proto::esker::GroupMember;
+use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::bootstrap::GroupRecord;
-use super::state::{REGION, log_fault, member_of};
+use super::ids::{REGION, member_of};
+use super::members::Members;
 
 /// The prefix of the records of members that came after the initial members, by their ids. They are
 /// beside the placement driver's own keys.
@@ -27,57 +30,6 @@ const LATER_MEMBERS: &[u8] = b"members/";
 /// The same for the records of members that were declared lost.
 const DECLARED_LOST: &[u8] = b"given-up/";
 const FORMAT: u8 = 1;
-
-/// The members of this node's configuration.
-#[derive(Clone, Debug)]
-pub struct Members {
-    /// This node's id as an initial member. Zero where its list does not have it, so that it
-    /// bootstraps no group, and waits until an operator adds it. A member that came later, or was
-    /// replaced, has another id.
-    pub me: MemberId,
-    /// Those that are listed, and this node.
-    pub all: Vec<MemberInfo>,
-    /// Identifies this list of members. It is kept in the data directory.
-    pub tag: u64,
-    /// Whether they may be at other addresses with each start, under the same names.
-    pub may_move: bool,
-}
-
-impl Members {
-    /// This node's name among them.
-    pub fn name(&self) -> &str {
-        self.this().map_or("placement", |me| &me.name)
-    }
-
-    /// This node's address.
-    pub fn own_address(&self) -> &str {
-        self.this().map_or("", |me| &me.address)
-    }
-
-    /// All but this node.
-    pub fn others(&self) -> Vec<MemberInfo> {
-        self.all.iter().filter(|member| member.id != self.me).cloned().collect()
-    }
-
-    /// The group that they are, if nothing else is known of it.
-    pub fn group(&self) -> Vec<GroupMember> {
-        let member = |MemberInfo { id, name, address }: MemberInfo| GroupMember {
-            id: id.0,
-            name,
-            address,
-            ..GroupMember::default()
-        };
-        self.all.iter().cloned().map(member).collect()
-    }
-
-    fn this(&self) -> Option<&MemberInfo> {
-        self.all.iter().find(|member| member.id == self.me)
-    }
-
-    fn address(&self, name: &str) -> Option<&str> {
-        self.all.iter().find(|member| member.name == name).map(|member| &member.address[..])
-    }
-}
 
 /// The sources of a member's name and address.
 pub struct Sources<'a> {
@@ -327,4 +279,12 @@ pub fn with_prefix(kv: &KvSnapshot, prefix: &[u8]) -> Result<Pairs, StateError> 
         iter.next();
     }
     Ok(pairs)
+}
+
+/// Logs a fault, with a limit, because every call of the placement driver may meet the same fault.
+pub fn log_fault(fault: &dyn std::fmt::Display) {
+    static FAULTS: Mutex<Repeated> = Mutex::new(Repeated::new());
+    if let Some(times) = FAULTS.lock().failed(Instant::now()) {
+        tracing::error!(times, "placement state: {fault}");
+    }
 }

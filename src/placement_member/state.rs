@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 
 use esker_engine::{Cf, DataDir, EngineOptions, Engines, Ident, Kind, Mark};
 use esker_model::{
-    ClusterVersion, Epoch, FeatureGate, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId,
-    Term,
+    ClusterVersion, Epoch, FeatureGate, KeyRange, Peer, PeerId, Region, Role, StoreId, Term,
 };
 use esker_placement::{
     Leadership, MemberId, MemberInfo, Pairs, ReplicatedState, StateError, StateWrite,
@@ -23,12 +22,13 @@ use esker_rpc::proto::esker::{GroupMember, MemberMemory};
 use esker_rpc::repeat::Repeated;
 use esker_rpc::transport::DEFAULT_SNAPSHOT_BYTES_PER_SECOND;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::bootstrap::{GroupRecord, MEMBERS, MemberIdentity};
-use super::registry::{MemberRegistry, Members, Sources, declared_lost, info, with_prefix};
+use super::ids::{REGION, member_of, store_of};
+use super::members::Members;
+use super::registry::{MemberRegistry, Sources, declared_lost, info, log_fault, with_prefix};
 use super::stale_dir;
 use crate::Error;
 use crate::node::descriptors::Share;
@@ -37,22 +37,10 @@ use crate::store::local_transport::LocalTransport;
 use crate::store::outbox::{MemberAddresses, RegionLeader, ReportSink};
 use crate::store::raft_ingress::RaftIngress;
 
-/// The one region.
-pub const REGION: RegionId = RegionId(1);
-/// Store ids of placement members have the top bit set, so they never equal those of data stores.
-const MEMBER_STORES: u64 = 1 << 63;
 /// Half of a data store's, because no region can be found while the placement driver has no leader.
 /// Its one group has so little traffic that this is possible.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
-
-pub fn store_of(member: MemberId) -> StoreId {
-    StoreId(MEMBER_STORES | member.0)
-}
-
-pub fn member_of(store: StoreId) -> MemberId {
-    MemberId(store.0 & !MEMBER_STORES)
-}
 
 /// How a member's store runs.
 pub fn store_config() -> StoreConfig {
@@ -65,11 +53,6 @@ pub fn store_config() -> StoreConfig {
         heartbeat_interval: HEARTBEAT_INTERVAL,
         ..StoreConfig::default()
     }
-}
-
-/// Whether this is the store of a placement member, of any group.
-pub fn is_member_store(store: StoreId) -> bool {
-    store.0 & MEMBER_STORES != 0
 }
 
 /// A running member's store.
@@ -403,14 +386,6 @@ impl MemberState {
         let region = self.store.delegates().get(REGION);
         let region = region.ok_or(StateError::NotLeader { leader: None })?.descriptor();
         Ok(RequestContext { epoch: region.epoch, ..RequestContext::default() })
-    }
-}
-
-/// Logs a fault, with a limit, because every call of the placement driver may meet the same fault.
-pub fn log_fault(fault: &dyn std::fmt::Display) {
-    static FAULTS: Mutex<Repeated> = Mutex::new(Repeated::new());
-    if let Some(times) = FAULTS.lock().failed(Instant::now()) {
-        tracing::error!(times, "placement state: {fault}");
     }
 }
 

@@ -25,9 +25,10 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::bootstrap;
+use super::ids::{REGION, store_of};
 use super::join::MemberSlot;
 use super::registry::declare_lost;
-use super::state::{MemberState, REGION, mutation, store_of};
+use super::state::{MemberState, mutation};
 
 /// How long the member may take to open its store when it need not wait any more.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

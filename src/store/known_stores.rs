@@ -3,7 +3,7 @@
 //! It holds a list that placement returned. A store that is not in the list is looked up in the
 //! background, and refused until it is found. It will send its messages again. However many unknown
 //! stores send messages, placement is asked for its list at most once in [`MIN_REFRESH_INTERVAL`],
-//! and of these stores only the last few are remembered for which it was asked.
+//! and of these stores only the last few for which it was asked are cached.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// The shortest time between two queries to placement.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Stores that are remembered because placement does not know them.
+/// Stores that are cached as unknown because placement does not know them.
 const MAX_UNKNOWN_STORES: usize = 16;
 
 /// Where the list comes from.

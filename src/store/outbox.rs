@@ -90,7 +90,7 @@ impl ReportSink {
     pub fn knows_store(&self, store: StoreId) -> bool {
         match self {
             ReportSink::Placement(_, stores) => stores.check_known(store),
-            ReportSink::Member(_) => crate::placement_member::state::is_member_store(store),
+            ReportSink::Member(_) => crate::placement_member::ids::is_member_store(store),
         }
     }
 
@@ -98,7 +98,7 @@ impl ReportSink {
     pub fn is_confirmed_unknown(&self, store: StoreId) -> bool {
         match self {
             ReportSink::Placement(_, stores) => stores.is_confirmed_unknown(store),
-            ReportSink::Member(_) => !crate::placement_member::state::is_member_store(store),
+            ReportSink::Member(_) => !crate::placement_member::ids::is_member_store(store),
         }
     }
 }

@@ -37,14 +37,14 @@ pub struct NodeSettings {
 type Setter = fn(&mut NodeSettings, &Spanned<DeValue<'_>>, &str) -> Result<(), String>;
 
 /// The settings that [`NodeConfig`] has no field for.
-const ADDED: &[(Spec, Setter)] = &[(MAX_DESCRIPTORS, |settings, value, typed| {
-    let spec = &MAX_DESCRIPTORS;
+const ADDED: &[(Spec, Setter)] = &[(DESCRIPTORS_SPEC, |settings, value, typed| {
+    let spec = &DESCRIPTORS_SPEC;
     let accepted = accept(spec, spec.name, value::from_toml(value, spec.unit), typed);
     settings.max_descriptors = Some(accepted.map_err(|error| error.to_string())?);
     Ok(())
 })];
 
-const MAX_DESCRIPTORS: Spec = Spec::new(
+const DESCRIPTORS_SPEC: Spec = Spec::new(
     "max-descriptors",
     Unit::Count,
     descriptors::LEAST..=descriptors::MOST,
