@@ -9,11 +9,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::interrupt::Interrupt;
 use crate::Error;
-use crate::node::descriptors::{self, LEAST, MOST, Share};
+use crate::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
 use crate::node::{Node, NodeSettings, Roles};
 use crate::store::http;
 
-/// With fewer open files a node cannot run even without load. Below [`LEAST`] it gets a warning.
+/// With fewer open files a node cannot run even without load. Below [`MIN_DESCRIPTORS`] it gets a warning.
 const MIN_DESCRIPTORS_PER_NODE: u64 = 80;
 
 /// The options of `esker start`.
@@ -151,8 +151,8 @@ pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Er
 /// When even the raised limit is too small for so many nodes.
 pub fn raise_descriptors(nodes: u64) -> Result<(), Error> {
     let Rlimit { current: before, maximum } = getrlimit(Resource::Nofile);
-    let before = before.unwrap_or(MOST);
-    let mut wanted = maximum.unwrap_or(MOST).min(MOST);
+    let before = before.unwrap_or(MAX_DESCRIPTORS);
+    let mut wanted = maximum.unwrap_or(MAX_DESCRIPTORS).min(MAX_DESCRIPTORS);
     // Some systems refuse their own hard limit, and accept less.
     while wanted > before
         && setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum }).is_err()
@@ -168,7 +168,7 @@ pub fn raise_descriptors(nodes: u64) -> Result<(), Error> {
         files_of_each_engine = share.engine_files,
         "open files"
     );
-    let needed = LEAST * nodes.max(1);
+    let needed = MIN_DESCRIPTORS * nodes.max(1);
     if limit < MIN_DESCRIPTORS_PER_NODE * nodes.max(1) {
         return Err(Error::FewDescriptors { limit, needed });
     }

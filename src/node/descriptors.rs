@@ -8,7 +8,7 @@
 use rustix::process::{Resource, getrlimit};
 
 /// A node has no use for a higher limit, and some systems allow a billion.
-pub(crate) const MOST: u64 = 1 << 20;
+pub(crate) const MAX_DESCRIPTORS: u64 = 1 << 20;
 
 /// What a node needs besides the files and connections below: standard streams, its listener,
 /// journals, manifests and logs of the engines, and files that flushes and compactions write.
@@ -27,7 +27,7 @@ const OUTGOING_CONNECTIONS: std::ops::RangeInclusive<u64> = 16..=1024;
 const ACCEPTED_CONNECTIONS: std::ops::RangeInclusive<u64> = 32..=16_384;
 
 /// With fewer, a node could not even have the minimum of each of the above.
-pub(crate) const LEAST: u64 = FIXED_DESCRIPTORS
+pub(crate) const MIN_DESCRIPTORS: u64 = FIXED_DESCRIPTORS
     + ENGINES * *ENGINE_FILES.start()
     + *OUTGOING_CONNECTIONS.start()
     + *ACCEPTED_CONNECTIONS.start();
@@ -43,7 +43,7 @@ pub(crate) struct Share {
 
 impl Share {
     /// Half for the engines, a sixteenth for the node's own connections, and the remainder for
-    /// connections of others. Below [`LEAST`] each gets its minimum, in the hope that not all of it
+    /// connections of others. Below [`MIN_DESCRIPTORS`] each gets its minimum, in the hope that not all of it
     /// is used.
     pub fn of(descriptors: u64) -> Share {
         let within = |wanted: u64, range: std::ops::RangeInclusive<u64>| {
@@ -66,7 +66,7 @@ impl Share {
 
 /// How many descriptors this process may have.
 pub(crate) fn current() -> u64 {
-    getrlimit(Resource::Nofile).current.unwrap_or(MOST).min(MOST)
+    getrlimit(Resource::Nofile).current.unwrap_or(MAX_DESCRIPTORS).min(MAX_DESCRIPTORS)
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_node_never_plans_with_more_than_it_has_and_its_engines_come_first() {
-        for descriptors in (LEAST..5000).chain([20_000, 65_536, MOST]) {
+        for descriptors in (MIN_DESCRIPTORS..5000).chain([20_000, 65_536, MAX_DESCRIPTORS]) {
             let share = Share::of(descriptors);
             assert!(
                 used(share) + OUTGOING_CONNECTIONS.start() <= descriptors,
@@ -89,6 +89,6 @@ mod tests {
         let (engine_files, connections) = (2500, 8880);
         assert_eq!(Share::of(20_000), Share { engine_files, connections });
         let (engine_files, connections) = (8192, 16_384);
-        assert_eq!(Share::of(MOST), Share { engine_files, connections });
+        assert_eq!(Share::of(MAX_DESCRIPTORS), Share { engine_files, connections });
     }
 }

@@ -47,7 +47,7 @@ const ADDED: &[(Spec, Setter)] = &[(DESCRIPTORS_SPEC, |settings, value, typed| {
 const DESCRIPTORS_SPEC: Spec = Spec::new(
     "max-descriptors",
     Unit::Count,
-    descriptors::LEAST..=descriptors::MOST,
+    descriptors::MIN_DESCRIPTORS..=descriptors::MAX_DESCRIPTORS,
     "file descriptors that the node may use, within the process's limit",
 );
 
