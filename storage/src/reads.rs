@@ -145,26 +145,26 @@ pub(crate) struct TimeSlice {
     until: Option<Instant>,
     /// Bytes since the last check of the clock.
     unchecked_bytes: usize,
-    manner: ScanMode,
+    mode: ScanMode,
     /// Pairs that were passed over because their time to live was over.
     expired: u64,
 }
 
 impl TimeSlice {
     fn new(reservation: Reservation) -> Self {
-        let (until, manner) = (None, ScanMode::Unlimited);
-        TimeSlice { reservation, response_bytes: 0, until, unchecked_bytes: 0, manner, expired: 0 }
+        let (until, mode) = (None, ScanMode::Unlimited);
+        TimeSlice { reservation, response_bytes: 0, until, unchecked_bytes: 0, mode, expired: 0 }
     }
 
-    fn begin(&mut self, length: Duration, manner: ScanMode) {
+    fn begin(&mut self, length: Duration, mode: ScanMode) {
         self.until = Some(Instant::now() + length);
         self.unchecked_bytes = 0;
-        self.manner = manner;
+        self.mode = mode;
     }
 
     /// How ranges are to be read in this time slice.
-    pub fn manner(&self) -> ScanMode {
-        self.manner
+    pub fn mode(&self) -> ScanMode {
+        self.mode
     }
 
     /// Counts the `bytes` of a step, and returns whether the time slice is used up. To be called

@@ -164,7 +164,7 @@ fn a_torn_unacknowledged_write_is_dropped() {
 }
 
 #[test]
-fn a_page_of_unsynced_deletions_may_be_lost_before_later_ones() {
+fn a_disk_block_of_unsynced_deletions_may_be_lost_before_later_ones() {
     let mut store = Stopped::new();
     store.run(&[10]);
     let (directory, engines) = start(store.folder.path()).expect("a start");

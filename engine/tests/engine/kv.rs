@@ -245,7 +245,7 @@ fn an_iterator_stays_within_its_bounds_in_both_directions() {
 }
 
 #[test]
-fn deleting_files_frees_what_is_wholly_inside_and_spares_the_neighbours_first_key() {
+fn deleting_files_frees_those_inside_the_range_and_keeps_the_neighbours_first_key() {
     on_disk_and_in_memory(|fixture| {
         let engine = fixture.kv();
         for key in [b"a", b"b", b"m"] {

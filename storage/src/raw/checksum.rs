@@ -43,8 +43,8 @@ impl Read for Sum {
                 }
                 *next += 1;
                 if let Some(range) = requested_range(*layout, &range.start_key, &range.end_key) {
-                    let (forward, manner) = (Direction::Forward, ScanMode::Uncached);
-                    *cursor = Cursor::begin(view, Cf::Default, range, forward, manner)?;
+                    let (forward, mode) = (Direction::Forward, ScanMode::Uncached);
+                    *cursor = Cursor::begin(view, Cf::Default, range, forward, mode)?;
                 }
                 continue;
             };

@@ -34,7 +34,7 @@ pub(super) struct Cursor {
     cf: Cf,
     range: KeyRange,
     direction: Direction,
-    manner: ScanMode,
+    mode: ScanMode,
     iter: RegionIter,
 }
 
@@ -49,31 +49,31 @@ impl Cursor {
         cf: Cf,
         range: KeyRange,
         direction: Direction,
-        manner: ScanMode,
+        mode: ScanMode,
     ) -> Result<Option<Cursor>, StorageError> {
         match direction {
             Direction::Forward => begins_in(&range, view.descriptor())?,
             Direction::Backward => ends_in(&range, view.descriptor())?,
         }
-        let Some(mut iter) = view.iter(cf, &range, manner) else { return Ok(None) };
+        let Some(mut iter) = view.iter(cf, &range, mode) else { return Ok(None) };
         match direction {
             Direction::Forward => iter.seek_to_first(),
             Direction::Backward => iter.seek_to_last(),
         }
-        Ok(Some(Cursor { cf, range, direction, manner, iter }))
+        Ok(Some(Cursor { cf, range, direction, mode, iter }))
     }
 
     /// Resumes in the scan mode of a new time slice.
-    pub fn resume(&mut self, view: &RegionSnapshot, manner: ScanMode) -> Result<(), StorageError> {
-        if self.manner == manner || !self.iter.valid()? {
+    pub fn resume(&mut self, view: &RegionSnapshot, mode: ScanMode) -> Result<(), StorageError> {
+        if self.mode == mode || !self.iter.valid()? {
             return Ok(());
         }
-        let Some(mut iter) = view.iter(self.cf, &self.range, manner) else { return Ok(()) };
+        let Some(mut iter) = view.iter(self.cf, &self.range, mode) else { return Ok(()) };
         match self.direction {
             Direction::Forward => iter.seek(self.iter.key()),
             Direction::Backward => iter.seek_for_prev(self.iter.key()),
         }
-        (self.iter, self.manner) = (iter, manner);
+        (self.iter, self.mode) = (iter, mode);
         Ok(())
     }
 

@@ -86,7 +86,7 @@ impl Read for Scan {
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Found>, StorageError> {
         let Scan { view, now_s, options, ranges, next, cursor, found } = self;
         if let Some((cursor, _)) = cursor {
-            cursor.resume(view, slice.manner())?;
+            cursor.resume(view, slice.mode())?;
         }
         loop {
             let Some((range, before)) = cursor else {
@@ -98,7 +98,7 @@ impl Read for Scan {
                 if let Some(range) = options.range(&range.start_key, &range.end_key)? {
                     let range = options.layout.clip(range, view.descriptor());
                     let begun =
-                        Cursor::begin(view, options.cf, range, options.direction, slice.manner())?;
+                        Cursor::begin(view, options.cf, range, options.direction, slice.mode())?;
                     *cursor = begun.map(|begun| (begun, found.len()));
                 }
                 continue;

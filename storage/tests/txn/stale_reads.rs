@@ -108,7 +108,7 @@ fn is_quiescent(c: &Stores) -> bool {
 }
 
 /// A quiescent region in which `k` is 1.
-fn at_rest() -> (Stores, Endpoint) {
+fn quiescent_region() -> (Stores, Endpoint) {
     let (c, s) = Stores::with(3, |config| config.quiesce_idle_regions = true);
     c.put("k", "1");
     c.until("it is quiescent", || {
@@ -120,7 +120,7 @@ fn at_rest() -> (Stores, Endpoint) {
 
 #[test]
 fn closing_timestamps_leaves_a_quiescent_region_quiescent() {
-    let (c, s) = at_rest();
+    let (c, s) = quiescent_region();
     let now = c.ts();
     c.start_background_tasks();
     c.until("it is closed", || s.on(2).safe_ts() > now);
@@ -133,7 +133,7 @@ fn closing_timestamps_leaves_a_quiescent_region_quiescent() {
 
 #[test]
 fn what_is_closed_for_a_region_that_woke_needs_its_new_entries() {
-    let (c, s) = at_rest();
+    let (c, s) = quiescent_region();
     c.close(&[1, 3]);
     c.env.hold(3);
     let new = c.put("k", "2");
@@ -146,7 +146,7 @@ fn what_is_closed_for_a_region_that_woke_needs_its_new_entries() {
 
 #[test]
 fn a_quiescent_leader_stops_closing_timestamps_when_its_followers_fall_silent() {
-    let (c, s) = at_rest();
+    let (c, s) = quiescent_region();
     c.close(&[1]);
     let closed = s.safe_ts();
     assert_ne!(closed, 0);

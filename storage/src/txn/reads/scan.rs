@@ -133,7 +133,7 @@ impl Scan {
         let wanted = (self.options.limit - self.found.len())
             .saturating_mul(self.options.step)
             .min(MAX_CHUNK_PAIRS);
-        let Some(mut records) = self.view.iter(Cf::Write, range, slice.manner()) else {
+        let Some(mut records) = self.view.iter(Cf::Write, range, slice.mode()) else {
             return Ok((range.clone(), false));
         };
         if is_reverse {
@@ -287,7 +287,7 @@ impl Scan {
         pairs: Vec<KvPair>,
     ) -> Result<(Vec<KvPair>, Option<Key>), StorageError> {
         let ((start, end), view) = (bounds(chunk), self.view.uncounted());
-        let mut locks = match slice.manner() {
+        let mut locks = match slice.mode() {
             ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
             ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
         };

@@ -38,7 +38,7 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
             return Ok(Some(std::mem::take(&mut self.found)));
         };
         let ((start, end), view) = (bounds(&range), self.view.uncounted());
-        let mut locks = match slice.manner() {
+        let mut locks = match slice.mode() {
             ScanMode::SkipLimited => view.iter_skip_limited(Cf::Lock, start, end),
             ScanMode::Unlimited | ScanMode::Uncached => view.iter(Cf::Lock, start, end),
         };
