@@ -1,8 +1,8 @@
-//! How many timestamps one leader of the placement driver hands out.
+//! The throughput of the timestamp oracle on one placement leader.
 //!
-//! The clients ask as published ones do: each has one stream, on which it sends requests without waiting for
-//! the answers to earlier ones. A request is for as many timestamps as the client's callers want at that
-//! moment. Clients and members share this machine, and this process.
+//! The clients ask as published ones do: each has one stream, on which it sends requests without
+//! waiting for the responses to earlier ones. A request is for as many timestamps as the client's
+//! callers want at that moment. Clients and members share this machine, and this process.
 //!
 //! The goals are 100,000 requests a second, and 1,000,000 timestamps a second for clients that ask for many at once.
 
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 const CLIENTS: usize = 16;
-/// Requests of one client that wait for their answers.
+/// Requests of one client that wait for their responses.
 const IN_FLIGHT_PER_CLIENT: usize = 256;
 /// Timestamps in one request.
 const COUNTS: [u32; 3] = [1, 16, 256];
@@ -31,7 +31,8 @@ async fn main() {
     let (address, cluster_id) =
         (cluster.placement().leader_address(), cluster.placement().cluster_id());
     println!(
-        "{CLIENTS} clients, each with {IN_FLIGHT_PER_CLIENT} requests under way, for {DURATION:?}\n"
+        "{CLIENTS} clients, each with {IN_FLIGHT_PER_CLIENT} requests in flight, for \
+         {DURATION:?}\n"
     );
     println!("{:>22} {:>12} {:>14}", "timestamps a request", "requests/s", "timestamps/s");
     for count in COUNTS {
@@ -47,13 +48,13 @@ async fn main() {
     cluster.stop().await;
 }
 
-/// Keeps a stream full until then, and returns how many requests were answered.
+/// Keeps a stream full until then, and returns how many requests completed.
 async fn run_client(address: String, cluster_id: u64, count: u32, until: Instant) -> u64 {
     let header = RequestHeader { cluster_id, ..RequestHeader::default() };
     let request = TsoRequest { header: Some(header), count, ..TsoRequest::default() };
     let (requests, outgoing) = mpsc::channel(IN_FLIGHT_PER_CLIENT);
     for _ in 0..IN_FLIGHT_PER_CLIENT {
-        requests.send(request.clone()).await.expect("there is room");
+        requests.send(request.clone()).await.expect("there is capacity");
     }
     let channel = channel::connect(&address).await.expect("the leader answers");
     let responses = PdClient::new(channel).tso(ReceiverStream::new(outgoing)).await;

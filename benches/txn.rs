@@ -1,4 +1,5 @@
-//! What transactions cost beside raw requests, on one cluster of three stores in this process.
+//! The cost of transactions compared with raw requests, on one cluster of three stores in this
+//! process.
 //!
 //! All kinds of request take turns in short rounds, with the same clients, so that a machine whose
 //! speed drifts treats them alike. A ratio is the median of those of the rounds. Each client has

@@ -1,4 +1,4 @@
-//! Money moves between accounts, and none is ever lost: `cargo run --example transfer`.
+//! Transfers between accounts, which never lose money: `cargo run --example transfer`.
 
 use std::error::Error;
 

@@ -1,13 +1,14 @@
 //! The command line: arguments in, a table or JSON and an exit status out. It is public for
 //! `src/main.rs` alone, and no promise is made about it.
 //!
-//! [`main`] is the whole of the `esker` binary. Bytes that a person typed become types here
+//! [`main`] is the whole of the `esker` binary. Bytes that the user typed become types here
 //! (addresses, keys, labels), so that nothing behind the command line checks them again. Commands
 //! that need a cluster find it as any client does, through the placement driver.
 //!
-//! Promises: exit status 0 means done, 1 refused or failed with one line on standard error that
-//! gives the reason, 2 wrong usage, 3 no such key. Results and nothing else go to standard output. Progress is
-//! drawn on a terminal only; who waits for a store to leave without one gets a line every few seconds.
+//! Guarantees: exit status 0 means done, 1 refused or failed with one line on standard error that
+//! gives the reason, 2 wrong usage, 3 no such key. Results and nothing else go to standard output.
+//! Progress is drawn on a terminal only; without one, the wait for a drain prints a line every few
+//! seconds.
 
 mod cluster;
 mod cluster_version;

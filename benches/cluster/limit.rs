@@ -1,5 +1,5 @@
-//! What this machine can do at most: three synced logs and three key-value engines, written by one
-//! thread after the other, with nothing between them.
+//! The machine's upper bound: three synced logs and three key-value engines, written in turn by one
+//! thread, with nothing between them.
 
 use std::path::Path;
 use std::sync::Barrier;

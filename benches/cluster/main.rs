@@ -47,7 +47,7 @@ fn main() -> Outcome<()> {
             outcome = measure(&options, threads.handle()) => outcome,
             // What was started ends with it, and its data goes.
             _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
-            _ = terminate.recv() => Err("told to end".into()),
+            _ = terminate.recv() => Err("terminated".into()),
         }
     })
 }

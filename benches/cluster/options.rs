@@ -1,4 +1,4 @@
-//! What `make bench ARGS='…'` takes.
+//! The options of `make bench ARGS='…'`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! What is measured: clusters in this process, clusters of processes, and etcd. Each is loaded once
-//! and started anew for every round, so that nothing else runs while it is measured.
+//! The measured systems: clusters in this process, clusters of processes, and etcd. Each is loaded
+//! once and restarted for every round, so that nothing else runs while it is measured.
 
 use std::fmt;
 use std::net::TcpListener;

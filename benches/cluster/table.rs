@@ -218,11 +218,12 @@ fn ratios(rounds: &[Round], key: (Deployment, u32, Load)) -> Vec<Ratio> {
         );
     }
     if deployment == Deployment::Processes && regions == 1 {
-        let least = match () {
-            () if load.is_read() => Some(6.0),
-            () if load.is_update() && load.clients > 1 => Some(3.5),
-            () if !load.is_update() => Some(4.0),
-            () => None,
+        let least = if load.is_read() {
+            Some(6.0)
+        } else if !load.is_update() {
+            Some(4.0)
+        } else {
+            (load.clients > 1).then_some(3.5)
         };
         let etcd = |round: &Round, sample: &Sample| {
             Some(sample.rate / round.samples.get(&(Deployment::Etcd, 1, load))?.rate)

@@ -1,16 +1,16 @@
-//! A client for administration: what an operator looks at, and what an operator changes.
+//! The admin client: inspection and changes of regions, stores and placement's members.
 //!
-//! Questions and changes flow in. Placement's leader answers from what it knows. What only one
+//! Queries and changes flow in. Placement's leader serves queries from its own state. What only one
 //! store knows or can do is asked of that store's `Admin` service, at the address that placement
-//! has for the store. A change of a region goes to the store that leads it. The store may answer
+//! has for the store. A change of a region goes to the store that leads it. The store may respond
 //! that it does not lead, or that the region has changed. Then the client's view of the region was
-//! only outdated, and the change is sent again. So it is when the store is busy. Merges and changes of
-//! replicas are asked of placement, which plans them.
+//! only outdated, and the change is sent again. So it is when the store is busy. Merges and changes
+//! of replicas are asked of placement, which plans them.
 //!
-//! It promises that every call ends: connecting to a store within 3 s, the store's answer within
-//! 10 s (within 310 s for the check of a region, which reads all of it), and a change within the
-//! attempts or the time that its method names. A change that may have happened never ends as if it
-//! had been refused.
+//! It guarantees that every call ends: connecting to a store within 3 s, the store's response
+//! within 10 s (within 310 s for the check of a region, which reads all of it), and a change within
+//! the attempts or the time that its method names. An ambiguous change is reported as such, never
+//! as a refusal.
 
 mod decommission;
 mod members;
@@ -56,7 +56,7 @@ const MAX_REGIONS_PER_PAGE: u32 = 1_024;
 /// # use esker_client::{AdminClient, ClientError};
 ///
 /// # async fn example(admin: AdminClient) -> Result<(), ClientError> {
-/// // The first region is cut at a key. Its last part keeps the id.
+/// // The first region is split at a key. Its last part keeps the id.
 /// let region = admin.regions().await?.remove(0).region.id;
 /// let parts = admin.split_region(region, &SplitAt::Keys(vec!["m".into()])).await?;
 /// println!("{} regions", parts.len());
@@ -165,7 +165,7 @@ impl AdminClient {
     /// For a checksum the store reads all that the region holds.
     ///
     /// # Errors
-    /// Those of [`AdminClient::store`], [`ClientError::NoAnswer`] if the answer takes longer than
+    /// Those of [`AdminClient::store`], [`ClientError::NoAnswer`] if the response takes longer than
     /// 10 s, and [`ClientError::RegionRefused`] if the store has no such replica.
     pub async fn replica(
         &self,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 pub use kind::{Cause, ErrorKind};
 
-/// Why a request did not succeed. Each message is one line that names what to look at.
+/// Why a request did not succeed. Each message is one line that names what to check.
 ///
 /// A write of keys that ends with any variant but [`OutcomeUnknown`](ClientError::OutcomeUnknown)
 /// has not happened and never will. So a caller may repeat it whenever it likes. The clients have
@@ -25,7 +25,7 @@ pub use kind::{Cause, ErrorKind};
 /// |---|---|
 /// | correct the addresses | [`Address`](Self::Address), [`NoEndpoints`](Self::NoEndpoints), [`NoPlacement`](Self::NoPlacement), [`ClusterMismatch`](Self::ClusterMismatch) |
 /// | correct the request | [`Refused`](Self::Refused), [`TooLarge`](Self::TooLarge), [`AlreadyExists`](Self::AlreadyExists), [`TxnRefused`](Self::TxnRefused), [`NoStore`](Self::NoStore), [`NoSuchRegion`](Self::NoSuchRegion), [`NoReplica`](Self::NoReplica), [`KeyOutside`](Self::KeyOutside), [`TopRegion`](Self::TopRegion), [`StoreLives`](Self::StoreLives), and, as the reason in it says, [`RegionRefused`](Self::RegionRefused), [`NotMerged`](Self::NotMerged), [`NotChanged`](Self::NotChanged), [`Misplaced`](Self::Misplaced), [`Declined`](Self::Declined), [`MemberNotChanged`](Self::MemberNotChanged), [`NotRecovered`](Self::NotRecovered) and [`PlacementRefused`](Self::PlacementRefused) |
-/// | try again later, and look at the cluster if that does not help | [`PlacementUnreachable`](Self::PlacementUnreachable), [`ReplicaDown`](Self::ReplicaDown), [`Deadline`](Self::Deadline), [`NoRegion`](Self::NoRegion), [`NoLeader`](Self::NoLeader) |
+/// | try again later, and check the cluster if that does not help | [`PlacementUnreachable`](Self::PlacementUnreachable), [`ReplicaDown`](Self::ReplicaDown), [`Deadline`](Self::Deadline), [`NoRegion`](Self::NoRegion), [`NoLeader`](Self::NoLeader) |
 /// | run the whole transaction again: see [`is_retryable`](Self::is_retryable) | [`Conflict`](Self::Conflict), [`Deadlock`](Self::Deadlock), [`LockWaitTimeout`](Self::LockWaitTimeout), [`RolledBack`](Self::RolledBack) |
 /// | find out what happened, then decide | [`OutcomeUnknown`](Self::OutcomeUnknown), and after a change by an operator [`NoAnswer`](Self::NoAnswer), [`ChangeUnknown`](Self::ChangeUnknown), [`NotTransferred`](Self::NotTransferred), [`MemberUnknown`](Self::MemberUnknown) |
 /// | report a bug, or look for a server that is not Esker's | [`PlacementAnswer`](Self::PlacementAnswer) |
@@ -42,22 +42,22 @@ pub enum ClientError {
     #[error("no placement address was given; write HOST:PORT[,HOST:PORT...]")]
     NoEndpoints,
 
-    /// No leading member was found, or no leader that was found answered the call in time. To be
-    /// expected while a majority of the members is down or cut off.
+    /// No leading member was found, or no leader that was found responded to the call in time. To
+    /// be expected while a majority of the members is down or partitioned.
     #[error("no placement leader found at {endpoints} within {waited:?}: {reason}")]
     PlacementUnreachable {
         /// The addresses that were asked, with commas between them.
         endpoints: String,
         /// For how long the client tried.
         waited: Duration,
-        /// What the members answered.
+        /// What the members returned.
         reason: String,
     },
 
-    /// There is an answer from every address, and none from a placement member. Only
+    /// There is a response from every address, and none from a placement member. Only
     /// [`PlacementClient::connect`](crate::PlacementClient::connect) and its variants return this.
     #[error(
-        "no placement driver at {endpoints}: what answers there is a node that runs no placement \
+        "no placement driver at {endpoints}: the server there is a node that runs no placement \
          member, or another program; give the addresses of the placement members"
     )]
     NoPlacement {
@@ -73,21 +73,21 @@ pub enum ClientError {
         call: &'static str,
         /// The reason, for programs.
         kind: ErrorType,
-        /// The reason, for people.
+        /// The reason, as text.
         message: String,
     },
 
-    /// The placement leader's answer makes no sense.
-    #[error("placement answered {call} with {problem}")]
+    /// The placement leader's response is malformed.
+    #[error("placement responded to {call} with {problem}")]
     PlacementAnswer {
         /// The method of the protocol that was called.
         call: &'static str,
-        /// What is wrong with the answer.
+        /// What is wrong with the response.
         problem: String,
     },
 
     /// The addresses belong to members of different clusters: one member named a leader which
-    /// answers that it belongs to another cluster. A client that is connected never turns to
+    /// responds that it belongs to another cluster. A client that is connected never turns to
     /// another cluster, and reports [`PlacementUnreachable`](Self::PlacementUnreachable) instead.
     #[error(
         "{address} belongs to cluster {actual}, not to {expected}: check the placement addresses"
@@ -102,7 +102,7 @@ pub enum ClientError {
     },
 
     /// The cluster has no regions yet, because no store has started in it. Esker's own placement
-    /// driver answers with [`PlacementRefused`](Self::PlacementRefused) and
+    /// driver responds with [`PlacementRefused`](Self::PlacementRefused) and
     /// [`ErrorType::NotBootstrapped`] instead.
     #[error("no region holds key {key}: the cluster is not bootstrapped yet")]
     NoRegion {
@@ -132,7 +132,7 @@ pub enum ClientError {
     },
 
     /// A write may have happened, in part or as a whole, or may happen yet. To be expected when a
-    /// store dies, or stops answering, while it has the request.
+    /// store dies, or stops responding, while it has the request.
     ///
     /// A read of the key does not settle it, because the write may come after the read.
     /// [`TxnClient::resolve_outcome`](crate::TxnClient::resolve_outcome) settles the commit of a
@@ -153,7 +153,7 @@ pub enum ClientError {
     },
 
     /// A store refuses the request, and would refuse it again: for an empty key, a key of more than
-    /// 8 KiB, or an answer that exceeds the store's memory quota for answers.
+    /// 8 KiB, or a response that exceeds the store's memory quota for responses.
     #[error("store {store} refused {call} of key {key} in region {region}: {message}")]
     Refused {
         /// The operation, such as `put`.
@@ -168,8 +168,8 @@ pub enum ClientError {
         message: String,
     },
 
-    /// A request is larger than a store takes. A write has to fit in one entry of a log, which has
-    /// room for 8 MiB of keys and values, with 32 bytes for each pair. Send smaller values.
+    /// A request is larger than a store takes. A write has to fit in one entry of a log, which
+    /// holds up to 8 MiB of keys and values, with 32 bytes for each pair. Send smaller values.
     #[error("{call} is too large for region {region} ({size} bytes): send less at once")]
     TooLarge {
         /// The operation, such as `put`.
@@ -280,8 +280,8 @@ pub enum ClientError {
         replicas: Vec<StoreId>,
     },
 
-    /// A leader agreed to hand over, or could not be asked, and the other replica did not lead in
-    /// time. It may still become the leader.
+    /// A leader agreed to transfer its leadership, or could not be asked, and the other replica did
+    /// not lead in time. It may still become the leader.
     #[error("leadership of region {region} did not come to store {store} within {waited:?}")]
     NotTransferred {
         /// The id of the region.
@@ -307,7 +307,7 @@ pub enum ClientError {
         silent: Duration,
     },
 
-    /// A store that was said to be lost for good was heard of a moment ago. Nothing was changed.
+    /// A store that was declared permanently lost was heard of a moment ago. Nothing was changed.
     #[error(
         "store {store} is not lost: it was heard of {silent:?} ago; stop it if it runs, and try again \
          when it has been silent for 10 s"
@@ -344,7 +344,7 @@ pub enum ClientError {
         end: Bytes,
     },
 
-    /// A store could not be reached, or did not answer in time. If it was to change something, the
+    /// A store could not be reached, or did not respond in time. If it was to change something, the
     /// change may have been made.
     #[error("store {store} at {address} did not answer: {reason}")]
     NoAnswer {
@@ -352,7 +352,7 @@ pub enum ClientError {
         store: StoreId,
         /// Where the store listens, as placement knows it.
         address: String,
-        /// What happened instead of an answer.
+        /// What happened instead of a response.
         reason: String,
     },
 
@@ -368,7 +368,7 @@ pub enum ClientError {
 
     /// A change of a region may have been made, or may be made yet.
     #[error(
-        "{change} of region {region} may or may not have happened ({reason}): look at the region \
+        "{change} of region {region} may or may not have happened ({reason}): check the region \
          before trying again"
     )]
     ChangeUnknown {
@@ -441,10 +441,10 @@ pub enum ClientError {
         reason: String,
     },
 
-    /// It is not known whether a placement member was added, removed or replaced: a leader was asked, and no
-    /// answer of it arrived.
+    /// It is not known whether a placement member was added, removed or replaced: a leader was
+    /// asked, and no response arrived.
     #[error(
-        "{name} may or may not have been {change} ({reason}): look at the members before trying \
+        "{name} may or may not have been {change} ({reason}): check the members before trying \
          again"
     )]
     MemberUnknown {
@@ -471,7 +471,7 @@ impl ClientError {
     }
 }
 
-/// Ids in a list for people.
+/// Ids as a human-readable list.
 fn list(ids: &[StoreId]) -> String {
     let names: Vec<_> = ids.iter().map(StoreId::to_string).collect();
     names.join(", ")

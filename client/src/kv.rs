@@ -1,19 +1,19 @@
 //! A client of the key-value service, for Esker's own tools and for programs that embed a node.
 //!
-//! Operations on keys flow in. Each operation is divided by region, each part is sent to the store
-//! that leads its region, and the answers are combined. The client's view of the regions is kept in
-//! a bounded cache, which the stores' answers correct: when a store does not serve a region, the
-//! client looks for the region again and repeats the request. Requests to a store in the same
-//! process are function calls. Requests to other stores share one `BatchCommands` stream for each
-//! store.
+//! Operations on keys flow in. Each operation is partitioned by region, each part is sent to the
+//! store that leads its region, and the responses are combined. The client's view of the regions is
+//! kept in a bounded cache, which the stores' responses correct: when a store does not serve a
+//! region, the client looks up the region again and repeats the request. Requests to a store in the
+//! same process are function calls. Requests to other stores share one `BatchCommands` stream for
+//! each store.
 //!
-//! It promises that an operation ends within the deadline, with one of three outcomes: it happened,
-//! it did not and will not, or [`ClientError::OutcomeUnknown`]. An operation on many keys also ends
-//! with the third when only a part of it happened. Reads, puts and deletes are repeated until they
-//! succeed. A write whose outcome is unknown is repeated under a tag that its region recognises. So
-//! the write happens once, however often it arrives and in whatever order (`kv/dedup.rs`). Where a
-//! store does not remember tags, the write is not repeated. A compare-and-swap is never repeated
-//! once it may have been applied.
+//! It guarantees that an operation ends within the deadline, with one of three outcomes: it
+//! happened, it did not and will not, or [`ClientError::OutcomeUnknown`]. An operation on many keys
+//! also ends with the third when only a part of it happened. Reads, puts and deletes are repeated
+//! until they succeed. A write whose outcome is unknown is repeated under a tag that its region
+//! recognises. So the write happens once, however often it arrives and in whatever order
+//! (`kv/dedup.rs`). Where a store does not deduplicate writes, the write is not repeated. A
+//! compare-and-swap is never repeated once it may have been applied.
 
 mod attempt;
 mod batch;
@@ -56,7 +56,7 @@ pub use ops::{KeyTtl, Pair, Swap};
 /// through regions in turn (a scan, a delete of a range, a split) may take as long for each region.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long one attempt may take before the client looks for the leader again.
+/// How long one attempt may take before the client rediscovers the leader again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -126,11 +126,11 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 ///
 /// Every operation ends within its deadline ([`DEFAULT_DEADLINE`]). It fails
 ///
-/// - with [`ClientError::Deadline`] if there was no answer until then;
+/// - with [`ClientError::Deadline`] if there was no response by then;
 /// - with [`ClientError::Refused`] or [`ClientError::TooLarge`] if a store refuses it, for an empty
 ///   key, say, or for a key of more than 8 KiB. The request is to be corrected;
 /// - with [`ClientError::TooLarge`] before anything is sent, if one request would have more than 8
-///   MiB of keys and values. Operations on many keys are cut into smaller requests;
+///   MiB of keys and values. Operations on many keys are split into smaller requests;
 /// - with [`ClientError::NoRegion`], or [`ClientError::PlacementRefused`] with
 ///   [`ErrorType::NotBootstrapped`], in a cluster in which no store has started yet;
 /// - with an error of placement's if placement cannot be asked;
@@ -183,8 +183,8 @@ impl KvClient {
     }
 
     /// The same client that asks for at most so many pairs at a time in a scan. The nearest of 1 to
-    /// 1,024 is taken, and 1,024 is the default. Smaller pages suit large values, because an answer
-    /// must fit into the store's memory quota: 168 MiB by default.
+    /// 1,024 is taken, and 1,024 is the default. Smaller pages suit large values, because a
+    /// response must fit into the store's memory quota: 168 MiB by default.
     pub fn with_scan_page(mut self, pairs: u32) -> Self {
         self.scan_page = pairs.clamp(1, ops::MAX_SCAN_PAGE);
         self
@@ -228,8 +228,8 @@ impl Attempts {
         ATTEMPT_TIMEOUT.min(self.deadline.saturating_sub(self.started.elapsed()))
     }
 
-    /// Waits for the lookup of a region until the operation's deadline. The failure of a lookup that
-    /// the deadline cuts short ends the operation in [`next`](Self::next).
+    /// Waits for the lookup of a region until the operation's deadline. The failure of a lookup
+    /// that the deadline interrupts ends the operation in [`next`](Self::next).
     async fn with_lookup_deadline<T>(
         &self,
         lookup: impl Future<Output = Result<T, Failure>>,
@@ -254,8 +254,8 @@ impl Attempts {
             Wait::None | Wait::Search | Wait::Backoff => self.backoff.step(),
             Wait::AtLeast(asked) => self.backoff.step().max(asked.min(MAX_RETRY_DELAY)),
         };
-        // The failure of an attempt that the deadline cut short is no useful reason, nor is it that a
-        // store named another one.
+        // The failure of an attempt that the deadline interrupted is no useful reason, nor is it
+        // that a store named another one.
         let is_uninformative =
             self.started.elapsed() >= self.deadline || matches!(retry.wait, Wait::None);
         let reason = self.last_reason.take().filter(|_| is_uninformative).unwrap_or(retry.reason);
@@ -326,12 +326,12 @@ mod tests {
             tokio::time::sleep(attempts.timeout()).await;
         }
         let error =
-            attempts.next(retry("no answer within 1ms")).await.expect_err("no time is left");
+            attempts.next(retry("no response within 1ms")).await.expect_err("no time is left");
         assert!(error.to_string().ends_with(": store 1 is busy"), "{error}");
 
         // Where there was only one attempt, its reason is better than none.
         let mut attempts = Attempts::new("get", Bytes::from("k"), Duration::ZERO);
-        let error = attempts.next(retry("no answer")).await.expect_err("no time is left");
-        assert!(error.to_string().ends_with(": no answer"), "{error}");
+        let error = attempts.next(retry("no response")).await.expect_err("no time is left");
+        assert!(error.to_string().ends_with(": no response"), "{error}");
     }
 }

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | [`kv`] | operations on keys | their results, from the stores that lead the regions |
 //! | [`txn`] | transactions over any keys | the steps of their commits, to the same stores |
-//! | [`placement`] | calls | answers of the member that leads |
-//! | [`admin`] | questions and changes of an operator | answers of placement and of single stores |
+//! | [`placement`] | calls | responses of the member that leads |
+//! | [`admin`] | queries and changes of an operator | responses of placement and of single stores |
 //! | [`error`] | | what a client can fail with, one line each |
 //!
 //! ```no_run
@@ -26,7 +26,7 @@
 //! ```
 //!
 //! The crate decides what the wire (`esker-rpc`) only carries: which server to ask, when to ask
-//! again, and what an answer means. It promises that
+//! again, and what a response means. It guarantees that
 //!
 //! - every call ends, with a result or with a [`ClientError`] that gives the reason in one line;
 //! - a write of keys which ends with any error but [`ClientError::OutcomeUnknown`] has not happened
@@ -36,9 +36,9 @@
 //! Clients are cheap to clone, and must be made and used within a tokio runtime whose time and I/O
 //! are enabled.
 //!
-//! Regions, reports, orders and timestamps are types of `esker_model`. Other messages in arguments
-//! and results are those of the protocol, [`proto`]. A program that embeds a node finds this crate
-//! as `esker::client`, and `esker_model` as `esker::model`.
+//! Regions, region heartbeats, scheduling commands and timestamps are types of `esker_model`. Other
+//! messages in arguments and results are those of the protocol, [`proto`]. A program that embeds a
+//! node finds this crate as `esker::client`, and `esker_model` as `esker::model`.
 
 #![warn(missing_docs)]
 

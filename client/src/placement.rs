@@ -1,11 +1,11 @@
 //! A client of the placement driver.
 //!
 //! Calls flow in as methods, and each goes to the member that leads. The client finds that member
-//! by asking the members it knows. It looks again when a call fails, or when the leader is silent,
-//! and changes over when another member has taken the leader's place. It promises that a call ends
-//! within [`CALL_DEADLINE`], and that it never makes a call on members of another cluster than the
-//! one it connected to. Calls are repeated when their outcome is unknown, because every call is
-//! either a read or harmless to repeat (an id or a timestamp more is lost).
+//! by asking the members it knows. It searches again when a call fails, or when the leader is
+//! silent, and changes over when another member has taken the leader's place. It guarantees that a
+//! call ends within [`CALL_DEADLINE`], and that it never makes a call on members of another cluster
+//! than the one it connected to. Calls are repeated when their outcome is unknown, because every
+//! call is either a read or harmless to repeat (an id or a timestamp more is lost).
 
 mod calls;
 mod heartbeat;
@@ -32,15 +32,15 @@ pub use timestamps::{LocalOracle, MAX_TIMESTAMPS_PER_REQUEST};
 /// How long one call may take, retries included.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long one attempt may take before it is given up, even if no other member is known to lead: a
-/// little longer than the leader lets a lookup wait. The connection may be dead at one end.
+/// How long one attempt may take before it is abandoned, even if no other member is known to lead:
+/// a little longer than the leader lets a lookup wait. The connection may be dead at one end.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The least time that an attempt gets. An attempt that the deadline cuts shorter would fail with
-/// nothing but that as its reason, and hide what the attempts before it found.
+/// The least time that an attempt gets. An attempt that the deadline shortens further would fail
+/// with nothing but that as its reason, and hide what the attempts before it found.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long `connect` looks for a leader.
+/// How long `connect` searches for a leader.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -52,8 +52,8 @@ pub const NOT_LEADER: &str = "not leader";
 
 /// A client of one cluster's placement driver. Cheap to clone: clones share connections.
 ///
-/// It answers where regions and stores are, and hands out ids and timestamps. What is meant for
-/// stores alone says so: the store of a node makes these calls itself.
+/// It locates regions and stores, and hands out ids and timestamps. What is meant for stores alone
+/// says so: the store of a node makes these calls itself.
 ///
 /// ```no_run
 /// # use esker_client::{ClientError, PlacementClient};
@@ -72,9 +72,9 @@ pub const NOT_LEADER: &str = "not leader";
 /// # Errors
 ///
 /// Every call ends within [`CALL_DEADLINE`]. It fails with [`ClientError::PlacementUnreachable`] if
-/// no leading member has answered until then, and with [`ClientError::PlacementRefused`] or
-/// [`ClientError::PlacementAnswer`] if a member answered what a repetition would not change. Other
-/// errors are named at the methods that return them.
+/// no leading member has responded until then, and with [`ClientError::PlacementRefused`] or
+/// [`ClientError::PlacementAnswer`] if a member returned an error that a retry would not change.
+/// Other errors are named at the methods that return them.
 #[derive(Clone)]
 pub struct PlacementClient {
     shared: Arc<Shared>,
@@ -110,9 +110,9 @@ impl PlacementClient {
     }
 
     /// As [`connect_within`](Self::connect_within), for a caller that has belonged to a cluster
-    /// before. The caller names that cluster to the members, so a member that has lost its memory
-    /// learns that there was one. The members that answer may belong to another cluster all the
-    /// same.
+    /// before. The caller names that cluster to the members, so a member that has lost its durable
+    /// state learns that there was one. The members that respond may belong to another cluster all
+    /// the same.
     pub async fn connect_with_dialer(
         dialer: Dialer,
         endpoints: Vec<String>,
@@ -144,7 +144,7 @@ impl PlacementClient {
     }
 
     /// The id of the cluster that the client is connected to. It never changes. It was drawn when
-    /// the cluster was founded, and distinguishes it from other clusters.
+    /// the cluster was bootstrapped, and distinguishes it from other clusters.
     pub fn cluster_id(&self) -> u64 {
         self.shared.cluster_id
     }
@@ -162,7 +162,7 @@ trait HasHeader {
 
 /// What a failed attempt means for the next one.
 enum AttemptError {
-    /// Look for the leader and try again.
+    /// Rediscover the leader and try again.
     Again(String),
     /// A repeated attempt would fail again.
     Final(ClientError),
@@ -174,8 +174,7 @@ impl Shared {
         pdpb::RequestHeader { cluster_id: self.cluster_id, caller_component, ..Default::default() }
     }
 
-    /// Makes a call on the leader until the call is answered or refused, or the deadline has
-    /// passed.
+    /// Makes a call on the leader until it succeeds or is refused, or the deadline has passed.
     async fn call<T, F, Fut>(&self, call: &'static str, make: F) -> Result<T, ClientError>
     where
         T: HasHeader,
@@ -206,7 +205,7 @@ impl Shared {
     }
 
     /// One attempt on the leader. It ends when it takes too long, and as soon as another member is
-    /// found to lead, because a frozen leader never answers and never hangs up.
+    /// found to lead, because a frozen leader never responds and never hangs up.
     async fn attempt<T>(
         &self,
         current: &Current,
@@ -217,13 +216,13 @@ impl Shared {
         let pending_call = self.leader.begin_call(current);
         let ended = tokio::select! {
             biased;
-            answered = tokio::time::timeout(within, attempt) => match answered {
+            outcome = tokio::time::timeout(within, attempt) => match outcome {
                 Ok(response) => {
                     self.leader.record_response();
                     response
                 }
                 Err(_) => {
-                    Err(AttemptError::Again(format!("{}: no answer within {within:?}", current.address)))
+                    Err(AttemptError::Again(format!("{}: no response within {within:?}", current.address)))
                 }
             },
             () = self.leader.probe_until_changed(current) => {
@@ -234,7 +233,7 @@ impl Shared {
         ended
     }
 
-    /// Waits a moment and looks for the leader, or returns why there will be no further attempt.
+    /// Waits a moment and rediscovers the leader, or returns why there will be no further attempt.
     async fn prepare_retry(
         &self,
         call: &'static str,

@@ -1,19 +1,19 @@
 //! Transactions over any keys of a cluster, with snapshot isolation. The client is their coordinator.
 //!
-//! Reads flow in and are answered from the snapshot at the transaction's start. Writes flow in and
+//! Reads flow in and are served from the snapshot at the transaction's start. Writes flow in and
 //! are kept here until the commit. Requests flow out by the routes and attempts of [`KvClient`].
 //!
 //! | module | what it does |
 //! |---|---|
 //! | `transaction` | what a transaction has read, written and locked |
-//! | `snapshot`, `scan` | reads at a timestamp, and the way of a scan through the regions |
+//! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
 //! | `commit` | the three kinds of commit, and what is known when one fails |
 //! | `resolve` | what to do about the locks of others |
-//! | `background` | what is left to do when the caller has its answer |
-//! | `inspect`, `gc` | an operator's look at locks and versions, and garbage collection |
+//! | `background` | what is left to do when the caller has its result |
+//! | `inspect`, `gc` | inspection of locks and versions, and garbage collection |
 //!
-//! It promises that
+//! It guarantees that
 //!
 //! - a transaction takes effect as a whole or not at all, wherever its coordinator stops;
 //! - a commit that fails with any error but [`ClientError::OutcomeUnknown`] has not happened and
@@ -142,8 +142,9 @@ impl TxnClient {
         Ok(now)
     }
 
-    /// Has placement get past a timestamp that is to be read at. That of a commit may be the one which placement
-    /// hands out next, and another transaction could still commit at it.
+    /// Ensures that placement's oracle has passed a timestamp that is to be read at. That of a
+    /// commit may be the one which placement hands out next, and another transaction could still
+    /// commit at it.
     async fn sync_with_oracle(&self, at: Timestamp) -> Result<(), ClientError> {
         // The snapshot may have been made outside of a runtime.
         self.holds.ensure_reported(self.kv.placement());
@@ -205,7 +206,8 @@ impl TxnClient {
         self.background.idle().await;
     }
 
-    /// Sends a request for keys to each of their regions. Returns the keys of each with its answer.
+    /// Sends a request for keys to each of their regions. Returns the keys of each with its
+    /// response.
     async fn for_keys<R: RegionRequest>(
         &self,
         keys: Vec<Bytes>,
@@ -222,7 +224,7 @@ impl TxnClient {
         }
     }
 
-    /// The same for a request whose answer is an error or nothing.
+    /// The same for a request whose response is an error or nothing.
     async fn send_for_keys<R: RegionRequest>(
         &self,
         keys: Vec<Bytes>,

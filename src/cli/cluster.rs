@@ -1,4 +1,4 @@
-//! Which cluster a command is for, and the clients for it.
+//! The arguments that select a cluster and the output format, and the clients made from them.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ const CLUSTER_HEADING: &str = "Cluster";
 /// Where the placement driver is, for commands without `--placement`.
 pub const PLACEMENT_VARIABLE: &str = "ESKER_PLACEMENT";
 
-/// Which cluster a command is for, and how to print its answers.
+/// Which cluster a command is for, and how to print its results.
 #[derive(Debug, Args)]
 pub struct ClusterArguments {
-    /// Members of the cluster's placement driver; one that answers is enough
+    /// Placement members of the cluster; one reachable member is enough
     #[arg(
         long,
         global = true,

@@ -14,7 +14,7 @@ use super::output::{Align, note, print, print_json, table};
 /// How many voters a region has for which there is no rule.
 const MAX_REPLICAS: &str = "max-replicas";
 
-/// Shows and changes the settings of the placement driver
+/// Shows and changes placement's settings
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker config show")]
 pub struct ConfigArguments {
@@ -29,19 +29,20 @@ enum ConfigCommand {
     /// Lists the settings with their values, defaults and ranges
     #[command(after_help = "Examples:\n  esker config show\n  esker config show max-replicas")]
     Show {
-        /// Only this one
+        /// Shows only this setting
         name: Option<String>,
     },
-    /// Changes a setting for the whole cluster, at once and for good
+    /// Changes a setting for the whole cluster, immediately and durably
     ///
-    /// The settings of a single node are in the file that `esker start --config` reads.
+    /// Settings of a single node go in the file that `esker start --config` reads.
     #[command(
         after_help = "Examples:\n  esker config set merge-below-mib 0\n  esker config set merge-below-mib default"
     )]
     Set {
         /// The setting, as `esker config show` lists it
         name: String,
-        /// A value in the form and the range that `esker config show` lists, or `default` to take it back
+        /// A value in the form and the range that `esker config show` lists, or `default` to reset
+        /// it
         #[arg(allow_hyphen_values = true)]
         value: String,
     },

@@ -1,4 +1,4 @@
-//! Why a command failed: one line, with what to do next.
+//! The errors of commands. Each is one line that names the cause and what to do next.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ pub enum CliError {
         "too late for a hold: the cluster version is advancing to {0}, and no node can be rolled back"
     )]
     HoldTooLate(String),
-    #[error("{variable} is no filter for the log: {reason}; write something like info,esker=debug")]
+    #[error("{variable} is not a log filter: {reason}; write something like info,esker=debug")]
     Log { variable: &'static str, reason: String },
     /// An error of the servers, whose message contains what to do.
     #[error("{0}")]
@@ -34,8 +34,8 @@ pub enum CliError {
     Connect(ClientError),
     /// The same, where the caller named the members of a cluster.
     #[error(
-        "cannot reach the placement driver: {error}; it answers while most of its members run: of \
-         the {members} named, start those that do not, or, if most are lost for good, see `esker \
+        "cannot reach the placement driver: {error}; it needs a majority of its members: of the \
+         {members} named, start those that are down, or, if most are permanently lost, see `esker \
          placement recover --help`"
     )]
     ConnectToMembers { error: ClientError, members: usize },
@@ -46,11 +46,12 @@ pub enum CliError {
     NoRegionFor(Text),
     #[error("there is no store {0}: `esker store list` shows those that exist")]
     NoSuchStore(StoreId),
-    #[error("store {0} stays in the cluster: somebody has called its removal off with --cancel")]
+    #[error("store {0} stays in the cluster: its removal was cancelled with --cancel")]
     DrainCancelled(StoreId),
     #[error(
-        "store {store} is not empty, and its replica of region {region} can go nowhere: start another \
-         store, or see `esker rule check`, or have it stay with `esker store drain {store} --cancel`"
+        "store {store} is not empty, and its replica of region {region} can go nowhere: start \
+         another store, or see `esker rule check`, or cancel the drain with `esker store drain \
+         {store} --cancel`"
     )]
     DrainBlocked { store: StoreId, region: RegionId },
     #[error(
@@ -61,11 +62,9 @@ pub enum CliError {
         "regions that cannot meet their rules on these stores: {0}; start another store, or change the rules"
     )]
     RegionsStranded(u64),
-    #[error(
-        "region {0} has no operator, and had none since the placement driver has its present leader"
-    )]
+    #[error("region {0} has no operator, and has had none under placement's current leader")]
     NoOperator(RegionId),
-    #[error("there is no setting `{0}`: `esker config show` lists those that there are")]
+    #[error("there is no setting `{0}`: `esker config show` lists the settings")]
     NoSetting(String),
     #[error(
         "--from is given {from} times and --to {to} times: give both for each replica that moves"
@@ -79,18 +78,18 @@ pub enum CliError {
     )]
     KeyOutside { region: RegionId, key: Text, start: Text, end: Text },
     #[error(
-        "the data of region {region} is damaged on {stores}: the replica there serves nobody any \
-         more, and placement replaces it; look at the disk and the memory of that machine"
+        "the data of region {region} is corrupt on {stores}: that replica has stopped serving, \
+         and placement replaces it; check the disk and the memory of that machine"
     )]
     CorruptReplicas { region: RegionId, stores: String },
     #[error(
         "the replicas of region {region} on {stores} differ, and no majority says which is right: \
-         look at the disks and the memory of these machines, and replace the store at fault"
+         check the disks and the memory of these machines, and replace the store at fault"
     )]
     DifferentReplicas { region: RegionId, stores: String },
     #[error(
-        "{stores} did not say in time what region {region} holds there: look at \
-         `esker store list`, and check again"
+        "{stores} did not return a checksum of region {region} in time: check `esker store list`, \
+         and check again"
     )]
     UnresponsiveReplicas { region: RegionId, stores: String },
     #[error("no key lies from `{from}` up to `{to}`: a range begins with its smaller key")]
@@ -127,8 +126,8 @@ pub enum CliError {
     )]
     DiskTooSmall { records: u64, size: u64, needed: String, place: String, free: String },
     #[error(
-        "{error}; every store that is left must answer: start it, or, if it is lost for good, name \
-         it with --lost-stores"
+        "{error}; every surviving store must be reachable: start it, or, if it is permanently \
+         lost, name it with --lost-stores"
     )]
     StoreUnreachable { error: ClientError },
     #[error(
@@ -177,22 +176,20 @@ impl From<ClientError> for CliError {
 /// What to do, if the client's own message leaves that open.
 fn advice(error: &ClientError) -> String {
     match error {
-        ClientError::Deadline { .. } => {
-            "; look at `esker store list` and `esker region list`".into()
-        }
+        ClientError::Deadline { .. } => "; check `esker store list` and `esker region list`".into(),
         ClientError::PlacementUnreachable { .. } | ClientError::PlacementRefused { .. } => {
-            "; look at `esker placement members` and try again".into()
+            "; check `esker placement members` and try again".into()
         }
-        ClientError::LockWaitTimeout { .. } => "; look at `esker txn locks`".into(),
+        ClientError::LockWaitTimeout { .. } => "; check `esker txn locks`".into(),
         ClientError::NoSuchRegion { .. } => ": `esker region list` shows those that exist".into(),
         ClientError::NotTransferred { region, .. } => {
-            format!(": look at `esker region show {region}` and try again")
+            format!(": check `esker region show {region}` and try again")
         }
         ClientError::RegionRefused { region, .. } => {
-            format!("; look at `esker region show {region}` and try again")
+            format!("; check `esker region show {region}` and try again")
         }
         ClientError::NoAnswer { .. } | ClientError::ReplicaDown { .. } => {
-            "; look at `esker store list`".into()
+            "; check `esker store list`".into()
         }
         _ => String::new(),
     }
@@ -203,7 +200,7 @@ fn last(reason: &Option<ClientError>) -> String {
 }
 
 fn bound(bound: &Text) -> String {
-    // As in the tables, because a person could not read every bound.
+    // As in the tables, because a user could not read every bound.
     format!("`{}`", bound.region_bound())
 }
 
@@ -244,8 +241,8 @@ mod tests {
 
     #[test]
     fn a_refusal_says_where_to_look() {
-        let reason = "no room".to_owned();
+        let reason = "disk full".to_owned();
         let text = shown(ClientError::RegionRefused { region: RegionId(2), reason });
-        assert_eq!(text, "region 2 refused: no room; look at `esker region show 2` and try again");
+        assert_eq!(text, "region 2 refused: disk full; check `esker region show 2` and try again");
     }
 }

@@ -19,22 +19,23 @@ use super::output::{Align, print, print_json, table};
 use super::txn::{ResolvedView, ago};
 use super::view::duration;
 
-/// Lets the stores remove the old versions that transactions have left
+/// Runs garbage collection of the old versions that transactions have left
 ///
-/// It moves the safe point forward. Every key keeps the value that it had at that point, and all
-/// newer ones. Nothing can be read as of an earlier time any more, and transactions that began
-/// before it and have not committed are rolled back. The stores remove the versions in the
-/// background. The point never moves back, and stops at the barriers that programs have set.
+/// It advances the safe point. Every key keeps its value at that point, and all newer ones. Reads
+/// at earlier timestamps fail, and uncommitted transactions that began before it are rolled back.
+/// The stores remove the versions in the background. The safe point never moves back, and stops at
+/// GC barriers.
 ///
-/// Placement also moves the point by itself, unless `gc-life-time` is off: see `esker config`.
+/// Placement also advances the safe point automatically, unless `gc-life-time` is off: see
+/// `esker config`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  esker gc\n  esker gc --keep 2h\n  \
                         esker gc --safe-point 471398437355126785\n  esker gc --show")]
 pub struct GcArguments {
-    /// For how long back versions are kept, such as 90s, 30m, 1h30m or 1d
+    /// How much history to keep, such as 90s, 30m, 1h30m or 1d
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = keep)]
     keep: Duration,
-    /// The new safe point instead, such as a timestamp from `esker placement tso`
+    /// An explicit safe point, such as a timestamp from `esker placement tso`
     #[arg(long, value_name = "TIMESTAMP", conflicts_with = "keep", allow_negative_numbers = true,
           value_parser = timestamp)]
     safe_point: Option<Timestamp>,

@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM.
+//! The shutdown signals: Ctrl-C and SIGTERM.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

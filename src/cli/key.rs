@@ -91,7 +91,7 @@ impl Text {
     pub fn bound(&self) -> String {
         match &self.0[..] {
             b"" => "\"\"".to_owned(),
-            // The bound above all keys is longer than any key, and a person could not read it.
+            // The bound above all keys is longer than any key, and a user could not read it.
             top if *top == KEYS_TOP => "(top)".to_owned(),
             // Keys that look like these two texts.
             b"\"\"" => "\\x22\\x22".to_owned(),

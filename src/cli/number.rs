@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use esker_model::Timestamp;
-use esker_placement::gc::life_time;
+use esker_rpc::setting::parse_duration;
 
 /// A whole number from `least` to `most`.
 pub fn whole<T>(least: T, most: T) -> impl TypedValueParser<Value = T>
@@ -21,10 +21,10 @@ where
 
 /// A duration: whole numbers with their units, such as `1h30m`.
 pub fn time(typed: &str) -> Result<Duration, String> {
-    const MOST: Duration = Duration::from_secs(366 * 86_400);
-    let parsed = life_time::parse(typed.strip_prefix('+').unwrap_or(typed));
-    let parsed = parsed.map(Duration::from_millis);
-    let parsed = parsed.filter(|time| *time > Duration::ZERO && *time <= MOST);
+    const MIN_TIME: Duration = Duration::from_secs(1);
+    const MAX_TIME: Duration = Duration::from_secs(366 * 86_400);
+    let parsed = parse_duration(typed.strip_prefix('+').unwrap_or(typed));
+    let parsed = parsed.filter(|time| (MIN_TIME..=MAX_TIME).contains(time));
     parsed.ok_or_else(|| {
         "write a time from 1s up to a year, such as 90s, 30m, 1h30m or 1d".to_owned()
     })
@@ -42,7 +42,7 @@ pub fn timestamp(typed: &str) -> Result<Timestamp, String> {
         _ => return Ok(Timestamp(number)),
     };
     Err(format!(
-        "that looks like {unit} since 1970, and is no timestamp: for that moment give {}",
+        "that looks like {unit} since 1970, and is not a timestamp: for that moment give {}",
         Timestamp::new(ms, 0).0
     ))
 }

@@ -11,7 +11,7 @@ use super::error::CliError;
 use super::output::{Align, one_line, print, print_json, table};
 use super::view::duration;
 
-/// Shows and ends operators, the changes of regions that the placement driver carries out
+/// Shows and cancels operators, the region changes that placement carries out
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker operator list")]
 pub struct OperatorArguments {
@@ -23,14 +23,15 @@ pub struct OperatorArguments {
 
 #[derive(Debug, Subcommand)]
 enum OperatorCommand {
-    /// Lists the operators that run
+    /// Lists the running operators
     ///
-    /// KIND is what asked for it: `replica` to repair a region, `place` to have its replicas farther apart,
-    /// `leader`, `region` and `hot` to balance leaders, data and load, `split` to have a region cut, `scatter`
-    /// for a client, `merge`, or `admin` for a person.
+    /// KIND is the operator's origin: `replica` repairs a region, `place` improves the isolation of
+    /// its replicas, `leader`, `region` and `hot` balance leaders, data and load, `split` splits a
+    /// region, `scatter` serves a client's request, `merge` merges regions, and `admin` serves a
+    /// user's command.
     #[command(after_help = "Example:\n  esker operator list --json")]
     List,
-    /// Shows what is being done to a region, or what was done to it last
+    /// Shows a region's running operator, or its last one
     #[command(after_help = "Example:\n  esker operator show 2")]
     Show {
         /// The region
@@ -38,10 +39,10 @@ enum OperatorCommand {
               value_parser = super::region::region)]
         region: RegionId,
     },
-    /// Ends what is being done to a region
+    /// Cancels a region's running operator
     ///
-    /// Replicas that were added for it are removed again, unless they vote already. What placement does
-    /// for its own reasons, it may soon begin again.
+    /// Replicas that it added are removed, unless they are already voters. A scheduler may soon
+    /// create the same operator again.
     #[command(after_help = "Example:\n  esker operator cancel 2")]
     Cancel {
         /// The region
@@ -59,7 +60,7 @@ struct OperatorView {
     reason: String,
     /// `running`, `done` or `given up`.
     state: &'static str,
-    /// Why it was given up.
+    /// Why it was aborted.
     given_up: Option<String>,
     /// Milliseconds since it began.
     age_ms: u64,
@@ -154,7 +155,7 @@ fn operator_table(operators: &[OperatorView]) -> String {
 }
 
 impl OperatorView {
-    /// The text for people.
+    /// The human-readable text.
     fn text(&self) -> String {
         let why = self.given_up.as_ref().map_or_else(String::new, |why| format!(": {why}"));
         let mut text = format!(

@@ -1,4 +1,4 @@
-//! Standard output: tables for people, JSON for programs.
+//! Standard output: tables for users, JSON for programs.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::error::CliError;
 
-/// How often somebody who waits is told how far a change is.
+/// How often the progress of a change is redrawn.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How the cells of a column are aligned.
@@ -22,7 +22,7 @@ pub enum Align {
     Right,
 }
 
-/// Columns under their headers, two spaces apart, without lines and colours, for people and for
+/// Columns under their headers, two spaces apart, without lines and colours, for users and for
 /// `grep`. A row is one line, however long.
 pub fn table(headers: &[(&str, Align)], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
@@ -50,7 +50,7 @@ pub fn print(text: &str) -> Result<(), CliError> {
     writeln!(out, "{text}").and_then(|()| out.flush()).map_err(CliError::Output)
 }
 
-/// Writes a note for people to standard error. The result is printed, whether anybody reads the
+/// Writes a note for the user to standard error. The result is printed, whether anybody reads the
 /// note or not.
 pub fn note(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
@@ -65,7 +65,8 @@ pub fn progress() -> ProgressBar {
     bar
 }
 
-/// Waits for a change. A person at a terminal sees meanwhile what `status` returns. `None`: that cannot be learnt now.
+/// Waits for a change. A user at a terminal sees meanwhile what `status` returns. `None`: that
+/// cannot be learnt now.
 pub async fn watch<T>(
     change: impl Future<Output = T>,
     status: impl AsyncFn() -> Option<String>,

@@ -12,7 +12,7 @@ use super::error::CliError;
 use super::output::{Align, note, print, print_json, table};
 use super::view::MemberView;
 
-/// Shows the placement driver, which knows where every region is and hands out timestamps
+/// Shows and changes placement, which tracks regions and issues timestamps
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker placement members")]
 pub struct PlacementArguments {
@@ -24,32 +24,32 @@ pub struct PlacementArguments {
 
 #[derive(Debug, Subcommand)]
 enum PlacementCommand {
-    /// Lists the members and shows which one leads
+    /// Lists the members with their roles and states
     ///
-    /// A member that `stands by` has all that the others have, and no vote yet.
+    /// The role `stands by` marks a learner: it has all of placement's data and no vote.
     #[command(after_help = "Example:\n  esker placement members --json")]
     Members,
     Add(members::AddArguments),
     Remove(members::RemoveArguments),
     Replace(members::ReplaceArguments),
     TransferLeader(members::TransferArguments),
-    /// Has a member go on alone, when the majority of the members is lost for good
+    /// Continues with one member after the quorum is permanently lost (unsafe recovery)
     ///
-    /// Shows what it would do, unless --yes is given. Name the member that is left with
-    /// --placement: it asks the others itself, and refuses while a majority answers. Afterwards,
-    /// `esker region recover` looks for regions that have lost their majority, too.
+    /// This is a dry run unless --yes is given. Name the surviving member with --placement. It
+    /// probes the others, and refuses while a majority is reachable. Afterwards, run
+    /// `esker region recover` for regions that have lost their quorum too.
     #[command(
         after_help = "Examples:\n  esker placement recover\n  esker placement recover --lost placement-2,placement-3 --yes"
     )]
     Recover {
-        /// The names of all members that do not answer, because they are lost for good
+        /// The names of all unreachable members, which must be permanently lost
         #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
         lost: Vec<String>,
-        /// Carries it out; the members named can never come back with their old directories
+        /// Performs the recovery; the named members can never rejoin with their old directories
         #[arg(long, requires = "lost")]
         yes: bool,
     },
-    /// Takes one timestamp
+    /// Prints a new timestamp
     #[command(after_help = "Example:\n  esker placement tso")]
     Tso,
 }
@@ -131,15 +131,15 @@ async fn recover(cluster: &ClusterArguments, lost: &[String], yes: bool) -> Resu
         let goes = if yes { "goes" } else { "would go" };
         print(&format!("{name} {goes} on without {names}"))?;
     }
-    note(&match yes {
-        true => "Never start the lost members with their old directories. With an empty one, \
-                 `esker placement replace NAME` lets each join again. Now look at `esker region \
-                 recover`."
-            .to_owned(),
-        false => format!(
-            "Nothing was changed. If these members are lost for good, see to it that they never start again, \
-             and add: --lost {names} --yes"
-        ),
+    note(&if yes {
+        "Never start the lost members with their old directories. With an empty one, `esker placement \
+ replace NAME` lets each join again. Now check `esker region recover`."
+            .to_owned()
+    } else {
+        format!(
+            "Nothing was changed. If these members are permanently lost, make sure that they \
+             never start again, and add: --lost {names} --yes"
+        )
     });
     Ok(())
 }

@@ -58,9 +58,10 @@ fn banner(cluster: &Cluster, options: &PlaygroundOptions) -> String {
         Some(directory) => format!("  data       {}\n", directory.display()),
         None => "  data       temporary, gone when this ends\n".to_owned(),
     };
-    let flag = match placement == "127.0.0.1:2379" {
-        true => String::new(),
-        false => format!(" --placement {placement}"),
+    let flag = if placement == "127.0.0.1:2379" {
+        String::new()
+    } else {
+        format!(" --placement {placement}")
     };
     text += &format!(
         "\nTry, in another terminal:\n\n  esker kv put hello world{flag}\n  esker region list{flag}\n  \

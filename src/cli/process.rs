@@ -1,4 +1,5 @@
-//! A process that is a server: it runs until a signal ends it.
+//! The server process: its runtime, its limit of open files, and a node that runs until a signal
+//! stops it.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ pub struct NodeOptions {
     pub config: Option<PathBuf>,
     /// Settings by name, which win over those of the file.
     pub set: Vec<(String, String)>,
-    /// The store at this address lost its memory for good, and this store takes its place.
+    /// The store at this address has permanently lost its data, and this store takes its place.
     pub replace: bool,
 }
 
@@ -71,7 +72,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
                     return Ok(());
                 }
                 () = wait_for_free_space(&options.data_dir), if is_disk_full => {
-                    tracing::warn!("the disk has room again: starting once more, with the store");
+                    tracing::warn!("the disk has free space again: restarting the node with its store");
                     node.stop().await;
                 }
             }
@@ -88,8 +89,8 @@ async fn wait_for_free_space(directory: &Path) {
     }
 }
 
-/// Starts the node. If its disk has no room for that, waits until it has: whatever starts a node again
-/// when it ends would do so for nothing.
+/// Starts the node. If its disk is too full for that, waits for free space: whatever starts a node
+/// again when it ends would do so for nothing.
 async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, Error> {
     const POLL_INTERVAL: Duration = Duration::from_secs(5);
     let mut waiting = Repeated::new();
@@ -110,7 +111,7 @@ async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, E
         match builder.start().await {
             Err(error) if error.is_no_space() => {
                 if let Some(times) = waiting.failed(Instant::now()) {
-                    tracing::error!(times, "waiting for room on the disk: {error}");
+                    tracing::error!(times, "waiting for free disk space: {error}");
                 }
             }
             outcome => return outcome,

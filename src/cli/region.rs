@@ -51,10 +51,11 @@ pub struct RegionArguments {
 enum RegionCommand {
     /// Lists all regions in the order of their keys
     ///
-    /// A bound that is marked `(txn)` is a key of transactions, as `key` and `split` take it with --txn.
+    /// A bound marked `(txn)` is a transactional key, in the form that `key` and `split` take with
+    /// --txn.
     ///
-    /// Notes on standard error name keys for which placement knows no region yet, regions without a leader, and
-    /// regions that two stores report with the same keys.
+    /// Warnings on standard error name key ranges without a known region, regions without a leader,
+    /// and regions whose reported ranges overlap.
     #[command(after_help = "Example:\n  esker region list --json")]
     List,
     /// Shows one region and the progress of each of its replicas
@@ -72,15 +73,15 @@ enum RegionCommand {
         /// The key, with \xNN for bytes that cannot be typed
         #[arg(value_name = "KEY", allow_hyphen_values = true)]
         key: Text,
-        /// The key is one of transactions, which are stored in another form
+        /// The key is transactional; such keys are stored in another encoding
         #[arg(long)]
         txn: bool,
     },
-    /// Compares what the replicas of a region hold
+    /// Runs a consistency check on a region's replicas
     ///
-    /// Each replica reads its data as of the same moment, at a limited rate, and they compare
-    /// checksums. A replica that differs from a majority is damaged: it serves nobody any more, and
-    /// a new one takes its place. Stores do the same with all their regions, once a week.
+    /// Each replica computes a checksum of its data at the same log index, at a limited rate. A
+    /// replica that differs from the majority is corrupt: it stops serving and is replaced. Stores
+    /// also check all their regions once a week.
     #[command(after_help = "Example:\n  esker region check 2")]
     Check {
         /// The region
@@ -100,34 +101,34 @@ enum RegionCommand {
         /// Where a new region starts; may be given more than once
         #[arg(long = "key", value_name = "KEY", allow_hyphen_values = true)]
         keys: Vec<Text>,
-        /// The keys are those of transactions, which are stored in another form
+        /// The keys are transactional; such keys are stored in another encoding
         #[arg(long, requires = "keys")]
         txn: bool,
-        /// How many regions there are to be afterwards [default: 2]
+        /// The number of resulting regions [default: 2]
         #[arg(long, value_name = "N", conflicts_with = "keys", allow_negative_numbers = true,
               value_parser = whole(2, MAX_PARTS))]
         parts: Option<u32>,
     },
     /// Merges a region into a neighbour, which takes over its keys
     ///
-    /// If the two are on different stores, the replicas of the region that is to go are moved first. That
-    /// takes as long as it takes to copy them.
+    /// If the two are on different stores, the source region's replicas are moved first, which
+    /// copies their data.
     #[command(after_help = "Example:\n  esker region merge 4 2")]
     Merge {
-        /// The region that is to go
+        /// The source region, which disappears
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = region)]
         id: RegionId,
         /// The neighbour that takes over its keys
         #[arg(value_name = "INTO", allow_negative_numbers = true, value_parser = region)]
         into: RegionId,
     },
-    /// Makes the replica on another store the leader of a region
+    /// Transfers a region's leadership to the replica on another store
     #[command(after_help = "Example:\n  esker region transfer-leader 2 --to 3")]
     TransferLeader {
         /// The region
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = region)]
         id: RegionId,
-        /// The store whose replica is to lead
+        /// The store of the new leader
         #[arg(long, value_name = "STORE", allow_negative_numbers = true, value_parser = store)]
         to: StoreId,
     },
@@ -138,12 +139,12 @@ enum RegionCommand {
     Recover(recover::RecoverArguments),
 }
 
-/// The id of a region, as a person types it.
+/// The id of a region, as a user types it.
 pub(super) fn region(typed: &str) -> Result<RegionId, String> {
     id(typed).map(RegionId)
 }
 
-/// The id of a store, as a person types it.
+/// The id of a store, as a user types it.
 pub(super) fn store(typed: &str) -> Result<StoreId, String> {
     id(typed).map(StoreId)
 }
@@ -210,7 +211,7 @@ fn stored(key: Text, txn: bool) -> Text {
     if txn { Text(memcomparable::encode(&key.0)) } else { key }
 }
 
-/// Prints regions, with the numbers of replicas that somebody has chosen for them.
+/// Prints regions, with the numbers of replicas that an operator has chosen for them.
 async fn print_regions(
     admin: &AdminClient,
     regions: impl IntoIterator<Item = impl Into<RegionView>>,
@@ -232,9 +233,10 @@ async fn split(
 ) -> Result<Vec<RegionView>, CliError> {
     keys.sort_by(|a, b| a.0.cmp(&b.0));
     keys.dedup();
-    let at = match keys.is_empty() {
-        true => SplitAt::Parts(parts),
-        false => SplitAt::Keys(keys.into_iter().map(|key| key.0).collect()),
+    let at = if keys.is_empty() {
+        SplitAt::Parts(parts)
+    } else {
+        SplitAt::Keys(keys.into_iter().map(|key| key.0).collect())
     };
     let parts = admin.split_region(id, &at).await?;
     let views = parts.into_iter().map(|part| with_leader(admin, part));

@@ -1,4 +1,4 @@
-//! `esker rule`: what the replicas of regions are to be, and on which stores.
+//! `esker rule`: placement rules, which set the number, roles and locations of replicas.
 
 mod view;
 
@@ -20,7 +20,7 @@ use super::store::disconnected::disconnected;
 /// A key and its memcomparable form begin with the same eight bytes.
 const MAX_SHARED_BOUND_BYTES: usize = 8;
 
-/// Shows and changes rules: how many replicas regions have, and on which stores
+/// Shows and changes placement rules: the number, roles and locations of replicas
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker rule list")]
 pub struct RuleArguments {
@@ -32,18 +32,18 @@ pub struct RuleArguments {
 
 #[derive(Debug, Subcommand)]
 enum RuleCommand {
-    /// Lists all rules, and the numbers of replicas that were chosen for single regions by hand
+    /// Lists all rules, and the replica counts that were set manually for single regions
     ///
-    /// The rule `default` holds for the keys that no other rule has.
+    /// The rule `default` applies to the keys that no other rule covers.
     #[command(after_help = "Example:\n  esker rule list --json")]
     List,
-    /// Says that all rules are met, or which stores are missing and how many regions are not as the rules want
+    /// Checks that all rules are met, and reports missing stores and regions that violate them
     ///
     /// The exit status is 1 if a rule cannot be met, or a region needs a replica that no store can take.
     #[command(after_help = "Example:\n  esker rule check")]
     Check,
     Set(Box<SetArguments>),
-    /// Removes a rule, so that `default` holds for its keys
+    /// Removes a rule, so that `default` applies to its keys
     #[command(after_help = "Example:\n  esker rule remove eu")]
     Remove {
         /// The rule
@@ -52,12 +52,12 @@ enum RuleCommand {
     },
 }
 
-/// Adds a rule, or replaces the one of its name
+/// Adds a rule, or replaces the rule of the same name
 ///
-/// Regions are cut where a rule begins and ends, and their replicas move until the rule is met. A number of
-/// replicas can have conditions for the labels of their stores: `zone=a` (or `zone=a,zone=b` for one of the two),
-/// `zone!=a`, `zone` for any value, and `!zone` for none. The rule `default` has a number of voters, an isolation and the location
-/// labels.
+/// Regions are split at a rule's bounds, and their replicas move until the rule is met. A replica
+/// count can have conditions on store labels: `zone=a` (or `zone=a,zone=b` for either), `zone!=a`,
+/// `zone` for any value, and `!zone` for none. The rule `default` has a number of voters, an
+/// isolation label and the location labels.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker rule set default --voters 3 --location zone,rack,host --isolation rack\n  esker rule set eu --from eu/ --to eu0 --voters 2:zone=a --voters 1:zone=b --leaders zone=a\n  esker rule set logs --from log/ --to log0 --voters 3:disk!=ssd --learners 1:zone=c"
@@ -66,7 +66,7 @@ struct SetArguments {
     /// The rule
     #[arg(value_name = "NAME")]
     name: String,
-    /// The first key for which it holds
+    /// The first key of the rule's range
     #[arg(
         long,
         value_name = "KEY",
@@ -75,7 +75,7 @@ struct SetArguments {
         allow_hyphen_values = true
     )]
     from: Text,
-    /// Where its keys end, exclusive; without it they have no end
+    /// The end of the range, exclusive; without it the range has no end
     #[arg(
         long,
         value_name = "KEY",
@@ -84,8 +84,9 @@ struct SetArguments {
         allow_hyphen_values = true
     )]
     to: Text,
-    /// The keys are those of transactions, which are stored in another form. Without this, --from and --to of
-    /// up to 8 bytes hold for both kinds of keys, and longer ones for raw keys
+    /// The keys are transactional; such keys are stored in another encoding. Without this flag,
+    /// --from and --to of up to 8 bytes apply to both kinds of keys, and longer ones only to raw
+    /// keys
     #[arg(long)]
     txn: bool,
     /// Replicas that vote and have all data; may be given more than once
@@ -97,13 +98,13 @@ struct SetArguments {
     /// Replicas that vote and have no data; may be given more than once
     #[arg(long, value_name = "N[:CONDITIONS]", allow_negative_numbers = true)]
     witnesses: Vec<Replicas>,
-    /// The location label of which no two replicas are to have the same value, if other stores are there
+    /// The location label in which replicas should differ; best-effort
     #[arg(long, value_name = "LABEL")]
     isolation: Option<String>,
-    /// What the store of a region's leader is to be like, if one of the replicas is on such a store
+    /// Conditions on the leader's store; they apply if a replica is on such a store
     #[arg(long, value_name = "CONDITIONS")]
     leaders: Option<Conditions>,
-    /// For `default`: the labels that say where stores are, from the largest places to the smallest
+    /// For `default`: the location labels, from the largest failure domain to the smallest
     #[arg(long, value_name = "LABEL,...", value_delimiter = ',')]
     location: Vec<String>,
 }
@@ -117,7 +118,7 @@ struct Replicas {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum MalformedReplicas {
-    #[error("`{0}` is no number of replicas: write 3, or 2:zone=a for those on such stores")]
+    #[error("`{0}` is not a number of replicas: write 3, or 2:zone=a for those on such stores")]
     Count(String),
     #[error(transparent)]
     Conditions(#[from] MalformedConstraint),
@@ -230,9 +231,9 @@ mod tests {
         let on = Constraint::parse_all("zone=a,disk!=hdd").expect("conditions");
         assert_eq!(read("2:zone=a,disk!=hdd"), Ok(Replicas { count: 2, on }));
         for (wrong, why) in [
-            ("-1", "`-1` is no number of replicas"),
-            (":zone=a", "`` is no number of replicas"),
-            ("zone=a", "`zone=a` is no number of replicas"),
+            ("-1", "`-1` is not a number of replicas"),
+            (":zone=a", "`` is not a number of replicas"),
+            ("zone=a", "`zone=a` is not a number of replicas"),
             ("2:", "`` is no condition for a label"),
             ("2:zone=", "`zone=` is no condition for a label"),
         ] {

@@ -1,4 +1,4 @@
-//! `esker scheduler`: what placement does by itself to balance the cluster.
+//! `esker scheduler`: listing, pausing and resuming the schedulers that balance the cluster.
 
 use std::time::Duration;
 
@@ -27,23 +27,23 @@ pub struct SchedulerArguments {
 enum SchedulerCommand {
     /// Lists the schedulers, and whether they are paused
     ///
-    /// Repairs are not among them: a region that lacks a replica gets one whatever is paused.
+    /// Repairs cannot be paused: a region that lacks a replica always gets one.
     #[command(after_help = "Example:\n  esker scheduler list --json")]
     List,
-    /// Has a scheduler do nothing until it is resumed
+    /// Pauses a scheduler until it is resumed
     ///
-    /// What it has begun goes on: `esker operator list` shows that.
+    /// Its running operators continue: `esker operator list` shows them.
     #[command(
         after_help = "Examples:\n  esker scheduler pause balance-region --for 30m\n  esker scheduler pause all"
     )]
     Pause {
         /// The scheduler, as `esker scheduler list` shows it, or `all`
         name: String,
-        /// Resumes it by itself after this time, such as 90s, 30m, 2h or 1d
+        /// Resumes it automatically after this time, such as 90s, 30m, 2h or 1d
         #[arg(long = "for", value_name = "DURATION", value_parser = time)]
         time: Option<Duration>,
     },
-    /// Has a scheduler go on that was paused
+    /// Resumes a paused scheduler
     #[command(after_help = "Example:\n  esker scheduler resume balance-region")]
     Resume {
         /// The scheduler, as `esker scheduler list` shows it, or `all`
@@ -87,16 +87,16 @@ impl SchedulerArguments {
             return Err(CliError::Server(response.refusal.into()));
         }
         let schedulers: Vec<_> = response.schedulers.into_iter().map(SchedulerView::from).collect();
-        match self.cluster.json {
-            true => print_json(&schedulers),
-            false => print(&scheduler_table(&schedulers)),
+        if self.cluster.json {
+            print_json(&schedulers)
+        } else {
+            print(&scheduler_table(&schedulers))
         }
     }
 }
 
 fn scheduler_table(schedulers: &[SchedulerView]) -> String {
-    let headers =
-        [("SCHEDULER", Align::Left), ("STATE", Align::Left), ("WHAT IT DOES", Align::Left)];
+    let headers = [("SCHEDULER", Align::Left), ("STATE", Align::Left), ("PURPOSE", Align::Left)];
     table(
         &headers,
         schedulers.iter().map(|scheduler| {

@@ -26,11 +26,11 @@ const LOG_VARIABLE: &str = "ESKER_LOG";
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker playground --stores 3 --data-dir /tmp/esker")]
 pub struct PlaygroundArguments {
-    /// How many stores; more than a saved playground has are added to it
+    /// The number of stores; a saved playground with fewer grows to it
     #[arg(long, value_name = "N", default_value_t = 3, allow_negative_numbers = true,
           value_parser = whole(1, MAX_STORES))]
     stores: u32,
-    /// How many members of the placement driver, at most one for each store
+    /// The number of placement members, at most one for each store
     #[arg(long, value_name = "N", default_value = "1", allow_negative_numbers = true,
           value_parser = ["1", "3", "5"])]
     placements: String,
@@ -83,25 +83,26 @@ pub struct StartArguments {
     /// The address by which the others reach this node, if it is not the one it listens at
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<Address>,
-    /// The members of the placement driver: usually one, three or five; at the first start of a cluster, the same
-    /// list for every node
+    /// The placement members, usually one, three or five; every node needs the same list when the
+    /// cluster is bootstrapped
     #[arg(long, value_name = "HOST:PORT,...", required = true, value_delimiter = ',',
           value_parser = address_as_typed)]
     join: Vec<String>,
-    /// What this node does; a placement member that --join does not list waits for `esker placement add`
+    /// This node's roles; a placement member that --join does not list waits for
+    /// `esker placement add`
     #[arg(long, value_name = "ROLE,...", value_enum, value_delimiter = ',')]
     roles: Vec<Role>,
-    /// Where this node is, and what it is like: replicas are placed by that. `esker store label` wins over it
+    /// The store's labels, by which replicas are placed; `esker store label` overrides them
     #[arg(long, value_name = "KEY=VALUE,...", value_parser = Labels::from_str)]
     labels: Option<Labels>,
     /// A file with settings
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// A setting, which wins over the file's; may be given several times
+    /// A setting, which overrides the file's; may be given several times
     #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
     set: Vec<(String, String)>,
-    /// This store takes the place of the one that had its address and lost its data for good; this
-    /// store's directory must be empty
+    /// Replaces the store that had this address and permanently lost its data; the directory must
+    /// be empty
     #[arg(long)]
     replace: bool,
 }

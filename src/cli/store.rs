@@ -1,4 +1,4 @@
-//! `esker store`: the processes that hold replicas, what is set of them, and how they leave the cluster.
+//! `esker store`: the stores' states, labels, limits and weights, and their decommissioning.
 
 pub mod disconnected;
 mod drain;
@@ -42,31 +42,30 @@ pub struct StoreArguments {
 enum StoreCommand {
     /// Lists all stores with the numbers of their regions and leaders
     ///
-    /// STATE is `up`, `disconnected` after 20 seconds without a heartbeat and `down` after 30
-    /// minutes, when the store's replicas are replaced. It is `offline` while the store is emptied, and
-    /// `tombstone` when it has left the cluster. A store with a `disk full` takes deletes, and
-    /// no more data. HEARTBEAT is the time since the last
-    /// heartbeat, by the placement driver's own clock. `none for 5 s` means that the store has been
-    /// silent since the present leader of the placement driver began to lead.
+    /// STATE is `up`, `disconnected` after 20 seconds without a heartbeat, and `down` after 30
+    /// minutes, when the store's replicas are replaced. It is `offline` while the store drains, and
+    /// `tombstone` once it is removed. A store marked `disk full` accepts deletes but no new data.
+    /// HEARTBEAT is the age of the last heartbeat, by placement's clock. `none for 5 s` means that
+    /// placement's current leader has received none.
     #[command(after_help = "Examples:\n  esker store list --json\n  esker store list --all")]
     List {
-        /// Also those that have left the cluster
+        /// Includes tombstones, the stores that were removed
         #[arg(long)]
         all: bool,
     },
-    /// Shows one store, and what is set of it
+    /// Shows one store and its settings
     #[command(after_help = "Example:\n  esker store show 4")]
     Show {
         /// The store
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
     },
-    /// Empties a store, which then leaves the cluster
+    /// Drains a store, and then removes it from the cluster
     ///
-    /// The store serves while its replicas move to others. Clients see no error. When nothing is left on it, it
-    /// is a tombstone, and its address is free: its process ends by itself, unless it has a member of the
-    /// placement driver. The command returns at once, and the store is emptied all the same. `esker store show`
-    /// says how much is left.
+    /// The store serves while its replicas move to other stores, and clients see no errors. Once
+    /// empty, it becomes a tombstone and its address is free. Its process then exits, unless it
+    /// runs a placement member. The command returns immediately and the drain continues;
+    /// `esker store show` shows its progress.
     #[command(
         after_help = "Examples:\n  esker store drain 4 --wait\n  esker store drain 4 --cancel"
     )]
@@ -74,44 +73,45 @@ enum StoreCommand {
         /// The store
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
-        /// Waits until the store has left the cluster
+        /// Waits until the store is a tombstone
         #[arg(long)]
         wait: bool,
-        /// Has the store stay after all. Moves that have begun are completed, and balance fills it again
+        /// Cancels the drain. Running moves complete, and rebalancing fills the store again
         #[arg(long, conflicts_with = "wait")]
         cancel: bool,
     },
-    /// Takes a store out of the cluster, also if it does not answer
+    /// Removes a store from the cluster, even if it is unreachable
     ///
-    /// What is on it moves to other stores first, or is made anew from the other replicas if the store does not
-    /// answer. The command waits for that. Ctrl-C ends the command, and `esker store drain ID --cancel` the rest.
+    /// Its replicas move to other stores first, or are rebuilt from other replicas if the store is
+    /// unreachable. The command waits for that. Ctrl-C ends only the wait;
+    /// `esker store drain ID --cancel` cancels the removal.
     #[command(after_help = "Examples:\n  esker store remove 4\n  esker store remove 4 --force")]
     Remove {
         /// The store
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
-        /// Does not wait, because the store's disk is gone: the store can never come back. Refused while it
-        /// answers, and if a region would lose its majority
+        /// Removes the store immediately because its disk is lost; it can never rejoin. Refused
+        /// while the store is reachable, or if a region would lose its quorum
         #[arg(long)]
         force: bool,
     },
-    /// Moves everything from a store to a new one, and takes it out of the cluster
+    /// Moves all replicas from a store to a new one, and removes the old store
     ///
-    /// The new store has to run. It gets the old one's replicas, as far as its labels make it a good place for
-    /// them, and clients see no error.
+    /// The new store must be running. It gets the old store's replicas where its labels fit them,
+    /// and clients see no errors.
     #[command(after_help = "Examples:\n  esker store replace 4\n  esker store replace 4 --by 17")]
     Replace {
-        /// The store that goes
+        /// The store to remove
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
-        /// The store that takes its place [default: the only one that is empty]
+        /// The replacement [default: the only empty store]
         #[arg(long, value_name = "STORE", allow_negative_numbers = true, value_parser = store)]
         by: Option<StoreId>,
     },
-    /// Sets labels of a store, such as where it is
+    /// Sets a store's labels, such as its location
     ///
-    /// They win over those that the store is started with, also after its next start. A label without a value,
-    /// as in `zone=`, is taken away.
+    /// They override the labels that the store is started with, also after a restart. An empty
+    /// value, as in `zone=`, removes the label.
     #[command(
         after_help = "Examples:\n  esker store label 4 zone=a rack=7\n  esker store label 4 --reset"
     )]
@@ -122,13 +122,13 @@ enum StoreCommand {
         /// The labels
         #[arg(value_name = "KEY=VALUE", value_delimiter = ',', required_unless_present = "reset")]
         labels: Vec<Label>,
-        /// Forgets the labels that were set before, so that those of the store's start hold again
+        /// Discards earlier overrides, so that the store's start-up labels apply again
         #[arg(long)]
         reset: bool,
     },
-    /// Limits how much a store is burdened by replicas that are copied
+    /// Throttles the copying of replicas to and from a store
     ///
-    /// What is not given is as for all other stores: see `esker config show`.
+    /// Omitted limits take the cluster's defaults: see `esker config show`.
     #[command(
         after_help = "Examples:\n  esker store limit 4 --incoming 1 --incoming-mib 20\n  esker store limit 4 --reset",
         group = any_of(["incoming", "outgoing", "incoming_mib", "outgoing_mib", "reset"])
@@ -143,19 +143,19 @@ enum StoreCommand {
         /// Replicas that may be copied from the store at the same time
         #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = whole(1, MAX_CONCURRENT_COPIES))]
         outgoing: Option<u32>,
-        /// MiB a second that are copied to the store, on average
+        /// The average rate of copying to the store, in MiB/s
         #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_COPY_MIB_PER_SECOND))]
         incoming_mib: Option<u32>,
-        /// MiB a second that are copied from the store, on average
+        /// The average rate of copying from the store, in MiB/s
         #[arg(long, value_name = "MIB", allow_negative_numbers = true, value_parser = whole(1, MAX_COPY_MIB_PER_SECOND))]
         outgoing_mib: Option<u32>,
-        /// As for all other stores
+        /// Restores the cluster's default limits
         #[arg(long, conflicts_with_all = ["incoming", "outgoing", "incoming_mib", "outgoing_mib"])]
         reset: bool,
     },
-    /// Gives a store more or fewer leaders, or more or less data, than other stores have
+    /// Sets a store's leader weight and data weight
     ///
-    /// A store with a larger disk gets more data by itself.
+    /// A store with a larger disk gets more data automatically.
     #[command(
         after_help = "Example:\n  esker store weigh 4 --leaders 50 --data 200",
         group = any_of(["leaders", "data"])
@@ -164,26 +164,27 @@ enum StoreCommand {
         /// The store
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
-        /// How many regions it leads beside a usual store, in hundredths
+        /// Its share of leaders, in percent of a default store's
         #[arg(long, value_name = "PERCENT", allow_negative_numbers = true,
               value_parser = whole(MIN_WEIGHT, MAX_WEIGHT))]
         leaders: Option<u32>,
-        /// How much data it has beside a usual store with a disk of the same size, in hundredths
+        /// Its share of data, in percent of a default store's with a disk of the same size
         #[arg(long, value_name = "PERCENT", allow_negative_numbers = true,
               value_parser = whole(MIN_WEIGHT, MAX_WEIGHT))]
         data: Option<u32>,
     },
-    /// Moves all leaders away from a store, and gives it none until it is allowed to lead again
+    /// Evicts all leaders from a store, until `allow-leaders` is run
     ///
-    /// It keeps its replicas. `esker store show` says how many regions it still leads. No leader moves while the
-    /// scheduler `evict-leader` is paused. One that `esker region transfer-leader` moves there is moved away again.
+    /// The store keeps its replicas. `esker store show` shows how many regions it still leads. No
+    /// leader moves while the scheduler `evict-leader` is paused. A leader that
+    /// `esker region transfer-leader` moves there is evicted again.
     #[command(after_help = "Example:\n  esker store evict-leaders 4")]
     EvictLeaders {
         /// The store
         #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = store)]
         id: StoreId,
     },
-    /// Lets a store lead again, also one that was found to be slow
+    /// Lets a store have leaders again, even one that was found to be slow
     #[command(after_help = "Example:\n  esker store allow-leaders 4")]
     AllowLeaders {
         /// The store
@@ -286,7 +287,7 @@ impl StoreArguments {
     }
 }
 
-/// Has placement treat a store in another way than before.
+/// Changes placement's policy for a store: its weights, its limits or whether it may lead.
 async fn change_policy(
     admin: &AdminClient,
     id: StoreId,
@@ -294,18 +295,20 @@ async fn change_policy(
 ) -> Result<StoreId, CliError> {
     let change = Change::Store(ChangeStore { store_id: id.0, ..change });
     let response = admin.placement().configure_scheduling(Some(change)).await?;
-    match response.refusal.is_empty() {
-        true => Ok(id),
-        false => Err(CliError::Server(response.refusal.into())),
+    if response.refusal.is_empty() {
+        Ok(id)
+    } else {
+        Err(CliError::Server(response.refusal.into()))
     }
 }
 
 async fn list(admin: &AdminClient, all: bool, json: bool) -> Result<(), CliError> {
     let states = admin.placement().store_states().await?;
-    let regions = match states.iter().all(|state| state.settings.is_some()) {
-        true => Vec::new(),
+    let regions = if states.iter().all(|state| state.settings.is_some()) {
+        Vec::new()
+    } else {
         // Placement is of an earlier release, and has not counted them.
-        false => admin.regions().await?,
+        admin.regions().await?
     };
     let regions: Vec<_> = regions.into_iter().map(RegionView::from).collect();
     let stores = states.into_iter().map(|state| StoreView::new(state, &regions));
@@ -313,7 +316,7 @@ async fn list(admin: &AdminClient, all: bool, json: bool) -> Result<(), CliError
     if json { print_json(&stores) } else { print(&store_table(&stores)) }
 }
 
-/// One store for people.
+/// The human-readable form of one store.
 fn text(store: &StoreView) -> String {
     let StoreView { id, regions, leaders, .. } = store;
     let mut lines = vec![

@@ -1,3 +1,5 @@
+//! Tests of argument parsing and of the help's examples.
+
 use clap::{Command as Clap, CommandFactory, error::ErrorKind};
 use esker_model::RegionId;
 
@@ -256,7 +258,7 @@ fn a_duration_may_have_several_units() {
     for (typed, seconds) in [("90s", 90), ("1h30m", 5_400), ("1d12h", 129_600), ("+2h", 7_200)] {
         assert_eq!(number::time(typed), Ok(std::time::Duration::from_secs(seconds)), "{typed}");
     }
-    for wrong in ["", "0s", "90", "off", "1h30", "367d", "-1h"] {
+    for wrong in ["", "0s", "999ms", "90", "off", "1h30", "367d", "-1h"] {
         assert!(number::time(wrong).is_err(), "{wrong}");
     }
 }

@@ -1,4 +1,4 @@
-//! `esker txn`: the keys of transactions, and an operator's look at their locks and versions.
+//! `esker txn`: transactional reads and writes, and inspection of locks and versions.
 
 mod view;
 
@@ -43,7 +43,7 @@ enum TxnCommand {
     },
     /// Stores a value under a key, and prints the timestamp of the commit
     ///
-    /// If another transaction comes in between, the command fails and has written nothing.
+    /// On a conflict with another transaction, the command fails and writes nothing.
     #[command(after_help = "Example:\n  esker txn put balance/alice 100")]
     Put {
         /// The key
@@ -68,17 +68,17 @@ enum TxnCommand {
         #[command(flatten)]
         at: AtArgument,
     },
-    /// Lists the locks of transactions that are under way, or whose clients have died
+    /// Lists the locks of transactions that are in flight, or whose clients have died
     ///
-    /// A lock that was left behind does no harm: the next client that meets it resolves it, once
-    /// its time to live is over. That time counts from the transaction's start, and only the lock
-    /// of its primary key is kept up to date.
+    /// An abandoned lock is harmless: the next client that meets it resolves it, once its time to
+    /// live has expired. That time counts from the transaction's start, and heartbeats extend only
+    /// the primary lock.
     #[command(after_help = "Examples:\n  esker txn locks\n  esker txn locks --resolve")]
     Locks {
         #[command(flatten)]
         range: RangeArguments,
-        /// Finishes the transactions whose clients have died, as they were decided, and counts
-        /// their locks. Those of clients that are alive stay
+        /// Resolves the locks of dead clients by committing or rolling back, and counts them. Locks
+        /// of live clients stay
         #[arg(long, conflicts_with = "limit")]
         resolve: bool,
     },
@@ -186,8 +186,9 @@ async fn list_locks(
 }
 
 fn print_commit(commit: Timestamp, json: bool) -> Result<(), CliError> {
-    match json {
-        true => print_json(&Committed { done: true, commit_ts: commit.0 }),
-        false => print(&format!("committed at {}", commit.0)),
+    if json {
+        print_json(&Committed { done: true, commit_ts: commit.0 })
+    } else {
+        print(&format!("committed at {}", commit.0))
     }
 }

@@ -27,7 +27,7 @@ pub struct RegionView {
     pub pending: Vec<u64>,
     /// Stores whose replica the leader has not heard from.
     pub down: Vec<u64>,
-    /// How many replicas the region is to have, if somebody has chosen that.
+    /// How many replicas the region is to have, if an operator has chosen that.
     pub chosen_replicas: Option<ChosenView>,
 }
 
@@ -82,7 +82,8 @@ impl RegionView {
         }
     }
 
-    /// Notes how many replicas somebody has chosen for the region. `chosen` is in the order of its keys.
+    /// Notes how many replicas an operator has chosen for the region. `chosen` is in the order of
+    /// its keys.
     pub fn note_chosen(&mut self, chosen: &[wire::ChosenRange]) {
         let start = &self.start_key.0;
         let begins = |range: &wire::ChosenRange| {
@@ -153,8 +154,8 @@ pub fn epoch(epoch: EpochView) -> String {
     format!("{}.{}", epoch.version, epoch.conf_ver)
 }
 
-/// The stores of the peers. Each that is not a plain, live voter is marked. Behind them is how many replicas there are to
-/// be, if somebody has chosen that.
+/// The stores of the peers. Each that is not a plain, live voter is marked. Behind them is how many
+/// replicas there are to be, if an operator has chosen that.
 fn stores(region: &RegionView) -> String {
     let name = |peer: &PeerView| {
         let role = (peer.role != "voter").then_some(peer.role);
@@ -177,8 +178,8 @@ fn stores(region: &RegionView) -> String {
 pub struct StoreView {
     pub id: u64,
     pub address: String,
-    /// `up`, `disconnected` or `down`, by the store's heartbeats. `offline` while the store is being emptied, and
-    /// `tombstone` when it has left the cluster.
+    /// `up`, `disconnected` or `down`, by the store's heartbeats. `offline` while the store drains,
+    /// and `tombstone` once it is removed.
     pub state: &'static str,
     /// Whether the store has been heard from, independent of what an operator wants.
     pub liveness: &'static str,
@@ -198,9 +199,9 @@ pub struct StoreView {
     pub data_weight: u32,
     /// What may be copied to this store and from it. None: as for all others.
     pub limits: Option<LimitsView>,
-    /// The store that gets what this one has when it is emptied.
+    /// The store that gets what this one has when it is drained.
     pub successor: Option<u64>,
-    /// Of a store that is being emptied: a region whose replica can go nowhere.
+    /// Of a draining store: a region whose replica can go nowhere.
     pub stranded_region: Option<u64>,
     /// When the last heartbeat came, in milliseconds since 1970; 0 if none has. Deprecated in favour of
     /// `heartbeat_age_ms`, which does not depend on two clocks.
@@ -210,13 +211,13 @@ pub struct StoreView {
     /// For how many milliseconds the store has been silent, also if it sent no heartbeat since
     /// placement's leader began to lead.
     pub silent_ms: u64,
-    /// The damage that the store found.
+    /// The corruption that the store found.
     pub damaged: Option<String>,
     /// Whether the store takes no more data, because its disk is full.
     pub disk_full: bool,
     /// Whether placement has found the store to be slow, so that it leads nothing.
     pub slow: bool,
-    /// Whether a person wants the store to lead nothing.
+    /// Whether a user wants the store to lead nothing.
     pub leads_nothing: bool,
 }
 
@@ -336,7 +337,7 @@ impl StoreView {
         }
     }
 
-    /// The state for people, with everything else that is wrong.
+    /// The human-readable state, with everything else that is wrong.
     pub fn state(&self) -> String {
         let silent = (self.state == "offline" && self.liveness != "alive").then_some(self.liveness);
         let damaged = self.damaged.is_some().then_some("damaged");
@@ -366,7 +367,7 @@ impl StoreView {
     }
 }
 
-/// Labels as a person types them.
+/// Labels as a user types them.
 pub fn labels_text(labels: &[LabelView]) -> String {
     let labels: Vec<_> =
         labels.iter().map(|label| format!("{}={}", label.key, label.value)).collect();
@@ -407,12 +408,12 @@ pub fn store_table(stores: &[StoreView]) -> String {
     );
     for store in stores {
         if let Some(damaged) = &store.damaged {
-            text += &format!("\n\nstore {} is damaged: {}", store.id, plain(damaged));
+            text += &format!("\n\nstore {} is corrupt: {}", store.id, plain(damaged));
         }
         if let Some(region) = store.stranded_region {
             text += &format!(
-                "\n\nstore {} cannot be emptied: its replica of region {region} can go nowhere; start another \
-                 store, or see `esker rule check`",
+                "\n\nstore {} cannot be drained: its replica of region {region} can go nowhere; \
+                 start another store, or see `esker rule check`",
                 store.id
             );
         }
@@ -439,7 +440,7 @@ pub struct MemberView {
     pub name: String,
     pub addresses: Vec<String>,
     pub leader: bool,
-    /// It has all that the others have, and no vote yet.
+    /// Whether it is a learner. JSON calls that `stands_by`.
     pub stands_by: bool,
     /// What the member is doing, as it reports itself: `up`, `waiting` to be let in, or `silent`.
     pub state: &'static str,
@@ -620,7 +621,7 @@ mod tests {
         assert_eq!((view.state, view.liveness), ("offline", "disconnected"));
         let text = store_table(&[view]);
         assert!(text.contains("offline (disconnected, damaged)"), "{text}");
-        assert!(text.ends_with("store 1 is damaged: block 7 of\\x0A000042.sst"), "{text}");
+        assert!(text.ends_with("store 1 is corrupt: block 7 of\\x0A000042.sst"), "{text}");
         let full = wire::StoreState { disk_full: true, ..state(1_000, wire::StoreLiveness::Alive) };
         let text = store_table(&[StoreView::new(full, &[])]);
         assert!(text.contains("up (disk full)"), "{text}");

@@ -33,7 +33,7 @@ const MAX_RECORDS: u64 = u64::MAX / 2;
 /// The longest run whose end the clock can represent.
 const MAX_SECONDS: u64 = u64::MAX / 4;
 
-/// The most bytes of a record, which is one write to a region, with room for its key.
+/// The most bytes of a record, which is one write to a region, less the space for its key.
 const MAX_RECORD_BYTES: u64 = (8 << 20) - 128;
 
 /// The most bytes of the records in one request of the load phase. Each client has them in memory.
@@ -57,9 +57,9 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// shares of the requests and the popularity of the records are those of YCSB's core
 /// workloads.
 ///
-/// --target measures something else than Esker in the same way: TiKV, by its own client,
-/// whose placement driver --placement names; etcd, whose members --placement names; or
-/// RocksDB alone, in the directory --dir, with every write synced.
+/// --target measures another system in the same way: TiKV, by its own client, whose placement
+/// driver --placement names; etcd, whose members --placement names; or RocksDB alone, in the
+/// directory --dir, with every write synced.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Example:\n  esker ycsb all --workload a --records 100000 --operations 200000 --threads 64"
@@ -67,7 +67,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 pub struct YcsbArguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// What is measured
+    /// The system to measure
     #[arg(long, global = true, value_enum, default_value_t = Target::Esker, value_name = "SYSTEM")]
     target: Target,
     /// How Esker's client makes the requests
@@ -152,15 +152,15 @@ struct LoadArguments {
 
 #[derive(Debug, Args)]
 struct RunArguments {
-    /// Ends after so many operations [default: 100000, unless --seconds is given]
+    /// Ends after this many operations [default: 100000, unless --seconds is given]
     #[arg(long, value_name = "N", conflicts_with = "seconds", allow_negative_numbers = true,
           value_parser = whole(1, u64::MAX))]
     operations: Option<u64>,
-    /// Ends after so many seconds, whatever the number of operations
+    /// Ends after this many seconds, whatever the number of operations
     #[arg(long, value_name = "N", allow_negative_numbers = true,
           value_parser = whole(1, MAX_SECONDS))]
     seconds: Option<u64>,
-    /// Runs the workload for so many seconds before it measures
+    /// Runs the workload for this many seconds before it measures
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true,
           value_parser = whole(1, MAX_SECONDS))]
     warmup: Option<u64>,
@@ -316,7 +316,7 @@ async fn watch(
 fn first_failure(phases: &[PhaseReport]) -> Result<(), CliError> {
     if let Some(reason) = phases.iter().find_map(|phase| phase.cut_short.clone()) {
         let first = phases.iter().find_map(|phase| phase.first_error.clone());
-        let first = first.unwrap_or_else(|| "none, nothing was answered".into());
+        let first = first.unwrap_or_else(|| "none, no response arrived".into());
         return Err(CliError::CutShort { reason, first });
     }
     let errors = phases.iter().map(|phase| phase.errors).sum();

@@ -1,5 +1,5 @@
-//! What YCSB needs of a database, and its implementations: for a cluster of Esker, and for what it is
-//! measured beside.
+//! The trait [`Database`], and its implementations for Esker and for the systems that it is
+//! compared with.
 
 mod bare;
 mod etcd;
@@ -17,8 +17,8 @@ pub use self::etcd::EtcdClient;
 #[cfg(feature = "tikv-target")]
 pub use self::tikv::TikvClient;
 
-/// A request that failed, or an answer that is not what the load phase stored.
-/// Records are named by their keys, which are plain text.
+/// A request that failed, or a response that is not what the load phase stored. Records are named
+/// by their keys, which are plain text.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
     #[error("record {} is not there: run `esker ycsb load` with the same --records and --mode first", text(.key))]
@@ -30,9 +30,9 @@ pub enum DatabaseError {
     Shape { key: Bytes, expected: usize, found: usize },
     #[error("a scan of {limit} records from {} found {found}", text(.key))]
     ScanLimit { key: Bytes, limit: u64, found: usize },
-    #[error("too many inserts are unanswered: the cluster does not keep up")]
+    #[error("too many inserts are in flight: the cluster does not keep up")]
     InsertsAhead,
-    #[error("it was not answered before the benchmark gave up")]
+    #[error("no response arrived before the benchmark was aborted")]
     Silent,
     /// An error of the client, which names the request and the key.
     #[error("{0}")]

@@ -3,6 +3,9 @@
 //! A generator takes a source of randomness at each call and holds none itself. So one generator,
 //! whose set-up costs a sum over all records, is built once and cloned for every client.
 
+use std::hash::Hasher;
+
+use fnv::FnvHasher;
 use rand::{Rng, RngExt};
 
 /// YCSB's zipfian constant: the larger, the more of the requests go to the head.
@@ -14,17 +17,12 @@ pub const THETA: f64 = 0.99;
 const SCRAMBLED_RANKS: u64 = 10_000_000_000;
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
-const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
-const FNV_PRIME: u64 = 1_099_511_628_211;
-
 /// FNV-1a over the eight octets of `number`, lowest first, made non-negative as a signed 64-bit
 /// number, as YCSB's Java code does it.
 pub fn fnv_hash(number: u64) -> u64 {
-    let hash = number
-        .to_le_bytes()
-        .iter()
-        .fold(FNV_OFFSET_BASIS, |hash, octet| (hash ^ u64::from(*octet)).wrapping_mul(FNV_PRIME));
-    (hash as i64).unsigned_abs()
+    let mut hasher = FnvHasher::default();
+    hasher.write(&number.to_le_bytes());
+    (hasher.finish() as i64).unsigned_abs()
 }
 
 /// Whole numbers from `low` to `high`, both included, all equally likely.

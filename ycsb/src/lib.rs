@@ -13,8 +13,8 @@
 //!   field.
 //! - A record that is not found, or is not of the expected size, is an error.
 //!
-//! Promises: the requests follow from the seed. A client whose request fails goes on with its next
-//! request. Every request is counted either in a histogram or as an error.
+//! Guarantees: the requests follow from the seed. A client whose request fails goes on with its
+//! next request. Every request is counted either in a histogram or as an error.
 
 mod database;
 mod generator;

@@ -114,6 +114,7 @@ impl Measurements {
 
     /// Adds what another client measured.
     pub fn add(&mut self, other: Measurements) {
+        assert!(other.failed_operations <= other.operations, "failures count as operations");
         self.operations += other.operations;
         self.failed_operations += other.failed_operations;
         self.first_error = match (self.first_error.take(), other.first_error) {

@@ -29,7 +29,7 @@ pub const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 /// is not asked a million times.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(5);
 
-/// How often it is looked whether a request has succeeded.
+/// How often the phase checks whether a request has succeeded.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// When the run phase ends.
@@ -264,7 +264,7 @@ impl Stop {
     }
 }
 
-/// One client, which has one request under way at a time.
+/// One client, which has one request in flight at a time.
 struct Client<D> {
     database: Arc<D>,
     shape: RecordShape,

@@ -130,7 +130,7 @@ impl InsertSequence {
     }
 
     /// The number of a new record; `None` when [`MAX_INSERTS_AHEAD`] others were given out since
-    /// the oldest one that is still unanswered.
+    /// the oldest one that is still in flight.
     pub fn begin(&self) -> Option<u64> {
         let mut state = self.unacknowledged.lock();
         if state.next - self.records() >= MAX_INSERTS_AHEAD {
@@ -145,6 +145,7 @@ impl InsertSequence {
     pub fn acknowledge(&self, number: u64) {
         let mut state = self.unacknowledged.lock();
         assert!(number < state.next, "only a number that was given out is acknowledged");
+        assert!(number >= self.records(), "a number is acknowledged once");
         state.above_gap.insert(number);
         let mut acknowledged = self.records();
         while state.above_gap.remove(&acknowledged) {

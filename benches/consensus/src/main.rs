@@ -1,5 +1,5 @@
-//! What consensus costs: CPU time per committed proposal of Esker's core and of two
-//! other Raft libraries, on the same three nodes in memory, in one run.
+//! The cost of consensus: CPU time per committed proposal of Esker's core and of two other Raft
+//! libraries, on the same three nodes in memory, in one run.
 //!
 //! ```text
 //! cargo bench --manifest-path benches/consensus/Cargo.toml

@@ -1,4 +1,6 @@
-//! Stores that leave the cluster. Placement has them emptied, which the stores do while they serve.
+//! Store decommissioning, store labels and placement rules. Requests flow to placement, which
+//! drains a store while it serves. A refusal changes nothing, and returns
+//! [`ClientError::Declined`].
 
 use std::time::Duration;
 
@@ -16,9 +18,9 @@ use crate::error::ClientError;
 const TRANSIENT_REFUSAL_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl AdminClient {
-    /// Has a store leave the cluster, or stay after all, and returns when that is decided. Returns the store that
-    /// takes its place, if one does. Unless its disk is gone, the store serves until its replicas are elsewhere.
-    /// [`store_state`](Self::store_state) shows how far it is.
+    /// Starts or cancels the decommissioning of a store, and returns when that is decided. Returns
+    /// the store that takes its place, if one does. Unless its disk is gone, the store serves until
+    /// its replicas are elsewhere. [`store_state`](Self::store_state) shows how far it is.
     ///
     /// # Errors
     /// [`ClientError::Declined`] with the reason, if nothing was changed.
@@ -94,8 +96,5 @@ impl AdminClient {
 }
 
 fn accepted(what: String, reason: String) -> Result<(), ClientError> {
-    match reason.is_empty() {
-        true => Ok(()),
-        false => Err(ClientError::Declined { what, reason }),
-    }
+    if reason.is_empty() { Ok(()) } else { Err(ClientError::Declined { what, reason }) }
 }

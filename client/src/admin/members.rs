@@ -1,4 +1,6 @@
-//! The members of the placement driver: their states, and changes of who they are and which one leads.
+//! Placement membership: the members' states, membership changes, leader transfer and unsafe
+//! recovery. Changes go to the leader. One whose response is lost returns
+//! [`ClientError::MemberUnknown`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use crate::placement::NOT_LEADER;
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_CHANGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a placement member may take to answer how it is.
+/// How long a placement member may take to report its state.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member of the placement driver.
@@ -32,7 +34,7 @@ pub struct MemberInfo {
     pub member: pdpb::Member,
     /// Whether it is the leader.
     pub leads: bool,
-    /// Whether it has all that the others have, and no vote yet.
+    /// Whether it is a learner, with all data and no vote yet.
     pub stands_by: bool,
     /// What it is doing.
     pub state: MemberState,
@@ -43,9 +45,9 @@ pub struct MemberInfo {
 pub enum MemberState {
     /// It takes part in the group.
     Up,
-    /// It runs, and waits to be let in. Its directory is empty, or is being looked at.
+    /// It runs, and waits to be let in. Its directory is empty, or is being checked.
     Waiting,
-    /// It does not answer.
+    /// It does not respond.
     Silent,
 }
 
@@ -67,29 +69,29 @@ pub struct ChangedMember {
     pub name: String,
     /// Where it is or was, as `host:port`.
     pub address: String,
-    /// Whether it has all that the others have, and no vote yet. It gets its vote together with the next
-    /// member that is added, because an even number of votes would bear no more losses.
+    /// Whether it is a learner, with all data and no vote yet. It gets its vote together with the
+    /// next member that is added, because an even number of votes would tolerate no more failures.
     pub stands_by: bool,
     /// How many members vote now. More than half of them have to live.
     pub voters: u32,
 }
 
-/// The member of the placement driver that goes on when most are lost for good.
+/// The member of the placement driver that continues when the quorum is permanently lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SurvivingMember {
     /// Its name.
     pub name: String,
-    /// The names of the members that do not answer it.
+    /// The names of the members that do not respond to it.
     pub silent: Vec<String>,
 }
 
-/// Has a placement member go on alone, when the majority of the members is lost for good. Those at
-/// `endpoints` (`host:port`) are asked one after the other, until one accepts. `lost` are the names
-/// of all members that do not answer. Without `carry_out`, nothing is changed: the member only
-/// answers who they are. The member leads a moment later. The call may be repeated.
+/// Unsafe recovery of placement: one member continues alone after the quorum is permanently lost.
+/// Those at `endpoints` (`host:port`) are asked one after the other, until one accepts. `lost` are
+/// the names of all members that do not respond. Without `carry_out`, nothing is changed: the
+/// member only lists them. The member leads a moment later. The call may be repeated.
 ///
 /// # Errors
-/// [`ClientError::NotRecovered`] with the reason: a majority answers, or other members than `lost`
+/// [`ClientError::NotRecovered`] with the reason: a majority responds, or other members than `lost`
 /// are silent, or no member can be asked.
 pub async fn recover_placement(
     endpoints: &[String],
@@ -115,7 +117,7 @@ async fn request_recovery(
     lost: Vec<String>,
     carry_out: bool,
 ) -> Result<wire::RecoverMemberResponse, String> {
-    // There is no limit to the answer, because the member has its own limit.
+    // The call has no timeout, because the member has its own limit.
     let channel = connect(&Dialer::default(), address, |endpoint| endpoint).await?;
     let request = wire::RecoverMemberRequest { lost, carry_out };
     let response = FoundingClient::new(channel).recover(request).await;
@@ -146,19 +148,21 @@ struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// `unknown`: a leader was asked whose answer did not arrive, or that was deposed before it was done.
+    /// `unknown`: a leader was asked whose response did not arrive, or that was deposed before it
+    /// was done.
     fn failed(&self, unknown: bool, reason: String) -> ClientError {
         let (name, change) = (self.name.to_owned(), self.what);
-        match unknown {
-            true => ClientError::MemberUnknown { name, change, reason },
-            false => ClientError::MemberNotChanged { change, reason },
+        if unknown {
+            ClientError::MemberUnknown { name, change, reason }
+        } else {
+            ClientError::MemberNotChanged { change, reason }
         }
     }
 }
 
 impl AdminClient {
     /// All members of the placement driver. Each is asked for its state, all at once. A member that
-    /// does not answer within 1 s is silent.
+    /// does not respond within 1 s is silent.
     pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
         let response = self.placement.get_members().await?;
         let leader = response.leader;
@@ -193,7 +197,7 @@ impl AdminClient {
     ///
     /// # Errors
     /// [`ClientError::MemberNotChanged`] if the leader refuses, or cannot be asked;
-    /// [`ClientError::MemberUnknown`] if a leader was asked whose answer did not arrive.
+    /// [`ClientError::MemberUnknown`] if a leader was asked whose response did not arrive.
     pub async fn add_member(
         &self,
         name: &str,
@@ -207,8 +211,8 @@ impl AdminClient {
         self.change_member(&Change { name, what: "added" }, add).await
     }
 
-    /// Takes a member out of the placement driver for good. If it leads, it hands over first. If another
-    /// one stands by, that takes its vote. The call may be repeated.
+    /// Removes a placement member permanently. A leader transfers its leadership first. If there is
+    /// a learner, it becomes a voter. The call may be repeated.
     ///
     /// # Errors
     /// As for [`add_member`](Self::add_member). The leader refuses if those that would be left could not
@@ -263,11 +267,11 @@ impl AdminClient {
         Ok(ReplacedMember { removed: id(response.removed), added: id(response.added) })
     }
 
-    /// Has the member of this name lead the placement driver, and returns when it does.
+    /// Transfers placement's leadership to the named member, and returns when that member leads.
     ///
     /// # Errors
-    /// [`ClientError::MemberNotChanged`] if the leader refuses, because the member has no vote or does not
-    /// answer, or if another member leads after 10 s.
+    /// [`ClientError::MemberNotChanged`] if the leader refuses, because the member has no vote or
+    /// does not respond, or if another member leads after 10 s.
     pub async fn transfer_placement_leader(&self, name: &str) -> Result<(), ClientError> {
         let began = Instant::now();
         let failed = |reason| ClientError::MemberNotChanged { change: "made the leader", reason };
@@ -293,7 +297,7 @@ impl AdminClient {
         }
     }
 
-    /// Has the leader change the members. Asks the next one while that is needed.
+    /// Sends a membership change to the leader. Asks the next one while that is needed.
     async fn call_leader<T, F, Fut>(
         &self,
         change: &Change<'_>,
@@ -312,15 +316,17 @@ impl AdminClient {
                 Ok(leader) => match ask(leader).await.map(Response::into_inner) {
                     Ok(response) => {
                         let refusal = refusal(&response);
-                        return match refusal.is_empty() {
-                            true => Ok(response),
+                        return if refusal.is_empty() {
+                            Ok(response)
+                        } else {
                             // Also the refusal to do again what an earlier attempt may have done.
-                            false => Err(change.failed(unknown, refusal)),
+                            Err(change.failed(unknown, refusal))
                         };
                     }
                     Err(status) => {
                         unknown |= !status.message().starts_with(NOT_LEADER);
-                        // What the leader was busy with until then is no reason to give up now.
+                        // What the leader was busy with until then does not count against the
+                        // timeout.
                         began += asked.elapsed();
                         status.message().to_owned()
                     }
@@ -348,8 +354,8 @@ impl AdminClient {
     ) -> Result<FoundingClient<Channel>, String> {
         let address = leader.client_urls.first();
         let address = address.ok_or("the placement driver has no leader; try again")?;
-        // There is no limit to the answer, because the member has its own limit and a dead
-        // connection is noticed.
+        // The call has no timeout, because the member has its own limit and a dead connection is
+        // noticed.
         let channel = connect(self.placement.dialer(), address, |endpoint| endpoint).await?;
         Ok(FoundingClient::new(channel))
     }

@@ -19,9 +19,9 @@ impl AdminClient {
     /// [`CHANGE_ATTEMPTS`] times.
     ///
     /// # Errors
-    /// [`ClientError::NotMerged`] with the reason, if nothing was done or the merge was given up,
-    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `max_wait` has ended, or
-    /// when it cannot be learnt what became of the merge. Then it may happen yet.
+    /// [`ClientError::NotMerged`] with the reason, if nothing was done or the merge was aborted,
+    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `max_wait` has ended,
+    /// or when it cannot be learnt what became of the merge. Then it may happen yet.
     pub async fn merge_region(
         &self,
         region: RegionId,
@@ -58,7 +58,8 @@ impl AdminClient {
                 break;
             }
             if !response.is_passing || attempts == CHANGE_ATTEMPTS {
-                // The call is repeated where its answer is lost, and the region may be gone by then.
+                // The call is repeated where its response is lost, and the region may be gone by
+                // then.
                 let found = self.placement.region_by_id(into).await?.filter(covers_source);
                 let reason = response.refusal;
                 return found.ok_or(ClientError::NotMerged { region, into, reason });
@@ -67,7 +68,7 @@ impl AdminClient {
             sleep(POLL_INTERVAL).await;
         }
         loop {
-            // Asked before the map is looked at, which then shows what a merge that has ended did.
+            // Asked before the map is read, which then shows what a merge that has ended did.
             let progress = self.placement.merge_progress(region).await?;
             let found = self.placement.region_by_id(into).await?;
             match (progress.state(), found) {
@@ -77,7 +78,7 @@ impl AdminClient {
                     return Err(ClientError::NotMerged { region, into, reason: progress.reason });
                 }
                 (MergeState::Unknown, Some(_)) => {
-                    let reason = "placement has another leader since it was ordered".to_owned();
+                    let reason = "placement's leader has changed since it was requested".to_owned();
                     return Err(unknown(region, reason));
                 }
                 _ => sleep(POLL_INTERVAL).await,

@@ -1,4 +1,5 @@
-//! What an operator has the leader of a region do: split it, compare its replicas, and hand over.
+//! Admin commands for a region's leader: split, consistency check and leader transfer. A command is
+//! retried only if it is known not to have been executed.
 
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use super::store::CHECK_TIMEOUT;
 use crate::error::ClientError;
 use crate::placement::RegionInfo;
 
-/// How often a change is sent to the leader that the placement driver names, when the store answers
-/// that it does not lead, that the region has changed since, or that it is busy.
+/// How often a change is sent to the leader that the placement driver names, when the store
+/// responds that it does not lead, that the region has changed since, or that it is busy.
 pub const CHANGE_ATTEMPTS: usize = 20;
 
-/// The time between two looks at something that is about to change.
+/// The interval at which a pending change is polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// How long a split that is done waits for placement to know its parts.
@@ -29,7 +30,7 @@ const SPLIT_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum SplitAt {
     /// Each of these keys begins a region afterwards: 1 to 256 keys, in any order.
     Keys(Vec<Bytes>),
-    /// As many keys as cut the region into so many parts of about equal size: 2 to 128.
+    /// As many keys as split the region into so many parts of about equal size: 2 to 128.
     Parts(u32),
 }
 
@@ -74,7 +75,7 @@ impl AdminClient {
             };
             let response = self.store(leader.store).await?.split_region(request).await?;
             match response.region_error {
-                // A part that cannot be read is treated as one that the answer leaves out.
+                // A part that cannot be read is treated as one that the response leaves out.
                 None => {
                     let parts = response.regions.into_iter();
                     let parts: Vec<Region> =
@@ -89,10 +90,11 @@ impl AdminClient {
         Err(attempts_exhausted(region, busy))
     }
 
-    /// Has the leader of a region compare what the replicas hold. Each reads its data at a limited
-    /// rate, so this takes some seconds, and 5 minutes at most. A replica that is found damaged is
-    /// removed from the region, and placement makes another one. The leader that placement names is
-    /// asked up to [`CHANGE_ATTEMPTS`] times, until it leads and has room.
+    /// Runs a consistency check: the region's leader compares the replicas' checksums. Each reads
+    /// its data at a limited rate, so this takes some seconds, and 5 minutes at most. A replica
+    /// that is found corrupt is removed from the region, and placement makes another one. The
+    /// leader that placement names is asked up to [`CHANGE_ATTEMPTS`] times, until it leads and is
+    /// not busy.
     ///
     /// # Errors
     /// [`ClientError::NoSuchRegion`], [`ClientError::NoLeader`] after the last attempt,
@@ -132,9 +134,9 @@ impl AdminClient {
         }
     }
 
-    /// Asks the leader of a region to hand over until the replica on store `to` leads, or until
-    /// `max_wait` ends. A few election timeouts are enough. Does nothing if that replica leads
-    /// already.
+    /// Asks the leader of a region to transfer its leadership until the replica on store `to`
+    /// leads, or until `max_wait` ends. A few election timeouts are enough. Does nothing if that
+    /// replica leads already.
     ///
     /// # Errors
     /// [`ClientError::NotTransferred`] when the time is over, [`ClientError::NoReplica`] if store
@@ -190,7 +192,7 @@ impl AdminClient {
                 Some(error) => {
                     let retry = wait_to_retry("the transfer of leadership", region, *error);
                     match retry.await {
-                        // The order that was accepted may still be carried out.
+                        // The command that was accepted may still be carried out.
                         Err(ClientError::RegionRefused { .. }) if is_requested => {
                             sleep(POLL_INTERVAL).await
                         }
@@ -218,7 +220,7 @@ impl AdminClient {
     }
 }
 
-/// After the last attempt, of which a leader that was busy may have told the reason.
+/// After the last attempt, of which a leader that was busy may have given the reason.
 fn attempts_exhausted(region: RegionId, busy: Option<String>) -> ClientError {
     match busy {
         Some(reason) => ClientError::RegionRefused { region, reason },

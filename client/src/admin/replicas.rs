@@ -20,8 +20,8 @@ use crate::placement::RegionInfo;
 /// How often a new leader of placement is asked to go on with a change. It has yet to hear of the stores,
 /// which takes some seconds.
 const MAX_RESUME_ATTEMPTS: usize = 100;
-/// Regions that are changed at the same time when many are spread. Placement lets a store take part in twice
-/// as many changes, and repairs need room, too.
+/// Regions that are changed at the same time when many are spread. Placement lets a store take part
+/// in twice as many changes, and repairs need some of that limit, too.
 const MAX_CONCURRENT_SCATTERS: usize = 4;
 /// How long it waits before that until all regions have their replicas.
 const SCATTER_PLAN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -62,10 +62,11 @@ impl AdminClient {
     /// ```
     ///
     /// # Errors
-    /// [`ClientError::NotChanged`] with the reason, if nothing was done or the change was given up,
-    /// [`ClientError::Misplaced`] if placement would move a replica again, [`ClientError::NoSuchRegion`], and
-    /// [`ClientError::ChangeUnknown`] when `max_wait` has ended, or when placement cannot be asked what became of
-    /// the change. Then placement may go on with it.
+    /// [`ClientError::NotChanged`] with the reason, if nothing was done or the change was aborted,
+    /// [`ClientError::Misplaced`] if placement would move a replica again,
+    /// [`ClientError::NoSuchRegion`], and [`ClientError::ChangeUnknown`] when `max_wait` has ended,
+    /// or when placement cannot be asked what became of the change. Then placement may go on with
+    /// it.
     pub async fn change_replicas(
         &self,
         region: RegionId,
@@ -161,7 +162,8 @@ impl AdminClient {
             Ok(_) => Ok(true),
             // The stores or the rules are others by now.
             Err(ClientError::Misplaced { .. }) => Ok(false),
-            // Placement may have moved a replica. A change that was given up halfway would look the same.
+            // Placement may have moved a replica. A change that was aborted halfway would look the
+            // same.
             Err(refused @ ClientError::NotChanged { .. }) if !has_begun.load(Ordering::Relaxed) => {
                 match self.region(region).await {
                     Ok(found) if is_outdated(planned, &found.region) => Ok(false),
@@ -188,7 +190,7 @@ impl AdminClient {
             let is_transient = plan.refusal.is_empty() || plan.is_passing;
             if !is_transient || Instant::now() >= deadline {
                 let region = waits_for.or(regions.first().copied()).unwrap_or(RegionId(0));
-                let waits = || "it is to get or to lose a replica first; try again".to_owned();
+                let waits = || "it must gain or lose a replica first; try again".to_owned();
                 let reason = Some(plan.refusal).filter(|refusal| !refusal.is_empty());
                 return Err(ClientError::NotChanged {
                     region,
@@ -218,7 +220,7 @@ impl AdminClient {
         }
     }
 
-    /// Asks placement until the change is under way.
+    /// Asks placement until the change is running.
     async fn begin(
         &self,
         region: RegionId,

@@ -1,4 +1,4 @@
-//! The admin service of one store.
+//! The client of one store's admin service. Each connection carries one request, with a timeout.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::error::ClientError;
 
-/// How long a store may take to accept a connection, and to answer.
+/// How long a store may take to accept a connection, and to respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for the check of a region, which is over after 5 minutes.
@@ -29,8 +29,8 @@ pub(super) async fn connect(
 
 /// A connection to the admin service of one store, for one request. A request ends within 10 s, and
 /// the check of a region within 310 s. An error that concerns a region (the store does not lead it,
-/// say) is a `region_error` in the answer. If the store does not answer in time, or answers with a
-/// status, the call fails with [`ClientError::NoAnswer`].
+/// say) is a `region_error` in the response. If the store does not respond in time, or responds
+/// with a status, the call fails with [`ClientError::NoAnswer`].
 pub struct StoreAdmin {
     store: StoreId,
     address: String,
@@ -63,7 +63,7 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// Asks the store to hand over a region that it leads, once. Placement knows whether another
+    /// Asks the store to transfer the leadership of a region, once. Placement knows whether another
     /// store leads then.
     pub async fn transfer_leader(
         mut self,
@@ -82,7 +82,7 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// Has the store compare the replicas of a region that it leads.
+    /// Runs a consistency check on the replicas of a region that it leads.
     pub(super) async fn check_region(
         mut self,
         request: wire::CheckRegionRequest,
@@ -100,7 +100,7 @@ impl StoreAdmin {
         self.unwrap_response(response)
     }
 
-    /// Removes from a region without a leader all replicas that are lost for good.
+    /// Removes from a region without a leader all permanently lost replicas.
     pub async fn recover_region(
         mut self,
         request: wire::RecoverRegionRequest,

@@ -1,4 +1,5 @@
-//! What is left when stores are lost for good, and how the cluster goes on with that.
+//! Unsafe recovery of regions that have permanently lost their quorum. The failed stores flow in. A
+//! plan, and the requests that carry it out, flow out.
 //!
 //! A region that has lost the majority of its voters has no leader, so placement knows nothing of
 //! it. So every store that is left is asked for all its replicas. Of the replicas of one region,
@@ -34,10 +35,10 @@ const MAX_CONCURRENT_RECOVERIES: usize = 16;
 /// How often the stores are asked what is left to do. A region that was split just before the loss
 /// has parts that show only when it has gone on.
 const MAX_RECOVERY_ROUNDS: usize = 8;
-/// A region counts as lost when two looks say so, with a few election timeouts between them.
+/// A region counts as lost when two checks say so, with a few election timeouts between them.
 const QUORUM_LOSS_CONFIRM_DELAY: Duration = Duration::from_secs(3);
 
-/// A region that has lost the majority of its voters for good.
+/// A region that has lost the majority of its voters permanently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostMajority {
     /// The region, as the newest of the replicas that are left has it.
@@ -48,7 +49,7 @@ pub struct LostMajority {
     pub last_term: Term,
     /// The index of that entry.
     pub last_index: LogIndex,
-    /// How far that replica has applied its log. It applies the rest when the region goes on.
+    /// How far that replica has applied its log. It applies the remainder when the region goes on.
     pub applied: LogIndex,
     /// All stores that still have a replica, in ascending order.
     pub survivors: Vec<StoreId>,
@@ -57,7 +58,8 @@ pub struct LostMajority {
     pub useless_witnesses: Vec<StoreId>,
 }
 
-/// What the loss of stores has done to the cluster.
+/// The regions that unsafe recovery would recover after a loss of stores, and the keys that it
+/// cannot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnsafeRecoveryPlan {
     /// The regions that have lost their majority, in the order of their keys.
@@ -108,12 +110,12 @@ impl Replica {
 
 impl AdminClient {
     /// What is left if the stores `lost` never come back. Stores that were removed from the cluster
-    /// earlier count as lost, too. All others are asked, and must answer. Changes nothing.
+    /// earlier count as lost, too. All others are asked, and must respond. Changes nothing.
     ///
     /// # Errors
     /// [`ClientError::StoreLives`] for a lost store that was heard of within the last 10 s,
     /// [`ClientError::NoStore`] for one that does not exist, and [`ClientError::NoAnswer`] if one
-    /// of the other stores does not answer.
+    /// of the other stores does not respond.
     pub async fn plan_unsafe_recovery(
         &self,
         lost: &[StoreId],
@@ -175,8 +177,8 @@ impl AdminClient {
         }
     }
 
-    /// Takes stores out of the cluster that are lost for good, so that none of them can come back.
-    /// Waits for up to 15 s until placement has not heard of them for long enough.
+    /// Removes permanently lost stores from the cluster, so that none of them can come back. Waits
+    /// for up to 15 s until placement has not heard of them for long enough.
     ///
     /// # Errors
     /// [`ClientError::PlacementRefused`] if one of them lives, or if no store would be left.
@@ -194,10 +196,10 @@ impl AdminClient {
         }
     }
 
-    /// Takes the stores `lost` out of the cluster, which are lost for good, and has every region go on that
-    /// has lost its majority with them. `before` is what [`AdminClient::plan_unsafe_recovery`] found of them. The regions
-    /// have leaders a few election timeouts later, and placement gives them new replicas. Takes some
-    /// seconds at least. The call may be repeated.
+    /// Removes the permanently lost stores `lost` from the cluster, and recovers every region that
+    /// has lost its quorum with them. `before` is what [`AdminClient::plan_unsafe_recovery`] found
+    /// of them. The regions have leaders a few election timeouts later, and placement gives them
+    /// new replicas. Takes some seconds at least. The call may be repeated.
     ///
     /// # Errors
     /// Those of [`AdminClient::remove_failed_stores`] and [`AdminClient::plan_unsafe_recovery`].
@@ -241,9 +243,9 @@ impl AdminClient {
         Ok(Recovered { regions, left, refusal })
     }
 
-    /// Has a region go on without its lost replicas. `stores` are all that are not lost. The lost ones must have been
-    /// [given up](Self::remove_failed_stores) before. The region has a leader a few election timeouts
-    /// later, and placement gives it new replicas. The call may be repeated.
+    /// Recovers a region without its lost replicas. `stores` are all that are not lost. The lost
+    /// ones must have been [removed](Self::remove_failed_stores) before. The region has a leader a
+    /// few election timeouts later, and placement gives it new replicas. The call may be repeated.
     ///
     /// # Errors
     /// [`ClientError::RegionRefused`] with the store's reason, and those of [`AdminClient::store`].
@@ -261,9 +263,10 @@ impl AdminClient {
             living_stores: ids(stores),
         };
         let response = self.store(lost.store).await?.recover_region(request).await?;
-        match response.refusal.is_empty() {
-            true => Ok(()),
-            false => Err(ClientError::RegionRefused { region, reason: response.refusal }),
+        if response.refusal.is_empty() {
+            Ok(())
+        } else {
+            Err(ClientError::RegionRefused { region, reason: response.refusal })
         }
     }
 
@@ -289,7 +292,7 @@ impl AdminClient {
     }
 
     /// Makes a region that holds nothing, for keys of which no replica is left, on the first of
-    /// `stores` that has room for them. Returns the region's id. Placement gives it more replicas.
+    /// `stores` that accepts it. Returns the region's id. Placement gives it more replicas.
     ///
     /// # Errors
     /// [`ClientError::RegionRefused`] with the reason of the last store, and those of

@@ -1,4 +1,4 @@
-//! How errors grow: [`ErrorKind`] classifies them, and [`Cause`] carries a new one.
+//! Error classification: [`ErrorKind`] classifies errors, and [`Cause`] carries a new one.
 //!
 //! The error enums are exhaustive, so a new variant would break every `match` on them. A new
 //! failure travels inside an existing variant instead, and `kind()` tells it apart.
@@ -41,7 +41,7 @@ kinds! {
     AlreadyExists = "already exists",
     /// The cluster refuses the request, for the reason in the message.
     Refused = "refused",
-    /// No leader or quorum answered in time. Try again later.
+    /// No leader or quorum responded in time. Try again later.
     Unavailable = "unavailable",
     /// The transaction lost against another one. Run it again.
     Conflict = "transaction conflict",

@@ -1,4 +1,5 @@
-//! One attempt of one request on one region, and what its failure means for the next.
+//! The retry loop of a request to one region. A request flows in, and its response or a final error
+//! flows out. Region errors update the region cache and decide whether and when to retry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +26,7 @@ use crate::error::ClientError;
 use crate::placement::RegionInfo;
 
 impl KvClient {
-    /// Sends the request to the region that holds `key`, until it is answered.
+    /// Sends the request to the region that holds `key`, until it gets a response.
     pub(crate) async fn call_region<R: RegionRequest>(
         &self,
         key: &Bytes,
@@ -34,8 +35,8 @@ impl KvClient {
         self.call_region_at(At::Key, key, |_| request.clone()).await.map(|(_, response)| response)
     }
 
-    /// Sends the request that `make` returns to the region that lies `at` a key, until it is
-    /// answered. Returns that region's route and the answer.
+    /// Sends the request that `make` returns to the region that lies `at` a key, until it gets a
+    /// response. Returns that region's route and the response.
     pub(crate) async fn call_region_at<R: RegionRequest>(
         &self,
         at: At,
@@ -53,8 +54,8 @@ impl KvClient {
         })
     }
 
-    /// The same for the region that lies `at` a place among the bounds of regions. Errors name `key`.
-    /// Whether an attempt may have been applied is noted in `write_state`, and not in the error.
+    /// The same for the region that lies `at` a routing key. Errors name `key`. Whether an attempt
+    /// may have been applied is noted in `write_state`, and not in the error.
     pub(crate) async fn call_region_with_state<R: RegionRequest>(
         &self,
         at: At,
@@ -66,14 +67,14 @@ impl KvClient {
         let mut attempts = Attempts::new(R::CALL, key.clone(), self.deadline);
         loop {
             match self.try_region(at, routing_key, key, &make, &mut attempts, write_state).await {
-                Ok(answered) => return Ok(answered),
+                Ok(done) => return Ok(done),
                 Err(Failure::Final(error)) => return Err(error),
                 Err(Failure::Again(retry)) => attempts.next(retry).await?,
             }
         }
     }
 
-    /// One attempt, with a look for the region before it.
+    /// One attempt, with a lookup of the region before it.
     async fn try_region<R: RegionRequest>(
         &self,
         at: At,
@@ -212,7 +213,7 @@ impl KvClient {
         };
         let mut tag = None;
         if R::EFFECT == Effect::Write {
-            if transport.remembers_writes() {
+            if transport.deduplicates_writes() {
                 tag = write_state.tag(&self.shared.tags, region);
             }
             if tag.is_none()
@@ -244,7 +245,7 @@ impl KvClient {
         let sent = transport.send(request.into(), &seen).into_reply();
         let sent = tokio::time::timeout_at(until, sent).await;
         let sent = sent.unwrap_or_else(|_| {
-            let reason = format!("store {store}: no answer within {timeout:?}");
+            let reason = format!("store {store}: no response within {timeout:?}");
             if bug!(TreatTimeoutAsNotSent) {
                 return Err(SendError::NotSent(reason));
             }
@@ -268,8 +269,8 @@ impl KvClient {
             Err(SendError::NotSent(reason)) => return Err(self.retry_on_next_peer(route, reason)),
         };
         let Some(mut response) = R::response(reply) else {
-            let mismatch = refused("the store answered another kind of request".into());
-            note_ambiguous::<R>(write_state, "the store answered another kind of request");
+            let mismatch = refused("the store's response is for another kind of request".into());
+            note_ambiguous::<R>(write_state, "the store's response is for another kind of request");
             return Err(mismatch);
         };
         if let Some(error) = R::region_error(&mut response) {
@@ -279,7 +280,9 @@ impl KvClient {
                     return Err(outcome_unknown::<R>(key, error.message));
                 }
                 write_state.discard_horizon();
-                let reason = format!("region {region} remembers fewer writes than were made");
+                let reason = format!(
+                    "region {region} has trimmed its deduplication table past the write's horizon"
+                );
                 return Err(Failure::Again(Retry { wait: Wait::None, reason }));
             }
             if let Some(undetermined) = &error.undetermined_result {
@@ -291,15 +294,19 @@ impl KvClient {
                 }
                 note_ambiguous::<R>(write_state, &reason);
             }
-            // A refusal of this request in a batch, where the answer has no other place for it.
+            // A refusal of this request in a batch, where the response has no other place for it.
             if error.raft_entry_too_large.is_some_and(|error| error.entry_size == 0) {
                 return Err(refused(error.message));
             }
             return Err(self.handle_region_error(R::CALL, route, error));
         }
-        self.shared.tags.advance_horizon(region, R::applied_index(&response));
-        let error_message = R::error_message(&response);
-        if error_message.is_empty() { Ok(response) } else { Err(refused(error_message)) }
+        if let Some(index) = R::applied_index(&response) {
+            self.shared.tags.advance_horizon(region, index);
+        }
+        match R::error_message(&response) {
+            Some(message) => Err(refused(message)),
+            None => Ok(response),
+        }
     }
 
     /// The failure of a request to a store that could not be asked. The leader has probably moved,
@@ -313,7 +320,7 @@ impl KvClient {
         self.shared.remote.poll_unreachable(store).is_some()
     }
 
-    /// The way to a store in this process, or to one that there is a connection to.
+    /// The transport to a store in this process, or to one that there is a connection to.
     fn open_transport(&self, store: StoreId) -> Option<Transport<'_>> {
         match self.shared.local.get(&store) {
             Some(service) => Some(Transport::Local(store, service)),
@@ -321,7 +328,7 @@ impl KvClient {
         }
     }
 
-    /// The way to a store in another process.
+    /// The transport to a store in another process.
     async fn connect_transport(&self, store: StoreId) -> Result<Transport<'_>, SendError> {
         self.shared.remote.connection(store).await.map(Transport::Remote)
     }
@@ -371,7 +378,7 @@ impl KvClient {
             // An impossible region is no help, like a region that the store left out.
             let current = mismatch.current_regions.into_iter();
             for current in current.filter_map(|current| Region::try_from(current).ok()) {
-                // The store that answered most likely still leads the parts. If not, it answers so.
+                // The store that responded most likely still leads the parts. If not, it says so.
                 let leader = current.peer_on(route.leader.store).copied();
                 // A store that lags behind the cached view is no help. Placement is asked then.
                 let ahead = current.id != route.region.id || is_newer(&current, &route.region);
@@ -412,17 +419,17 @@ pub(crate) enum At {
     Below,
 }
 
-/// The way to one store.
+/// The transport to one store.
 enum Transport<'a> {
     Local(StoreId, &'a Arc<dyn StoreService>),
     Remote(Connection),
 }
 
 impl Transport<'_> {
-    fn remembers_writes(&self) -> bool {
+    fn deduplicates_writes(&self) -> bool {
         match self {
             Transport::Local(_, service) => service.remembers_writes(),
-            Transport::Remote(connection) => connection.remembers_writes(),
+            Transport::Remote(connection) => connection.deduplicates_writes(),
         }
     }
 
@@ -451,7 +458,7 @@ impl Sent<'_> {
         match self {
             Sent::Local(store, response) => response
                 .await
-                .map(|answered| answered.reply)
+                .map(|response| response.reply)
                 .map_err(|status| SendError::of(format_args!("store {store}"), &status)),
             Sent::Remote(response) => response.await,
         }

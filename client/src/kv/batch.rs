@@ -1,4 +1,5 @@
-//! One `BatchCommands` stream to a store, shared by all requests for it.
+//! The `BatchCommands` stream to one store, shared by all requests for it. A failed request always
+//! says whether the store may have seen it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,13 +34,13 @@ const MAX_REQUEST_BATCH_BYTES: usize = 1 << 20;
 
 /// The largest request fits into a message together with those that gathered before it. A message
 /// that is too large cannot be sent, and that ends the stream for all requests on it. The last part
-/// is room for contexts, ids and lengths.
+/// is headroom for contexts, ids and lengths.
 const _: () = assert!(
     MAX_REQUEST_BATCH_BYTES + MAX_COMMAND_BYTES + (MAX_REQUESTS_PER_BATCH << 10)
         <= MAX_MESSAGE_BYTES
 );
 
-/// Requests to one store that may be unanswered, including those that wait to be sent.
+/// Requests to one store that may be in flight, including those that wait to be sent.
 pub const MAX_IN_FLIGHT: usize = 4096;
 
 /// How long a store may take to accept the stream.
@@ -53,7 +54,7 @@ pub(super) struct BatchStream {
     pending: Arc<Pending>,
 }
 
-/// The requests that are not answered yet.
+/// The requests that await their responses.
 struct Pending {
     permits: Semaphore,
     callers: Mutex<Callers>,
@@ -106,6 +107,7 @@ impl BatchStream {
             if let Some(reason) = &callers.ended {
                 return Err(not_sent(reason));
             }
+            debug_assert!(callers.by_id.len() < MAX_IN_FLIGHT, "every caller holds a permit");
             callers.by_id.insert(id, Caller { response_tx, sent: false });
         }
         let _guard = CallerGuard { id, pending: &self.pending, seen };
@@ -124,9 +126,9 @@ struct CallerGuard<'a> {
 impl Drop for CallerGuard<'_> {
     fn drop(&mut self) {
         let caller = self.pending.callers.lock().by_id.remove(&self.id);
-        // If another task took the caller off the list, the caller was answered or is about to be.
-        // So the store may have carried the request out, although the caller no longer waits for
-        // that.
+        // If another task took the caller off the list, the caller has its response or is about to
+        // get it. So the store may have carried the request out, although the caller no longer
+        // waits for that.
         self.seen.store(caller.is_none_or(|caller| caller.sent), Ordering::Relaxed);
     }
 }
@@ -141,10 +143,11 @@ async fn run(
     let reason = format!("{address}: {reason}");
     let callers = {
         let mut callers = pending.callers.lock();
+        assert!(callers.ended.is_none(), "a stream ends once");
         callers.ended = Some(reason.clone());
         std::mem::take(&mut callers.by_id)
     };
-    tracing::debug!(reason, unanswered = callers.len(), "a batch stream ended");
+    tracing::debug!(reason, in_flight = callers.len(), "a batch stream ended");
     for caller in callers.into_values() {
         let error = if caller.sent {
             SendError::Unknown(reason.clone())
@@ -179,7 +182,7 @@ async fn run_stream(
     }
 }
 
-/// The queue as a stream of batches. All requests that wait when the connection has room go
+/// The queue as a stream of batches. All requests that wait when the connection can take more go
 /// together.
 fn batches(
     queue: mpsc::Receiver<(u64, Box<Batched>)>,
@@ -245,7 +248,7 @@ mod tests {
     /// Whether a request counts as seen when its caller stops waiting after `happened`.
     fn is_seen_after(happened: impl Fn(&Pending)) -> bool {
         let pending = Pending { permits: Semaphore::new(1), callers: Mutex::default() };
-        let (response_tx, _answered) = oneshot::channel();
+        let (response_tx, _response_rx) = oneshot::channel();
         pending.callers.lock().by_id.insert(7, Caller { response_tx, sent: false });
         let seen = AtomicBool::new(false);
         let listed = CallerGuard { id: 7, pending: &pending, seen: &seen };
@@ -258,7 +261,7 @@ mod tests {
     fn only_a_request_still_in_the_queue_is_known_not_to_be_seen() {
         assert!(!is_seen_after(|_| ()));
         assert!(is_seen_after(|pending| assert!(pending.mark_sent(7))));
-        // An answer, or the end of the stream, arrives when the caller's time runs out.
+        // A response, or the end of the stream, arrives when the caller's time runs out.
         assert!(is_seen_after(|pending| {
             pending.mark_sent(7);
             let request_ids = vec![7];

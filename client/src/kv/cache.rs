@@ -1,4 +1,5 @@
-//! The client's view of the regions.
+//! The region cache. Routes flow in from placement and from region errors, and are looked up by
+//! key. No two routes overlap, and there are at most [`MAX_CACHED_REGIONS`].
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 
 use super::MAX_ELECTION_TIME;
 
-/// Regions that are remembered.
+/// The most regions in the cache.
 pub const MAX_CACHED_REGIONS: usize = 1 << 16;
 
 /// A region and the peer to send its requests to.
@@ -66,13 +67,13 @@ impl RegionCache {
         route.contains_below(bound).then(|| Arc::clone(route))
     }
 
-    /// Remembers a region in place of all that it overlaps. An older view of a region than the
-    /// known one is ignored, because answers may overtake each other.
+    /// Caches a region in place of all that it overlaps. An older view of a region than the known
+    /// one is ignored, because responses may overtake each other.
     pub(super) fn insert(&self, route: Route) -> Arc<Route> {
         let route = Arc::new(route);
         let mut routes = self.routes.write();
-        let overlapping = overlapping(&routes, &route.region.range);
-        let stale = overlapping.iter().any(|start| {
+        let replaced = overlapping(&routes, &route.region.range);
+        let stale = replaced.iter().any(|start| {
             let known = &routes[start];
             known.region.id == route.region.id
                 && (known.region.epoch.version > route.region.epoch.version
@@ -81,13 +82,15 @@ impl RegionCache {
         if stale {
             return route;
         }
-        for start in overlapping {
+        for start in replaced {
             routes.remove(&start);
         }
         if routes.len() >= MAX_CACHED_REGIONS {
             // Any region will do, as long as it is cheap to find. If it is needed, it comes back.
             routes.pop_first();
         }
+        debug_assert!(overlapping(&routes, &route.region.range).is_empty(), "routes overlap");
+        assert!(routes.len() < MAX_CACHED_REGIONS, "the region cache exceeds its bound");
         routes.insert(route.region.range.start().clone(), Arc::clone(&route));
         route
     }
@@ -147,6 +150,7 @@ impl RegionCache {
 
     /// Changes a route, unless it has changed meanwhile.
     fn replace(&self, route: &Arc<Route>, by: Route) {
+        debug_assert_eq!(by.region, route.region, "a replaced route keeps its region");
         let mut routes = self.routes.write();
         if let Some(known) = routes.get_mut(route.region.range.start())
             && Arc::ptr_eq(known, route)

@@ -1,4 +1,4 @@
-//! Connections to stores in other processes.
+//! The pool of connections to stores in other processes.
 //!
 //! Nobody waits for a store that cannot be reached. Its regions have peers on other stores, and those know
 //! when they have elected another leader. Placement, which knows whether the store has moved, may be
@@ -49,10 +49,7 @@ impl SendError {
     /// The error for a status that `store` returned.
     pub(super) fn of(store: impl std::fmt::Display, status: &Status) -> Self {
         let reason = format!("{store}: {}", channel::describe(status));
-        match is_refusal(status) {
-            true => SendError::Refused(reason),
-            false => SendError::Unknown(reason),
-        }
+        if is_refusal(status) { SendError::Refused(reason) } else { SendError::Unknown(reason) }
     }
 
     fn reason(&self) -> String {
@@ -71,16 +68,16 @@ pub(super) struct Connection {
     address: String,
     channel: Channel,
     batch: BatchStream,
-    remembers_writes: bool,
+    deduplicates_writes: bool,
 }
 
 impl Connection {
-    /// Whether the store answered that its regions remember tagged writes.
-    pub(super) fn remembers_writes(&self) -> bool {
-        self.remembers_writes
+    /// Whether the store responded that its regions deduplicate tagged writes.
+    pub(super) fn deduplicates_writes(&self) -> bool {
+        self.deduplicates_writes
     }
 
-    /// Sends a request and waits for its answer. `seen` is set once the store may have seen the
+    /// Sends a request and waits for its response. `seen` is set once the store may have seen the
     /// request, for a caller that stops waiting.
     pub(super) async fn send(
         &self,
@@ -90,8 +87,9 @@ impl Connection {
         match request.into_batched() {
             Ok(command) => {
                 let reply = self.batch.send(Box::new(command), seen).await?;
-                Reply::of_batched(reply)
-                    .ok_or_else(|| SendError::Unknown("the store answered another command".into()))
+                Reply::of_batched(reply).ok_or_else(|| {
+                    SendError::Unknown("the store's response is for another command".into())
+                })
             }
             Err(request) => {
                 seen.store(true, Ordering::Relaxed);
@@ -99,8 +97,8 @@ impl Connection {
                     .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
                     .max_encoding_message_size(MAX_MESSAGE_BYTES);
                 // Large, and only for requests that have no place in a batch.
-                let answered = Box::pin(request.send_alone(&mut client)).await;
-                answered.map_err(|status| SendError::of(&self.address, &status))
+                let outcome = Box::pin(request.send_alone(&mut client)).await;
+                outcome.map_err(|status| SendError::of(&self.address, &status))
             }
         }
     }
@@ -149,8 +147,9 @@ impl ConnectionPool {
         if let Some(known) = known() {
             return known;
         }
-        // This goes on when the caller gives up. To find out that a store does not answer takes longer than
-        // one attempt of a request. So nobody would find it out, and every caller would wait.
+        // This goes on when the caller gives up. To find out that a store does not respond takes
+        // longer than one attempt of a request. So nobody would find it out, and every caller would
+        // wait.
         let stores = Arc::clone(self);
         let connected = tokio::spawn(async move {
             let connected = stores.connect(store).await;
@@ -200,10 +199,10 @@ impl ConnectionPool {
         let channel =
             dialled.map_err(|reason| SendError::NotSent(format!("store {store} at {reason}")))?;
         let batch = BatchStream::open(address.clone(), channel.clone());
-        let remembers_writes = remembers_writes(&batch).await.map_err(|reason| {
+        let deduplicates_writes = deduplicates_writes(&batch).await.map_err(|reason| {
             SendError::NotSent(format!("store {store} at {address}: {reason}"))
         })?;
-        Ok(Connection { address, channel, batch, remembers_writes })
+        Ok(Connection { address, channel, batch, deduplicates_writes })
     }
 
     /// The connection to a store, if there is one that works.
@@ -212,8 +211,8 @@ impl ConnectionPool {
         self.connections.read().get(&store).filter(|known| !known.batch.has_ended()).cloned()
     }
 
-    /// Why a store cannot be reached that was reached before, or tried. Has it tried again from time to
-    /// time.
+    /// Why a store cannot be reached that was reached before, or tried. Starts a reconnect in the
+    /// background when one is due.
     pub(super) fn poll_unreachable(self: &Arc<Self>, store: StoreId) -> Option<String> {
         if self.open(store).is_some() {
             return None;
@@ -252,11 +251,11 @@ impl super::KvClient {
     }
 }
 
-/// Asks a store whether its regions remember tagged writes. Every TiKV answers the command. A store
-/// that does not know the field leaves it out.
-async fn remembers_writes(batch: &BatchStream) -> Result<bool, String> {
-    let question = Batched::Empty(BatchCommandsEmptyRequest::default());
-    match batch.send(Box::new(question), &AtomicBool::new(false)).await {
+/// Asks a store whether its regions deduplicate tagged writes. Every TiKV serves the command. A
+/// store that does not know the field leaves it out.
+async fn deduplicates_writes(batch: &BatchStream) -> Result<bool, String> {
+    let probe = Batched::Empty(BatchCommandsEmptyRequest::default());
+    match batch.send(Box::new(probe), &AtomicBool::new(false)).await {
         Ok(BatchedReply::Empty(response)) => Ok(response.remembers_writes),
         Ok(_) | Err(SendError::Refused(_)) => Ok(false),
         Err(SendError::NotSent(reason) | SendError::Unknown(reason)) => Err(reason),

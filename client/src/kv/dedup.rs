@@ -1,20 +1,22 @@
-//! What makes it safe to send a write again, and what is known of a write that was sent.
+//! Write deduplication, the client's side: request ids (write tags) that make a retry safe, and the
+//! state of a write over its attempts.
 //!
 //! An attempt whose outcome is unknown may be applied at any time: before the next attempt, after
 //! it, or after other writes that came later. So all attempts of one write carry one tag, and the
-//! region remembers the tags of the writes that it applied. It carries out the first attempt that
-//! it meets and no other. Where it no longer remembers everything that was applied since the tag's
-//! *horizon*, it refuses. The horizon is an index of the region's log that had been applied before
-//! the first attempt was sent. The write can be in the log only behind the horizon.
+//! region keeps the tags of the writes that it applied in its deduplication table. It carries out
+//! the first attempt that it meets and no other. Where that table no longer holds everything that
+//! was applied since the tag's *horizon*, it refuses. The horizon is an index of the region's log
+//! that had been applied before the first attempt was sent. The write can be in the log only behind
+//! the horizon.
 //!
-//! Horizons come with the answers to tagged writes and with that refusal. So a client that writes
-//! to a region knows a fresh horizon. Without one, 0 is enough until the region has forgotten
-//! something.
+//! Horizons come with the responses to tagged writes and with that refusal. So a client that writes
+//! to a region knows a fresh horizon. Without one, 0 is enough until the region has trimmed its
+//! table.
 //!
 //! Three things end a write with [`ClientError::OutcomeUnknown`] instead of another attempt:
 //!
-//! - a store that does not remember writes;
-//! - a region that has forgotten too much;
+//! - a store that does not deduplicate writes;
+//! - a region whose table has been trimmed past the horizon;
 //! - a split or a merge that put the key into another region. Its log is its own, so its indexes are
 //!   not comparable, and it does not know what the region before it applied.
 
@@ -50,11 +52,8 @@ impl TagSource {
         self.horizons.read().get(&region).map_or(0, |known| known.load(Ordering::Relaxed))
     }
 
-    /// Notes an answer of the region that its log has been applied up to this index.
+    /// Records a response of the region that its log has been applied up to this index.
     pub(super) fn advance_horizon(&self, region: RegionId, index: u64) {
-        if index == 0 {
-            return;
-        }
         if let Some(known) = self.horizons.read().get(&region) {
             known.fetch_max(index, Ordering::Relaxed);
             return;
@@ -67,8 +66,9 @@ impl TagSource {
         horizons.entry(region).or_default().fetch_max(index, Ordering::Relaxed);
     }
 
-    /// Notes that the region refused a horizon, and is applied up to this index. That may be less than was
-    /// known: a region that has lost most of its replicas for good goes on with a shorter log.
+    /// Notes that the region refused a horizon, and is applied up to this index. That may be less
+    /// than was known: a region that has lost most of its replicas permanently continues with a
+    /// shorter log.
     pub(super) fn reset_horizon(&self, region: RegionId, index: u64) {
         if let Some(known) = self.horizons.read().get(&region) {
             known.store(index, Ordering::Relaxed);
@@ -111,6 +111,7 @@ impl WriteState {
 
     /// Notes that the region did not apply the write, and needs a fresher horizon.
     pub(super) fn discard_horizon(&mut self) {
+        assert!(self.unknown.is_none(), "a write that may have been applied keeps its horizon");
         self.first = None;
     }
 
@@ -159,10 +160,14 @@ mod tests {
         assert_eq!(first.horizon, 40);
         tags.advance_horizon(RegionId(7), 90);
         tags.advance_horizon(RegionId(7), 60);
-        write_state.mark_ambiguous("cut off".into());
+        write_state.mark_ambiguous("disconnected".into());
         assert_eq!(write_state.tag(&tags, RegionId(7)), Some(first));
         let next = WriteState::default().tag(&tags, RegionId(7)).expect("a tag");
-        assert_eq!((next.client, next.horizon), (first.client, 90), "answers overtake each other");
+        assert_eq!(
+            (next.client, next.horizon),
+            (first.client, 90),
+            "responses overtake each other"
+        );
         assert_ne!(next.sequence, first.sequence);
         tags.reset_horizon(RegionId(7), 70);
         let horizon = WriteState::default().tag(&tags, RegionId(7)).map(|tag| tag.horizon);
@@ -180,7 +185,7 @@ mod tests {
             Some(0),
             "nothing is known of it"
         );
-        write_state.mark_ambiguous("cut off".into());
+        write_state.mark_ambiguous("disconnected".into());
         assert_eq!(write_state.tag(&tags, RegionId(7)), None, "region 8 may have applied it");
         assert!(write_state.tag(&tags, RegionId(8)).is_some());
     }
@@ -196,7 +201,7 @@ mod tests {
         let mut write_state = WriteState::default();
         let error = write_state.final_error("put", b"a", deadline());
         assert!(matches!(error, ClientError::Deadline { .. }), "{error}");
-        write_state.mark_ambiguous("cut off".into());
+        write_state.mark_ambiguous("disconnected".into());
         assert_eq!(
             write_state.final_error("put", b"a", deadline()).to_string(),
             "put of key a may or may not have happened (gave up after 300ms: region 1: it has no \

@@ -1,5 +1,6 @@
-//! One operation on many keys: divided by region, sent to several regions at a time, and divided
-//! again when regions change.
+//! Fan-out of an operation on many keys. The keys are partitioned by region, sent to several
+//! regions at a time, and partitioned again when regions change. The result says which parts may
+//! have been applied.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,14 +29,14 @@ pub(crate) struct Part<T> {
 /// never will.
 pub(crate) struct FanOut<T, Response> {
     pub(crate) completed: Vec<(Part<T>, Response)>,
-    /// Parts without an answer, of which an attempt may have been applied.
+    /// Parts without a response, of which an attempt may have been applied.
     pub(crate) lost: Vec<Part<T>>,
-    /// Why not all items were answered.
+    /// Why not all items have completed.
     pub(crate) error: Option<ClientError>,
 }
 
 impl KvClient {
-    /// The answers to all items: see [`fan_out`](Self::fan_out). A write of which a part may have
+    /// The responses to all items: see [`fan_out`](Self::fan_out). A write of which a part may have
     /// happened fails with [`ClientError::OutcomeUnknown`].
     pub(super) async fn by_region<T: Clone + Send, R: RegionRequest>(
         &self,
@@ -58,7 +59,7 @@ impl KvClient {
     }
 
     /// Sends items to the regions that their keys belong to, several regions at a time, until all
-    /// are answered. Items that a region refuses because it has changed are divided again.
+    /// have completed. Items that a region refuses because it has changed are partitioned again.
     pub(crate) async fn fan_out<T: Clone + Send, R: RegionRequest>(
         &self,
         mut left: Vec<T>,
@@ -72,7 +73,7 @@ impl KvClient {
             return done;
         };
         let mut attempts = Attempts::new(R::CALL, first, self.deadline);
-        // Whether the call ends as soon as the requests that are under way are answered.
+        // Whether the call ends as soon as the requests in flight have completed.
         let ending = AtomicBool::new(false);
         while done.error.is_none() && !(left.is_empty() && done.lost.is_empty()) {
             let assigning = self.assign_parts::<T, R>(&mut left, &mut done.lost, key, size);
@@ -110,7 +111,7 @@ impl KvClient {
                         return done;
                     }
                     Some(Err(Failure::Final(error))) => {
-                        // The requests under way are waited for, because nothing may be written
+                        // The requests in flight are waited for, because nothing may be written
                         // after an error that promises that nothing was.
                         ending.store(true, Ordering::Relaxed);
                         // One part that may have been written outweighs another that was refused.
@@ -119,7 +120,7 @@ impl KvClient {
                             done.error = Some(error);
                         }
                     }
-                    // The first, because those that the deadline cuts off say less.
+                    // The first, because those that the deadline interrupts say less.
                     Some(Err(Failure::Again(retry))) => _ = again.get_or_insert(retry),
                     None => {}
                 }
@@ -139,9 +140,9 @@ impl KvClient {
         done
     }
 
-    /// Divides sorted items into parts, and finds the current regions of the parts that may have
+    /// Partitions sorted items into parts, and finds the current regions of the parts that may have
     /// been written. Those stay as they were, because their tags stand for them as a whole. Only a
-    /// step of a transaction, which needs no tag, is divided again. On failure, and when this
+    /// step of a transaction, which needs no tag, is partitioned again. On failure, and when this
     /// future is dropped, all items stay where they were.
     async fn assign_parts<T: Clone, R: RegionRequest>(
         &self,
@@ -165,8 +166,8 @@ impl KvClient {
         Ok(parts)
     }
 
-    /// Cuts sorted items into parts, each of one region and of a bounded size. Fails if an item
-    /// alone is too large for a store, before any other item is sent.
+    /// Partitions sorted items into parts, each of one region and of a bounded size. Fails if an
+    /// item alone is too large for a store, before any other item is sent.
     async fn partition<T: Clone, R: RegionRequest>(
         &self,
         items: &[T],
@@ -174,6 +175,7 @@ impl KvClient {
         key: fn(&T) -> &Bytes,
         size: impl Fn(&T) -> usize + Copy,
     ) -> Result<Vec<(Arc<Route>, Part<T>)>, Failure> {
+        debug_assert!(items.is_sorted_by_key(key), "items are partitioned in key order");
         let mut parts: Vec<(Arc<Route>, Part<T>)> = Vec::new();
         let mut bytes = 0;
         for item in items {

@@ -1,4 +1,4 @@
-//! The operations on keys.
+//! The raw key-value operations of [`KvClient`]: each becomes requests to one or more regions.
 
 use std::time::Duration;
 
@@ -201,7 +201,7 @@ impl KvClient {
     }
 
     /// Up to `limit` pairs in key order, from `start` up to `end` (exclusive; empty means the last
-    /// key). An empty `start` means the first key. The answer holds all pairs in memory: to go on
+    /// key). An empty `start` means the first key. The result holds all pairs in memory: to go on
     /// after `limit` pairs, begin at the last key with a zero byte appended.
     ///
     /// The pairs are asked for in pages. Each page shows its region at one moment, and a later page
@@ -306,12 +306,10 @@ impl KvClient {
                 end_key: lower_end(&end, &end_key(&route.region.range)),
                 ..Default::default()
             };
-            let (route, _) = self.call_region_at(At::Key, &cursor, request).await.map_err(
-                |error| match begun {
-                    true => unknown(RawDeleteRangeRequest::CALL, &cursor, error),
-                    false => error,
-                },
-            )?;
+            let (route, _) =
+                self.call_region_at(At::Key, &cursor, request).await.map_err(|error| {
+                    if begun { unknown(RawDeleteRangeRequest::CALL, &cursor, error) } else { error }
+                })?;
             let Some(reached) = route.region.range.end() else { break };
             begun = true;
             cursor = reached.clone();
@@ -361,7 +359,7 @@ impl KvClient {
                 let response =
                     self.attempt(&route, &key, request, timeout, &mut write_state).await?;
                 self.shared.cache.remove(&route);
-                // A part that cannot be read is treated as one that the answer leaves out.
+                // A part that cannot be read is treated as one that the response leaves out.
                 let made = response.regions.into_iter().filter_map(|made| made.try_into().ok());
                 Ok::<_, Failure>((inside, made.collect()))
             };
@@ -381,9 +379,10 @@ impl KvClient {
                     Err(error) => error,
                 },
             };
-            return Err(match begun {
-                true => unknown(call, &key, ended),
-                false => write_state.final_error(call, &key, ended),
+            return Err(if begun {
+                unknown(call, &key, ended)
+            } else {
+                write_state.final_error(call, &key, ended)
             });
         }
         Ok(regions)

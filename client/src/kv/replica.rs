@@ -1,4 +1,4 @@
-//! Reads that another replica than the leader may answer.
+//! Follower reads and stale reads. Any failure falls back to the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 impl KvClient {
     /// Asks one replica, once: one in this process if there is one. With `replica_read` in its
     /// context the request goes to a follower, and with `stale_read` alone to any replica. Returns
-    /// `None` if there is no answer, whatever the reason. `request` is then one for the leader.
+    /// `None` if there is no response, whatever the reason. `request` is then one for the leader.
     pub(super) async fn try_replica_read<R: RegionRequest>(
         &self,
         route: &Route,
@@ -26,13 +26,13 @@ impl KvClient {
     ) -> Option<R::Response> {
         let mut theirs = request.clone();
         let context = request.context().as_mut()?;
-        let spares_leader = std::mem::take(&mut context.replica_read);
+        let skips_leader = std::mem::take(&mut context.replica_read);
         if std::mem::take(&mut context.stale_read) {
             theirs.context().as_mut()?.replica_read = false;
         }
         let region = &route.region;
         let serves = |peer: &&Peer| {
-            !(spares_leader && peer.id == route.leader.id
+            !(skips_leader && peer.id == route.leader.id
                 || region.has_witness_on(peer.store)
                 || self.is_unreachable(peer.store))
         };

@@ -1,4 +1,5 @@
-//! The requests that go to one region, and what they have in common.
+//! The trait of requests to one region: their names, their routing keys and whether they may be
+//! retried.
 
 use std::borrow::Cow;
 
@@ -33,7 +34,7 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
     /// Its effect, which decides what is done when an attempt may have been applied.
     const EFFECT: Effect;
 
-    /// Where a key lies among the bounds of regions.
+    /// The form of a key that is compared with the bounds of regions.
     fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
         Cow::Borrowed(key)
     }
@@ -43,13 +44,13 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
 
     fn region_error(response: &mut Self::Response) -> Option<errorpb::Error>;
 
-    /// How far the region's log had been applied, if the region remembers writes; otherwise 0.
-    fn applied_index(_: &Self::Response) -> u64 {
-        0
+    /// How far the region's log had been applied, if the region deduplicates writes.
+    fn applied_index(_: &Self::Response) -> Option<u64> {
+        None
     }
 
-    /// The store's own complaint about the request; empty if it has none.
-    fn error_message(response: &Self::Response) -> String;
+    /// The store's reason for refusing the request, if it did.
+    fn error_message(response: &Self::Response) -> Option<String>;
 }
 
 fn first_pair_error(pairs: &[KvPair]) -> String {
@@ -81,14 +82,15 @@ macro_rules! region_request {
                 response.region_error.take().map(|error| *error)
             }
 
-            $(fn applied_index(response: &$response) -> u64 {
+            $(fn applied_index(response: &$response) -> Option<u64> {
                 let applied: fn(&$response) -> u64 = $applied;
-                applied(response)
+                // The protocol sends 0 for none.
+                Some(applied(response)).filter(|index| *index != 0)
             })?
 
-            fn error_message(response: &$response) -> String {
+            fn error_message(response: &$response) -> Option<String> {
                 let error_message: fn(&$response) -> String = $error_message;
-                error_message(response)
+                Some(error_message(response)).filter(|message| !message.is_empty())
             }
         }
     };

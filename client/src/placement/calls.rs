@@ -1,4 +1,5 @@
-//! The calls, one method each.
+//! The unary calls of placement, one method each. Model types flow in and out, and a malformed
+//! response is an error.
 
 use std::ops::Range;
 
@@ -181,8 +182,8 @@ impl PlacementClient {
         Ok(())
     }
 
-    /// For stores. Adds a store in the place of the store that had its address and lost its memory
-    /// for good. Refused with `DuplicatedEntry` until the old store has been silent for 10 seconds,
+    /// For stores. Adds a store in the place of the store that had its address and permanently lost
+    /// its data. Refused with `DuplicatedEntry` until the old store has been silent for 10 seconds,
     /// and with `InvalidValue` for the only store of a cluster.
     pub async fn replace_store(&self, store: Store) -> Result<(), ClientError> {
         let store = Some(store);
@@ -196,15 +197,16 @@ impl PlacementClient {
     ///
     /// # Errors
     /// For a store that does not exist, [`ClientError::PlacementRefused`] with `EntryNotFound` from
-    /// Esker's placement driver, and [`ClientError::NoStore`] where the answer has no store in it.
+    /// Esker's placement driver, and [`ClientError::NoStore`] where the response has no store in
+    /// it.
     pub async fn get_store(&self, id: StoreId) -> Result<(Store, StoreStats), ClientError> {
         let response = call!(self, PdClient::get_store, GetStoreRequest { store_id: id.0 }).await?;
         let store = response.store.ok_or(ClientError::NoStore { store: id })?;
         Ok((with_own_version(store), response.stats.unwrap_or_default()))
     }
 
-    /// All stores in any state, or, with `exclude_tombstones`, only those that have not left the
-    /// cluster for good. [`store_states`](Self::store_states) also says which of them are alive.
+    /// All stores in any state, or, with `exclude_tombstones`, only those that are not tombstones.
+    /// [`store_states`](Self::store_states) also says which of them are alive.
     pub async fn get_stores(&self, exclude_tombstones: bool) -> Result<Vec<Store>, ClientError> {
         let response = call!(
             self,
@@ -215,18 +217,17 @@ impl PlacementClient {
         Ok(response.stores.into_iter().map(with_own_version).collect())
     }
 
-    /// Every store, whether placement has heard from it, and whether its data is damaged;
-    /// tombstones, too. Only Esker's placement driver answers this.
+    /// Every store, whether placement has heard from it, and whether its data is corrupt;
+    /// tombstones, too. Only Esker's placement driver serves this call.
     pub async fn store_states(&self) -> Result<Vec<StoreState>, ClientError> {
         let response =
             call!(self, PlacementAdminClient::store_states, StoreStatesRequest {}).await?;
         Ok(response.stores)
     }
 
-    /// Takes stores out of the cluster that are lost for good: all of them, or none. They cannot
-    /// come back, and their replicas are replaced at once. Refused with `DuplicatedEntry` while one
-    /// of them has not been silent for 10 seconds, and with `InvalidValue` if no store would be
-    /// left.
+    /// Removes permanently lost stores from the cluster: all of them, or none. They cannot come
+    /// back, and their replicas are replaced at once. Refused with `DuplicatedEntry` while one of
+    /// them has not been silent for 10 seconds, and with `InvalidValue` if no store would be left.
     pub async fn remove_stores(&self, stores: &[StoreId]) -> Result<(), ClientError> {
         let ids: Vec<u64> = stores.iter().map(|store| store.0).collect();
         call!(self, PlacementAdminClient::remove_stores, RemoveStoresRequest { store_ids: ids })
@@ -234,9 +235,9 @@ impl PlacementClient {
         Ok(())
     }
 
-    /// Has a region merged into a neighbour, and returns when that has begun, or why it has not. Only
-    /// Esker's placement driver does this. [`AdminClient::merge_region`](crate::AdminClient::merge_region)
-    /// also waits for the end.
+    /// Starts merging a region into a neighbour, and returns when that has begun, or why it has
+    /// not. Only Esker's placement driver does this.
+    /// [`AdminClient::merge_region`](crate::AdminClient::merge_region) also waits for the end.
     pub async fn merge_region(
         &self,
         region: RegionId,
@@ -263,12 +264,13 @@ impl PlacementClient {
         .await
     }
 
-    /// Has the replicas of a region changed, and returns when that has begun, or why it has not. The
-    /// caller draws a `ticket` for the change, by which it is recognised if the call is repeated, and
-    /// finds it again with [`operators`](Self::operators). After a change of placement's leader the
-    /// caller begins it again, with what the earlier leader answered as `wanted`. Only Esker's placement
-    /// driver does this. [`AdminClient::change_replicas`](crate::AdminClient::change_replicas) also waits
-    /// for the end.
+    /// Starts a change of a region's replicas, and returns when that has begun, or why it has not.
+    /// The caller draws a `ticket` for the change, by which it is recognised if the call is
+    /// repeated, and finds it again with [`operators`](Self::operators). After a change of
+    /// placement's leader the caller begins it again, with what the earlier leader returned as
+    /// `wanted`. Only Esker's placement driver does this.
+    /// [`AdminClient::change_replicas`](crate::AdminClient::change_replicas) also waits for the
+    /// end.
     pub async fn change_replicas(
         &self,
         region: RegionId,
@@ -324,8 +326,8 @@ impl PlacementClient {
         .await
     }
 
-    /// Ends the operator of a region, and returns it, or why none was ended. Placement goes on to see to
-    /// the region, and may plan another one.
+    /// Ends the operator of a region, and returns it, or why none was ended. Placement keeps
+    /// checking the region, and may plan another one.
     pub async fn cancel_operator(
         &self,
         region: RegionId,
@@ -338,9 +340,10 @@ impl PlacementClient {
         .await
     }
 
-    /// The schedulers of placement, its settings, and what is wanted of the stores, after a change if there is
-    /// one. If the answer has a `refusal`, nothing was changed. A change is durable when the answer comes, and
-    /// holds under every leader of placement. Only Esker's placement driver does this.
+    /// The schedulers of placement, its settings, and what is wanted of the stores, after a change
+    /// if there is one. If the response has a `refusal`, nothing was changed. A change is durable
+    /// when the response arrives, and holds under every leader of placement. Only Esker's placement
+    /// driver does this.
     ///
     /// ```no_run
     /// use esker_rpc::proto::esker::PauseSchedulers;
@@ -350,8 +353,8 @@ impl PlacementClient {
     /// # async fn example(placement: PlacementClient) -> Result<(), ClientError> {
     /// // No replica moves for balance in the next ten minutes.
     /// let pause = PauseSchedulers { name: "balance-region".into(), for_ms: 600_000 };
-    /// let answer = placement.configure_scheduling(Some(Change::Pause(pause))).await?;
-    /// assert_eq!(answer.refusal, "");
+    /// let response = placement.configure_scheduling(Some(Change::Pause(pause))).await?;
+    /// assert_eq!(response.refusal, "");
     /// # Ok(())
     /// # }
     /// ```
@@ -377,7 +380,7 @@ impl PlacementClient {
     /// # Errors
     /// [`ClientError::PlacementRefused`] with [`ErrorType::RegionNotFound`] if the wait was in vain
     /// (ask again), and with [`ErrorType::NotBootstrapped`] in a cluster that has no regions yet.
-    /// Other placement drivers answer the latter with `None`.
+    /// Other placement drivers return `None` for the latter.
     pub async fn region_by_key(&self, key: Bytes) -> Result<Option<RegionInfo>, ClientError> {
         let response =
             call!(self, PdClient::get_region, GetRegionRequest { region_key: key }).await?;
@@ -482,9 +485,9 @@ impl PlacementClient {
         call!(self, PdClient::get_operator, GetOperatorRequest { region_id: region.0 }).await
     }
 
-    /// What is wrong with placement's map of the regions: keys for which it knows no region, regions that no
-    /// leader reports any more, and regions that are reported with the keys of others. Only Esker's placement
-    /// driver answers this.
+    /// What is wrong with placement's map of the regions: keys for which it knows no region,
+    /// regions that no leader reports any more, and regions that are reported with the keys of
+    /// others. Only Esker's placement driver serves this call.
     pub async fn check_region_map(&self) -> Result<MapFaultsResponse, ClientError> {
         call!(self, PlacementAdminClient::map_faults, MapFaultsRequest {}).await
     }
@@ -514,7 +517,7 @@ impl PlacementClient {
     ///
     /// # Errors
     /// [`ClientError::PlacementRefused`] with [`ErrorType::EntryNotFound`] if there is no key space
-    /// of that name. Other placement drivers answer that with `None`.
+    /// of that name. Other placement drivers return `None` for that.
     pub async fn load_keyspace(&self, name: &str) -> Result<Option<KeyspaceMeta>, ClientError> {
         let name = name.to_string();
         let response =
@@ -523,7 +526,7 @@ impl PlacementClient {
     }
 }
 
-/// An answer that makes no sense.
+/// The error for a malformed response.
 pub(super) fn malformed(call: &'static str, problem: impl ToString) -> ClientError {
     ClientError::PlacementAnswer { call, problem: problem.to_string() }
 }

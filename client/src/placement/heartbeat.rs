@@ -39,12 +39,13 @@ const MAX_WAITING_STEPS: usize = 1024;
 const MAX_QUEUED_HEARTBEATS: usize = 64;
 
 impl PlacementClient {
-    /// For stores. Sends every heartbeat to the current leader, and returns the orders that come
-    /// back. Headers are filled in here. While no leader is reachable, heartbeats wait in the
-    /// caller's channel. A heartbeat that was on its way when a connection broke is lost, because
-    /// the next one contains more. `opened` is called for each new stream. The leader at its other
-    /// end may know nothing, so every region led here is to be reported. A stream whose leader
-    /// falls silent is left as soon as another member leads. Ends when either channel is closed.
+    /// For stores. Sends every heartbeat to the current leader, and returns the scheduling commands
+    /// that come back. Headers are filled in here. While no leader is reachable, heartbeats wait in
+    /// the caller's channel. A heartbeat that was on its way when a connection broke is lost,
+    /// because the next one contains more. `opened` is called for each new stream. The leader at
+    /// its other end may know nothing, so every region led here is to be reported. A stream whose
+    /// leader falls silent is left as soon as another member leads. Ends when either channel is
+    /// closed.
     pub fn region_heartbeats(
         &self,
         outgoing: mpsc::Receiver<RegionReport>,
@@ -73,7 +74,7 @@ async fn run(
     let (mut breaks, mut refusals) = (Repeated::new(), Repeated::new());
     // A stream is open from the beginning, and a broken stream is replaced at once. A new leader
     // must hear of all regions now, and not only when a region has something to report. A member
-    // that lost its memory must hear that there is a cluster.
+    // that lost its durable state must hear that there is a cluster.
     loop {
         let current = shared.leader.current();
         let last_response = Mutex::new(Instant::now());
@@ -82,7 +83,7 @@ async fn run(
                 *last_response.lock() = Instant::now();
                 backoff.reset();
                 if let Some(over) = breaks.recovered(Instant::now()) {
-                    tracing::info!(breaks = over.times, after = ?over.lasted, "region heartbeats are heard again");
+                    tracing::info!(breaks = over.times, after = ?over.lasted, "the region heartbeat stream has recovered");
                 }
             }
             // The error concerns one region, not the stream.
@@ -109,7 +110,7 @@ async fn run(
             End::Broken(_) if steps.is_closed() || outgoing.is_closed() => return,
             End::Broken(reason) => {
                 if let Some(times) = breaks.failed(Instant::now()) {
-                    tracing::info!(leader = %current.address, times, reason, "region heartbeats broke off");
+                    tracing::info!(leader = %current.address, times, reason, "the region heartbeat stream broke");
                 }
                 tokio::time::sleep(backoff.step()).await;
                 shared.leader.refresh(current.generation).await;
@@ -163,7 +164,7 @@ async fn run_stream(
     };
     opened();
     // Each direction goes on while the other waits. A leader that is slow to read must not keep us
-    // from taking its orders, because it may be waiting for that itself.
+    // from taking its commands, because it may be waiting for that itself.
     let sending = async {
         while let Some(heartbeat) = outgoing.recv().await {
             if requests.send(stamp(heartbeat)).await.is_err() {
@@ -195,7 +196,7 @@ async fn run_stream(
                 }
                 // The leader's sign of life.
                 Ok(None) => {}
-                Err(error) => tracing::debug!(%error, "an order that no store carries out"),
+                Err(error) => tracing::debug!(%error, "ignoring a malformed scheduling command"),
             }
         }
     };

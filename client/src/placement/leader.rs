@@ -1,11 +1,11 @@
-//! Which member leads, and the connection to it.
+//! Discovery of placement's leader, and the connection to it.
 //!
 //! A member can be silent without being gone: a frozen process still has its sockets, and the
 //! system still accepts connections for it. So no question waits for one member alone. A search
-//! asks the members one after another without waiting for answers ([`HEDGE_DELAY`]). It ends with
-//! the first answer that leads to a member which itself answers that it leads. A call on a silent
-//! leader goes on, but the other members are asked ([`LEADER_PROBE_INTERVAL`]). The call moves as soon as
-//! another member is found to lead.
+//! asks the members one after another without waiting for responses ([`HEDGE_DELAY`]). It ends with
+//! the first response that leads to a member which itself responds that it leads. A call on a
+//! silent leader goes on, but the other members are asked ([`LEADER_PROBE_INTERVAL`]). The call
+//! moves as soon as another member is found to lead.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ use super::{MAX_RETRY_DELAY, MIN_RETRY_DELAY};
 use crate::error::{ClientError, waited_since};
 
 /// How long one member may take to name the leader. A member that knows no leader waits for an
-/// election, and its answer must not be cut off. So this is a little longer than the longest such
+/// election, and its response must not time out. So this is a little longer than the longest such
 /// wait.
 const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(3_500);
 
@@ -40,7 +40,7 @@ const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(3_500);
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// How long a leader may be silent before another member is asked which one leads. The question is
-/// repeated at this interval until the leader answers. Lookups may rightly take longer than this,
+/// repeated at this interval until the leader responds. Lookups may rightly take longer than this,
 /// so it costs no more than a question.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -48,7 +48,7 @@ const LEADER_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// find those that came after them.
 const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Endpoints that are remembered. A placement driver has a handful of members.
+/// The most endpoints that are kept. A placement driver has a handful of members.
 const MAX_ENDPOINTS: usize = 32;
 
 /// The leader as far as it is known, shared by all calls.
@@ -56,18 +56,18 @@ pub(super) struct Leader {
     dialer: Dialer,
     cluster_id: u64,
     known: watch::Sender<Known>,
-    /// When the latest search that was not cut short began. The lock is held by the task that
+    /// When the latest search that was not interrupted began. The lock is held by the task that
     /// searches, so that a hundred failed calls make one search.
     last_search: tokio::sync::Mutex<Option<Instant>>,
-    /// When the leader last answered a call.
+    /// When the leader last responded to a call.
     last_response: Mutex<Option<Instant>>,
     /// Whether a task waits to find out if the leader is silent: see [`PendingCall`].
     watching: AtomicBool,
 }
 
-/// A call on the leader that waits for its answer. If its caller gives up first, which it may do
-/// sooner than anybody suspects a leader, the leader is doubted all the same, unless another call
-/// is answered meanwhile. Otherwise a client of hasty callers would stay with a frozen leader for
+/// A call on the leader that waits for its response. If its caller gives up first, which it may do
+/// sooner than anybody suspects a leader, the leader is probed all the same, unless another call
+/// completes meanwhile. Otherwise a client of hasty callers would stay with a frozen leader for
 /// ever.
 pub(super) struct PendingCall<'a> {
     leader: &'a Arc<Leader>,
@@ -112,26 +112,26 @@ struct Known {
 pub(super) struct Current {
     pub(super) address: String,
     /// The member's id, because a member may be reached under more than one address.
-    member: u64,
+    /// `None` if the placement driver gives its members no ids.
+    member: Option<u64>,
     pub(super) channel: Channel,
     /// Grows with every connection, so that a caller can name the connection that failed.
     pub(super) generation: u64,
 }
 
 impl Current {
-    fn is_same_member(&self, member: u64, address: &str) -> bool {
-        match (self.member, member) {
-            // A placement driver that gives its members no ids.
-            (0, _) | (_, 0) => self.address == address,
-            (known, member) => known == member,
+    fn is_same_member(&self, member: Option<u64>, address: &str) -> bool {
+        match self.member.zip(member) {
+            Some((known, member)) => known == member,
+            None => self.address == address,
         }
     }
 }
 
-/// The answer of one member.
+/// The response of one member.
 struct Found {
     cluster_id: u64,
-    member: u64,
+    member: Option<u64>,
     address: String,
     channel: Channel,
     endpoints: Vec<String>,
@@ -201,7 +201,7 @@ impl Leader {
                 return Err(ClientError::PlacementUnreachable {
                     endpoints: endpoints.join(","),
                     waited: waited_since(started),
-                    reason: reason.unwrap_or_else(|| format!("no answer within {deadline:?}")),
+                    reason: reason.unwrap_or_else(|| format!("no response within {deadline:?}")),
                 });
             }
             tokio::time::sleep(wait).await;
@@ -229,7 +229,7 @@ impl Leader {
         self.known.borrow().endpoints.join(",")
     }
 
-    /// Looks for the leader once, unless another task has looked since the connection of this
+    /// Searches for the leader once, unless another task has searched since the connection of this
     /// generation was handed out. If no leader is found, nothing changes.
     pub(super) async fn refresh(&self, failed_generation: u64) {
         self.search(failed_generation, true).await;
@@ -259,6 +259,7 @@ impl Leader {
         match found {
             Ok(found) if !failed && current.is_same_member(found.member, &found.address) => {}
             Ok(found) => self.known.send_modify(|known| {
+                assert_eq!(known.current.generation, generation, "searches run one at a time");
                 known.endpoints = merge(found.endpoints, endpoints);
                 known.current = Current {
                     address: found.address,
@@ -309,7 +310,7 @@ impl Leader {
         PendingCall { leader: self, generation, since, is_over: false }
     }
 
-    /// The leader has answered a call.
+    /// The leader has responded to a call.
     pub(super) fn record_response(&self) {
         *self.last_response.lock() = Some(Instant::now());
     }
@@ -323,8 +324,8 @@ impl Leader {
             .await;
     }
 
-    /// As [`changed`](Self::changed), for a caller that waits for an answer from `current`. Looks for
-    /// another leader while the wait lasts.
+    /// As [`changed`](Self::changed), for a caller that waits for a response from `current`. Probes
+    /// for another leader while the wait lasts.
     pub(super) async fn probe_until_changed(&self, current: &Current) {
         let probing = async {
             loop {
@@ -345,9 +346,10 @@ enum SearchError {
     Fatal(ClientError),
 }
 
-/// Asks the endpoints until one leads to a leader that answers. The next endpoint is asked whenever
-/// one has failed, or has been silent for a moment. `reason` becomes why the endpoints were of no
-/// use. If it has a value already, it changes only when all endpoints have answered again.
+/// Asks the endpoints until one leads to a leader that responds. The next endpoint is asked
+/// whenever one has failed, or has been silent for a moment. `reason` becomes why the endpoints
+/// were of no use. If it has a value already, it changes only when all endpoints have responded
+/// again.
 async fn discover_leader(
     dialer: &Dialer,
     endpoints: &[String],
@@ -391,7 +393,7 @@ async fn discover_leader(
 /// Why an endpoint led nowhere.
 enum ProbeError {
     Failed(String),
-    /// There is an answer from this address, but not from a placement member.
+    /// There is a response from this address, but not from a placement member.
     NoMember(String),
     Fatal(ClientError),
 }
@@ -436,7 +438,7 @@ async fn probe_endpoint(
         return Err(ProbeError::Failed(format!("{address} knows of no leader")));
     };
     let endpoints = urls(&members.members);
-    let member = leader.member_id;
+    let member = Some(leader.member_id).filter(|id| *id != 0);
     // The member that was asked may itself be the leader, reached under another of its names.
     if leader.client_urls.iter().any(|url| bare(url) == bare(address)) {
         return Ok(Found { cluster_id, member, address: address.to_owned(), channel, endpoints });
@@ -444,7 +446,7 @@ async fn probe_endpoint(
     let mut reason = format!("{address} names a leader without an address");
     for url in &leader.client_urls {
         let (channel, response) = match get_members(dialer, url, filter.named()).await {
-            Ok(answered) => answered,
+            Ok(reached) => reached,
             Err(why) => {
                 reason = why.reason();
                 continue;
@@ -458,7 +460,7 @@ async fn probe_endpoint(
                 actual,
             }));
         }
-        if response.leader.is_none_or(|named| named.member_id != member) {
+        if response.leader.is_none_or(|named| named.member_id != leader.member_id) {
             reason = format!("{url} does not lead, though {address} says so");
             continue;
         }
@@ -473,7 +475,7 @@ async fn get_members(
     address: &str,
     cluster: Option<u64>,
 ) -> Result<(Channel, GetMembersResponse), ProbeError> {
-    // A member that lost its memory learns from this header that there was a cluster.
+    // A member that lost its durable state learns from this header that there was a cluster.
     let header = cluster.map(|cluster_id| RequestHeader { cluster_id, ..Default::default() });
     let request = async {
         let channel = dialer.connect(address).await.map_err(ProbeError::Failed)?;
@@ -497,7 +499,7 @@ async fn get_members(
         Ok((channel, members))
     };
     tokio::time::timeout(GET_MEMBERS_TIMEOUT, request).await.unwrap_or_else(|_| {
-        Err(ProbeError::Failed(format!("{address}: no answer within {GET_MEMBERS_TIMEOUT:?}")))
+        Err(ProbeError::Failed(format!("{address}: no response within {GET_MEMBERS_TIMEOUT:?}")))
     })
 }
 

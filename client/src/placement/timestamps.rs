@@ -1,4 +1,5 @@
-//! Timestamps. Concurrent callers share one request on one stream.
+//! The client of the timestamp oracle. Concurrent callers share one request on one stream, and each
+//! gets timestamps of its own.
 
 use std::sync::Weak;
 
@@ -91,6 +92,8 @@ async fn run(shared: Weak<Shared>, mut waiting: mpsc::Receiver<TsoWaiter>) {
 
 /// Serves one batch: each caller gets timestamps or an error.
 async fn serve(shared: &Shared, open: &mut Option<Open>, count: u32, batch: Vec<TsoWaiter>) {
+    assert!((1..=MAX_TIMESTAMPS_PER_REQUEST).contains(&count), "a batch fits into one request");
+    debug_assert_eq!(count, batch.iter().map(|waiter| waiter.count).sum::<u32>());
     match request(shared, open, count).await {
         Ok(last) => {
             // The batch is dealt out from its first timestamp on. Each caller gets the last of its
@@ -131,7 +134,7 @@ async fn request(
             Ok(timestamp) => return Ok(timestamp),
             Err(failed) => failed,
         };
-        // A late answer must not be taken for the answer to the next request.
+        // A late response must not be taken for the response to the next request.
         *open = None;
         let reason = match failed {
             AttemptError::Final(error) => return Err(error),

@@ -1,5 +1,5 @@
-//! Work that goes on when the caller has its answer. None of it is needed for correctness: whoever
-//! meets a lock that was left behind finishes the work.
+//! Background completion of transactions, after the caller has its result. None of it is needed for
+//! correctness: whoever meets a lock that was left behind finishes the work.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct Background {
     committed: Mutex<BTreeMap<Timestamp, Timestamp>>,
 }
 
-/// The place of one transaction in the background.
+/// The permit of one transaction to run in the background.
 pub(super) struct Permit {
     background: Arc<Background>,
     runtime: Handle,
@@ -31,7 +31,7 @@ pub(super) struct Permit {
 }
 
 impl Background {
-    /// A place for the transaction that began at `start`, if one is free.
+    /// A permit for the transaction that began at `start`, if one is free.
     pub(super) fn try_permit(self: &Arc<Self>, start: Timestamp) -> Option<Permit> {
         let runtime = Handle::try_current().ok()?;
         let mut is_free = false;
@@ -44,7 +44,7 @@ impl Background {
         is_free.then(|| Permit { background: Arc::clone(self), runtime, start })
     }
 
-    /// Finishes a transaction in the background, or now if there is no place.
+    /// Finishes a transaction in the background, or now if no permit is free.
     pub(super) async fn finish(
         self: &Arc<Self>,
         start: Timestamp,
@@ -84,6 +84,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.background.committed.lock().remove(&self.start);
         self.background.running.send_if_modified(|running| {
+            assert!((1..=MAX_BACKGROUND).contains(running), "every permit is counted");
             *running -= 1;
             *running == 0
         });

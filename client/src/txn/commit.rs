@@ -3,14 +3,14 @@
 //! | kind | when | committed as soon as |
 //! |---|---|---|
 //! | one phase | all keys fit into one request | that request is applied. It writes versions, and no locks |
-//! | async | few keys, which the primary's lock lists | every key is prewritten. The timestamp is the largest that a store has answered |
-//! | two phases | otherwise, or if a store answers so | the primary's lock is turned into a version, at a fresh timestamp |
+//! | async | few keys, which the primary's lock lists | every key is prewritten. The timestamp is the largest that a store has returned |
+//! | two phases | otherwise, or if a store asks for that | the primary's lock is turned into a version, at a fresh timestamp |
 //!
 //! The other locks become versions in the background.
 //!
 //! A request that was lost may be applied at any time. So the outcome is unknown, and nothing is
-//! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if a
-//! store answers with something that every attempt would meet, such as a newer version.
+//! rolled back, if lost requests could complete the last column (tidb#20976). It is known again if
+//! a store responds with something that every attempt would meet, such as a newer version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,15 +61,15 @@ pub(super) struct Commit<'a> {
 struct Progress {
     /// The keys that are prewritten.
     written: Vec<Bytes>,
-    /// The keys of requests that were lost, and were not answered with success since.
+    /// The keys of requests that were lost, and have not succeeded since.
     ambiguous: BTreeSet<Bytes>,
     /// Whether a request for a commit in one phase was lost.
     may_be_done: bool,
-    /// Whether a store has answered with an error that every attempt would meet.
+    /// Whether a store has responded with an error that every attempt would meet.
     is_refuted: bool,
     /// Whether a store has written locks for two phases.
     has_two_phases: bool,
-    /// The largest timestamp that a store has answered.
+    /// The largest timestamp that a store has returned.
     commit: Timestamp,
     /// Whether a store has committed all keys.
     is_done: bool,
@@ -97,6 +97,8 @@ impl<'a> Commit<'a> {
             Mutation { op: op.into(), key, value, ..Default::default() }
         };
         let mutations: Vec<Mutation> = entries.into_iter().map(mutation).collect();
+        assert!(!mutations.is_empty(), "a commit has at least one mutation");
+        debug_assert!(mutations.is_sorted_by(|a, b| a.key < b.key), "mutations are in key order");
         let primary = locks.and_then(|locks| locks.primary.as_ref());
         let primary = primary.unwrap_or(&mutations[0].key).clone();
         let tried_one_phase = AtomicBool::new(false);
@@ -137,16 +139,17 @@ impl<'a> Commit<'a> {
         if progress.is_done {
             return Ok(progress.commit);
         }
-        // Without async commit, a store answers a timestamp only if it has found the transaction
+        // Without async commit, a store returns a timestamp only if it has found the transaction
         // committed: by a request for one phase that was lost.
         let is_decided = !progress.has_two_phases && (self.is_async || progress.may_be_done);
-        let commit = match is_decided {
-            true => progress.commit,
-            false => match Box::pin(self.commit_primary(&mut progress)).await {
+        let commit = if is_decided {
+            progress.commit
+        } else {
+            match Box::pin(self.commit_primary(&mut progress)).await {
                 Ok(commit) => commit,
                 Err(error @ ClientError::OutcomeUnknown { .. }) => return Err(error),
                 Err(error) => return Err(Box::pin(self.roll_back(progress, error)).await),
-            },
+            }
         };
         if !progress.written.is_empty() {
             let (client, request) = (self.client.clone(), self.second_phase(commit, is_decided));
@@ -179,10 +182,7 @@ impl<'a> Commit<'a> {
         // above that would be hidden from the transaction that gets it.
         let is_ahead = self.locks.is_some_and(|locks| locks.for_update > self.start);
         let asks = !self.options.causal || is_ahead;
-        let after = match stores_choose && asks {
-            true => self.client.timestamp().await?,
-            false => self.start,
-        };
+        let after = if stores_choose && asks { self.client.timestamp().await? } else { self.start };
         let least = after.max(self.locks.map_or(self.start, |locks| locks.for_update)).next();
         let mut waiter = LockWaiter::new(self.options.lock_wait);
         let mut left = self.mutations.clone();
@@ -217,7 +217,7 @@ impl<'a> Commit<'a> {
             txn_size: self.mutations.len() as u64,
             min_commit_ts: least.0,
             use_async_commit: self.is_async,
-            // No longer when a split has cut the keys apart.
+            // No longer when a split has separated the keys.
             try_one_pc: self.options.one_phase && mutations.len() == self.mutations.len(),
             ..Default::default()
         };
@@ -241,7 +241,7 @@ impl<'a> Commit<'a> {
         PrewriteRequest { mutations, ..request }
     }
 
-    /// Notes the answers. Returns the mutations that met locks, and those locks.
+    /// Records the responses. Returns the mutations that met locks, and those locks.
     fn note_prewrites(
         &self,
         fan_out: FanOut<Mutation, PrewriteResponse>,
@@ -252,7 +252,8 @@ impl<'a> Commit<'a> {
         for part in parts.filter(|part| part.write_state.unknown().is_some()) {
             progress.ambiguous.extend(part.items.iter().map(|mutation| mutation.key.clone()));
         }
-        // A lost request with all keys leaves all of them in doubt, however they were cut later.
+        // A lost request with all keys leaves all of them in doubt, however they were partitioned
+        // later.
         progress.may_be_done |= self.tried_one_phase.load(Ordering::Relaxed)
             && progress.written.is_empty()
             && progress.ambiguous.len() == self.mutations.len();
@@ -282,6 +283,10 @@ impl<'a> Commit<'a> {
             }
             left.extend(part.items);
         }
+        debug_assert!(
+            progress.written.len() + progress.ambiguous.len() <= self.mutations.len(),
+            "no key is both prewritten and ambiguous"
+        );
         // The plain locks of this transaction show that it has not committed in one phase.
         progress.may_be_done &= !progress.has_two_phases;
         error.map_or(Ok((left, locks)), Err)
@@ -408,7 +413,7 @@ impl<'a> Commit<'a> {
             client.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
         };
         match error {
-            // A store does not answer, and the caller has waited for it long enough.
+            // A store does not respond, and the caller has waited for it long enough.
             ClientError::Deadline { .. } => self.client.background.finish(start, None, undo).await,
             // The next run of the transaction would meet these locks.
             _ => log_failure(start, undo.await),

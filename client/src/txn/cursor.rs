@@ -1,8 +1,8 @@
-//! The way of a scan through the regions.
+//! The cursor of a transactional scan across regions.
 //!
-//! The bounds of regions are compared with the memcomparable forms of keys. A bound need not be such
-//! a form itself, because raw keys share the regions. So a walk keeps both: the key at which it goes
-//! on, and the place at which it looks for the region.
+//! The bounds of regions are compared with the memcomparable forms of keys. A bound need not be
+//! such a form itself, because raw keys share the regions. So a cursor keeps both: the key at which
+//! it goes on, and the routing key by which it finds the region.
 
 use std::sync::Arc;
 
@@ -25,9 +25,10 @@ pub(super) struct ScanCursor {
 
 impl ScanCursor {
     pub(super) fn new(cursor: Bytes, end: Bytes, reverse: bool) -> Self {
-        let routing_key = match reverse && cursor.is_empty() {
-            true => Bytes::from_static(&KEYS_TOP),
-            false => encode(&cursor),
+        let routing_key = if reverse && cursor.is_empty() {
+            Bytes::from_static(&KEYS_TOP)
+        } else {
+            encode(&cursor)
         };
         ScanCursor { cursor, end, reverse, routing_key: Some(routing_key) }
     }
@@ -38,9 +39,10 @@ impl ScanCursor {
         kv: &KvClient,
         make: impl Fn() -> R,
     ) -> Result<Option<(Arc<Route>, R::Response)>, ClientError> {
-        let (at, has_keys) = match self.reverse {
-            true => (At::Below, self.cursor.is_empty() || self.cursor > self.end),
-            false => (At::Key, self.end.is_empty() || self.cursor < self.end),
+        let (at, has_keys) = if self.reverse {
+            (At::Below, self.cursor.is_empty() || self.cursor > self.end)
+        } else {
+            (At::Key, self.end.is_empty() || self.cursor < self.end)
         };
         let Some(routing_key) = self.routing_key.as_ref().filter(|_| has_keys) else {
             return Ok(None);
@@ -68,10 +70,11 @@ impl ScanCursor {
         let bound = if self.reverse { Some(range.start()) } else { range.end() };
         let bound = bound.filter(|bound| bound[..] < KEYS_TOP[..]);
         self.cursor = bound.map(|bound| first_key_from(bound)).unwrap_or_default();
-        self.routing_key = match self.reverse {
+        self.routing_key = if self.reverse {
             // An empty cursor would mean the last key again.
-            true => bound.filter(|_| !self.cursor.is_empty()).cloned(),
-            false => bound.map(|_| encode(&self.cursor)),
+            bound.filter(|_| !self.cursor.is_empty()).cloned()
+        } else {
+            bound.map(|_| encode(&self.cursor))
         };
     }
 }

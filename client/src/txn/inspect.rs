@@ -1,4 +1,4 @@
-//! An operator's look at locks and versions.
+//! Inspection of locks and versions, for operators. It resolves and changes nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -138,7 +138,8 @@ impl TxnClient {
         Ok(History { lock, versions: versions.collect() })
     }
 
-    /// The next locks of transactions that began at `up_to` or before. `None` at the walk's end.
+    /// The next locks of transactions that began at `up_to` or before. `None` at the end of the
+    /// range.
     pub(super) async fn next_locks(
         &self,
         scan: &mut ScanCursor,

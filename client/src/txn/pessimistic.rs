@@ -31,7 +31,8 @@ pub const MAX_LOCK_LIFE: Duration = Duration::from_secs(3600);
 /// The shortest time between two heartbeats. Otherwise it is a third of the locks' time to live.
 const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long one request waits in a store's queue. Then the client looks whether the holder is alive.
+/// How long one request waits in a store's queue. Then the client checks whether the holder is
+/// alive.
 const MIN_QUEUE_WAIT: Duration = Duration::from_millis(100);
 const MAX_QUEUE_WAIT: Duration = Duration::from_secs(1);
 
@@ -61,7 +62,7 @@ pub(super) struct Locks {
     unread: Option<Bytes>,
     /// Whether `for_update` is that of a commit, which placement may not have handed out yet.
     is_ahead: bool,
-    /// The key at which the transaction gave way in a deadlock.
+    /// The key at which the transaction was aborted to break a deadlock.
     deadlock_key: Option<Bytes>,
     heartbeat: Option<JoinHandle<Infallible>>,
 }
@@ -97,8 +98,8 @@ impl Locks {
     pub(super) fn check(&self) -> Result<(), ClientError> {
         let (key, reason) =
             match (&self.deadlock_key, self.ambiguous.first().or(self.unread.as_ref())) {
-                (Some(key), _) => (key, "it gave way in a deadlock"),
-                (None, Some(key)) => (key, "a request for a lock was not answered"),
+                (Some(key), _) => (key, "it was aborted to break a deadlock"),
+                (None, Some(key)) => (key, "a lock request got no response"),
                 (None, None) => return Ok(()),
             };
         Err(ClientError::RolledBack { key: display_key(key), reason: reason.to_owned() })
@@ -175,6 +176,7 @@ impl Locks {
             self.ambiguous.clear();
         }
         if self.primary.is_none() && ended.is_ok() {
+            debug_assert!(self.held.contains_key(&call.primary), "the primary is locked first");
             let (client, start, ttl) = (self.client.clone(), self.start, self.options.lock_ttl);
             self.primary = Some(call.primary.clone());
             let heartbeat = async move { client.keep_alive(call.primary, start, ttl).await };
@@ -288,6 +290,7 @@ impl Locks {
             }
             None => response.values.pop().filter(|_| response.not_founds.last() == Some(&false)),
         };
+        assert!(as_of >= self.start, "no key is locked as of a time before the start");
         self.for_update = self.for_update.max(as_of);
         self.held.extend(keys.into_iter().map(|key| (key, as_of)));
         value

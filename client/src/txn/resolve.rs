@@ -1,4 +1,5 @@
-//! What becomes of the transaction of a lock that is in the way.
+//! Lock resolution. Locks of other transactions flow in. The status of each transaction flows out,
+//! and the locks of those that have ended are committed or rolled back.
 //!
 //! | the primary key has | the transaction |
 //! |---|---|
@@ -149,8 +150,8 @@ impl TxnClient {
     ///
     /// # Errors
     /// After any error the outcome is still unknown, and the call may be repeated. It is
-    /// [`ClientError::OutcomeUnknown`] for good if garbage collection has passed the transaction's
-    /// start and no commit is left on the key.
+    /// [`ClientError::OutcomeUnknown`] permanently if garbage collection has passed the
+    /// transaction's start and no commit is left on the key.
     pub async fn resolve_outcome(
         &self,
         start_ts: Timestamp,

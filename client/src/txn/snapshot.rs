@@ -1,7 +1,8 @@
-//! Reads at a timestamp.
+//! Snapshot reads: gets and scans at one timestamp.
 //!
 //! A lock from before the timestamp may become a version that the read must see. So the read finds
-//! out what becomes of the lock's transaction, tells the store in the context, and asks again.
+//! out what becomes of the lock's transaction, passes that to the store in the context, and asks
+//! again.
 
 use std::sync::Arc;
 
@@ -73,7 +74,7 @@ impl Snapshot {
     }
 
     /// Reads that never wait: they pass over all locks. So they may see a part of a transaction,
-    /// and may miss one whose commit has returned and whose second phase is still under way.
+    /// and may miss one whose commit has returned and whose second phase is still in flight.
     #[must_use]
     pub fn read_committed(self) -> Self {
         Snapshot { isolation: IsolationLevel::Rc, ..self }
@@ -283,9 +284,10 @@ impl<'a> Read<'a> {
                 }
             };
             // A lock that is still in a store's memory blocks a read whatever the context says.
-            match list.contains(&resolution.lock.lock_version) {
-                true => made_progress = false,
-                false => list.push(resolution.lock.lock_version),
+            if list.contains(&resolution.lock.lock_version) {
+                made_progress = false;
+            } else {
+                list.push(resolution.lock.lock_version);
             }
         }
         if made_progress { waiter.check(&first) } else { waiter.pause(&first).await }

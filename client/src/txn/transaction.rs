@@ -1,4 +1,4 @@
-//! A transaction until its commit: what it has read, written and locked.
+//! The state of a transaction until its commit: its snapshot, buffered writes and locks.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -248,10 +248,7 @@ impl Transaction {
 
     /// A write over a version that is newer than what was read would lose an update (tidb#10075).
     fn unchanged_since(&self) -> Since {
-        match self.has_read.load(Ordering::Relaxed) {
-            true => Since::Start,
-            false => Since::Now,
-        }
+        if self.has_read.load(Ordering::Relaxed) { Since::Start } else { Since::Now }
     }
 
     async fn read_locked(

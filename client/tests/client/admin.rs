@@ -72,10 +72,10 @@ async fn a_split_is_sent_again_when_the_leader_has_moved_and_not_when_it_is_refu
     admin.split_region(RegionId(2), &keys(&["m"])).await.expect("the third leader agrees");
     assert_eq!(script.lock().changes, 3);
 
-    let full = errorpb::Error { message: "no room".to_owned(), ..Default::default() };
+    let full = errorpb::Error { message: "disk full".to_owned(), ..Default::default() };
     script.lock().refusals = [full].into();
-    let error = admin.split_region(RegionId(2), &keys(&["t"])).await.expect_err("there is no room");
-    assert_eq!(error.to_string(), "region 2 refused: no room");
+    let error = admin.split_region(RegionId(2), &keys(&["t"])).await.expect_err("the disk is full");
+    assert_eq!(error.to_string(), "region 2 refused: disk full");
     assert_eq!(script.lock().changes, 4);
 }
 
@@ -91,13 +91,13 @@ fn busy() -> errorpb::Error {
 async fn a_busy_leader_is_asked_again_and_named_as_busy_in_the_end() {
     let script = Script { refusals: [busy(), busy()].into(), ..one_region() };
     let (admin, script) = serve(script).await;
-    admin.split_region(RegionId(2), &keys(&["m"])).await.expect("the leader has room at last");
+    admin.split_region(RegionId(2), &keys(&["m"])).await.expect("the leader is no longer busy");
     assert_eq!(script.lock().changes, 3);
     script.lock().refusals = [busy()].into();
     admin
         .transfer_leader(RegionId(2), StoreId(3), TIMEOUT)
         .await
-        .expect("the leader has room at last");
+        .expect("the leader is no longer busy");
     assert_eq!(script.lock().changes, 5);
 
     script.lock().refusals = std::iter::repeat_with(busy).take(CHANGE_ATTEMPTS).collect();
@@ -118,7 +118,7 @@ async fn a_change_that_may_have_been_made_is_not_reported_as_refused_and_not_sen
     let error = admin.split_region(RegionId(2), &keys(&["m"])).await.expect_err("unknown");
     assert_eq!(
         error.to_string(),
-        "the split of region 2 may or may not have happened (deposed): look at the region before \
+        "the split of region 2 may or may not have happened (deposed): check the region before \
          trying again"
     );
     let error = admin.transfer_leader(RegionId(2), StoreId(3), TIMEOUT).await.expect_err("unknown");
@@ -184,7 +184,7 @@ async fn a_replica_moves_when_nothing_else_is_being_done_to_its_region() {
 
 #[tokio::test]
 async fn a_change_of_replicas_that_is_refused_or_given_up_ends_with_the_reason() {
-    let impossible = ("store 4 is being emptied: choose another one", false);
+    let impossible = ("store 4 is draining: choose another one", false);
     let given_up = Some((wire::OperatorState::GivenUp, "store 4 does not answer"));
     let script =
         Script { plan_refusals: [impossible].into(), operators: [given_up].into(), ..one_region() };
@@ -242,7 +242,7 @@ async fn scatter_waits_until_regions_have_their_replicas() {
     let script = Script { scatter: (vec![moved_to(2, 4), moved_to(3, 5)], 2), ..two_regions() };
     let (admin, script) = serve(script).await;
     let regions = [RegionId(2), RegionId(3)];
-    let spread = admin.scatter_regions(&regions, false, TIMEOUT).await.expect("there is room");
+    let spread = admin.scatter_regions(&regions, false, TIMEOUT).await.expect("there is capacity");
     assert_eq!((spread.regions.len(), spread.failures.len()), (2, 0));
     assert_eq!(spread.moved, regions);
     assert_eq!(stores_of(&admin, 2).await, [2, 3, 4]);
@@ -289,11 +289,11 @@ async fn a_replacement_that_may_have_been_made_is_not_reported_as_refused() {
     let (admin, _) = serve(Script { replacements, ..one_region() }).await;
     let error = admin.replace_member("placement-1").await.expect_err("it is a member");
     assert_eq!(error.to_string(), "the member was not replaced: nothing is to be replaced");
-    // The first answer does not arrive, and the second may be due to what the first call did.
+    // The first response does not arrive, and the second may be due to what the first call did.
     let error = admin.replace_member("placement-1").await.expect_err("unknown");
     assert_eq!(
         error.to_string(),
-        "placement-1 may or may not have been replaced (nothing is to be replaced): look at the \
+        "placement-1 may or may not have been replaced (nothing is to be replaced): check the \
          members before trying again"
     );
 }

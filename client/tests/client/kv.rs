@@ -216,7 +216,7 @@ async fn reads_bypass_a_dead_store_while_placement_is_frozen() {
 }
 
 #[tokio::test]
-async fn a_store_that_has_never_answered_holds_up_the_first_requests_and_no_others() {
+async fn a_store_that_has_never_responded_holds_up_the_first_requests_and_no_others() {
     let cluster = Cluster::start().await;
     let (_frozen, address) = frozen_address().await;
     cluster.world.set_address(1, address);
@@ -372,7 +372,7 @@ async fn a_request_that_no_store_takes_is_refused_before_it_is_sent() {
     assert_eq!(cluster.world.value("e"), None, "no part of the batch was sent");
 }
 
-/// Lets a store act on a request, and breaks the connection before the store can answer.
+/// Lets a store act on a request, and breaks the connection before the store can respond.
 async fn disconnect_after_apply(cluster: &mut Cluster) {
     let mut acted = cluster.world.acted.subscribe();
     let before = *acted.borrow_and_update();
@@ -393,7 +393,7 @@ async fn a_put_whose_outcome_is_unknown_is_repeated() {
     disconnect_after_apply(&mut cluster).await;
     soon("the put ends", putting).await.expect("no panic").expect("written");
     let puts = cluster.world.take_calls().into_iter().filter(|call| *call == (1, "put")).count();
-    assert!(puts >= 3, "the first, the one that was cut off, and its repetition: {puts}");
+    assert!(puts >= 3, "the first, the one that was disconnected, and its repetition: {puts}");
     let tags = cluster.world.take_tags();
     assert_ne!(tags[0], tags[1], "two writes");
     assert!(tags[2..].iter().all(|tag| *tag == tags[1]), "one write, sent again: {tags:?}");
@@ -431,7 +431,7 @@ async fn an_ambiguous_put_is_not_retried_without_deduplication() {
         let putting = tokio::spawn(async move { client.put("a", "1").await });
         let mut acted = cluster.world.acted.subscribe();
         soon("the store acts", acted.wait_for(|now| *now > 1)).await.expect("alive");
-        // A store that remembers writes, but not for so long.
+        // A store that deduplicates writes, but not for so long.
         cluster.world.clear_dedup_table();
         cluster.world.mute.send_replace(false);
         let address = cluster.stores.remove(0).stop().await;
@@ -563,7 +563,7 @@ async fn a_batch_of_many_regions_ends_at_the_deadline_when_their_store_is_silent
     world.mute.send_replace(true);
     let client = client.with_deadline(Duration::from_millis(500));
     let started = Instant::now();
-    let error = soon("the batch ends", client.batch_put(pairs)).await.expect_err("no answer");
+    let error = soon("the batch ends", client.batch_put(pairs)).await.expect_err("no response");
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
     assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
 }
@@ -610,7 +610,7 @@ async fn a_write_that_may_have_happened_ends_as_unknown_when_its_region_is_not_f
 async fn a_region_that_does_not_hold_the_key_is_not_asked_and_its_lookup_is_repeated_with_waits() {
     let cluster = Cluster::start().await;
     let client = &cluster.client.clone().with_deadline(Duration::from_millis(300));
-    // Placement answers with the region from d to h.
+    // Placement responds with the region from d to h.
     cluster.world.hide_from_placement("h");
     let calls: [(&str, futures_util::future::BoxFuture<'_, Result<(), ClientError>>); 4] = [
         ("get", Box::pin(async { client.get("k").await.map(|_| ()) })),

@@ -1,4 +1,5 @@
-//! The crate over real sockets on loopback, with small fakes of stores and placement members.
+//! Tests of the client over real sockets on loopback, with small fakes of stores and placement
+//! members.
 
 mod admin;
 mod kv;

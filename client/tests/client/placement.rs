@@ -60,7 +60,7 @@ pub struct Members {
     world: World,
     addresses: Mutex<Vec<SocketAddr>>,
     leader: watch::Sender<usize>,
-    /// Members that are frozen: they accept everything, and answer nothing.
+    /// Members that are frozen: they accept everything, and never respond.
     frozen: watch::Sender<BTreeSet<usize>>,
     next_id: Mutex<u64>,
     clock: Mutex<i64>,
@@ -523,7 +523,7 @@ async fn in_time<T>(what: &str, event: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn an_address_that_accepts_and_never_answers_does_not_delay_the_search() {
+async fn an_address_that_accepts_and_never_responds_does_not_delay_the_search() {
     let placement = Placement::start(&World::new(1), 3).await;
     placement.elect(2);
     placement.freeze(1);
@@ -541,7 +541,7 @@ async fn leader_discovery_times_out_with_the_reason() {
     let searching = PlacementClient::connect_within(vec![address.clone()], within);
     let error = in_time("it gives up", searching).await.err().expect("nobody answers");
     let message = error.to_string();
-    assert!(message.contains(&address) && message.contains("no answer within"), "{message}");
+    assert!(message.contains(&address) && message.contains("no response within"), "{message}");
 }
 
 #[tokio::test]
@@ -614,12 +614,12 @@ async fn a_leader_that_was_silent_for_a_moment_keeps_its_clients() {
     placement.freeze(0);
     // Long enough that the other members are asked which one leads.
     let waiting = async {
-        let answered = client.alloc_id(1);
+        let call = client.alloc_id(1);
         let thawing = async {
             tokio::time::sleep(Duration::from_millis(1_200)).await;
             placement.thaw(0);
         };
-        tokio::join!(answered, thawing).0
+        tokio::join!(call, thawing).0
     };
     assert_eq!(in_time("it answers late", waiting).await.expect("ids"), 101..102);
     heartbeats.send(report(7)).await.expect("open");

@@ -1,5 +1,5 @@
-//! A cluster without consensus. All stores share one map of keys. Each answers for the regions that
-//! it leads, with the region errors that a real store would return.
+//! A cluster without consensus. All stores share one map of keys. Each serves the regions that it
+//! leads, with the region errors that a real store would return.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -30,7 +30,7 @@ pub type Led = (Region, u64);
 #[derive(Clone)]
 pub struct World {
     state: Arc<Mutex<State>>,
-    /// While true, stores do what they are asked and never answer.
+    /// While true, stores do what they are asked and never respond.
     pub mute: Arc<watch::Sender<bool>>,
     /// Requests that a store has acted on.
     pub acted: Arc<watch::Sender<usize>>,
@@ -40,7 +40,7 @@ pub struct World {
 struct State {
     stores: u64,
     regions: BTreeMap<Bytes, Led>,
-    /// What placement answers while it lags behind.
+    /// What placement returns while it lags behind.
     stale: Option<BTreeMap<Bytes, Led>>,
     addresses: BTreeMap<u64, String>,
     data: BTreeMap<Bytes, (Bytes, u64)>,
@@ -57,7 +57,7 @@ struct State {
     ignores_tags: bool,
     /// The tags of the writes, in the order in which they came.
     tags: Vec<Option<WriteTag>>,
-    /// Whether the current request is to be carried out: it is not the repetition of a remembered
+    /// Whether the current request is to be carried out: it is not the repetition of a deduplicated
     /// write.
     is_new: bool,
 }
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// From now on placement does not know the region that begins at this key, and does not learn
-    /// of changes. It answers with the region before the gap.
+    /// of changes. It responds with the region before the gap.
     pub fn hide_from_placement(&self, start: &str) {
         self.freeze_placement();
         let mut state = self.state.lock();
@@ -272,7 +272,7 @@ impl State {
         Ok(region)
     }
 
-    /// The index that a store which remembers writes returns with the answer to a write.
+    /// The index that a store which deduplicates writes returns with the response to a write.
     fn applied_index(&self) -> u64 {
         if self.ignores_tags { 0 } else { self.index }
     }
@@ -308,7 +308,7 @@ macro_rules! served {
 }
 
 impl FakeStore {
-    /// Answers, unless the world is mute.
+    /// Responds, unless the world is mute.
     fn respond(&self, response: Reply) -> ResponseFuture {
         self.world.acted.send_modify(|acted| *acted += 1);
         if *self.world.mute.borrow() {

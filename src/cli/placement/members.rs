@@ -10,26 +10,27 @@ use crate::cli::output::{self, note, print, print_json};
 use crate::cli::view::MemberView;
 use crate::node::Address;
 
-/// Makes a node a member
+/// Adds a node as a placement member
 ///
-/// Start the node first, with --roles placement,store and a --join that lists the present members. It gets all
-/// that the others have, and then its vote. The votes are always an odd number: of two new members, the first
-/// stands by until the second is there. Clients go on meanwhile, and find the new member by themselves.
+/// Start the node first, with --roles placement,store and a --join that lists the current members.
+/// It catches up as a learner, and then becomes a voter. The number of voters stays odd: of two new
+/// members, the first remains a learner until the second is added. Clients keep working, and
+/// discover the new member automatically.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker placement add placement-4 10.0.0.4:2379")]
 pub struct AddArguments {
-    /// The name that it is to have, which no other member has
+    /// A name that no other member has
     name: String,
     /// The address of its node
     #[arg(value_name = "HOST:PORT")]
     address: Address,
 }
 
-/// Takes a member out for good
+/// Removes a member permanently
 ///
-/// If it leads, it hands over first. If another member stands by, that one takes its vote. So a member is
-/// exchanged for one on another machine by `add`, and then `remove`. Refused where those that are left could not
-/// decide.
+/// A leader transfers its leadership first. If there is a learner, it becomes a voter. So to move a
+/// member to another machine, use `add` and then `remove`. The command is refused if the remaining
+/// members would have no quorum.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker placement remove placement-3")]
 pub struct RemoveArguments {
@@ -37,7 +38,7 @@ pub struct RemoveArguments {
     name: String,
 }
 
-/// Lets a member that lost its directory join again, under a new id
+/// Readmits a member that lost its directory, under a new id
 ///
 /// Start the node with an empty directory first, with the same addresses as before.
 #[derive(Debug, Args)]
@@ -47,11 +48,11 @@ pub struct ReplaceArguments {
     name: String,
 }
 
-/// Has another member lead
+/// Transfers placement's leadership to another member
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  esker placement transfer-leader placement-2")]
 pub struct TransferArguments {
-    /// The name of the member that is to lead, as `esker placement members` shows it
+    /// The name of the new leader, as `esker placement members` shows it
     name: String,
 }
 
@@ -106,8 +107,9 @@ impl AddArguments {
         }
         if added.stands_by {
             note(&format!(
-                "{} stands by: it has all that the others have, and gets its vote with the next member that \
-                 is added, or when one is removed. An even number of votes bears no more losses.",
+                "{} stands by as a learner: it has all data, and becomes a voter when the next \
+                 member is added or one is removed. An even number of voters tolerates no more \
+                 failures.",
                 added.name
             ));
         }
@@ -121,11 +123,12 @@ impl RemoveArguments {
         if json {
             print_json(&removed)?;
         } else {
-            print(&format!("{} is no member any more; {}", removed.name, voting(removed.voters)))?;
+            print(&format!("{} is no longer a member; {}", removed.name, voting(removed.voters)))?;
         }
         if removed.voters.is_multiple_of(2) {
             note(
-                "An even number of votes bears no more losses than one less: add a member, or remove one.",
+                "An even number of voters tolerates no more failures than one voter fewer: add a \
+                 member, or remove one.",
             );
         }
         Ok(())

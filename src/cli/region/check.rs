@@ -1,4 +1,4 @@
-//! What a check found of a region's replicas, and what is to be done about it.
+//! The result of a consistency check: its table, its JSON and the error that it ends with.
 
 use esker_model::{Peer, RegionId};
 use esker_rpc::proto::esker as wire;
@@ -21,7 +21,7 @@ struct ReplicaView {
     #[serde(flatten)]
     peer: PeerView,
     found: &'static str,
-    /// None of the following if the replica did not answer.
+    /// None of the following if the replica did not respond.
     checksum: Option<String>,
     pairs: Option<u64>,
     bytes: Option<u64>,
@@ -32,7 +32,7 @@ const DIFFERS: &str = "differs";
 const DAMAGED: &str = "damaged";
 
 impl ReplicaView {
-    /// Nothing where the answer names no peer.
+    /// Nothing where the response names no peer.
     fn new(replica: wire::CheckedReplica) -> Option<ReplicaView> {
         let found = match replica.finding() {
             wire::Finding::Same => SAME,
@@ -70,7 +70,7 @@ impl CheckView {
         CheckView { region: region.0, index: response.index, replicas }
     }
 
-    /// The text for people.
+    /// The human-readable text.
     pub fn text(&self) -> String {
         let headers = [
             ("PEER", Align::Right),
@@ -133,9 +133,9 @@ mod tests {
         use wire::Finding::{Damaged, Differs, Missing, Same};
         assert!(found([Same, Same, Same]).verdict().is_ok());
         for (findings, says) in [
-            ([Same, Damaged, Missing], "region 2 is damaged on store 2:"),
+            ([Same, Damaged, Missing], "region 2 is corrupt on store 2:"),
             ([Differs, Missing, Differs], "region 2 on stores 1, 3 differ"),
-            ([Same, Missing, Same], "store 2 did not say"),
+            ([Same, Missing, Same], "store 2 did not return a checksum"),
         ] {
             let verdict = found(findings).verdict().expect_err("something is wrong").to_string();
             assert!(verdict.contains(says), "{verdict}");

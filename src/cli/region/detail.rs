@@ -1,5 +1,5 @@
-//! One region in detail: what each of its replicas reports of itself, and what the leader knows of
-//! each.
+//! The view of `esker region show`: each replica's own Raft status, and the leader's progress for
+//! it.
 
 use esker_client::{AdminClient, RegionInfo};
 use esker_model::{RegionId, ReplicaCounts, StoreId};
@@ -23,7 +23,7 @@ pub struct RegionDetail {
 struct Replica {
     #[serde(flatten)]
     peer: PeerView,
-    /// What the replica answered, or why it did not answer.
+    /// The replica's response, or why there is none.
     #[serde(flatten)]
     status: Status,
     /// What the leader knows of the replica.
@@ -64,7 +64,7 @@ struct Snapshot {
     total: u64,
 }
 
-/// Asks all replicas at once. A replica that does not answer is shown as such.
+/// Asks all replicas at once. A replica that does not respond is shown as such.
 pub async fn detail(admin: &AdminClient, region: RegionInfo) -> RegionDetail {
     let mut region = RegionView::from(region);
     let requests = region.peers.iter().map(|peer| async {
@@ -122,7 +122,7 @@ impl RegionDetail {
         }
     }
 
-    /// The text for people.
+    /// The human-readable text.
     pub fn text(&self) -> String {
         let region = &self.region;
         let known =
@@ -145,9 +145,9 @@ impl RegionDetail {
             ("FLOW", Align::Left),
         ];
         let silent: String = self.replicas.iter().filter_map(Replica::silence).collect();
-        let chosen = region.chosen_replicas.map_or_else(String::new, |chosen| {
-            format!("\nwanted:  {chosen}, as somebody has chosen")
-        });
+        let chosen = region
+            .chosen_replicas
+            .map_or_else(String::new, |chosen| format!("\nwanted:  {chosen}, set manually"));
         format!(
             "region:  {}\nrange:   [{}, {})\nepoch:   {}\nleader:  {leader}\nsize:    {} bytes (approximate){chosen}\n\n{}{silent}",
             region.id,
@@ -161,11 +161,11 @@ impl RegionDetail {
 }
 
 impl Replica {
-    /// Why the replica did not answer, as a line below the table.
+    /// Why the replica did not respond, as a line below the table.
     fn silence(&self) -> Option<String> {
         match &self.status {
             Status::Responded(_) => None,
-            Status::Silent { error } => Some(format!("\nno answer: {error}")),
+            Status::Silent { error } => Some(format!("\nno response: {error}")),
         }
     }
 
@@ -185,7 +185,7 @@ impl Replica {
                 row.extend(numbers.map(|number| number.to_string()));
             }
             Status::Silent { .. } => {
-                row.push("no answer".to_owned());
+                row.push("no response".to_owned());
                 row.extend(std::iter::repeat_n("-".to_owned(), 5));
             }
         }
@@ -333,7 +333,7 @@ mod tests {
         let responses =
             vec![silent(), silent(), Err(ClientError::NoStore { store: StoreId(3) }.into())];
         let text = RegionDetail::new(region(), responses).text();
-        assert!(text.contains("\nno answer: there is no store 3: "), "{text}");
+        assert!(text.contains("\nno response: there is no store 3: "), "{text}");
         assert!(text.lines().all(|line| line.len() < 100), "{text}");
     }
 
@@ -343,7 +343,7 @@ mod tests {
         assert!(!detail(region()).text().contains("wanted"));
         let chosen = ReplicaCounts { voters: 3, learners: 1, witnesses: 0 };
         let known = detail(RegionView { chosen_replicas: Some(chosen.into()), ..region() });
-        let line = "wanted:  3 voters, 1 learner, as somebody has chosen";
+        let line = "wanted:  3 voters, 1 learner, set manually";
         assert!(known.text().lines().any(|known| known == line), "{}", known.text());
     }
 

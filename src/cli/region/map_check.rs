@@ -1,4 +1,5 @@
-//! Notes below a list of regions: what placement does not know of them, and what it cannot believe.
+//! Warnings below a list of regions: holes, leaderless regions and overlaps in placement's region
+//! map.
 
 use esker_client::AdminClient;
 use esker_rpc::proto::esker::{KeyBounds, LeaderlessRegion, MapFaultsResponse, RegionDispute};
@@ -30,8 +31,9 @@ fn lines(faults: &MapFaultsResponse) -> Vec<String> {
     });
     let silent = leaderless.first().map(|LeaderlessRegion { region, store_id, silent_ms }| {
         format!(
-            "region {} has no leader: store {store_id} led it, and no store has reported it for {}{}. Start the \
-             stores that have its replicas; if they are lost for good, see `esker region recover`",
+            "region {} has no leader: store {store_id} led it, and no store has reported it for \
+             {}{}. Start the stores that have its replicas; if they are permanently lost, see \
+             `esker region recover`",
             region.as_ref().map_or(0, |region| region.id),
             duration(*silent_ms),
             more(leaderless.len(), "other region")

@@ -1,4 +1,4 @@
-//! `esker region recover`: regions go on that have lost the majority of their replicas for good.
+//! `esker region recover`: unsafe recovery of regions that have permanently lost their quorum.
 
 use clap::Args;
 use esker_client::admin::{LostMajority, Recovered, UnsafeRecoveryPlan};
@@ -11,25 +11,25 @@ use crate::cli::error::CliError;
 use crate::cli::key::Text;
 use crate::cli::output::{Align, note, print, print_json, table};
 
-/// Rebuilds regions that have lost the majority of their replicas for good
+/// Recovers regions that have permanently lost their quorum (unsafe recovery)
 ///
-/// Shows what it would do, unless --yes is given. Every store that is left is asked for its
-/// replicas. Each region without a majority goes on from the replica with the most complete log.
-/// Writes that only lost replicas had are gone. If the placement driver does not answer either,
-/// begin with `esker placement recover`.
+/// This is a dry run unless --yes is given. It lists the replicas on every surviving store. Each
+/// region without a quorum continues from the replica with the most complete log. Writes that only
+/// the lost replicas had are lost. If placement is unavailable too, begin with
+/// `esker placement recover`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker region recover --lost-stores 2,3\n  esker region recover --lost-stores 2,3 --yes"
 )]
 pub struct RecoverArguments {
-    /// The stores that are lost for good, as `esker store list` shows them
+    /// The permanently lost stores, as `esker store list` shows them
     #[arg(long, value_name = "STORE,...", value_delimiter = ',', allow_negative_numbers = true,
           value_parser = super::store)]
     lost_stores: Vec<StoreId>,
-    /// Carries it out; the lost stores are removed from the cluster and can never come back
+    /// Performs the recovery; the lost stores are removed from the cluster and can never rejoin
     #[arg(long)]
     yes: bool,
-    /// Also makes empty regions for keys of which no replica is left
+    /// Also creates empty regions for key ranges with no surviving replica
     #[arg(long)]
     create_empty: bool,
 }
@@ -71,9 +71,10 @@ impl RecoverArguments {
         let found =
             admin.plan_unsafe_recovery(&self.lost_stores).await.map_err(unreachable_store)?;
         let is_whole = found.regions.is_empty() && found.keys.is_empty();
-        let recovery = match self.yes && !is_whole {
-            true => self.recover(admin, found).await?,
-            false => Recovery::new(false, &found.regions, &found.keys),
+        let recovery = if self.yes && !is_whole {
+            self.recover(admin, found).await?
+        } else {
+            Recovery::new(false, &found.regions, &found.keys)
         };
         if json {
             print_json(&recovery)?;
@@ -101,7 +102,7 @@ impl RecoverArguments {
             witnessed.retain(|region| before.witnessed.contains(region));
             admin.remove_witnesses(&witnessed, &left.stores).await?;
             for (keys, shown) in left.keys.iter().zip(&mut recovery.lost_keys) {
-                // Keys that were there a moment ago are under way from one store to another.
+                // Keys that were there a moment ago are moving from one store to another.
                 if before.keys.contains(keys) {
                     shown.region = Some(admin.create_region(keys, &left.stores).await?.0);
                 }
@@ -111,7 +112,7 @@ impl RecoverArguments {
     }
 }
 
-/// Every store that is left must answer, or else it is to be named among the lost ones.
+/// Every store that is left must respond, or else it is to be named among the lost ones.
 fn unreachable_store(error: ClientError) -> CliError {
     match error {
         error @ ClientError::NoAnswer { .. } => CliError::StoreUnreachable { error },
@@ -140,7 +141,7 @@ impl Recovery {
         Recovery { done, regions: regions.iter().map(region).collect(), lost_keys: keys.collect() }
     }
 
-    /// The text for people.
+    /// The human-readable text.
     fn text(&self) -> String {
         let headers = [
             ("REGION", Align::Right),
@@ -185,7 +186,7 @@ impl Recovery {
         text
     }
 
-    /// What people should know of the result, and do next.
+    /// What the user should know of the result, and do next.
     fn advice(&self) -> String {
         let regions = self.regions.len();
         if regions == 0 && self.lost_keys.is_empty() {
@@ -207,14 +208,15 @@ impl Recovery {
                     .to_owned(),
             );
         }
-        advice.push(match self.done {
-            true => "The lost stores were removed: never start them again, and delete their \
+        advice.push(if self.done {
+            "The lost stores were removed: never start them again, and delete their \
                      directories. New replicas are made while there are stores for them: watch \
                      `esker region list`."
-                .to_owned(),
-            false => "Nothing was changed. If a lost store can be brought back, do that instead. \
-                      If none can, see to it that they never start again, and add --yes."
-                .to_owned(),
+                .to_owned()
+        } else {
+            "Nothing was changed. If a lost store can be brought back, do that instead. If \
+                 none can, make sure that they never start again, and add --yes."
+                .to_owned()
         });
         advice.join("\n")
     }

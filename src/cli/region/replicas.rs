@@ -38,11 +38,11 @@ impl From<Role> for ReplicaKind {
     }
 }
 
-/// Gives a region one more replica, or several
+/// Adds replicas to a region
 ///
-/// The region keeps it: if a store is lost, placement makes another one. A learner that the store has
-/// already becomes a voter. The command waits until the data is copied. Ctrl-C ends the command, and
-/// `esker operator cancel` the change.
+/// The region keeps the new count: placement replaces a replica that is lost. An existing learner
+/// on the store becomes a voter. The command waits until the data is copied. Ctrl-C ends only the
+/// wait; `esker operator cancel` cancels the change.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker region add-replica 2 --store 4\n  esker region add-replica 2 --store 4 --store 5 --role learner"
@@ -51,19 +51,19 @@ pub struct AddArguments {
     /// The region
     #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = super::region)]
     id: RegionId,
-    /// The store that is to hold the replica; may be given more than once
+    /// The store of the new replica; may be given more than once
     #[arg(long = "store", value_name = "STORE", required = true, allow_negative_numbers = true,
           value_parser = super::store)]
     stores: Vec<StoreId>,
-    /// What the replica does
+    /// The replica's role
     #[arg(long, value_enum, default_value_t = Role::Voter)]
     role: Role,
 }
 
-/// Takes a replica from a region, or several
+/// Removes replicas from a region
 ///
-/// The region does with so many fewer from then on: placement does not replace them. A replica on a store that is down or
-/// being emptied is replaced on another store.
+/// The region keeps the lower count: placement does not replace them. The exception is a replica on
+/// a store that is down or draining, which is replaced on another store.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker region remove-replica 2 --store 4\n  esker region remove-replica 2 --store 4 --store 5 --force"
@@ -72,19 +72,20 @@ pub struct RemoveArguments {
     /// The region
     #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = super::region)]
     id: RegionId,
-    /// The store whose replica goes; may be given more than once
+    /// The store of the replica to remove; may be given more than once
     #[arg(long = "store", value_name = "STORE", required = true, allow_negative_numbers = true,
           value_parser = super::store)]
     stores: Vec<StoreId>,
-    /// Also if less than a majority is left of the voters that the rules want
+    /// Allows the removal even if less than a majority of the voters that the rules require would
+    /// remain
     #[arg(long)]
     force: bool,
 }
 
-/// Moves a replica of a region to another store, or several
+/// Moves replicas of a region to other stores
 ///
-/// The new replica is filled first, and takes over the vote in the same moment in which the old one loses
-/// it. The leader's replica can move, too. Clients notice at most that the leader is another one.
+/// The new replica catches up first, and then takes over the old one's vote atomically. The
+/// leader's replica can move too. Clients notice at most a change of leader.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker region move-replica 2 --from 1 --to 4\n  esker region move-replica 2 --from 1 --to 4 --from 3 --to 5"
@@ -93,11 +94,11 @@ pub struct MoveArguments {
     /// The region
     #[arg(value_name = "ID", allow_negative_numbers = true, value_parser = super::region)]
     id: RegionId,
-    /// The store that has the replica; may be given more than once
+    /// The source store; may be given more than once
     #[arg(long, value_name = "STORE", required = true, allow_negative_numbers = true,
           value_parser = super::store)]
     from: Vec<StoreId>,
-    /// The store that gets it; as often as --from, and in the same order
+    /// The target store; as often as --from, and in the same order
     #[arg(long, value_name = "STORE", required = true, allow_negative_numbers = true,
           value_parser = super::store)]
     to: Vec<StoreId>,
@@ -105,8 +106,8 @@ pub struct MoveArguments {
 
 /// Spreads the replicas and leaders of regions over the stores
 ///
-/// The regions that are named are spread as a group, so that no store has many more of them than another.
-/// Replicas that are where they should be stay, and none goes to where rules and labels want it less.
+/// The named regions are scattered as a group, so that each store has about as many of them.
+/// Well-placed replicas stay, and no replica moves to a store that fits the rules and labels worse.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  esker region scatter 2 8 10 12\n  esker region scatter 2 --reset"
@@ -116,7 +117,7 @@ pub struct ScatterArguments {
     #[arg(value_name = "ID", required = true, allow_negative_numbers = true,
           value_parser = super::region)]
     ids: Vec<RegionId>,
-    /// Also gives them as many replicas as all others have, whatever was added or removed by hand
+    /// Also resets replica counts that were changed manually
     #[arg(long)]
     reset: bool,
 }

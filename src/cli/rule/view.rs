@@ -19,14 +19,15 @@ pub struct RulesView {
     rules: Vec<RuleView>,
     /// The labels that say where stores are.
     location: Vec<String>,
-    /// Numbers of replicas that somebody has chosen for single regions. They take the place of those of the rule.
+    /// Numbers of replicas that an operator has chosen for single regions. They take the place of
+    /// those of the rule.
     chosen: Vec<ChosenView>,
     /// Regions that placement is yet to change: they do not have the replicas that they are to have, or have one
     /// that could lie better.
     unsettled_regions: u64,
     /// Other regions, which need a new replica that no store can take.
     stranded_regions: u64,
-    /// Other regions, with a replica that does not answer and is waited for.
+    /// Other regions, with a replica that does not respond and is waited for.
     silent_regions: u64,
     /// Whether placement had no time to look at all regions.
     is_partial: bool,
@@ -40,7 +41,7 @@ pub struct RulesView {
 /// What a check finds beside that.
 #[derive(Debug, Serialize)]
 struct Checked {
-    /// Stores that do not answer, and still count as places for replicas.
+    /// Stores that do not respond, and still count as places for replicas.
     silent_stores: Vec<u64>,
     /// Regions with a witness where a voter with data is wanted.
     regions_with_unwanted_witness: Vec<u64>,
@@ -192,7 +193,7 @@ impl RulesView {
         parts.filter(|part| part.kind == ReplicaKind::Witness).map(|part| part.count).sum()
     }
 
-    /// A table for people, and below it what is missing.
+    /// A human-readable table, and below it what is missing.
     pub fn text(&self) -> String {
         let headers = [
             ("RULE", Align::Left),
@@ -238,7 +239,8 @@ impl RulesView {
             );
         }
         if self.is_partial {
-            text += "\nthere was no time to look at all regions, so more of them may not be as the rules want";
+            text += "\nthere was no time to check all regions, so more of them may not be as the \
+                 rules want";
         }
         for line in self.checked.iter().flat_map(Checked::lines) {
             text += &format!("\n{line}");
@@ -384,7 +386,7 @@ mod tests {
     fn placement_is_not_said_to_change_regions_that_wait_for_a_store() {
         let view = RulesView { stranded_regions: 2, silent_regions: 5, is_partial: true, ..view() };
         let text = view.text();
-        for output in ["no store is free: 2; ", "does not answer: 5; ", "no time to look at all"] {
+        for output in ["no store is free: 2; ", "does not answer: 5; ", "no time to check all"] {
             assert!(text.contains(output), "{text}");
         }
         assert!(!text.contains("placement changes"), "{text}");

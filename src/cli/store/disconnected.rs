@@ -1,8 +1,9 @@
-//! Stores that are disconnected. They still count as places for replicas, so what needs them waits.
+//! Warnings about disconnected stores. They still count as locations for replicas, so changes that
+//! need them wait.
 
 use esker_rpc::proto::{esker as wire, metapb};
 
-/// The ids of the stores of the cluster that do not answer, and are not taken for down yet.
+/// The ids of the stores of the cluster that do not respond, and are not taken for down yet.
 pub fn disconnected(all: &[wire::StoreState]) -> Vec<u64> {
     let silent = all.iter().filter(|state| state.liveness() == wire::StoreLiveness::Disconnected);
     let stores = silent.filter_map(|state| state.store.as_ref());
@@ -10,7 +11,7 @@ pub fn disconnected(all: &[wire::StoreState]) -> Vec<u64> {
     stores.filter(is_there).map(|store| store.id).collect()
 }
 
-/// What a person is told of such stores. `None` if there are none.
+/// The warning about such stores. `None` if there are none.
 pub fn silent_stores(stores: &[u64]) -> Option<String> {
     let ids: Vec<_> = stores.iter().map(u64::to_string).collect();
     match &ids[..] {

@@ -1,4 +1,5 @@
-//! Waiting until a store has left the cluster.
+//! The wait for a store's drain, with its progress. It ends when the store is a tombstone, or the
+//! drain is cancelled or stays blocked.
 
 use std::time::{Duration, Instant};
 
@@ -12,24 +13,24 @@ use super::disconnected::{disconnected, silent_stores};
 use crate::cli::error::CliError;
 use crate::cli::output::{note, progress};
 
-/// How often somebody looks.
+/// How often the store's state is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long something that hinders the store from being emptied may last. It may pass by itself, as when another
-/// store or placement starts again.
+/// How long a drain may stay blocked. The cause may be transient, as when another store or
+/// placement starts again.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often somebody without a terminal is told how far it is.
+/// How often a progress line is printed when there is no terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How far a store is that is to leave.
+/// The stage of a drain.
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
-    /// It has left.
+    /// The store was removed.
     Tombstone,
-    /// Somebody has decided that it stays.
+    /// An operator has cancelled the drain.
     Cancelled,
-    /// It is being emptied.
+    /// Its replicas are moving.
     Draining,
     /// The replica of this region can go nowhere.
     Blocked(RegionId),
@@ -49,10 +50,12 @@ fn stage(state: &wire::StoreState) -> Stage {
 fn left(store: StoreId, state: &wire::StoreState) -> String {
     match (state.replicas, state.liveness()) {
         (0, wire::StoreLiveness::Alive) => format!(
-            "store {store}: nothing is left on it; it leaves when it has said so itself, or has been silent for 20 s"
+            "store {store}: nothing is left on it; it is removed when it confirms that, or after \
+             20 s without a heartbeat"
         ),
         (0, _) => format!(
-            "store {store}: nothing is left on it; it does not answer, and leaves when that has been so for 10 s"
+            "store {store}: nothing is left on it; it is unreachable, and is removed after 10 s \
+             without a heartbeat"
         ),
         (replicas, _) => {
             format!("store {store}: {replicas} replicas are left ({})", HumanBytes(state.bytes))
@@ -60,8 +63,8 @@ fn left(store: StoreId, state: &wire::StoreState) -> String {
     }
 }
 
-/// How far a store is, as one line. Names the other stores that do not answer: a replica that is to go to one of them, or
-/// that needs one for a majority, waits.
+/// How far a store is, as one line. Names the other stores that do not respond: a replica that is
+/// to go to one of them, or that needs one for a majority, waits.
 fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreState]) -> String {
     let mut silent = disconnected(all);
     silent.retain(|other| *other != store.0);
@@ -76,7 +79,7 @@ fn progress_line(store: StoreId, state: &wire::StoreState, all: &[wire::StoreSta
 pub async fn wait(admin: &AdminClient, store: StoreId) -> Result<(), CliError> {
     let bar = progress();
     let mut noted = Instant::now();
-    // When nothing hindered it last.
+    // When the drain was last seen unblocked.
     let mut last_unblocked = Instant::now();
     let ended = loop {
         let blocker = match admin.placement().store_states().await {
@@ -121,8 +124,8 @@ mod tests {
         use wire::StoreLiveness::{Alive, Disconnected};
         for (replicas, liveness, expected) in [
             (7, Alive, "store 4: 7 replicas are left (2.00 KiB)"),
-            (0, Alive, "it leaves when it has said so itself, or has been silent for 20 s"),
-            (0, Disconnected, "it does not answer, and leaves when that has been so for 10 s"),
+            (0, Alive, "it is removed when it confirms that, or after 20 s without a heartbeat"),
+            (0, Disconnected, "it is unreachable, and is removed after 10 s without a heartbeat"),
         ] {
             let liveness = liveness.into();
             let state = wire::StoreState { replicas, liveness, bytes: 2_048, ..Default::default() };

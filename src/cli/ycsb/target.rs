@@ -1,4 +1,4 @@
-//! What `esker ycsb` measures: a cluster of Esker, or another system in the same way.
+//! The targets of `esker ycsb`: a cluster of Esker, or another system measured in the same way.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -148,7 +148,7 @@ fn rocksdb(directory: &Path, plan: &Plan, json: bool) -> Result<Vec<PhaseReport>
     })
 }
 
-/// Checks that the stores of the cluster have room for the records.
+/// Checks that the stores of the cluster have enough free space for the records.
 async fn check_stores(client: &KvClient, plan: &Plan) -> Result<(), CliError> {
     let placement = client.placement();
     let stores = placement.get_stores(true).await?;

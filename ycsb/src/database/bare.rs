@@ -29,7 +29,7 @@ impl Default for BareMemory {
     }
 }
 
-/// A RocksDB in a directory, each of whose writes is synced before it is answered.
+/// A RocksDB in a directory, each of whose writes is synced before it returns.
 ///
 /// Its requests block the thread that makes them, as RocksDB's do: it wants a runtime with a thread
 /// for each client.

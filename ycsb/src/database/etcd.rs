@@ -24,7 +24,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The most operations of one transaction, which is etcd's own default.
 const MAX_OPERATIONS: usize = 128;
 
-/// The largest answer: that of a scan of long records.
+/// The largest response: that of a scan of long records.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// A client of etcd. It sends everything to the leader, which spares a follower to pass it on, as
@@ -36,10 +36,10 @@ pub struct EtcdClient {
 }
 
 impl EtcdClient {
-    /// Connects to the leader, if one of `endpoints` is, or else to the first that answers.
+    /// Connects to the leader, if one of `endpoints` is, or else to the first that responds.
     ///
     /// # Errors
-    /// One line for each endpoint that was tried, if none answers.
+    /// One line for each endpoint that was tried, if none responds.
     pub async fn connect(endpoints: &[String]) -> Result<EtcdClient, String> {
         let dialer = Dialer::default();
         let (mut first, mut is_at_leader) = (None, false);
@@ -77,7 +77,7 @@ impl EtcdClient {
         let status = client
             .status(StatusRequest {})
             .await
-            .map_err(|status| format!("{endpoint} is no etcd: {}", describe(&status)))?
+            .map_err(|status| format!("{endpoint} is not etcd: {}", describe(&status)))?
             .into_inner();
         Ok(status.header.is_some_and(|header| header.member_id == status.leader))
     }

@@ -1,3 +1,5 @@
+//! Tests of both phases against a table in memory.
+
 use std::collections::BTreeMap;
 
 use clap::ValueEnum as _;
@@ -173,7 +175,7 @@ fn shares_cover_everything_once() {
     }
 }
 
-/// Answers so many requests, and never another one.
+/// Serves this many requests, and never another one.
 struct Silent {
     table: Memory,
     max_responses: u64,
@@ -222,7 +224,7 @@ async fn a_database_that_goes_away_ends_the_phase_with_what_was_measured() {
     let reason = loaded.cut_short.expect("it did not load all");
     assert!(reason.starts_with("no request succeeded for "), "{reason}");
 
-    // A warm-up that is not answered is not followed by a measurement.
+    // A warm-up that gets no responses is not followed by a measurement.
     let options = Options { warmup: Some(Duration::from_secs(600)), ..options };
     let ran = run(&database, &options, &progress).await;
     assert!(ran.cut_short.is_some());

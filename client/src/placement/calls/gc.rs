@@ -39,7 +39,7 @@ pub struct GcStatus {
 }
 
 impl PlacementClient {
-    /// Where garbage collection stands. Only Esker's placement driver answers this.
+    /// Where garbage collection stands. Only Esker's placement driver serves this call.
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
         let status = call!(self, PlacementAdminClient::gc_status, GcStatusRequest {}).await?;
         Ok(GcStatus {

@@ -1,5 +1,5 @@
-//! What operators want of single stores, and the rules for replicas. Only Esker's placement driver answers these
-//! calls.
+//! The calls for decommissioning, store labels and placement rules. Only Esker's placement driver
+//! serves them.
 
 use esker_model::StoreId;
 use esker_rpc::proto::esker::placement_admin_client::PlacementAdminClient;
@@ -24,9 +24,10 @@ impl_has_header!(
 );
 
 impl PlacementClient {
-    /// Has a store leave the cluster, or stay after all, and returns when that is noted, or why it is not.
-    /// `successor` is the store that gets what this one has, where another takes its place.
-    /// [`AdminClient::decommission_store`](crate::AdminClient::decommission_store) also waits for what passes soon.
+    /// Starts or cancels the decommissioning of a store, and returns when that is noted, or why it
+    /// is not. `successor` is the store that gets what this one has, where another takes its place.
+    /// [`AdminClient::decommission_store`](crate::AdminClient::decommission_store) also retries
+    /// transient refusals.
     pub async fn decommission_store(
         &self,
         store: StoreId,
@@ -58,8 +59,9 @@ impl PlacementClient {
         .await
     }
 
-    /// What the replicas of regions are to be, and which stores are missing for that. `with_regions`: also how many
-    /// regions are not as they are to be, for which placement looks at them.
+    /// What the replicas of regions are to be, and which stores are missing for that.
+    /// `with_regions`: also how many regions are not as they are to be, for which placement checks
+    /// them.
     pub async fn rules(&self, with_regions: bool) -> Result<RulesResponse, ClientError> {
         call!(self, PlacementAdminClient::rules, RulesRequest { with_regions: with_regions }).await
     }

@@ -1,4 +1,5 @@
-//! Keeps automatic garbage collection behind the live transactions and snapshots of one client.
+//! GC holds, which keep automatic garbage collection behind the live transactions and snapshots of
+//! one client.
 //!
 //! Each registers its timestamp here, in memory. While one of them is older than [`MIN_HOLD_AGE`], a task reports
 //! the oldest timestamp to placement every second. So short transactions cost no request. Placement forgets a

@@ -1,5 +1,5 @@
-//! A cluster for the tests of the admin client: real sockets, the services that it
-//! calls, and answers from a script instead of regions and logs.
+//! A cluster for the tests of the admin client: real sockets, the services that it calls, and
+//! responses from a script instead of regions and logs.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,27 +21,27 @@ const CLUSTER_ID: u64 = 7;
 /// How a refusal begins that placement marks as one for the place of a replica.
 pub const MISPLACED: &str = "store 4 is nearer to its other replicas";
 
-/// The state of the cluster, and how it is to answer.
+/// The state of the cluster, and how it is to respond.
 #[derive(Debug, Default)]
 pub struct Script {
     pub regions: Vec<pdpb::Region>,
     /// The stores that have an admin service, which is this one for all.
     pub stores: Vec<u64>,
-    /// Answers to the next changes. When there are none left, the change is made.
+    /// Responses to the next changes. When there are none left, the change is made.
     pub refusals: VecDeque<errorpb::Error>,
     /// What came of a split, and how often placement is asked for a region that it does not know
     /// before it hears of these.
     pub unheard: (Vec<pdpb::Region>, usize),
-    /// Answers to the next replacements of a member: a refusal, or none that arrives.
+    /// Responses to the next replacements of a member: a refusal, or none that arrives.
     pub replacements: VecDeque<Option<String>>,
-    /// Answers to the next merges, changes of replicas and stores that are to leave: refusals, and
-    /// whether their reasons may pass. When there are none left, they begin.
+    /// Responses to the next merges, changes of replicas and stores that are to leave: refusals,
+    /// and whether their reasons may pass. When there are none left, they begin.
     pub plan_refusals: VecDeque<(&'static str, bool)>,
-    /// Why merges that have begun are given up. Without a reason, they are made.
+    /// Why merges that have begun are aborted. Without a reason, they are made.
     pub merges_fail: Option<&'static str>,
-    /// What placement says next of a change of replicas that it has begun: its state, and why it was
-    /// given up. `None` if it has another leader, which does not know of it. When there is nothing left,
-    /// the change is done.
+    /// What placement says next of a change of replicas that it has begun: its state, and why it
+    /// was aborted. `None` if it has another leader, which does not know of it. When there is
+    /// nothing left, the change is done.
     pub operators: VecDeque<Option<(wire::OperatorState, &'static str)>>,
     /// How often a new leader of placement was asked to go on with a change of replicas.
     pub resumed: usize,
