@@ -105,7 +105,7 @@ spec:
           ports:
             - name: grpc
               containerPort: 2379
-          # A node may migrate its directory or replay its log before it answers: allow an hour.
+          # A node may migrate its directory or replay its log before it responds: allow an hour.
           startupProbe:
             httpGet:
               path: /status
@@ -113,7 +113,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 720
-          # /status answers without a quorum, so a node that waits for the others is not killed.
+          # /status responds without a quorum, so a node that waits for the others is not killed.
           livenessProbe:
             httpGet:
               path: /status

@@ -11,5 +11,6 @@ mod release_1db0ae6;
 #[rustfmt::skip]
 mod release_256785e;
 
+mod aliases;
 mod deprecated;
 mod growth;

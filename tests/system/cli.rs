@@ -278,9 +278,9 @@ async fn schedulers_are_paused_settings_are_changed_and_a_store_leads_nothing_on
         "warning: regions cannot have so many replicas yet: 2 more stores are needed for 5 voters";
     assert!(five.errors.starts_with(warning), "{five:?}");
     shell.text(&["config", "set", "max-replicas", "default"]).await;
-    let set = shell.json(&["config", "set", "region-rest-ms", "5000"]).await;
+    let set = shell.json(&["config", "set", "region-cooldown-ms", "5000"]).await;
     assert_eq!((list(&set).len(), &set[0]["value"]), (1, &5_000.into()));
-    assert_eq!(shell.json(&["config", "show", "region-rest-ms"]).await, set);
+    assert_eq!(shell.json(&["config", "show", "region-cooldown-ms"]).await, set);
 
     let (_, leader, _) = shell.region("a").await;
     let evicted = shell.json(&["store", "evict-leaders", &leader.to_string()]).await;

@@ -385,7 +385,7 @@ async fn a_corrupt_store_sheds_its_leaders_names_the_file_and_does_not_open_agai
         }
         all_there(&operator, &keys).await;
         let log = nodes[node].process().log();
-        log.contains("stops serving, its data is damaged").then_some(()).ok_or(log)
+        log.contains("stops serving, its data is corrupt").then_some(()).ok_or(log)
     })
     .await;
     // No client got wrong data, and another store leads the region.

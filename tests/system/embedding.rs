@@ -232,7 +232,7 @@ async fn a_small_region_that_everybody_reads_is_split_and_its_parts_are_led_by_d
         })
         .await;
         assert!(parts.iter().all(|(_, keys)| *keys <= KEYS * 3 / 4), "{parts:?}");
-        assert!(metrics.render().contains("esker_regions_cut_total{reason=\"load\"}"));
+        assert!(metrics.render().contains("esker_region_splits_total{reason=\"load\"}"));
         assert!(readers.try_join_next().is_none(), "a reader has failed");
         drop(readers);
         cluster.stop().await;

@@ -181,7 +181,7 @@ impl Unread {
 async fn unread_responses(batched: bool) {
     let _lock = undisturbed().await;
     let Scale { scans, reply, memory } = Scale::chosen();
-    let node = SingleNode::start(&format!("unread-answers-mib = {}\n", memory / MIB)).await;
+    let node = SingleNode::start(&format!("response-quota-mib = {}\n", memory / MIB)).await;
     let values = reply as usize / VALUE_BYTES;
     for number in 0..values {
         let value = vec![b'v'; VALUE_BYTES];
@@ -208,7 +208,7 @@ async fn unread_responses(batched: bool) {
     });
     let mut unread = join_all(asking).await;
     let (refused, taken) =
-        ("esker_reads_refused_total{reason=\"answers\"}", "esker_answers_unread_bytes");
+        ("esker_reads_refused_total{reason=\"answers\"}", "esker_responses_unread_bytes");
     eventually("every scan is served", MAX_WAIT, async || {
         let (refused, taken) = (node.metric(refused).await, node.metric(taken).await);
         match refused + taken / reply == scans as u64 {

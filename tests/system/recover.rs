@@ -86,7 +86,7 @@ async fn one_of_three_machines_is_left_and_goes_on_with_every_write_that_it_had(
     fs::remove_dir_all(&nodes[2].data_dir).expect("a folder");
     fs::rename(&old, &nodes[2].data_dir).expect("a folder");
     let (status, log) = nodes[2].spawn(&[]).ended().await;
-    assert!(status.code() == Some(1) && log.contains("was given up as lost"), "{status}: {log}");
+    assert!(status.code() == Some(1) && log.contains("was declared lost"), "{status}: {log}");
     let found = operator.kv().get("after").await.expect("a read");
     assert_eq!(found.as_deref(), Some(&b"the fire"[..]));
 }

@@ -170,7 +170,7 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     let mut cluster = Cluster::start(3).await;
     // The usual settings leave alone what differs by twenty regions, and copy none for two minutes whose leader has
     // moved. That is for clusters with hundreds of regions on a store, and with hours of time.
-    for setting in ["region-tolerance-percent 1", "region-rest-ms 1000"] {
+    for setting in ["region-tolerance-percent 1", "region-cooldown-ms 1000"] {
         cluster.nodes.json(&words(format!("config set {setting}"))).await;
     }
     let mut traffic = Traffic::start(&cluster, REGIONS, keys).await;

@@ -19,17 +19,17 @@ const DIALECT: &str = "
 
 /// Names that a release made public, or that are on the wire. They stay.
 const RELEASED: &str = "
-    absorbed esker_absorbed esker_rests founding_client founding_server Founding FoundingClient FoundingServer
-    give_up_stores Halve hand_over HandOverRequest idle_regions_rest MAX_EPOCH_LEAP
-    NoAnswer PlacementAnswer RESTING_CLAIM_MS resting_count rests retire_store RetireStoreRequest
-    RetireStoreResponse Seat seat stands_by unread_answers_mib
+    absorbed ConnectionRoom esker_absorbed esker_rests founders Founding founding_client founding_server
+    FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest NoAnswer
+    PlacementAnswer resting_count rests retire_store RetireStoreRequest RetireStoreResponse stands_by
+    unread_answers_mib
 ";
 
-/// Every Rust source with its text, except the generated baselines of the released interface.
+/// Every Rust source with its text, except the tests of the released interface.
 fn sources() -> impl Iterator<Item = (PathBuf, String)> {
     let mut paths = files(".", "rs");
     assert!(paths.contains(&PathBuf::from("./src/lib.rs")), "not in the repository's root");
-    paths.retain(|path| !path.to_string_lossy().contains("/api/release_"));
+    paths.retain(|path| !path.to_string_lossy().contains("tests/system/api/"));
     paths.into_iter().map(|path| (path.clone(), read(path)))
 }
 
@@ -70,6 +70,18 @@ fn tokens(mut text: &str) -> Vec<(usize, &str)> {
     found
 }
 
+/// Drops the head of each `#[deprecated]` item, whose name is an old one on purpose.
+fn without_aliases(mut tokens: Vec<(usize, &str)>) -> Vec<(usize, &str)> {
+    let (mut previous, mut is_alias) = ("", false);
+    tokens.retain(|&(_, token)| {
+        is_alias |= (previous, token) == ("[", "deprecated");
+        is_alias &= !matches!(token, ";" | "{");
+        previous = token;
+        !is_alias
+    });
+    tokens
+}
+
 /// The retired word in a name, unless the name must stay.
 fn dialect_word(name: &str) -> Option<&'static str> {
     let (mut snake, mut previous) = (String::from("_"), '_');
@@ -91,7 +103,8 @@ fn no_name_has_a_dialect_word() {
     let (mut problems, mut verdicts) = (Vec::new(), std::collections::HashMap::new());
     for (path, text) in sources() {
         let path = path.display().to_string();
-        for (line, name) in path.split(['/', '.']).map(|part| (1, part)).chain(tokens(&text)) {
+        let file_names = path.split(['/', '.']).map(|part| (1, part));
+        for (line, name) in file_names.chain(without_aliases(tokens(&text))) {
             let verdict = verdicts.entry(name.to_owned()).or_insert_with(|| dialect_word(name));
             problems.extend(verdict.map(|word| format!("{path}:{line}: `{name}` has `{word}`")));
         }
@@ -122,10 +135,11 @@ fn every_module_opens_with_a_comment() {
 }
 
 #[test]
-fn dialect_words_are_found_in_code_and_not_in_comments_or_strings() {
+fn dialect_words_are_found_in_code_and_not_in_comments_strings_or_aliases() {
     let text = "// door\nf(\"a \\\" door\n\", r#\"\" door\"#, '\"');\n\
-                let (BackDoor, UNDER_WAY, heartbeat, NoAnswer);";
-    let mut found = tokens(text);
+                let (BackDoor, UNDER_WAY, heartbeat, NoAnswer);\n\
+                #[deprecated] type Room = Quota; type Hall = Room;";
+    let mut found = without_aliases(tokens(text));
     found.retain(|(_, name)| dialect_word(name).is_some());
-    assert_eq!(found, [(4, "BackDoor"), (4, "UNDER_WAY")]);
+    assert_eq!(found, [(4, "BackDoor"), (4, "UNDER_WAY"), (5, "Room")]);
 }

@@ -1,4 +1,4 @@
-//! The timing of a simulated region's heartbeats. This follows `raftstore/src/peer/reports.rs`: a
+//! The timing of a simulated region's heartbeats. This follows `raftstore/src/peer/heartbeat.rs`: a
 //! region that is used is reported every ten seconds, and news at once. One that nobody uses is
 //! reported once more, and then every five minutes. Most regions of a large cluster are such.
 

@@ -13,7 +13,7 @@ use crate::common::process::MAX_WAIT;
 type Outcome = Result<(), ClientError>;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a6_tidb_20976_a_prewrite_that_is_abandoned_beside_a_conflict_leaves_nothing_unknown()
+async fn tidb_20976_a_prewrite_that_is_abandoned_beside_a_conflict_leaves_nothing_unknown()
 -> Outcome {
     let world = World::start().await;
     let keys = spread("k");
@@ -34,7 +34,7 @@ async fn a6_tidb_20976_a_prewrite_that_is_abandoned_beside_a_conflict_leaves_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn g_tidb_10075_no_update_is_lost() -> Outcome {
+async fn tidb_10075_no_update_is_lost() -> Outcome {
     let world = World::start().await;
     for pessimistic in [false, true] {
         let keys = spread(&pessimistic.to_string());
@@ -60,7 +60,7 @@ async fn g_tidb_10075_no_update_is_lost() -> Outcome {
 
 /// These are the transactions of `esker txn put` and `esker txn delete`.
 #[tokio::test(flavor = "multi_thread")]
-async fn g_tidb_10076_not_even_a_transaction_of_one_call_is_run_again() -> Outcome {
+async fn tidb_10076_not_even_a_transaction_of_one_call_is_run_again() -> Outcome {
     let world = World::start().await;
     let mut holder = world.client.begin_pessimistic().await?;
     holder.put("m/k", "held").await?;
@@ -84,7 +84,7 @@ async fn g_tidb_10076_not_even_a_transaction_of_one_call_is_run_again() -> Outco
 }
 
 #[test]
-fn g_tidb_10077_the_documentation_says_that_nothing_is_run_again() {
+fn tidb_10077_the_documentation_says_that_nothing_is_run_again() {
     let words: Vec<&str> =
         include_str!("../../../docs/transactions.md").split_whitespace().collect();
     assert!(words.join(" ").contains("never runs the writes of a failed transaction again"));

@@ -1,7 +1,7 @@
 //! The hot-key client, whose many reads of few keys make one region hot.
 //!
 //! A region with most of its store's requests is split where they divide. Where they do not, it is left
-//! alone: see `raftstore/src/load.rs`. The hot keys have no values, and come before those of all
+//! alone: see `raftstore/src/split/load.rs`. The hot keys have no values, and come before those of all
 //! other clients, in a region of their own. They are read at the store that leads it, without a way
 //! through the network: what matters is that this store counts them.
 

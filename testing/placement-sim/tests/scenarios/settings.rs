@@ -26,7 +26,7 @@ fn needing(kind: OperatorKind) -> InstantCluster {
         _ => region.build(),
     });
     if kind == Merge {
-        world.set("merge-rest-ms", 0);
+        world.set("merge-cooldown-ms", 0);
     }
     if kind != Leader {
         world.set("leader-schedule-limit", 0);
