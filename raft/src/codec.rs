@@ -1,9 +1,9 @@
 //! The byte forms that the driver stores and the transport carries without looking inside.
 //!
 //! Every form begins with its version. Numbers are LEB128, because most are small. A byte string
-//! has its length before it and is decoded as a slice of the input. Only the entries of an append are
-//! copied, because they outlive it. Decoding never panics, reserves no more memory than the input
-//! could fill, and refuses input with bytes left over.
+//! has its length before it and is decoded as a slice of the input. Only the entries of an append
+//! are copied, because they outlive it. Decoding never panics, reserves no more memory than the
+//! input could fill, and refuses input with bytes left over.
 
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;

@@ -1,4 +1,4 @@
-//! Settings.
+//! Settings of a group: timeouts, size limits and protocol options, validated when a group is made.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub struct Config {
     pub max_entry_bytes: usize,
     /// Bytes of entries in one append, at least one entry.
     pub max_append_bytes: usize,
-    /// Appends to one follower that have not been answered.
+    /// Appends to one follower that have not been acknowledged.
     pub max_inflight_messages: usize,
     /// Bytes of entries in these appends.
     pub max_inflight_bytes: usize,

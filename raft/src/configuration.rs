@@ -28,8 +28,8 @@ pub struct Configuration {
     pub learners: PeerSet,
     /// Voters of the old configuration that become learners when it is left.
     pub learners_next: PeerSet,
-    /// Which of the voters, old and new, are witnesses: they vote, and lead only to
-    /// hand over.
+    /// Which of the voters, old and new, are witnesses: they vote, and lead only to transfer
+    /// leadership.
     pub witnesses: PeerSet,
     /// Whether the leader ends the joint configuration by itself.
     pub auto_leave: bool,

@@ -1,4 +1,4 @@
-//! Entries that are shared instead of copied.
+//! Shared batches of log entries, and the entry cache.
 //!
 //! An entry is made once and then needed many times: in the cache, by the disk, in the message to
 //! each follower, by the state machine. The entries that are appended between two Readies become

@@ -3,8 +3,9 @@
 //! Inputs are methods that return at once. Their effects are collected and come out of
 //! [`Group::ready`]. The modules: `step` sorts messages by term, `election` campaigns and votes,
 //! `follower` handles a leader's messages, and `leader` replicates and commits. `membership`
-//! changes the members, `transfer` hands leadership over, `reads` serves ReadIndex, `quiesce` lets an
-//! idle group send nothing, `timing` owns the deadlines, and `output` makes the Ready.
+//! changes the members, `transfer` moves leadership, `reads` serves ReadIndex, `quiesce` lets an
+//! idle group send nothing, `timing` owns the deadlines, `output` makes the Ready, and `invariants`
+//! checks the state.
 
 mod election;
 mod follower;
@@ -87,13 +88,13 @@ pub struct Group<R> {
     role: Role,
     /// The time of the latest input.
     now: Time,
-    /// Until then this peer has promised a live leader to elect no other. That leader's lease rests
-    /// on the promise. The field is not part of the role, so that no change of role forgets the
-    /// promise.
+    /// Until then this peer has promised a live leader to elect no other. That leader's lease
+    /// relies on the promise. The field is not part of the role, so that no change of role forgets
+    /// the promise.
     in_lease_until: Time,
-    /// Without one, this group never rests.
+    /// Without one, this group never quiesces.
     liveness: Option<SharedLiveness>,
-    /// What binds this peer to a leader at rest.
+    /// The leader that this peer supports, so that it may be quiescent.
     supported: Option<Box<SupportedLeader>>,
     random: Random,
     /// How often this peer has asked for pre-votes since it heard a leader.
@@ -111,7 +112,7 @@ pub struct Group<R> {
     reported_role: RoleChange,
     /// Whether something was written or applied since memory was last freed.
     busy: bool,
-    /// The driver has no room for more committed entries.
+    /// The driver applies backpressure: it takes no more committed entries.
     holds_committed: bool,
 }
 
@@ -198,7 +199,7 @@ impl<R: LogReader> Group<R> {
         let log = Log::new(reader, compacted, last, commit, applied, config.max_entry_cache_bytes)?;
         let seed = config.seed ^ peer.0.rotate_left(32) ^ now.0.rotate_left(17);
         let mut random = Random::new(seed);
-        // A reply that was under way when this peer stopped must not be taken for the reply to a
+        // A reply that was in flight when this peer stopped must not be taken for the reply to a
         // batch that it asks for now.
         let next_batch = random.next() >> 1;
         let HardState { term, vote, .. } = hard_state;
@@ -234,9 +235,9 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Sets how willing this peer is to lead. With zero, the default, or more, it campaigns as
-    /// usual. Below zero it waits that many election timeouts longer, up to [`MAX_PRIORITY_DELAY_TIMEOUTS`],
-    /// so that others go first. Without [`Config::pre_vote`] an impatient peer that cannot win may
-    /// keep raising the term of one that could.
+    /// usual. Below zero it waits that many election timeouts longer, up to
+    /// [`MAX_PRIORITY_DELAY_TIMEOUTS`], so that others go first. Without [`Config::pre_vote`] a
+    /// peer with a shorter timeout that cannot win may keep raising the term of one that could.
     ///
     /// [`MAX_PRIORITY_DELAY_TIMEOUTS`]: crate::MAX_PRIORITY_WAIT
     pub fn set_priority(&mut self, priority: i32) {
@@ -282,8 +283,8 @@ impl<R: LogReader> Group<R> {
         self.log.is_applying()
     }
 
-    /// Whether Readies are to carry no committed entries, because the driver has no room for them.
-    /// They come when it has.
+    /// Whether Readies are to carry no committed entries, as backpressure from the driver. They
+    /// come when the hold ends.
     pub fn hold_committed(&mut self, hold: bool) {
         self.holds_committed = hold;
     }

@@ -15,15 +15,14 @@
 //! **Terms and leaders** (Raft §5.1, §5.2). Time is divided into numbered *terms*. Each term has at
 //! most one *leader*, because a peer gives one vote in a term and a leader needs the votes of a
 //! majority. Every message carries its sender's term. A peer that sees a newer term has been out of
-//! touch, and moves to that term. A peer that hears of no leader for one to one and a half *election
-//! timeouts* campaigns. The exact time is random, so that peers rarely campaign together and split
-//! the vote.
-//! Three refinements keep elections from doing harm. Before a peer raises the term, it asks in a
-//! *pre-vote* whether it could win (dissertation §9.6), so a peer that could not win disturbs
-//! nobody. A follower that hears its leader is *loyal*: for one election timeout it elects nobody
-//! else, and it ignores even the term of a peer that asks for a vote (§4.2.3). And a leader that
-//! hears no majority for an election timeout steps down (§6.2). See [`Group::tick`],
-//! [`Group::campaign`].
+//! touch, and moves to that term. A peer that hears of no leader for one to one and a half
+//! *election timeouts* campaigns. The exact time is random, so that peers rarely campaign together
+//! and split the vote. Three refinements keep elections from doing harm. Before a peer raises the
+//! term, it asks in a *pre-vote* whether it could win (dissertation §9.6), so a peer that could not
+//! win disturbs nobody. A follower that hears its leader is *in lease* (leader stickiness): for one
+//! election timeout it elects nobody else, and it ignores even the term of a peer that asks for a
+//! vote (§4.2.3). And a leader that hears no majority for an election timeout steps down (§6.2).
+//! See [`Group::tick`], [`Group::campaign`].
 //!
 //! **Replication** (Raft §5.3). Only the leader appends. It sends its entries with the index and
 //! term of the entry before them, and a follower takes them only if it has that very entry. By
@@ -49,21 +48,21 @@
 //! **Reads** (dissertation §6.4). A read needs no entry. It waits for the commit index of a leader
 //! that a majority has confirmed *since* the read began ([`Group::read_index`]). A read needs no
 //! message while the leader holds a *lease*: a majority that has replied to messages sent at time T
-//! is loyal until one election timeout after T. The speeds of the clocks may differ by a stated
+//! is in lease until one election timeout after T. The speeds of the clocks may differ by a stated
 //! bound ([`Group::lease_until`]).
 //!
-//! **Rest.** A group with nothing to do sends nothing, if the driver's nodes tell each other that they
-//! are alive ([`Group::enable_quiescence`]). Its leader keeps its lease.
+//! **Quiescence.** An idle group sends nothing, if the driver's nodes exchange liveness heartbeats
+//! ([`Group::enable_quiescence`]). Its leader keeps its lease.
 //!
 //! **Durability.** A vote, an acknowledgement and a candidacy are promises, and are sent only when
 //! what they promise is on disk. Replication waits for no disk: a leader sends entries while it
 //! writes them. The leader counts itself among the peers that hold the entries only when its own
-//! write has ended. Many writes may be under way.
+//! write has ended. Many writes may be in flight.
 //!
 //! # What flows in, what flows out
 //!
 //! A [`Group`] is one peer's part in that protocol. A *driver* feeds it messages ([`Group::step`]),
-//! the time ([`Group::tick`]), proposals, reads, and notices that something was written
+//! the time ([`Group::tick`]), proposals, reads, and reports that something was written
 //! ([`Group::persisted`]) or applied ([`Group::applied`]). The driver collects one [`Ready`] after
 //! another. Each is a list of things to write, send and apply. The driver is free in how it carries
 //! them out, as long as it keeps the order that [`Ready`] states. Many Readies may be on their way
@@ -96,9 +95,9 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let me = Identity { group: GroupId(1), peer: PeerId(1) };
-//! let founded = Restored { configuration: Configuration::of_voters([me.peer]), ..Restored::default() };
+//! let restored = Restored { configuration: Configuration::of_voters([me.peer]), ..Restored::default() };
 //! let mut now = Time(0);
-//! let mut group = Group::create(me, Arc::new(Config::default()), NoLog, founded, now)?;
+//! let mut group = Group::create(me, Arc::new(Config::default()), NoLog, restored, now)?;
 //! let (mut log, mut machine) = (Vec::new(), Vec::new());
 //!
 //! let mut work = |group: &mut Group<NoLog>, now| {
@@ -145,20 +144,20 @@
 //!
 //! The driver owns the bytes of snapshots, the meaning of commands, and retries of proposals and
 //! reads. It provides the clock, which must not go back. For leases, the clock's speed must keep to
-//! [`Config::max_clock_drift`]; a clock that stands still while a machine sleeps does not. The
-//! driver replies for peers that were removed and are gone, as long as others may count on their
-//! votes. And it needs a disk that keeps what it has synced. A peer on a disk that does not is
-//! detected where that is possible ([`StepError::LostEntries`]). But no protocol of this kind
-//! survives amnesia: such a peer must be replaced under a new [`PeerId`], which is why ids are
-//! never used twice.
+//! [`Config::max_clock_drift`]; a clock that stops while a machine sleeps does not. The driver
+//! replies for peers that were removed and are gone, as long as others may count on their votes.
+//! And it needs a disk that keeps what it has synced. A peer on a disk that does not is detected
+//! where that is possible ([`StepError::LostEntries`]). But no protocol of this kind survives
+//! amnesia: such a peer must be replaced under a new [`PeerId`], which is why ids are never used
+//! twice.
 //!
 //! # The modules
 //!
 //! `group` is the state machine, with a file for each part of the protocol. `log` is the log as the
 //! core sees it. `progress` holds what a leader knows of one follower. `configuration` and `quorum`
-//! hold the members and the majorities that decide. `liveness` is how groups at rest learn that the
-//! others are alive. `read` has the queues of ReadIndex, and `codec`
-//! the byte forms. `bug!` marks a deliberate bug, which only tests can plant: see `esker_mutants`.
+//! hold the members and the majorities that decide. `liveness` tells quiescent groups which nodes
+//! are alive. `read` has the queues of ReadIndex, and `codec` the byte forms. [`mix`] scatters
+//! integers. `bug!` marks a deliberate bug, which only tests can plant: see `esker_mutants`.
 
 mod codec;
 mod config;

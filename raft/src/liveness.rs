@@ -1,8 +1,9 @@
-//! What the nodes of a group's peers say to each other, for all their groups at once.
+//! Store liveness: heartbeats between nodes, on behalf of all their groups at once.
 //!
-//! A group with nothing to do rests: its leader sends nothing, and its followers expect nothing. What
-//! its heartbeats would say is said once for each pair of nodes. See
-//! `docs/design/quiescence.md`.
+//! The leader of a quiescent group sends nothing, and its followers expect nothing. Each pair of
+//! nodes exchanges one liveness heartbeat instead. [`SupportTracker`] takes those heartbeats and
+//! their replies, and yields the *support* that this node has granted and received. A support epoch
+//! is never used twice, and withdrawn support never returns. See `docs/design/quiescence.md`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -13,44 +14,45 @@ use esker_mutants::bug;
 
 use crate::types::Time;
 
-/// How long a node that does not answer is still sent beats, from when a driver last asked about it. Its
-/// answer tells the groups that are led here that it is back.
+/// How long a silent node is still sent heartbeats after a driver last asked about it. Its reply
+/// tells the groups that are led here that it is back.
 const SILENT_NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
-/// The number under which a node keeps a promise to another: that none of its peers that are bound to
-/// a leader on the other elects anybody else for one election timeout after each beat. The number
-/// stays the same for as long as the promise was never broken, and none is used twice.
+/// One node's support for another: for one election timeout after each liveness heartbeat, none of
+/// its peers that support a leader on the other node elects anybody else. The epoch stays the same
+/// until the support is withdrawn, and none is used twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Support {
-    /// The other node: the one that promised to a leader, the one that was promised to a follower.
+    /// The other node: for a leader the one that grants the support, for a follower the one that
+    /// receives it.
     pub node: u64,
-    /// What it is called.
+    /// The support epoch.
     pub epoch: u64,
 }
 
-/// What became of a promise that this node gave.
+/// The status of support that this node granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SupportStatus {
-    /// It binds. The last beat came at this time, less than an election timeout ago.
+    /// It holds. The last heartbeat came at this time, less than an election timeout ago.
     Active(Time),
-    /// It binds nobody any more. The last beat that counted came at this time.
+    /// It holds no longer. The last heartbeat that counted came at this time.
     Withdrawn(Time),
 }
 
-/// How a group learns of the beats between nodes. The driver calls [`Group::tick`](crate::Group::tick)
-/// for each group that has a [`Support`] of or to a node when that node falls silent, or breaks its
-/// promise.
+/// A group's view of store liveness. When a node falls silent or withdraws its support, the driver
+/// calls [`Group::tick`](crate::Group::tick) for each group that has [`Support`] from or for that
+/// node.
 pub trait Liveness: Debug + Send + Sync {
-    /// This node, as others call it in their promises.
+    /// This node's id, as other nodes name it in [`Support`].
     fn node(&self) -> u64;
-    /// The number of the promise that this node gives to another. `None` if it has heard no beat of it
+    /// The epoch of this node's support for another. `None` if no heartbeat has come from that node
     /// for an election timeout.
     fn support_for(&self, node: u64, now: Time) -> Option<u64>;
-    /// What became of a promise that this node gave. One that is older than an election timeout at `now`
-    /// is broken by this call, if not before.
+    /// The status of support that this node granted. If its last heartbeat is an election timeout
+    /// old at `now`, this call withdraws it.
     fn support_status(&self, granted: Support, now: Time) -> SupportStatus;
-    /// When the newest beat was sent that was answered under this very promise. `None` if there is none,
-    /// or if the newest answer has another number.
+    /// The send time of the newest heartbeat that was acknowledged in this very epoch. `None` if
+    /// there is none, or if the newest reply has another epoch.
     fn last_acked(&self, received: Support) -> Option<Time>;
 }
 
@@ -75,46 +77,47 @@ impl<T: Liveness> Liveness for Arc<T> {
     }
 }
 
-/// What one node has promised to others, and they to it. A state machine like [`Group`](crate::Group): the
-/// driver carries the beats, and asks for news.
+/// The support that one node has granted to others, and received from them. A state machine like
+/// [`Group`](crate::Group): the driver carries the heartbeats, and polls for changes.
 ///
-/// A node sends beats to the nodes that want them, and each answers with the number of its promise:
+/// A node sends heartbeats to the nodes that want them, and each replies with its support epoch:
 ///
 /// ```
 /// use std::time::Duration;
-/// use esker_raft::{Kept, Promise, Promises, Time};
+/// use esker_raft::{Support, SupportStatus, SupportTracker, Time};
 ///
 /// let timeout = Duration::from_secs(1);
-/// let (mut one, mut two) = (Promises::new(1, timeout), Promises::new(1, timeout));
-/// one.want(2, Time(0));
-/// assert_eq!(one.wanted().collect::<Vec<_>>(), [2]);
+/// let (mut one, mut two) = (SupportTracker::new(1, timeout), SupportTracker::new(1, timeout));
+/// one.add_recipient(2, Time(0));
+/// assert_eq!(one.recipients().collect::<Vec<_>>(), [2]);
 ///
-/// // A beat that the first sends at 5 reaches the second at 10. The answer is back at 15.
-/// let number = two.hear(1, one.start(), Time(10)).expect("a promise");
-/// one.answer(2, one.start(), Time(5), number, Time(15));
-/// assert_eq!(one.answered(Promise { node: 2, number }), Some(Time(5)));
-/// assert_eq!(two.kept(Promise { node: 1, number }, Time(20)), Kept::Since(Time(10)));
+/// // A heartbeat that the first sends at 5 reaches the second at 10. The reply is back at 15.
+/// let epoch = two.on_heartbeat(1, one.start(), Time(10)).expect("it grants support");
+/// one.on_heartbeat_reply(2, one.start(), Time(5), epoch, Time(15));
+/// assert_eq!(one.last_acked(Support { node: 2, epoch }), Some(Time(5)));
+/// let status = two.support_status(Support { node: 1, epoch }, Time(20));
+/// assert_eq!(status, SupportStatus::Active(Time(10)));
 /// ```
 #[derive(Debug)]
 pub struct SupportTracker {
     start: u64,
     timeout: Duration,
     remotes: BTreeMap<u64, Remote>,
-    /// Promises that were given since the start.
+    /// How many epochs have begun since the start.
     granted: u64,
 }
 
 #[derive(Debug, Default)]
 struct Remote {
-    /// What this node promises it.
+    /// This node's support for it.
     granted: Option<Granted>,
-    /// When the last beat came under a promise that is broken.
+    /// When the last heartbeat came in an epoch that has ended.
     heard_until: Time,
-    /// Followers here wait for its beats.
+    /// Followers here wait for its heartbeats.
     is_missed: bool,
-    /// What it promises this node. `None` while it wants no beats.
+    /// Its support for this node. `None` while it wants no heartbeats.
     received: Option<Received>,
-    /// A promise of or to it was broken, or it is back, and the groups do not know.
+    /// Support from or for it was withdrawn, or it is back, and the groups do not know.
     has_changed: bool,
 }
 
@@ -127,9 +130,9 @@ struct Granted {
 
 #[derive(Debug)]
 struct Received {
-    /// Zero before the first answer.
-    epoch: u64,
-    /// When the newest beat was sent that was answered, and when the answer came.
+    /// `None` before the first reply.
+    epoch: Option<u64>,
+    /// When the newest acknowledged heartbeat was sent, and when its reply came.
     sent: Time,
     acked_at: Time,
     /// When a driver last asked whether it is silent.
@@ -138,39 +141,47 @@ struct Received {
 }
 
 impl Received {
-    /// Of a node that is to be sent beats from now on.
+    /// Of a node that is to be sent heartbeats from now on.
     fn new(now: Time) -> Received {
-        Received { epoch: 0, sent: Time(0), acked_at: now, checked_at: Time(0), is_silent: false }
+        Received {
+            epoch: None,
+            sent: Time(0),
+            acked_at: now,
+            checked_at: Time(0),
+            is_silent: false,
+        }
     }
 }
 
-/// What a driver has to do about the other nodes.
+/// Changes in the liveness of other nodes, on which the driver acts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LivenessChanges {
-    /// A promise of or to them was broken, or they are back. Groups at rest with them are to get a tick.
+    /// Support from or for them was withdrawn, or they are back. Groups that are quiescent with
+    /// them need a tick.
     pub changed: Vec<u64>,
-    /// They are to be asked for beats.
+    /// They are to be asked for heartbeats.
     pub missed: Vec<u64>,
 }
 
 impl SupportTracker {
-    /// For a node that starts now. `start` is higher than for every earlier start of the node. `timeout` is
-    /// the election timeout of all groups.
+    /// For a node that starts now. `start` is higher than for every earlier start of the node.
+    /// `timeout` is the election timeout of all groups.
     #[must_use]
     pub fn new(start: u64, timeout: Duration) -> Self {
         SupportTracker { start, timeout, remotes: BTreeMap::new(), granted: 0 }
     }
 
-    /// The number of this start, which this node's beats name.
+    /// The number of this start, which this node's heartbeats name.
     #[must_use]
     pub fn start(&self) -> u64 {
         self.start
     }
 
-    /// A beat of another node came, from this start of it. Returns the number of the promise to answer with;
-    /// `None` if a later start was heard before. `now` was read when the beat was here.
+    /// Handles a heartbeat from this start of another node. Returns the support epoch to reply
+    /// with; `None` if a later start was heard before. `now` must be read after the heartbeat
+    /// arrived.
     pub fn on_heartbeat(&mut self, node: u64, start: u64, now: Time) -> Option<u64> {
-        /// Promises of one start that have numbers of their own: one a second for a century.
+        /// Distinct epochs of one start: one a second for a century.
         const EPOCHS_PER_START: u64 = 1 << 32;
         let remote = self.remotes.entry(node).or_default();
         if let Some(granted) = &mut remote.granted {
@@ -194,7 +205,7 @@ impl SupportTracker {
         Some(epoch)
     }
 
-    /// Another node has answered the beat that this start of this node sent at `sent`.
+    /// Handles the reply to the heartbeat that this start of this node sent at `sent`.
     pub fn on_heartbeat_reply(&mut self, node: u64, start: u64, sent: Time, epoch: u64, now: Time) {
         let Some(remote) = self.remotes.get_mut(&node) else { return };
         if let Some(received) = &mut remote.received
@@ -203,23 +214,25 @@ impl SupportTracker {
             && sent <= now
         {
             remote.has_changed |=
-                received.is_silent || received.epoch != epoch && received.epoch != 0;
+                received.is_silent || received.epoch.is_some_and(|old| old != epoch);
+            let epoch = Some(epoch);
             *received = Received { epoch, sent, acked_at: now, is_silent: false, ..*received };
         }
     }
 
-    /// Another node wants beats: leaders here would rest with followers there.
+    /// Another node wants heartbeats: leaders here would quiesce with followers there.
     pub fn add_recipient(&mut self, node: u64, now: Time) {
         self.remotes.entry(node).or_default().received.get_or_insert(Received::new(now));
     }
 
-    /// The nodes to send beats to.
+    /// The nodes to send heartbeats to.
     pub fn recipients(&self) -> impl Iterator<Item = u64> + '_ {
         self.remotes.iter().filter(|(_, remote)| remote.received.is_some()).map(|(node, _)| *node)
     }
 
-    /// Whether another node does not answer beats any more, as of the last call of [`SupportTracker::take_changes`]. From
-    /// now on it is sent some, although it has not asked: it may have been lost before this node started.
+    /// Starts to monitor a node, and returns whether it was silent at the last call of
+    /// [`SupportTracker::take_changes`]. From now on it is sent heartbeats, although it has not
+    /// asked: it may have been lost before this node started.
     pub fn check_silence(&mut self, node: u64, now: Time) -> bool {
         let received = &mut self.remotes.entry(node).or_default().received;
         let received = received.get_or_insert(Received::new(now));
@@ -227,7 +240,7 @@ impl SupportTracker {
         received.is_silent
     }
 
-    /// The same for a node that is sent beats already. Nothing is known of any other.
+    /// Whether a node that is sent heartbeats already is silent. Nothing is known of any other.
     #[must_use]
     pub fn has_fallen_silent(&self, node: u64) -> bool {
         self.remotes
@@ -236,7 +249,7 @@ impl SupportTracker {
             .is_some_and(|received| received.is_silent)
     }
 
-    /// What has changed since the last call. To be asked about as often as beats are sent.
+    /// Takes the changes since the last call. To be called about as often as heartbeats are sent.
     pub fn take_changes(&mut self, now: Time) -> LivenessChanges {
         let mut changes = LivenessChanges::default();
         let timeout = self.timeout;
@@ -265,7 +278,7 @@ impl SupportTracker {
         changes
     }
 
-    /// When [`SupportTracker::take_changes`] will have some if no node says anything until then.
+    /// When [`SupportTracker::take_changes`] will have some if no message comes until then.
     #[must_use]
     pub fn next_change(&self) -> Option<Time> {
         if self.remotes.values().any(|remote| remote.has_changed) {
@@ -313,7 +326,7 @@ impl SupportTracker {
         if bug!(RenewLeaseAcrossSupportEpochs) {
             return Some(held.sent);
         }
-        (held.epoch == received.epoch).then_some(held.sent)
+        (held.epoch == Some(received.epoch)).then_some(held.sent)
     }
 }
 
@@ -371,7 +384,7 @@ mod tests {
     #[test]
     fn a_node_that_was_lost_before_this_one_started_is_found_silent() {
         let mut node = SupportTracker::new(1, TIMEOUT);
-        assert!(!node.check_silence(9, second(0)), "it may answer yet");
+        assert!(!node.check_silence(9, second(0)), "it may reply yet");
         assert_eq!(node.recipients().collect::<Vec<_>>(), [9]);
         assert_eq!(node.take_changes(second(1)).changed, [9]);
         for now in [3_000, 6_000, 9_000].map(second) {

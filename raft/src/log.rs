@@ -2,13 +2,13 @@
 //! [`LogReader`], and the index that each stage of processing has reached.
 //!
 //! ```text
-//!  compacted      applied  emitted   commit  persisted  handed   last
+//!  compacted      applied  emitted   commit  persisted submitted last
 //!  ────┤·······──────┤────────┤─────────┤────────┤─────────┤───────┤
 //!   gone    reader      with the driver    …        being written
 //! ```
 //!
 //! Promises: A committed entry is never replaced. An entry is emitted for application once, and
-//! only when it is committed and durable on this peer. A notice that entries became durable never
+//! only when it is committed and durable on this peer. A report that entries became durable never
 //! counts for entries that replaced them. Once a peer runs, only entries for a follower that lags,
 //! or for a state machine that does, are read back: the terms of all entries are known.
 
@@ -35,9 +35,9 @@ pub trait LogReader {
     /// The entries in `[low, high)`: at least one, and no more than fit in `max_bytes` beyond the
     /// first.
     ///
-    /// A driver that must not wait for its disk returns [`LogReadError::Pending`] and begins to read.
-    /// When the entries are there, it calls [`crate::Group::fetched`], and is asked for them again
-    /// if they are still needed.
+    /// A driver that must not wait for its disk returns [`LogReadError::Pending`] and begins to
+    /// read. When the entries are there, it calls [`crate::Group::fetched`], and is asked for them
+    /// again if they are still needed.
     ///
     /// # Errors
     /// [`LogReadError::Compacted`] if `low` is gone, [`LogReadError::Failed`] if it cannot be read.
@@ -106,8 +106,8 @@ pub(crate) struct Log<R> {
     submitted: LogIndex,
     /// The last index that is known to be durable.
     persisted: LogIndex,
-    /// Nobody is sent the entries up to here from memory, as far as is known. Only a leader knows of
-    /// anybody.
+    /// Nobody is sent the entries up to here from memory, as far as is known. Only a leader knows
+    /// of anybody.
     replicated: LogIndex,
     /// Writes that have not been reported as finished.
     writes: VecDeque<Write>,
@@ -256,9 +256,10 @@ impl<R: LogReader> Log<R> {
                 end = first.prev();
             }
         }
-        match end > self.compacted.0 && self.compacted.1 <= term {
-            true => (end, self.compacted.1),
-            false => self.compacted,
+        if end > self.compacted.0 && self.compacted.1 <= term {
+            (end, self.compacted.1)
+        } else {
+            self.compacted
         }
     }
 
@@ -375,7 +376,7 @@ impl<R: LogReader> Log<R> {
             return;
         }
         self.persisted = self.persisted.min(end);
-        // Writes under way will end with the old entries on disk. Their end must not be taken for a
+        // Writes in flight will end with the old entries on disk. Their end must not be taken for a
         // proof that the new entries are there.
         for write in &mut self.writes {
             write.last = write.last.min(end);
@@ -505,7 +506,7 @@ impl<R: LogReader> Log<R> {
         self.writes.clear();
     }
 
-    /// The followers that come along have all entries up to here.
+    /// Records that the live followers have all entries up to here.
     pub fn set_replicated(&mut self, index: LogIndex) {
         self.replicated = index;
         self.evict();
@@ -515,8 +516,8 @@ impl<R: LogReader> Log<R> {
     /// that lag behind the cache.
     fn evict(&mut self) {
         let done = self.persisted.min(self.applied);
-        // At once: memory that is used again soon is still in the processor's cache, and there may be
-        // thousands of groups.
+        // At once: memory that is used again soon is still in the processor's cache, and there may
+        // be thousands of groups.
         while self.cache.drop_first(done.min(self.replicated)) {}
         while self.cache.bytes() > self.max_cache_bytes && self.cache.drop_first(done) {}
         // If applying is slow, entries are dropped that can be read back from the disk.

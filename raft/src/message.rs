@@ -75,7 +75,7 @@ pub enum MessageBody {
         /// The term of the entry there.
         last_term: Term,
         /// Whether the leader itself asked for this election ([`MessageBody::TimeoutNow`]). Then
-        /// loyalty to that leader is no reason to refuse.
+        /// being in that leader's lease is no reason to refuse.
         transfer: bool,
         /// What the candidate knows to be committed.
         commit: CommitPoint,
@@ -125,7 +125,7 @@ pub enum MessageBody {
         /// The heartbeat's stamp.
         stamp: Stamp,
     },
-    /// The sender still leads, and will rest if the receiver does: see
+    /// The sender still leads, and will quiesce if the receiver does: see
     /// `docs/design/quiescence.md`. Only for a follower that has the leader's whole log.
     Quiesce {
         /// The end of the log, which is committed.
@@ -137,14 +137,14 @@ pub enum MessageBody {
         /// Echoed in the reply.
         stamp: Stamp,
     },
-    /// The sender still follows, and rests from now on. One that does not rest replies as to a
-    /// heartbeat.
+    /// The sender still follows, and is quiescent from now on. One that does not quiesce replies as
+    /// to a heartbeat.
     QuiesceReply {
         /// The follower's node.
         node: u64,
-        /// The number of the promise that this node gives the leader's.
+        /// The epoch of this node's support for the leader's node.
         epoch: u64,
-        /// The question's stamp.
+        /// The request's stamp.
         stamp: Stamp,
     },
     /// The state at an index, for a follower that needs entries which the leader no longer has
@@ -156,7 +156,8 @@ pub enum MessageBody {
         /// The driver's own description of the data.
         data: Bytes,
     },
-    /// Orders the receiver to campaign at once, because the leader hands over (dissertation §3.10).
+    /// Tells the receiver to campaign at once, because the leader transfers leadership to it
+    /// (dissertation §3.10).
     TimeoutNow,
     /// A follower asks for the index that it must have applied before it may read.
     ReadIndex {

@@ -1,4 +1,5 @@
-//! What a leader knows about one other peer's log, and how much it may send.
+//! Replication progress: a leader's record of one peer's log, and flow control. Replies flow in,
+//! and the record says what may be sent next. The match index never falls.
 //!
 //! A peer is *probed* with one append at a time until its log is found to agree somewhere. Then
 //! appends are *replicated* in a pipeline, without waiting for replies, up to a number of messages
@@ -44,7 +45,7 @@ enum State {
     Snapshot { delivered: bool },
 }
 
-/// Appends that have not been answered: their last indexes and sizes.
+/// Appends that have not been acknowledged: their last indexes and sizes.
 #[derive(Clone, Debug, Default)]
 struct Inflight {
     messages: VecDeque<(LogIndex, usize)>,
@@ -78,7 +79,8 @@ pub(crate) struct Tracker {
     acked_round: u64,
     /// An append without entries is due. The reply would reveal that earlier appends were lost.
     ping: bool,
-    /// The peer gets no entries for now: see [`Group::pause_replication`](crate::Group::pause_replication).
+    /// The peer gets no entries for now: see
+    /// [`Group::pause_replication`](crate::Group::pause_replication).
     paused: bool,
 }
 
@@ -111,7 +113,7 @@ impl Tracker {
         self.last_ack
     }
 
-    /// The peer is known to have been silent since then, unless it has answered in this term.
+    /// The peer is known to have been silent since then, unless it has replied in this term.
     pub fn mark_silent_since(&mut self, since: Time) {
         if self.acked_sent == Time(0) && self.match_index == LogIndex(0) {
             self.last_ack = self.last_ack.min(since);
@@ -149,7 +151,8 @@ impl Tracker {
         }
     }
 
-    /// The peer rests with its leader, and its node has answered a beat that was sent at this time.
+    /// The peer supports its quiescent leader, and its node has acknowledged a liveness heartbeat
+    /// that was sent at this time.
     pub fn on_liveness_ack(&mut self, sent: Time) {
         self.last_ack = self.last_ack.max(sent);
         self.acked_sent = self.acked_sent.max(sent);

@@ -1,5 +1,5 @@
-//! What a majority agrees on. While a configuration is joint, that is a majority of each of two
-//! sets of voters.
+//! Quorum arithmetic: the value that a majority has reached, and the tally of votes. While a
+//! configuration is joint, each of two sets of voters needs a majority.
 
 use esker_mutants::bug;
 

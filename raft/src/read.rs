@@ -1,12 +1,11 @@
 //! ReadIndex: reads that are linearizable without a clock and without an entry
 //! (dissertation §6.4).
 //!
-//! A leader notes its commit index and asks every follower once whether it
-//! still follows. When a quorum has confirmed that, the index is as fresh as
-//! the read. All reads that wait share a round. A read that comes while a round
-//! is under way waits for the next round, because replies of the current round
-//! may be older than the read. Followers pass their reads on to the leader,
-//! also in batches.
+//! A leader notes its commit index and asks every follower once whether it still follows. When a
+//! quorum has confirmed that, the index is as fresh as the read. All reads that wait share a round.
+//! A read that comes while a round is in flight waits for the next round, because replies of the
+//! current round may be older than the read. Followers pass their reads on to the leader, also in
+//! batches.
 
 use std::collections::VecDeque;
 
@@ -17,7 +16,7 @@ use crate::types::{LogIndex, PeerId, Time};
 /// Reads that may wait for one group.
 pub const MAX_PENDING_READS: usize = 1 << 16;
 
-/// Rounds that may be under way at once.
+/// Rounds that may be in flight at once.
 pub const MAX_READ_ROUNDS: usize = 8;
 
 /// Why a read was refused at once.
@@ -162,7 +161,7 @@ impl ForwardedReads {
         reads.batches.push_back(Batch { number, expires, ids });
     }
 
-    /// The ids in batch `number`; empty if the batch was answered before.
+    /// The ids in batch `number`; empty if the batch had its reply before.
     pub fn take_batch(&mut self, number: u64) -> Vec<u64> {
         let Some(reads) = &mut self.0 else { return Vec::new() };
         let Some(at) = reads.batches.iter().position(|batch| batch.number == number) else {
@@ -189,7 +188,7 @@ impl ForwardedReads {
         ids
     }
 
-    /// All ids, when there is no longer a leader that could answer.
+    /// All ids, when there is no longer a leader that could reply.
     pub fn into_ids(self) -> impl Iterator<Item = u64> {
         let all = self.0.map(|reads| *reads).unwrap_or_default();
         all.batches.into_iter().flat_map(|batch| batch.ids).chain(all.waiting)

@@ -1,4 +1,4 @@
-//! The work that the core wants done, which is the only output of a [`crate::Group`].
+//! The [`Ready`]: what to write, send and apply, which is the only output of a [`crate::Group`].
 
 use bytes::Bytes;
 
@@ -35,9 +35,9 @@ pub struct RoleChange {
     pub leader: Option<PeerId>,
 }
 
-/// The work to do. First take note of `role`: a leader that is no longer one, or that hands over,
-/// must serve no lease read once its messages are out. Then do everything else; `messages` need not
-/// wait for the write.
+/// The work to do. First take note of `role`: a leader that is no longer one, or that transfers
+/// leadership, must serve no lease read once its messages are out. Then do everything else;
+/// `messages` need not wait for the write.
 ///
 /// Readies are written in their order, and each atomically: after a crash, no Ready may be there in
 /// part, or without those before it.

@@ -1,5 +1,5 @@
-//! Campaigns and votes (Raft §5.2, §5.4.1), the vote before the vote
-//! (dissertation §9.6), and loyalty to a live leader.
+//! Elections: campaigns and votes (Raft §5.2, §5.4.1), pre-votes (dissertation §9.6), and leader
+//! stickiness (§4.2.3). A peer gives one vote in a term, and sends it only when it is durable.
 
 use std::time::Duration;
 
@@ -46,10 +46,10 @@ impl<R: LogReader> Group<R> {
         self.configuration.is_voter(self.me.peer)
     }
 
-    /// Whether this peer votes and stores no data. A witness leads only to hand over. It must be
-    /// able to lead, because an entry that a lost leader and a witness committed together may be in
-    /// no other log. Then the witness refuses its vote to all others, and without it no other peer
-    /// could ever be elected.
+    /// Whether this peer votes and stores no data. A witness leads only to transfer leadership. It
+    /// must be able to lead, because an entry that a lost leader and a witness committed together
+    /// may be in no other log. Then the witness refuses its vote to all others, and without it no
+    /// other peer could ever be elected.
     pub(super) fn is_witness(&self) -> bool {
         self.configuration.is_witness(self.me.peer)
     }
@@ -101,9 +101,9 @@ impl<R: LogReader> Group<R> {
     fn become_candidate(&mut self, pre: bool, votes: Vec<(PeerId, bool)>) {
         let deadline = match (pre, self.is_witness()) {
             (true, false) => self.pre_vote_retry_deadline(),
-            // Peers with a higher priority had their chance to go first, so a candidate waits the usual
-            // time before its next attempt. Otherwise an impatient peer that cannot win could keep
-            // ahead of a patient one.
+            // Peers with a higher priority had their chance to go first, so a candidate waits the
+            // usual time before its next attempt. Otherwise a peer with a short timeout that cannot
+            // win could keep ahead of one with a long timeout.
             (false, false) => self.deadline_after(0),
             (_, true) => self.deadline_after(WITNESS_DELAY_TIMEOUTS),
         };
@@ -154,8 +154,8 @@ impl<R: LogReader> Group<R> {
             && granted
             && follower.deadline < self.now
         {
-            // A peer that rested may learn only by this request that its leader is lost. Its own campaign would
-            // come too late to win, and cost messages and a write.
+            // A peer that was quiescent may learn only by this request that its leader is lost. Its
+            // own campaign would come too late to win, and cost messages and a write.
             follower.deadline = self.now + self.config.heartbeat_interval;
         }
         let term = if granted { term } else { self.term };
@@ -163,25 +163,26 @@ impl<R: LogReader> Group<R> {
         self.outbox.send(Message { term, ..self.message(from, body) });
     }
 
-    /// Whether this peer asks for pre-votes itself, and leaves the election to a rival whose request has
-    /// crossed its own. Otherwise each would get the other's pre-vote, and ask for votes in the same term.
-    /// Where no third peer answers, neither could win it, and an election timeout would pass in vain. Where
-    /// a node is lost that led thousands of groups, this would happen to many of them.
+    /// Whether this peer asks for pre-votes itself, and leaves the election to a rival whose
+    /// request has crossed its own. Otherwise each would get the other's pre-vote, and ask for
+    /// votes in the same term. Where no third peer replies, neither could win it, and an election
+    /// timeout would pass in vain. Where a node is lost that led thousands of groups, this would
+    /// happen to many of them.
     ///
-    /// The two decide alike, because they compare the same. It is another one in each group that goes
-    /// first. If it does not win, this peer asks again soon.
+    /// The two decide alike, because they compare the same. It is another one in each group that
+    /// goes first. If it does not win, this peer asks again soon.
     fn yields_to(&self, rival: PeerId, last: (Term, LogIndex)) -> bool {
         if bug!(SplitVoteOnCrossedPreVotes) {
             return false;
         }
 
         let Role::Candidate(Candidate { pre: true, votes, .. }) = &self.role else { return false };
-        // It has answered this peer's request, so it asks for another reason.
+        // It has replied to this peer's request, so it asks for another reason.
         let has_replied = votes.iter().any(|(peer, _)| *peer == rival);
         let (index, term) = self.log.last();
         let rank = |peer: PeerId| {
             let number = mix::fibonacci(peer.0 ^ self.me.group.0);
-            // A witness would only hand over.
+            // A witness would only transfer leadership.
             (!self.configuration.is_witness(peer), number)
         };
         !has_replied
@@ -296,7 +297,7 @@ impl<R: LogReader> Group<R> {
         self.set_role(Role::Follower(Follower::new(leader, deadline)));
     }
 
-    /// Takes another role. Reads that waited in the old role fail.
+    /// Changes the role. Reads that waited in the old role fail.
     pub(super) fn set_role(&mut self, next: Role) {
         if !matches!(next, Role::Leader(_)) {
             self.log.set_replicated(LogIndex(u64::MAX));
@@ -325,9 +326,9 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// When to ask for pre-votes again. They disturb nobody, and a voter that heard the lost leader a
-    /// little later than this peer agrees soon. So the first attempts follow each other quickly, and
-    /// the later ones, where there is perhaps no majority, do not.
+    /// When to ask for pre-votes again. They disturb nobody, and a voter that heard the lost leader
+    /// a little later than this peer agrees soon. So the first attempts follow each other quickly,
+    /// and the later ones, where there is perhaps no majority, do not.
     fn pre_vote_retry_deadline(&mut self) -> Time {
         let Config { heartbeat_interval, election_timeout, .. } = *self.config;
         let wait = heartbeat_interval.saturating_mul(1 << self.attempts.min(16));

@@ -1,4 +1,5 @@
-//! How a follower handles a leader's messages.
+//! The follower: appends, heartbeats and snapshots flow in, and replies flow out. A follower
+//! acknowledges only what is durable, and never replaces a committed entry.
 
 use bytes::Bytes;
 use esker_mutants::bug;
@@ -78,7 +79,7 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Appends the entries that the log does not have. Entries in the log that contradict them are
-    /// cut off first.
+    /// truncated first.
     fn take_entries(&mut self, entries: Entries, change: Option<LogIndex>) {
         let last = self.log.last_index();
         let mut new = last.next();

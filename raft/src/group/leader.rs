@@ -1,4 +1,5 @@
-//! Leading: proposals, replication and the commit rule (Raft §5.3, §5.4.2).
+//! The leader: proposals, replication, the commit rule (Raft §5.3, §5.4.2) and the lease. It
+//! commits by counting only entries of its own term.
 
 use bytes::Bytes;
 use esker_mutants::bug;
@@ -28,13 +29,13 @@ pub enum ProposeError {
         leader: Option<PeerId>,
     },
     /// Further proposals could keep the next leader from ever catching up.
-    #[error("leadership is being handed to peer {target}")]
+    #[error("leadership is being transferred to peer {target}")]
     TransferInProgress {
         /// The next leader.
         target: PeerId,
     },
     /// A witness leads only until it has brought a voter with data up to date.
-    #[error("peer {peer} is a witness and leads only to hand over")]
+    #[error("peer {peer} is a witness and leads only to transfer leadership")]
     Witness {
         /// This peer.
         peer: PeerId,
@@ -108,10 +109,10 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Lets the followers know at once when the entry at `index`, which this leader has proposed, is
-    /// committed. That matters only without [`Config::prompt_commits`], and only for commands that
-    /// others wait for at a follower. Changes of members and the first entry of a term need no call,
-    /// nor do reads of followers.
+    /// Lets the followers know at once when the entry at `index`, which this leader has proposed,
+    /// is committed. That matters only without [`Config::prompt_commits`], and only for commands
+    /// that others wait for at a follower. Changes of members and the first entry of a term need no
+    /// call, nor do reads of followers.
     pub fn announce_commit(&mut self, index: LogIndex) {
         if let Role::Leader(leader) = &mut self.role {
             leader.announced = leader.announced.max(index);
@@ -264,7 +265,7 @@ impl<R: LogReader> Group<R> {
         tracker.on_heartbeat_reply(self.log.first_index(), self.log.last_index(), limits);
         self.schedule_replication();
         self.confirm_reads();
-        // A witness tries again if its order to campaign was lost.
+        // A witness tries again if its TimeoutNow was lost.
         self.transfer_if_caught_up();
     }
 
@@ -288,9 +289,10 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Sends these peers no entries and no snapshots from now on, and all others what they lack. Their
-    /// nodes have no room for more. They still get heartbeats, and are asked where their logs agree. The
-    /// driver has to leave enough others to decide: see [`quorum::tally`]. A new leader spares nobody.
+    /// Pauses replication to these peers, and resumes it to all others. A paused peer gets no
+    /// entries and no snapshots, because its node has no space for more. It still gets heartbeats,
+    /// and is asked where its log agrees. The driver has to leave enough others to decide: see
+    /// [`quorum::tally`]. A new leader pauses nobody.
     pub fn pause_replication(&mut self, peers: &[PeerId]) {
         let Role::Leader(leader) = &mut self.role else { return };
         let mut is_any_resumed = false;
@@ -443,7 +445,7 @@ struct Replication<'a, R> {
     /// See [`Leader::announced`].
     announced: LogIndex,
     outbox: &'a mut super::output::Outbox,
-    /// Whether anything was sent that frees a follower that rests.
+    /// Whether anything was sent that wakes a quiescent follower.
     has_appended: bool,
 }
 
@@ -457,7 +459,7 @@ impl<R: LogReader> Replication<'_, R> {
             if !probing && (has_all || tracker.is_paused()) {
                 break;
             }
-            // A peer that is spared is only asked where its log agrees.
+            // A paused peer is only asked where its log agrees.
             let max_bytes = if tracker.is_paused() { 0 } else { self.max_bytes };
             self.append_to(to, tracker, max_bytes)?;
         }

@@ -1,4 +1,4 @@
-//! Changes of members.
+//! Membership changes: proposing, applying and leaving configurations.
 //!
 //! A configuration takes effect when its entry is **applied**, not when it is
 //! appended, so that the driver can veto it and that no configuration ever has
@@ -157,7 +157,8 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Resigns, because this leader is no longer a voter. It sends its commit index to all peers,
-    /// hands over to the voter with the furthest log, and steps down (dissertation §4.2.2).
+    /// transfers leadership to the voter with the furthest log, and steps down (dissertation
+    /// §4.2.2).
     fn resign(&mut self) {
         self.replicate();
         let Role::Leader(leader) = &mut self.role else { return };

@@ -1,4 +1,4 @@
-//! Collecting outputs, and handing them out as one [`Ready`].
+//! The outbox, which collects a group's outputs until they leave as one [`Ready`].
 
 use super::Group;
 use crate::log::{LogReadError, LogReader};

@@ -1,8 +1,9 @@
-//! Groups at rest send nothing: see `docs/design/quiescence.md`.
+//! Quiescence: an idle group sends no messages, and its leader keeps its lease.
 //!
-//! A leader whose log every live follower has asks them to rest with it. Each follower that agrees is
-//! *bound*: it hears its leader when its node hears the leader's node. The leader counts the answered
-//! beats of the two nodes as answers of the follower, until the leader wakes.
+//! A leader whose log every live follower has asks them to quiesce. A follower that agrees
+//! *supports* the leader: it hears the leader whenever its node hears the leader's node. Until the
+//! leader wakes, it counts the acknowledged liveness heartbeats between the two nodes as replies of
+//! that follower. See `docs/design/quiescence.md`.
 
 use std::time::Duration;
 
@@ -17,27 +18,27 @@ use crate::progress::Tracker;
 use crate::quorum::{self, Tally};
 use crate::types::{LogIndex, PeerId, Term, Time};
 
-/// What binds this peer to a leader that may rest. It outlives changes of role and of term, because
-/// the leader counts on it until the leader knows better.
+/// The leader that this peer supports, and that may be quiescent. Support outlives changes of role
+/// and of term, because the leader counts on it until the leader knows better.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SupportedLeader {
     leader: PeerId,
     /// The term of that leader.
     term: Term,
-    /// What this node promises the leader's.
+    /// This node's support for the leader's node.
     support: Support,
     /// When the leader asked, by its own clock. What it sent later, it sent awake.
     since: Time,
 }
 
-/// What a leader knows of its followers since it has asked them to rest.
+/// A leader's request to quiesce, and the replies so far.
 #[derive(Debug)]
 pub(super) struct QuiesceRound {
-    /// When that was.
+    /// When the request was sent.
     at: Time,
-    /// What the nodes of the followers that agreed have promised.
+    /// The followers that agreed, with the support of their nodes.
     supports: Vec<(PeerId, Support)>,
-    /// Enough have agreed.
+    /// Enough have agreed, so the leader is quiescent.
     pub is_complete: bool,
 }
 
@@ -47,27 +48,27 @@ impl QuiesceRound {
     }
 }
 
-/// What the lease of a leader at rest rests on.
+/// The lease of a quiescent leader, which store liveness renews.
 #[derive(Clone, Debug)]
 pub struct QuiescentLease {
-    /// The promises of the voters that are bound to this leader.
+    /// The support of the nodes whose voters support this leader.
     supports: Vec<Support>,
     /// How many of them are a majority with the leader.
     needed: usize,
-    /// How long a lease lasts from when a beat was sent.
+    /// How long a lease lasts from when a liveness heartbeat was sent.
     lease: Duration,
     liveness: SharedLiveness,
 }
 
 impl QuiescentLease {
-    /// That of a leader that is the only voter.
+    /// The lease of a leader that is the only voter.
     #[must_use]
     pub fn sole_voter(liveness: SharedLiveness) -> QuiescentLease {
         QuiescentLease { supports: Vec::new(), needed: 0, lease: Duration::ZERO, liveness }
     }
 
-    /// The end of the time in which the leader may serve reads from its own state, as the nodes know it
-    /// now.
+    /// The end of the time in which the leader may serve reads from its own state, as the nodes
+    /// know it now.
     #[must_use]
     pub fn lease_until(&self) -> Time {
         if self.needed == 0 {
@@ -80,14 +81,15 @@ impl QuiescentLease {
         sent.get(self.needed - 1).map_or(Time(0), |sent| *sent + self.lease)
     }
 
-    /// Whether a promise counts for a lease at this time. That is the same for all groups of a node.
+    /// Whether this support counts for a lease at this time. That is the same for all groups of a
+    /// node.
     #[must_use]
     pub fn is_current(&self, support: Support, now: Time) -> bool {
         self.liveness.last_acked(support).is_some_and(|sent| now < sent + self.lease)
     }
 
-    /// Promises that [count](Self::is_current) now, and keep the lease for as long as they all do. `None` where
-    /// there are too few.
+    /// A majority of [current](Self::is_current) support, which keeps the lease for as long as all
+    /// of it is current. `None` if there is too little.
     #[must_use]
     pub fn majority(&self, now: Time) -> Option<Vec<Support>> {
         let current =
@@ -95,7 +97,7 @@ impl QuiescentLease {
         Some(current.take(self.needed).collect::<Vec<_>>()).filter(|all| all.len() == self.needed)
     }
 
-    /// Whether the two rest on the same.
+    /// Whether the two leases rely on the same support.
     #[must_use]
     pub fn has_same_support(&self, other: &QuiescentLease) -> bool {
         (&self.supports, self.needed) == (&other.supports, other.needed)
@@ -103,18 +105,18 @@ impl QuiescentLease {
 }
 
 impl<R: LogReader> Group<R> {
-    /// Lets this group rest when it has nothing to do, on what the nodes say to each other.
+    /// Lets this group quiesce when it is idle, relying on this store liveness.
     pub fn enable_quiescence(&mut self, liveness: SharedLiveness) {
         self.liveness = Some(liveness);
     }
 
-    /// While this leader rests: what its lease rests on. As with [`Group::lease_until`], an earlier
+    /// The lease of this leader, while it is quiescent. As with [`Group::lease_until`], an earlier
     /// result must not be used any more when the messages of the next Ready are sent.
     #[must_use]
     pub fn quiescent_lease(&self) -> Option<QuiescentLease> {
         let Role::Leader(leader) = &self.role else { return None };
         let quiesce = leader.quiesce.as_ref().filter(|quiesce| quiesce.is_complete)?;
-        // The lease's other conditions hold for as long as it rests.
+        // The lease's other conditions hold for as long as it is quiescent.
         self.lease_until()?;
         let voters = &self.configuration.voters;
         let supporters = quiesce.supports.iter().filter(|(peer, _)| voters.contains(peer));
@@ -136,15 +138,15 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Moves this peer's clock to `now`, and takes what the nodes have said to each other, but acts on no
-    /// deadline. After that [`Group::progress`] is as of now, also for a leader at rest.
+    /// Moves this peer's clock to `now`, and polls store liveness, but acts on no deadline. After
+    /// that [`Group::progress`] is as of now, also for a quiescent leader.
     pub fn advance_clock(&mut self, now: Time) {
         self.advance(now);
     }
 
-    /// Of a leader at rest: the followers that do not rest with it, and those whose nodes have not answered
-    /// for an election timeout. [`Group::tick`] wakes the leader to take them along. A driver that knows
-    /// that their nodes are away may leave that until they are back.
+    /// Of a quiescent leader: the followers that do not support it, and those whose nodes have been
+    /// silent for an election timeout. [`Group::tick`] wakes the leader to ask them again. A driver
+    /// that knows that their nodes are down may defer that until they are back.
     #[must_use]
     pub fn followers_without_support(&self, now: Time) -> Vec<PeerId> {
         let Role::Leader(leader) = &self.role else { return Vec::new() };
@@ -160,8 +162,9 @@ impl<R: LogReader> Group<R> {
         others.filter(|peer| *peer != self.me.peer && !is_supporter(*peer)).collect()
     }
 
-    /// Tells a new leader that the node of a follower has not answered for an election timeout. The leader rests
-    /// without that follower, and does not send heartbeats for another election timeout to find out the same.
+    /// Tells a new leader that the node of a follower has been silent for an election timeout. The
+    /// leader quiesces without that follower, and does not send heartbeats for another election
+    /// timeout to find out the same.
     pub fn mark_silent(&mut self, peer: PeerId) {
         let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         if let Role::Leader(leader) = &mut self.role
@@ -172,7 +175,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Takes what the nodes have said to each other since the last input. Part of every input.
+    /// Takes what store liveness has learned since the last input. Part of every input.
     pub(super) fn poll_liveness(&mut self) {
         let Some(liveness) = &self.liveness else { return };
         if let Role::Leader(leader) = &mut self.role
@@ -198,7 +201,8 @@ impl<R: LogReader> Group<R> {
             SupportStatus::Withdrawn(heard) => {
                 self.supported = None;
                 self.in_lease_until = self.in_lease_until.max(heard + timeout);
-                // Counted from the last beat, so that the campaigns after the loss of a node are spread.
+                // Counted from the last liveness heartbeat, so that the campaigns after the loss of
+                // a node are spread.
                 let deadline = self.election_deadline();
                 let deadline = heard + (deadline - self.now);
                 if let Role::Follower(follower) = &mut self.role {
@@ -232,8 +236,8 @@ impl<R: LogReader> Group<R> {
         self.now - last_ack < self.config.election_timeout
     }
 
-    /// The heartbeats of a leader that has nothing to do: they ask the followers to rest. Returns
-    /// whether this is such a leader.
+    /// The heartbeats of a leader that has nothing to do: they ask the followers to quiesce.
+    /// Returns whether this is such a leader.
     pub(super) fn request_quiesce(&mut self) -> bool {
         if !self.may_quiesce() {
             return false;
@@ -259,7 +263,7 @@ impl<R: LogReader> Group<R> {
         true
     }
 
-    /// Handles a leader's wish to rest. It is a heartbeat, too.
+    /// Handles a leader's request to quiesce. It is a heartbeat, too.
     pub(super) fn on_quiesce(
         &mut self,
         from: PeerId,
@@ -276,7 +280,7 @@ impl<R: LogReader> Group<R> {
         };
         let support = Support { node, epoch };
         let term = self.term;
-        // Where an older question comes late, the newer one counts.
+        // Where an older request comes late, the newer one counts.
         let before = self
             .supported
             .take()
@@ -292,7 +296,7 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// A follower rests from now on, if this is the answer to the last question.
+    /// Records a follower's support, if this is the reply to the latest request.
     pub(super) fn on_quiesce_reply(&mut self, from: PeerId, support: Support, stamp: Stamp) {
         self.on_heartbeat_reply(from, stamp);
         let Role::Leader(leader) = &mut self.role else { return };
@@ -308,7 +312,7 @@ impl<R: LogReader> Group<R> {
         self.wake_for(from);
     }
 
-    /// Rests if every live follower does, and those that do are a majority with this leader.
+    /// Quiesces if every live follower supports this leader, and they are a majority with it.
     fn quiesce_if_supported(&mut self) {
         if !self.may_quiesce() {
             return;
@@ -333,8 +337,8 @@ impl<R: LogReader> Group<R> {
         self.shrink();
     }
 
-    /// Wakes this leader, if it rests. From now on only the followers' own answers count: what this
-    /// leader sends next frees them.
+    /// Wakes this leader, if it is quiescent. From now on only the followers' own replies count:
+    /// what this leader sends next ends their support.
     pub(super) fn wake(&mut self) {
         let due = self.now + self.config.heartbeat_interval;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -350,7 +354,8 @@ impl<R: LogReader> Group<R> {
         leader.quiesce = None;
     }
 
-    /// Wakes this leader for a follower that lives and does not rest, so that it expects to hear more.
+    /// Wakes this leader for a follower that is live and not quiescent, so that it expects to hear
+    /// more.
     pub(super) fn wake_for(&mut self, follower: PeerId) {
         if let Role::Leader(leader) = &self.role
             && let Some(quiesce) = leader.quiesce.as_ref().filter(|quiesce| quiesce.is_complete)
@@ -361,8 +366,9 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Whether this leader rests on. It wakes if its lease rests on too few promises by now, and tries again
-    /// to take along those that it left out, or that have left: they may be back and unable to campaign.
+    /// Returns whether this leader stays quiescent. It wakes if its lease has too little support by
+    /// now, and to ask again those followers that were left out or have fallen silent: they may be
+    /// back and unable to campaign.
     pub(super) fn stay_quiescent_or_wake(&mut self) -> bool {
         let (own, now) = (self.me.peer, self.now);
         let Role::Leader(leader) = &self.role else { return false };
@@ -386,7 +392,8 @@ impl<R: LogReader> Group<R> {
         false
     }
 
-    /// Ends the bond to a leader that has woken, or does not lead its term any more, as it says itself.
+    /// Ends the support for a leader that has woken, or does not lead its term any more, as it says
+    /// itself.
     pub(super) fn end_support_on(&mut self, message: &Message) {
         let Some(supported) = &self.supported else { return };
         if let MessageBody::PreVote { last_index, last_term, .. }
@@ -394,7 +401,8 @@ impl<R: LogReader> Group<R> {
             && *last_term >= supported.term
             && (*last_term, *last_index) > (self.log.last().1, self.log.last().0)
         {
-            // What this peer does not have came after the leader had woken, or was led by a later one.
+            // What this peer does not have came after the leader had woken, or was led by a later
+            // one.
             self.supported = None;
             return;
         }
@@ -402,8 +410,9 @@ impl<R: LogReader> Group<R> {
             return;
         }
         let woke = match &message.body {
-            // This peer had all entries when it was bound. A new one may have come at the very moment of the
-            // question, so that the times say nothing. If it removes the leader, no later message comes.
+            // This peer had all entries when its support began. A new one may have come at the very
+            // moment of the request, so that the times say nothing. If it removes the leader, no
+            // later message comes.
             MessageBody::Append { prev_index, entries, .. }
                 if prev_index.0.saturating_add(entries.len() as u64) > self.log.last_index().0 =>
             {
@@ -421,7 +430,8 @@ impl<R: LogReader> Group<R> {
             _ => false,
         };
         let sender_term = match message.body {
-            // A leader asks for no votes, so it does not lead the term before the one that it asks for.
+            // A leader asks for no votes, so it does not lead the term before the one that it asks
+            // for.
             MessageBody::PreVote { .. } => message.term,
             _ => message.sender_term(),
         };
@@ -430,7 +440,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Ends the bond to an earlier leader, because this peer follows a later one, or leads.
+    /// Ends the support for an earlier leader, because this peer follows a later one, or leads.
     pub(super) fn end_support_of_older_term(&mut self) {
         self.supported = self.supported.take().filter(|supported| supported.term >= self.term);
     }

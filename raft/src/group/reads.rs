@@ -107,7 +107,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Answers the reads of the rounds that a quorum has confirmed.
+    /// Completes the reads of the rounds that a quorum has confirmed.
     pub(super) fn confirm_reads(&mut self) {
         let Identity { group, peer: own } = self.me;
         let term = self.term;

@@ -20,8 +20,8 @@ pub(super) struct Follower {
     pub deadline: Time,
     /// Reads passed on to the leader.
     pub reads: ForwardedReads,
-    /// The leader hands over to this peer, which has changes of members to
-    /// apply before it may campaign.
+    /// The leader transfers leadership to this peer, which has changes of members to apply before
+    /// it may campaign.
     pub asked_to_campaign: bool,
 }
 
@@ -43,8 +43,8 @@ pub(super) struct Leader {
     /// The index of the leader's first entry. It may count replicas for a
     /// commit only from there on.
     pub term_start: LogIndex,
-    /// When a leading witness steps down that has begun no handover, and has brought no voter with data
-    /// further since.
+    /// When a leading witness steps down that has begun no transfer, and has brought no voter with
+    /// data further since.
     pub transfer_by: Time,
     /// A change of members may lie at this index or before. No other is
     /// proposed until this index is applied.
@@ -58,11 +58,10 @@ pub(super) struct Leader {
     /// When the quorum's latest replies will be too old, if no more come.
     pub quorum_due: Time,
     pub transfer: Option<Box<Transfer>>,
-    /// Whether another peer was ordered to campaign in spite of every promise.
-    /// The order may arrive at any time, so there is no lease for the rest of
-    /// this term.
+    /// Whether another peer was sent a TimeoutNow, which overrides every promise. That message may
+    /// arrive at any time, so there is no lease for the rest of this term.
     pub lease_void: bool,
-    /// Since the followers were asked to rest, if nothing was sent to them since.
+    /// The request to quiesce, if nothing was sent to the followers since.
     pub quiesce: Option<Box<QuiesceRound>>,
     /// Whether something may have to be sent to a peer.
     pub replicate: bool,
@@ -70,13 +69,13 @@ pub(super) struct Leader {
     pub announced: LogIndex,
 }
 
-/// A transfer of leadership under way.
+/// A transfer of leadership in flight.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub target: PeerId,
-    /// When the leader gives the transfer up and goes on leading.
+    /// When the leader aborts the transfer and goes on leading.
     pub deadline: Time,
-    /// Whether the order to campaign was sent to the target.
+    /// Whether the TimeoutNow was sent to the target.
     pub timeout_now_sent: bool,
 }
 
@@ -103,7 +102,7 @@ impl Leader {
         self.trackers.iter().find(|(other, _)| *other == peer).map(|(_, tracker)| tracker)
     }
 
-    /// Whether this leader rests, and not only wants to.
+    /// Whether this leader is quiescent, and has not merely asked to be.
     pub fn is_quiescent(&self) -> bool {
         self.quiesce.as_ref().is_some_and(|quiesce| quiesce.is_complete)
     }

@@ -1,4 +1,5 @@
-//! Handling messages. Their terms are compared before anything else (Raft §5.1).
+//! Message dispatch. A message is validated, and its term is compared before anything else (Raft
+//! §5.1). A malformed or stale message never causes a panic.
 
 use std::cmp::Ordering;
 
@@ -13,7 +14,7 @@ use crate::message::{Message, MessageBody, Stamp};
 use crate::types::{GroupId, Identity, LogIndex, PeerId, Term, Time};
 
 /// Why a message was refused. An error for a message that no correct peer sends means that data or
-/// a disk is damaged somewhere.
+/// a disk is corrupt somewhere.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StepError {
     /// Delivered to the wrong peer.

@@ -1,5 +1,6 @@
-//! Handing leadership over (dissertation §3.10). The leader takes no more proposals, brings the
-//! target up to date, gives up its lease, and orders the target to campaign at once.
+//! Leadership transfer (dissertation §3.10). The leader takes no more proposals, brings the target
+//! up to date, gives up its lease, and sends the target a TimeoutNow, which makes it campaign at
+//! once.
 
 use thiserror::Error;
 
@@ -9,11 +10,11 @@ use crate::log::LogReader;
 use crate::message::MessageBody;
 use crate::types::{PeerId, Time};
 
-/// Why leadership is not handed over.
+/// Why leadership is not transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum TransferError {
-    /// There is no known leader that could hand over.
-    #[error("peer {peer} knows no leader that could hand over")]
+    /// There is no known leader that could transfer leadership.
+    #[error("peer {peer} knows no leader that could transfer leadership")]
     NoLeader {
         /// This peer.
         peer: PeerId,
@@ -24,14 +25,14 @@ pub enum TransferError {
         /// The leader.
         peer: PeerId,
     },
-    /// Learners, witnesses and strangers cannot lead.
+    /// Learners, witnesses and unknown peers cannot lead.
     #[error("peer {peer} is no voter that can lead")]
     NotElectable {
         /// The target.
         peer: PeerId,
     },
-    /// Another transfer is under way.
-    #[error("leadership is being handed to peer {target}")]
+    /// Another transfer is in flight.
+    #[error("leadership is being transferred to peer {target}")]
     InProgress {
         /// The other target.
         target: PeerId,
@@ -42,9 +43,9 @@ pub enum TransferError {
 }
 
 impl<R: LogReader> Group<R> {
-    /// Hands leadership to `to`, or to the best successor. Gives up after an election timeout. A
-    /// follower passes the request on to the leader, and there `None` means the follower itself.
-    /// Returns the target.
+    /// Transfers leadership to `to`, or to the best transferee. The transfer is aborted after an
+    /// election timeout. A follower passes the request on to the leader, and there `None` means the
+    /// follower itself. Returns the target.
     ///
     /// The lease ends with this call: see [`Group::lease_until`].
     ///
@@ -78,7 +79,7 @@ impl<R: LogReader> Group<R> {
         Ok(target)
     }
 
-    /// The peer that this leader is handing over to.
+    /// The peer that this leader is transferring leadership to.
     #[must_use]
     pub fn transfer_target(&self) -> Option<PeerId> {
         match &self.role {
@@ -110,7 +111,7 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// Orders the target to campaign, if it has the whole log.
+    /// Sends the target a TimeoutNow, if it has the whole log.
     pub(super) fn transfer_if_caught_up(&mut self) {
         if self.is_witness() {
             self.choose_transferee();
@@ -125,8 +126,8 @@ impl<R: LogReader> Group<R> {
         if leader.tracker(target).is_none_or(|tracker| tracker.match_index() < last) {
             return;
         }
-        // From here on the promises that a lease rests on are void. They stay void, because the
-        // message may be delivered long after the transfer was given up.
+        // From here on the promises that a lease relies on are void. They stay void, because the
+        // message may be delivered long after the transfer was aborted.
         leader.lease_void = true;
         if let Some(transfer) = &mut leader.transfer {
             transfer.timeout_now_sent = true;
@@ -135,9 +136,9 @@ impl<R: LogReader> Group<R> {
         self.outbox.send(message);
     }
 
-    /// Lets a witness hand over to the first voter with data that has caught up. In a joint
-    /// configuration that may be one of the old voters, because perhaps no other peer has the data
-    /// that the new voters need.
+    /// Lets a witness transfer leadership to the first voter with data that has caught up. In a
+    /// joint configuration that may be one of the old voters, because perhaps no other peer has the
+    /// data that the new voters need.
     fn choose_transferee(&mut self) {
         let last = self.log.last_index();
         let deadline = self.now + self.config.election_timeout;

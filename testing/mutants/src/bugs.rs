@@ -45,9 +45,9 @@ bugs! {
     SplitVoteOnCrossedPreVotes,
     /// Entries of older terms are committed by counting (figure 8).
     CommitOlderTermByCount,
-    /// An append is taken without a look at the entry before it.
+    /// An append is taken without a check of the entry before it.
     SkipLogMatchCheck,
-    /// Every append cuts off the log behind it, also where the logs agree.
+    /// Every append truncates the log behind it, also where the logs agree.
     TruncateOnEveryAppend,
     /// A follower commits entries that this leader has not verified.
     CommitUnverifiedEntries,
@@ -77,9 +77,9 @@ bugs! {
     IgnoreConfChangeInTail,
     /// A peer campaigns with a committed change that it has not applied.
     CampaignBeforeConfChangeApplied,
-    /// ReadIndex is answered without asking whether this peer still leads.
+    /// ReadIndex completes without asking whether this peer still leads.
     ReadIndexWithoutQuorum,
-    /// ReadIndex is answered before the term's first entry is committed.
+    /// ReadIndex completes before the term's first entry is committed.
     ReadIndexBeforeTermCommit,
     /// Reads join a round that was sent before they came.
     ReadIndexJoinsSentRound,
@@ -87,7 +87,7 @@ bugs! {
     IgnoreClockDrift,
     /// A lease counts from the time of the reply, not of the request.
     LeaseFromResponseTime,
-    /// A lease goes on after another peer was ordered to campaign.
+    /// A lease goes on after another peer was sent a TimeoutNow.
     KeepLeaseAfterTransfer,
     /// A leader has a lease while a change of members is not applied on it.
     KeepLeaseDuringConfChange,
@@ -100,21 +100,21 @@ bugs! {
     /// A voter that restarts takes itself for the only one although an entry that it has not
     /// applied may have added another.
     AssumeSoleVoterBeforeApply,
-    /// A follower that agreed to rest elects another leader as if it had not.
+    /// A follower that agreed to quiesce elects another leader as if it had not.
     QuiesceWithoutSupport,
-    /// A leader that has woken goes on to count what the nodes say to each other.
+    /// A leader that has woken goes on to count liveness heartbeats.
     KeepSupportAfterWake,
-    /// A message from before a leader came to rest ends the bond to it.
+    /// A message from before a leader quiesced ends the support for it.
     EndSupportOnOldMessage,
-    /// The promise to a node that was silent for an election timeout, or has started again, goes on
-    /// under its number.
+    /// The support for a node that was silent for an election timeout, or has restarted, keeps its
+    /// epoch.
     KeepSupportEpochAfterSilence,
-    /// A node that starts again gives its promises numbers that it has given before.
+    /// A node that restarts uses support epochs that it has used before.
     ReuseSupportEpochAfterRestart,
-    /// A promise under another number renews the leases that rest on an earlier one.
+    /// Support in another epoch renews the leases that rely on an earlier one.
     RenewLeaseAcrossSupportEpochs,
     /// The acknowledgement of a snapshot, which may have been on its way for long, proves like a
-    /// heartbeat's that the follower was loyal just now.
+    /// heartbeat's that the follower was in lease just now.
     RenewLeaseOnUnstampedAck,
     ;
     // In the engine, the stores, placement and the client.
@@ -127,24 +127,24 @@ bugs! {
     DropVoteWithoutEntries,
     /// A write of the log that failed counts as done.
     IgnoreLogWriteError,
-    /// The log is cut off behind what is applied, and not behind what of that would survive a
+    /// The log is truncated behind what is applied, and not behind what of that would survive a
     /// crash.
     TruncateLogBeforeFlush,
-    /// A leader whose disk is slow or does not answer keeps its regions.
+    /// A leader whose disk is slow or hangs keeps its regions.
     KeepLeadersOnSlowDisk,
     /// A leader takes data although its disk is full, or too many others are.
     AcceptDataOnFullDisk,
-    /// A leader on a full disk refuses deletes, too, which would give it room.
+    /// A leader on a full disk refuses deletes, too, which would free space.
     RefuseDeletesOnFullDisk,
-    /// A store whose disk was full takes no data any more, although there is room.
+    /// A store whose disk was full takes no data any more, although there is free space.
     StayFullForever,
     /// A leader sends its entries to followers whose disks are full, although it does not need
     /// them.
     ReplicateToFullDisk,
-    /// A peer whose entries find no room to be applied waits for it, and sends no heartbeats
+    /// A peer whose apply backlog is full waits for it to shrink, and sends no heartbeats
     /// meanwhile.
     StallOnApplyBacklog,
-    /// Messages of other stores wait among the requests of clients, and find no room when there are
+    /// Messages of other stores wait among the requests of clients, and are refused when there are
     /// many.
     ShareInboxWithClients,
     /// A compare-and-swap shares its entry with other writes.
@@ -171,18 +171,18 @@ bugs! {
     AcceptStaleEpoch,
     /// The data of a removed peer is left on the disk.
     KeepRemovedPeerData,
-    /// A peer that was removed while it was away is not told so.
+    /// A peer that was removed while it was away gets no removal notice.
     NeverNotifyRemovedPeer,
-    /// A region is cut because of its load although one part keeps all of it, as where the requests
-    /// are for one key. That part is cut again, for as long as the load lasts.
+    /// A region is split because of its load although one part keeps all of it, as where the
+    /// requests are for one key. That part is split again, for as long as the load lasts.
     SplitOnHotKey,
     /// The files of a snapshot stay in `snap/` when it is installed.
     LeakSnapshotFiles,
     /// A store takes a snapshot of keys that another of its regions holds.
     AcceptOverlappingRange,
-    /// A read is answered before the index that was confirmed for it is applied.
+    /// A read is served before the index that was confirmed for it is applied.
     ReadBeforeApply,
-    /// A replica whose data was found damaged goes on to serve.
+    /// A replica whose data was found corrupt goes on to serve.
     ServeCorruptReplica,
     /// A time to live is not stored.
     DropTtl,
@@ -202,7 +202,7 @@ bugs! {
     ReportUnknownWriteAsFailed,
     /// A compare-and-swap whose outcome is unknown is sent again.
     RetryCompareAndSwap,
-    /// A request that was not answered in time counts as not sent.
+    /// A request that got no response in time counts as not sent.
     TreatTimeoutAsNotSent,
     /// A new leader hands out the ids again that the one before may have given.
     ReuseIdWindow,

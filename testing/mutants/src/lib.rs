@@ -41,6 +41,14 @@ pub const fn is_planted(_: Bug) -> bool {
     false
 }
 
+/// Whether this thread has any bug: never, in this build.
+#[cfg(not(feature = "switch"))]
+#[inline(always)]
+#[must_use]
+pub const fn is_any_planted() -> bool {
+    false
+}
+
 #[cfg(feature = "switch")]
 thread_local! {
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
@@ -52,6 +60,14 @@ thread_local! {
 #[must_use]
 pub fn is_planted(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
+}
+
+/// Whether this thread has any bug.
+#[cfg(feature = "switch")]
+#[inline]
+#[must_use]
+pub fn is_any_planted() -> bool {
+    PLANTED.get().is_some()
 }
 
 /// Gives all code on this thread the bug, or none.
