@@ -265,6 +265,15 @@ impl Cache {
         }
     }
 
+    /// Checks that the cache ends with the log, at `last`, and that the byte counts fit.
+    pub fn check_invariants(&self, last: LogIndex) {
+        let sealed = self.segments.back().map(|segment| segment.end().prev());
+        let end = self.tail.last().map(|entry| entry.index).or(sealed);
+        assert!(end.is_none_or(|end| end == last), "the cache ends where the log ends");
+        assert_eq!(self.bytes == 0, self.segments.is_empty(), "cached batches count as bytes");
+        assert_eq!(self.tail_bytes == 0, self.tail.is_empty(), "the cache's tail counts as bytes");
+    }
+
     /// The position of the segment that may hold `index`. It is usually near the end.
     #[inline]
     fn position(&self, index: LogIndex) -> Option<usize> {

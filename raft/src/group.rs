@@ -9,6 +9,7 @@
 
 mod election;
 mod follower;
+mod invariants;
 mod leader;
 mod membership;
 mod output;

@@ -137,7 +137,7 @@
 //! - Committed entries come out once, in order, when they are durable on this peer.
 //! - No message from another peer makes a group panic: a message that no correct peer sends is
 //!   refused with a [`StepError`]. A violated invariant of the group itself panics, with a sentence
-//!   that names it, because carrying on would lose data.
+//!   that names it, because carrying on would lose data. See [`Group::check_invariants`].
 //! - A group with nothing to do allocates nothing and costs under a kibibyte.
 //!
 //! # What it leaves to the driver

@@ -334,7 +334,7 @@ impl Remote {
     fn withdraw_support(&mut self) {
         if let Some(granted) = self.granted.take() {
             self.heard_until = self.heard_until.max(granted.heard);
-            self.changes = true;
+            self.has_changed = true;
         }
     }
 }

@@ -102,18 +102,20 @@ pub(crate) struct Log<R> {
     /// The newest entries; they end at `last` unless there are none.
     cache: Cache,
     max_cache_bytes: usize,
-    /// The last index that was handed out to be written.
+    /// The last index that was handed out to be written. Between `persisted` and `last`.
     submitted: LogIndex,
-    /// The last index that is known to be durable.
+    /// The last index that is known to be durable. All later entries are in `cache`.
     persisted: LogIndex,
     /// Nobody is sent the entries up to here from memory, as far as is known. Only a leader knows
     /// of anybody.
     replicated: LogIndex,
-    /// Writes that have not been reported as finished.
+    /// Writes that have not been reported as finished. The newest ends at `submitted`.
     writes: VecDeque<Write>,
+    /// Never falls, and never passes `last`.
     commit: LogIndex,
-    /// The last index that was handed out to be applied.
+    /// The last index that was handed out to be applied. At most `commit` and `persisted`.
     emitted: LogIndex,
+    /// Between `compacted` and `emitted`.
     applied: LogIndex,
     /// The ends and sizes of batches that were emitted and are not wholly applied.
     applying: VecDeque<(LogIndex, usize)>,
@@ -184,6 +186,32 @@ impl<R: LogReader> Log<R> {
             // The tail was not read, so assume that it ends with a change of members.
             change_horizon: last.0,
         })
+    }
+
+    /// Checks what is stated beside the fields.
+    pub fn check_invariants(&self) {
+        let Log { applied, emitted, commit, persisted, submitted, .. } = *self;
+        let (compacted, (last, last_term)) = (self.compacted.0, self.last);
+        assert!(
+            [compacted, applied, emitted, commit, last].is_sorted(),
+            "compacted {compacted} <= applied {applied} <= emitted {emitted} <= commit {commit} \
+             <= last {last}"
+        );
+        assert!(
+            [emitted, persisted, submitted, last].is_sorted(),
+            "emitted {emitted} <= persisted {persisted} <= submitted {submitted} <= last {last}"
+        );
+        assert!(self.change_horizon <= last, "the last change of members is in the log");
+        if let Some(&(start, term)) = self.terms.last() {
+            assert!(start <= last && term == last_term, "the last term start is of the last entry");
+        }
+        let written = self.writes.back().map_or(persisted, |write| write.last);
+        assert_eq!(written, submitted, "a submitted entry is durable or in a write in flight");
+        let handed_out = self.applying.back().map_or(applied, |(end, _)| *end);
+        assert_eq!(handed_out, emitted, "an emitted entry is applied or in a batch in flight");
+        assert_eq!(self.applying_bytes == 0, self.applying.is_empty(), "batches count as bytes");
+        self.cache.check_invariants(last);
+        assert!(self.cache_first() <= persisted.next(), "an entry that is not durable is cached");
     }
 
     pub fn reader(&self) -> &R {
@@ -366,6 +394,7 @@ impl<R: LogReader> Log<R> {
             self.commit
         );
         let end = from.prev();
+        assert!(end < self.last.0, "truncation from {from} removes no entry");
         let term = self.term(end).unwrap_or_default();
         while self.terms.pop_if(|(first, _)| *first >= from).is_some() {}
         self.cache.truncate(from);
@@ -407,6 +436,10 @@ impl<R: LogReader> Log<R> {
 
     /// Notes that Ready `number` carries the entries up to the log's end.
     pub fn write_begun(&mut self, number: u64) {
+        assert!(
+            self.writes.back().is_none_or(|write| write.number < number),
+            "Readies are written in order"
+        );
         self.writes.push_back(Write { number, last: self.last.0 });
     }
 
@@ -450,6 +483,9 @@ impl<R: LogReader> Log<R> {
             outcome => outcome?,
         }
         if let Some(last) = committed.last() {
+            let first = committed.first().map(|entry| entry.index);
+            assert_eq!(first, Some(self.emitted.next()), "entries are emitted once and in order");
+            assert!(last.index <= self.commit, "entry {} is emitted uncommitted", last.index);
             let bytes = committed.bytes();
             self.emitted = last.index;
             self.applying.push_back((last.index, bytes));
@@ -490,6 +526,11 @@ impl<R: LogReader> Log<R> {
 
     /// Replaces the whole log by a snapshot at this index.
     pub fn reset(&mut self, index: LogIndex, term: Term) {
+        assert!(
+            index >= self.commit,
+            "a snapshot at {index} would drop committed entries up to {}",
+            self.commit
+        );
         self.compacted = (index, term);
         self.last = (index, term);
         self.terms.clear();
@@ -497,7 +538,7 @@ impl<R: LogReader> Log<R> {
         self.cache.clear();
         self.submitted = index;
         self.persisted = index;
-        self.commit = self.commit.max(index);
+        self.commit = index;
         self.emitted = index;
         self.applied = index;
         self.applying.clear();

@@ -62,13 +62,17 @@ pub(crate) struct FlowLimits {
 /// The leader's record of one peer, itself included.
 #[derive(Clone, Debug)]
 pub(crate) struct Tracker {
+    /// The peer durably holds the leader's log up to here. Never falls, and is below `next_index`.
     match_index: LogIndex,
+    /// The next entry to send. At most one past the end of the leader's log.
     next_index: LogIndex,
     state: State,
-    /// The appends in the pipeline. Boxed, because most peers are idle.
+    /// The appends in the pipeline, which end between `match_index` and `next_index`. It means
+    /// nothing in other states than `Replicate`. Boxed, because most peers are idle.
     inflight: Option<Box<Inflight>>,
     /// The highest commit index that was sent to the peer in the pipeline.
     commit_sent: LogIndex,
+    /// When the peer was last heard from. Not before `acked_sent`.
     last_ack: Time,
     /// When `match_index` last rose.
     matched_at: Time,
@@ -98,6 +102,23 @@ impl Tracker {
             acked_round: 0,
             ping: false,
             paused: false,
+        }
+    }
+
+    /// Checks what is stated beside the fields, for a leader with this last and commit index.
+    pub fn check_invariants(&self, last: LogIndex, commit: LogIndex, limits: FlowLimits) {
+        let Tracker { match_index, next_index, .. } = *self;
+        assert!(match_index < next_index, "match {match_index} is below next {next_index}");
+        assert!(next_index <= last.next(), "the next index is at most one past the log's end");
+        assert!(self.commit_sent <= commit, "a peer is told only of commits that happened");
+        assert!(self.acked_sent <= self.last_ack, "a lease counts from no later than the reply");
+        let (State::Replicate, Some(inflight)) = (self.state, &self.inflight) else { return };
+        let Inflight { messages, bytes } = &**inflight;
+        assert!(messages.len() <= limits.messages, "the inflight window is within its limit");
+        assert_eq!(*bytes == 0, messages.is_empty(), "appends in flight count as bytes");
+        if let (Some((oldest, _)), Some((newest, _))) = (messages.front(), messages.back()) {
+            assert!(*oldest > match_index, "an acknowledged append has left the inflight window");
+            assert!(*newest < next_index, "an append in flight has been sent");
         }
     }
 
@@ -186,6 +207,7 @@ impl Tracker {
             State::Probe { waiting } => *waiting = true,
             State::Replicate => {
                 if let Some(last) = last {
+                    assert!(last >= self.next_index, "the pipeline sends each entry once");
                     let inflight = self.inflight.get_or_insert_default();
                     inflight.messages.push_back((last, bytes));
                     inflight.bytes += bytes;
@@ -195,7 +217,7 @@ impl Tracker {
                 // count.
                 self.record_commit_sent(commit.min(self.next_index.prev()));
             }
-            State::Snapshot { .. } => {}
+            State::Snapshot { .. } => panic!("no append is sent to a peer that awaits a snapshot"),
         }
     }
 

@@ -8,6 +8,7 @@
 //! batches.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use thiserror::Error;
 
@@ -65,16 +66,35 @@ pub(crate) struct ReadRounds(Option<Box<Rounds>>);
 #[derive(Debug, Default)]
 struct Rounds {
     waiting: Vec<Reader>,
+    /// In the order of their numbers, along which the read indexes never fall.
     in_flight: VecDeque<Round>,
+    /// The reads in `waiting` and `in_flight`.
     pending: usize,
 }
 
 impl ReadRounds {
+    /// Checks the queue of a leader that has begun `begun` rounds, and has committed these entries
+    /// of its own term.
+    pub fn check_invariants(&self, begun: u64, committed: RangeInclusive<LogIndex>) {
+        let Some(rounds) = &self.0 else { return };
+        assert!(rounds.in_flight.len() <= MAX_READ_ROUNDS, "read rounds are within their limit");
+        let (mut reads, mut before) = (rounds.waiting.len(), (0, LogIndex(0)));
+        for Round { number, index, readers } in &rounds.in_flight {
+            assert!(before.0 < *number && *number <= begun, "each read round has a new number");
+            assert!(before.1 <= *index, "read indexes never fall");
+            assert!(committed.contains(index), "a read index is committed in the leader's term");
+            reads += readers.len();
+            before = (*number, *index);
+        }
+        assert_eq!(rounds.pending, reads, "each pending read waits or is in one round");
+    }
+
     pub fn is_full(&self) -> bool {
         self.0.as_ref().is_some_and(|rounds| rounds.pending >= MAX_PENDING_READS)
     }
 
     pub fn add(&mut self, reader: Reader) {
+        assert!(!self.is_full(), "pending reads are within their limit");
         let rounds = self.0.get_or_insert_default();
         rounds.pending += 1;
         rounds.waiting.push(reader);
@@ -92,6 +112,7 @@ impl ReadRounds {
     }
 
     pub fn begin(&mut self, number: u64, index: LogIndex) {
+        assert!(self.may_begin(), "a read round has reads, and is within the limit of rounds");
         let rounds = self.0.get_or_insert_default();
         let readers = std::mem::take(&mut rounds.waiting);
         rounds.in_flight.push_back(Round { number, index, readers });
@@ -137,15 +158,29 @@ pub(crate) struct ForwardedReads(Option<Box<Forwarded>>);
 struct Forwarded {
     waiting: Vec<u64>,
     batches: VecDeque<Batch>,
+    /// The reads in `waiting` and `batches`.
     pending: usize,
 }
 
 impl ForwardedReads {
+    /// Checks that the count of reads fits the queues.
+    pub fn check_invariants(&self) {
+        let Some(reads) = &self.0 else { return };
+        let least = reads.waiting.len() + reads.batches.len();
+        assert!(reads.pending >= least, "each waiting or forwarded read is counted");
+        assert_eq!(reads.pending == 0, least == 0, "each counted read waits or is in a batch");
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.0.as_ref().is_none_or(|reads| reads.pending == 0)
+    }
+
     pub fn is_full(&self) -> bool {
         self.0.as_ref().is_some_and(|reads| reads.pending >= MAX_PENDING_READS)
     }
 
     pub fn add(&mut self, id: u64) {
+        assert!(!self.is_full(), "pending reads are within their limit");
         let reads = self.0.get_or_insert_default();
         reads.pending += 1;
         reads.waiting.push(id);
@@ -156,6 +191,7 @@ impl ForwardedReads {
     }
 
     pub fn begin(&mut self, number: u64, expires: Time) {
+        assert!(self.has_waiting(), "a batch has reads");
         let reads = self.0.get_or_insert_default();
         let ids = std::mem::take(&mut reads.waiting);
         reads.batches.push_back(Batch { number, expires, ids });

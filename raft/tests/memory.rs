@@ -1,5 +1,5 @@
-//! What a group holds in memory. An idle group holds next to nothing, because a node may have a
-//! hundred thousand groups. A group that applies slowly holds a bounded amount.
+//! Memory use of a group. An idle group holds next to nothing, because a node may have a hundred
+//! thousand groups. A group that applies slowly holds a bounded amount.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Arc;
@@ -99,7 +99,7 @@ fn work(group: &mut Group<Borrowed>, now: Time) -> Vec<Stamp> {
 /// Makes the peer the leader of a group of three, and does some work until every peer has every
 /// entry.
 fn lead(group: &mut Group<Borrowed>, mut now: Time) -> Time {
-    let taken = "an answer is taken";
+    let taken = "a reply is accepted";
     group.campaign(now);
     work(group, now);
     let vote = MessageBody::VoteReply { granted: true, commit: Default::default() };

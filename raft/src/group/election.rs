@@ -77,6 +77,7 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn request_votes(&mut self, transfer: bool) {
+        assert!(self.is_promotable(), "peer {} would campaign, but is no voter", self.me.peer);
         self.term = self.term.next();
         self.vote = Some(self.me.peer);
         // The candidate's own vote counts when it is durable, like any other.

@@ -65,6 +65,7 @@ impl<R: LogReader> Group<R> {
         }
         self.take_entries(entries, change);
         let match_index = end.max(prev_index);
+        assert!(match_index <= self.log.last_index(), "only entries in the log are acknowledged");
         let verified = match_index;
         bug!(CommitUnverifiedEntries, verified = self.log.last_index());
         self.log.commit_to(commit.min(verified));

@@ -15,6 +15,7 @@ use crate::message::{AppendOutcome, CommitPoint, Message, MessageBody, Stamp};
 use crate::progress::{FlowLimits, ProgressState, Tracker};
 use crate::quorum;
 use crate::read::ReadRounds;
+use crate::ready::RoleKind;
 use crate::types::{Entry, Identity, LogIndex, Payload, PeerId, Term, Time};
 
 /// Why a proposal was refused. Nothing was appended.
@@ -137,6 +138,7 @@ impl<R: LogReader> Group<R> {
     }
 
     pub(super) fn become_leader(&mut self) {
+        assert_eq!(self.role(), RoleKind::Candidate, "only a candidate becomes leader");
         let (now, last) = (self.now, self.log.last_index());
         let tracker = |peer| (peer, Tracker::new(last.next(), now));
         let mut trackers: Vec<_> = self.configuration.peers().map(tracker).collect();
@@ -275,7 +277,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    fn flow_limits(&self) -> FlowLimits {
+    pub(super) fn flow_limits(&self) -> FlowLimits {
         let Config { max_inflight_messages, max_inflight_bytes, .. } = &*self.config;
         FlowLimits { messages: *max_inflight_messages, bytes: *max_inflight_bytes }
     }

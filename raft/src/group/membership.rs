@@ -100,6 +100,11 @@ impl<R: LogReader> Group<R> {
     ) -> Result<Configuration, ConfigError> {
         self.advance(now);
         self.configuration = self.configuration.changed(change)?;
+        debug_assert!(
+            self.configuration.is_empty() || self.configuration.validate().is_ok(),
+            "a change leads to a valid configuration: {:?}",
+            self.configuration
+        );
         self.update_trackers();
         Ok(self.configuration.clone())
     }

@@ -167,8 +167,12 @@ impl<R: LogReader> Group<R> {
             self.log.take_unwritten(&mut ready.entries);
         }
         if state_changed {
-            let before = (self.reported_state.term, self.reported_state.vote);
-            let vote_changed = (self.term, self.vote) != before;
+            let reported = self.reported_state;
+            assert!(
+                hard_state.term >= reported.term && hard_state.commit >= reported.commit,
+                "the term and the commit index never fall: {reported:?} to {hard_state:?}"
+            );
+            let vote_changed = (self.term, self.vote) != (reported.term, reported.vote);
             if vote_changed {
                 self.vote_ready = number;
             }
@@ -194,6 +198,7 @@ impl<R: LogReader> Group<R> {
         }
         self.outbox.drain_into(ready, self.busy);
         self.busy |= unwritten || emittable;
+        self.debug_check_invariants();
         true
     }
 }

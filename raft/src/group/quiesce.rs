@@ -23,8 +23,8 @@ use crate::types::{LogIndex, PeerId, Term, Time};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SupportedLeader {
     leader: PeerId,
-    /// The term of that leader.
-    term: Term,
+    /// The term of that leader, which is not above this peer's.
+    pub term: Term,
     /// This node's support for the leader's node.
     support: Support,
     /// When the leader asked, by its own clock. What it sent later, it sent awake.
@@ -43,7 +43,7 @@ pub(super) struct QuiesceRound {
 }
 
 impl QuiesceRound {
-    fn support(&self, peer: PeerId) -> Option<Support> {
+    pub fn support(&self, peer: PeerId) -> Option<Support> {
         self.supports.iter().find(|(other, _)| *other == peer).map(|(_, support)| *support)
     }
 }
@@ -196,7 +196,7 @@ impl<R: LogReader> Group<R> {
         let timeout = self.config.election_timeout;
         match liveness.support_status(supported.support, self.now) {
             SupportStatus::Active(heard) => {
-                self.in_lease_until = self.in_lease_until.max(heard + timeout)
+                self.in_lease_until = self.in_lease_until.max(heard + timeout);
             }
             SupportStatus::Withdrawn(heard) => {
                 self.supported = None;

@@ -69,7 +69,7 @@ pub(super) struct Leader {
     pub announced: LogIndex,
 }
 
-/// A transfer of leadership in flight.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 pub(super) struct Transfer {
     pub target: PeerId,

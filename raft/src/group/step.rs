@@ -129,6 +129,12 @@ impl<R: LogReader> Group<R> {
     /// follows, and the promise to that leader.
     pub fn step(&mut self, now: Time, message: Message) -> Result<(), StepError> {
         self.advance(now);
+        let outcome = self.handle(message);
+        self.debug_check_invariants();
+        outcome
+    }
+
+    fn handle(&mut self, message: Message) -> Result<(), StepError> {
         let Identity { group: ours, peer: here } = self.me;
         let Message { group, from, to, .. } = message;
         if group != ours {

@@ -21,6 +21,7 @@ impl<R: LogReader> Group<R> {
             }
             Role::Leader(_) => self.tick_leader(),
         }
+        self.debug_check_invariants();
     }
 
     /// When [`Group::tick`] will next have something to do; `None` if only an

@@ -31,7 +31,7 @@ pub enum TransferError {
         /// The target.
         peer: PeerId,
     },
-    /// Another transfer is in flight.
+    /// Another transfer is in progress.
     #[error("leadership is being transferred to peer {target}")]
     InProgress {
         /// The other target.

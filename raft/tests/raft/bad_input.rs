@@ -298,9 +298,9 @@ fn a_leader_counts_no_impossible_acknowledgement_and_no_unknown_peer() {
     carry_out(&mut group);
     for unknown in [8, 9, u64::MAX] {
         let reply = Message { from: PeerId(unknown), ..message(accepted(7), 5) };
-        group.step(NOW, reply).expect("strangers are ignored");
+        group.step(NOW, reply).expect("unknown peers are ignored");
     }
-    assert_eq!(group.commit_index(), LogIndex(6), "two strangers were counted as a quorum");
+    assert_eq!(group.commit_index(), LogIndex(6), "two unknown peers were counted as a quorum");
     group.step(NOW, message(accepted(7), 5)).expect("a member is counted");
     assert_eq!(group.commit_index(), LogIndex(7));
 }

@@ -1,5 +1,5 @@
-//! Any messages, in any order, from any sender. A peer refuses or accepts them, and its promises
-//! hold in either case.
+//! Message fuzzing: any messages, in any order, from any sender. A peer refuses or accepts them,
+//! and its promises hold in either case.
 //!
 //! One real peer gets random false messages: from leaders that were never elected, with votes that
 //! no peer gave, acknowledgements of nothing, and snapshots that were not asked for. In between
@@ -143,7 +143,7 @@ fn change() -> impl Strategy<Value = ConfChange> {
 
 fn payload() -> impl Strategy<Value = Payload> {
     prop_oneof![
-        4 => Just(Payload::Command(Bytes::from_static(b"lie"))),
+        4 => Just(Payload::Command(Bytes::from_static(b"bad"))),
         1 => Just(Payload::Noop),
         1 => change().prop_map(|change| Payload::Change(Box::new(change))),
     ]

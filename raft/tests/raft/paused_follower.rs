@@ -1,4 +1,5 @@
-//! A peer whose node has no room for entries gets none, and gets all that it lacks when there is room.
+//! Paused replication: a peer whose node has no space for entries gets none, and catches up when it
+//! is resumed.
 
 use std::sync::Arc;
 

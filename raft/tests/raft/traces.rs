@@ -1,8 +1,8 @@
-//! Whole clusters, as recorded stories.
+//! Golden traces of whole clusters.
 //!
 //! Each file in `tests/traces` is a script of commands and, below `---`, their effects.
-//! `UPDATE_GOLDENFILES=1 cargo test -p esker-raft traces` records them anew; read the
-//! difference before you accept it. `Trace::command` in `raft/simulator/src/story` documents the
+//! `UPDATE_GOLDENFILES=1 cargo test -p esker-raft traces` records them anew; read the difference
+//! before you accept it. `Trace::command` in `testing/raft-sim/src/trace.rs` documents the
 //! commands.
 
 use esker_raft_simulator::Trace;

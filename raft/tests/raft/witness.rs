@@ -1,4 +1,5 @@
-//! A witness that leads goes on for as long as it brings a voter with data closer to taking over.
+//! Witness leadership: a witness leads for as long as it brings a voter with data closer to taking
+//! over.
 
 use std::sync::Arc;
 use std::time::Duration;

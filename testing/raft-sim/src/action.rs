@@ -1,5 +1,5 @@
-//! Everything that can happen to a cluster, as data. A run is a list of actions, which can be
-//! recorded, replayed, cut down, and printed as a story.
+//! Actions: everything that can happen to a cluster, as data. A run is a list of actions, which can
+//! be recorded, replayed, shrunk, and printed as a trace.
 
 use bytes::Bytes;
 use esker_raft::{ConfChange, LogIndex, PeerId};
@@ -40,29 +40,29 @@ pub enum Action {
     LeaseRead(PeerId),
     /// The peer is asked to change the members.
     Change { peer: PeerId, change: ConfChange },
-    /// The peer is asked to hand over leadership.
+    /// The peer is asked to transfer leadership.
     Transfer { peer: PeerId, to: Option<PeerId> },
     /// The peer is asked to campaign.
     Campaign(PeerId),
     /// The peer loses everything but its disk, which keeps the first `kept` of the writes that were
-    /// under way.
+    /// in flight.
     Crash { peer: PeerId, kept: usize },
     /// The peer starts again.
     Restart(PeerId),
     /// The peer's driver reports that it cannot reach another peer.
     Unreachable { peer: PeerId, other: PeerId },
-    /// A node tells another that it lives.
+    /// One step of a liveness heartbeat between two nodes.
     LivenessHeartbeat { from: PeerId, to: PeerId, step: LivenessStep },
 }
 
-/// How far a beat is. Of each pair of nodes only the newest counts.
+/// How far a liveness heartbeat is. Of each pair of nodes only the newest counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LivenessStep {
     /// It was sent.
     Sent,
-    /// It has arrived, and was answered.
+    /// It has arrived, and a reply was sent.
     Received,
-    /// The answer has arrived.
+    /// The reply has arrived.
     Acked,
 }
 

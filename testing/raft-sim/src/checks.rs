@@ -162,7 +162,7 @@ impl Checks {
     }
 
     /// Checks a peer's state, rather than an event. `fresh` means that there was one input since
-    /// the last look. After several, a leader may have counted replicas and no longer lead.
+    /// the last check. After several, a leader may have counted replicas and no longer lead.
     pub fn inspect(&mut self, nodes: &[Node], at: usize, time: &Clocks, fresh: bool) -> Checked {
         if self.suspended {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Chooses at random what happens next in a simulated world, from one seed.
+//! The generator, which chooses at random what happens next in a simulated world, from one seed.
 //!
 //! A [`Generator`] keeps an agenda of what is due when, in the world's time: each message's
 //! arrival, each disk's and each machine's progress, clients, and faults. It looks at the world and
@@ -41,7 +41,7 @@ enum Due {
     Clients,
     Fault,
     Crash(usize),
-    /// A crash in which no write under way reaches the disk.
+    /// A crash in which no write in flight reaches the disk.
     CrashEmpty(usize),
     Restart(usize),
     Release(usize),
@@ -61,7 +61,7 @@ enum Due {
     DeposedTrap(Deposed, u8),
     /// The end of this broken link.
     Mend(u64),
-    /// A node tells all others that it lives.
+    /// A node sends a liveness heartbeat to all others.
     LivenessRound(usize),
     LivenessHeartbeat(usize, usize, LivenessStep),
 }
@@ -84,7 +84,7 @@ enum Fate {
     Lost,
 }
 
-/// What is under way at a node.
+/// The work in progress at a node.
 #[derive(Clone, Default)]
 struct Work {
     incarnation: u64,
@@ -135,12 +135,12 @@ pub struct Generator {
     crash_voter: bool,
     /// The next message of this kind makes its sender crash.
     crash_sender: Option<Kind>,
-    /// The members that each peer knew at the last look.
+    /// The members that each peer knew at the last check.
     known: Vec<Configuration>,
     /// Whether each peer was ever meant to be a witness, and so never has data again.
     tainted: Vec<bool>,
     ids: u64,
-    recovering: bool,
+
     pub partitions: u64,
     pub schemes: u64,
 }
@@ -183,7 +183,7 @@ impl Generator {
             known: vec![Configuration::default(); nodes],
             tainted,
             ids: 0,
-            recovering: false,
+
             partitions: 0,
             schemes: 0,
         };
@@ -213,7 +213,7 @@ impl Generator {
         profile.compacts = 0;
         profile.change_restarts = 0;
         let mut calm = Generator::new(random, setup.clone(), profile);
-        calm.recovering = true;
+
         calm.broken = broken;
         calm.agenda.clear();
         calm.schedule_liveness(world.now());
@@ -250,7 +250,7 @@ impl Generator {
         }
     }
 
-    /// Carries out one step of a beat, and plans the next.
+    /// Carries out one step of a liveness heartbeat, and plans the next.
     fn exchange_liveness(&mut self, world: &World, from: usize, to: usize, step: LivenessStep) {
         let (by, after) = match step {
             LivenessStep::Sent => (None, Some(LivenessStep::Received)),
@@ -271,9 +271,10 @@ impl Generator {
         });
         if let Some(after) = after {
             let late = self.chance(self.profile.late + self.profile.late_replies);
-            let delay = match late {
-                true => self.random.random_range(0..self.profile.latest * 1000) * MICROSECOND,
-                false => self.among(self.profile.delay),
+            let delay = if late {
+                self.random.random_range(0..self.profile.latest * 1000) * MICROSECOND
+            } else {
+                self.among(self.profile.delay)
             };
             self.enter(world.now() + delay, Due::LivenessHeartbeat(from, to, after));
         }
@@ -633,11 +634,6 @@ impl Generator {
         let timeout = self.setup.config.election_timeout.as_nanos() as u64;
         let rate = self.setup.peers[at].rate;
         (self.work[at].heard + timeout * TRUE_RATE / rate) / MICROSECOND * MICROSECOND + MICROSECOND
-    }
-
-    /// Whether the faults have ended.
-    pub fn is_recovering(&self) -> bool {
-        self.recovering
     }
 
     /// An index some way behind what a node has applied.

@@ -1,5 +1,5 @@
-//! Whole groups of peers in one thread. Everything that can happen to a cluster happens to them,
-//! and after every step they are compared with what Raft promises.
+//! The Raft simulator: whole groups of peers in one thread. A seed decides their faults, and after
+//! every step they are checked against Raft's properties.
 //!
 //! # What it simulates
 //!
@@ -14,7 +14,7 @@
 //!               ▲                       │                      │
 //!               └──── what it sees ─────┘      shorter list ◀──┘ shrink
 //!                                                   │
-//!                                                   └──▶ a story, which replays
+//!                                                   └──▶ a trace, which replays
 //! ```
 //!
 //! A [`Generator`] chooses the actions, from one seed and from the state of the world. It decides
@@ -28,16 +28,16 @@
 //! votes; one vote in a term; matching logs; acknowledgements of what is durable; commits of what a
 //! majority holds; one history of all state machines; configurations that overlap; leases that
 //! exclude others; and a history that is exactly linearizable for clients. When the faults end, the
-//! group must work again in bounded virtual time. A panic of the core is a violation like any
-//! other.
+//! group must work again in bounded virtual time. The core checks its own invariants after every
+//! step, too. A panic of the core is a violation like any other.
 //!
 //! # What it promises
 //!
 //! - The same seed and the same sources give the same run, on any machine. A world has no
 //!   randomness. A generator has one source of randomness, and decides nothing by the order of a
 //!   hash map.
-//! - A run that breaks a promise is cut down, and printed as a story that replays
-//!   it ([`Trace`], the language of `raft/tests/traces`).
+//! - A run that violates a property is shrunk, and printed as a trace that replays it ([`Trace`],
+//!   the language of `raft/tests/traces`).
 //! - A deliberate bug in the core is found: `tests/mutants.rs` plants them all, one at a time.
 
 mod action;

@@ -13,12 +13,12 @@ use esker_raft_simulator::{
 /// Simulates Raft groups under every fault that a seed can produce, and compares what they do with
 /// what Raft promises.
 ///
-/// Each seed is one cluster and one run. If a promise is broken, the run is cut
-/// down to a script that replays it, and the exit status is 1.
+/// Each seed is one cluster and one run. If a property is violated, the run is shrunk to a script
+/// that replays it, and the exit status is 1.
 #[derive(Parser)]
 #[command(
     name = "esker-raft-simulator",
-    after_help = "Example: a night's work, and one of its seeds again, told as a story\n  \
+    after_help = "Example: a night's work, and one of its seeds again, printed as a trace\n  \
                   cargo run --release -p esker-raft-simulator -- --seeds 1000000\n  \
                   cargo run --release -p esker-raft-simulator -- --seed 4711 --trace"
 )]
@@ -32,7 +32,7 @@ struct Arguments {
     /// Replays this seed only
     #[arg(long, conflicts_with = "script")]
     seed: Option<u64>,
-    /// Prints what happens, as a story
+    /// Prints what happens, as a trace
     #[arg(long, requires = "seed")]
     trace: bool,
     /// How many steps each seed takes: actions other than the passing of time
@@ -47,7 +47,7 @@ struct Arguments {
     /// Runs a script in the language of raft/tests/traces
     #[arg(long, value_name = "FILE")]
     script: Option<PathBuf>,
-    /// Where the script of a broken promise is written
+    /// Where the script of a violated property is written
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
 }
@@ -105,7 +105,7 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
 /// Prints what was broken, and how to see it again.
 fn report(arguments: &Arguments, run: Run, violation: &Violation) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    writeln!(out, "seed {} broke a promise: {violation}", run.seed)?;
+    writeln!(out, "seed {} violated a property: {violation}", run.seed)?;
     let theme = run.theme.map(|theme| format!(" --profile {}", theme.name()));
     writeln!(
         out,
@@ -123,7 +123,7 @@ fn report(arguments: &Arguments, run: Run, violation: &Violation) -> io::Result<
     let path = arguments.out.join(format!("raft-seed-{}.txt", run.seed));
     std::fs::create_dir_all(&arguments.out).map_err(|error| about(&arguments.out, &error))?;
     std::fs::write(&path, short.script()).map_err(|error| about(&path, &error))?;
-    writeln!(out, "{before} actions were cut down to {after}, in {}:\n", path.display())?;
+    writeln!(out, "{before} actions were shrunk to {after}, in {}:\n", path.display())?;
     write!(out, "{}", short.script())
 }
 
@@ -171,7 +171,7 @@ fn run_script(path: &Path) -> io::Result<bool> {
     };
     let mut out = io::stdout().lock();
     write!(out, "{}", trace.so_far())?;
-    writeln!(out, "a promise is broken: {broken}")?;
+    writeln!(out, "a property is violated: {broken}")?;
     Ok(false)
 }
 

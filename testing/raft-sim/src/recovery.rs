@@ -29,7 +29,7 @@ const FIRST_READ_ID: u64 = 1 << 40;
 struct Progress {
     /// The proposer of a write, and the index and term of its entry.
     write: Option<(PeerId, LogIndex, Term)>,
-    /// How many reads were answered before ours.
+    /// How many reads were served before ours.
     reads_before: Option<u64>,
     tries: u64,
     /// Whether a link stays cut, so that not all peers reach each other.
@@ -39,7 +39,7 @@ struct Progress {
 /// Lets the world recover. Returns how much virtual time that took.
 ///
 /// # Errors
-/// [`Property::Recovers`] if it took too long, or another promise that was broken.
+/// [`Property::Recovers`] if it took too long, or another property that was violated.
 pub fn recover(
     world: &mut World,
     setup: &Setup,
@@ -171,8 +171,7 @@ impl Progress {
         let reads = checks.reads_at_leaders + checks.reads_at_followers;
         let before = *self.reads_before.get_or_insert(reads);
         if reads == before {
-            // The read is asked again until it is answered, because a change of leader may lose
-            // one.
+            // The read is asked again until it is served, because a change of leader may lose one.
             let again = self.tries % 10 == 2;
             let read = Action::Read { peer, id: FIRST_READ_ID + self.tries };
             return again.then_some(Step::Do(read));

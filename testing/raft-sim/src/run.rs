@@ -19,8 +19,8 @@ pub struct Run {
     pub theme: Option<Theme>,
 }
 
-/// What happened in a run that broke a promise: its cluster and all actions, up to the one that
-/// broke the promise. If that was [`Property::Recovers`], the recovery follows.
+/// What happened in a run that violated a property: its cluster and all actions, up to the one that
+/// violated the property. If that was [`Property::Recovers`], the recovery follows.
 #[derive(Clone, Debug)]
 pub struct Recording {
     pub setup: Setup,
@@ -33,12 +33,12 @@ impl Run {
     /// Runs the seed.
     ///
     /// # Errors
-    /// The first promise that was broken.
+    /// The first property that was violated.
     pub fn run(self) -> Checked<Summary> {
         catching(|| self.drive(|_| {}, |_| {}))
     }
 
-    /// Runs the seed once more, and records everything. Returns `None` if no promise is broken.
+    /// Runs the seed once more, and records everything. Returns `None` if no property is violated.
     pub fn record(self) -> Option<Recording> {
         let mut actions = Vec::new();
         let mut count = None;
@@ -60,8 +60,8 @@ impl Run {
         Some(Recording { setup, actions, violation, seed: self.seed })
     }
 
-    /// Runs the seed once more as a story. `print` gets the line that founds the cluster, then every
-    /// action and its effects, until it returns `false`.
+    /// Runs the seed once more as a trace. `print` gets the line that bootstraps the cluster, then
+    /// every action and its effects, until it returns `false`.
     pub fn follow(self, mut print: impl FnMut(&str, Option<&Action>, &str) -> bool) {
         let mut actions = Vec::new();
         let _ = catching(|| self.drive(|action| actions.push(action.clone()), |()| {}));

@@ -1,4 +1,4 @@
-//! Many seeds on many threads.
+//! The seed runner: many seeds on many threads.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,12 +29,12 @@ impl SeedRunner {
         Run { seed, steps: self.steps, theme: self.theme }
     }
 
-    /// Runs all seeds, or until one breaks a promise. Seeds are begun in order and ended once
+    /// Runs all seeds, or until one violates a property. Seeds are begun in order and ended once
     /// begun, so that the result is the same on any number of threads. `progress` gets the number
     /// of seeds that are done. Every thread calls `prepare` first.
     ///
     /// # Errors
-    /// The run that broke a promise, and the promise.
+    /// The run that violated a property, and the property.
     pub fn run(
         &self,
         prepare: impl Fn() + Sync,

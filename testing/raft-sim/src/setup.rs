@@ -31,9 +31,9 @@ impl PeerSetup {
     }
 }
 
-/// A cluster that never ran, of founders and empty peers. The founders' logs begin after index 1 of
-/// term 1, so that a newcomer gets the members only from a snapshot. With `fresh`, the founders
-/// know their members and have nothing else.
+/// A cluster that never ran, of initial members and empty peers. The initial members' logs begin
+/// after index 1 of term 1, so that a new peer gets the members only from a snapshot. With `fresh`,
+/// the initial members know their members and have nothing else.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub members: Configuration,
@@ -44,10 +44,10 @@ pub struct Setup {
     pub lazy_sync: bool,
     /// Cores wait for entries that they read back.
     pub slow_reads: bool,
-    /// Founders begin in term 0 before index 1. No other peer can then learn the members, so no
-    /// other peer can join.
+    /// Initial members begin in term 0 before index 1. No other peer can then learn the members, so
+    /// no other peer can join.
     pub fresh: bool,
-    /// The group may rest on what the nodes say to each other.
+    /// The group may quiesce, relying on store liveness.
     pub quiesce: bool,
 }
 

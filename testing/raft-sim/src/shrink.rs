@@ -1,5 +1,5 @@
-//! Cutting a failing run down to what a person can read (Zeller's delta debugging). Parts of the
-//! run are left out for as long as the rest still breaks the same promise.
+//! Shrinking of a failing run to a readable length (Zeller's delta debugging). Parts of the run are
+//! left out for as long as the rest still violates the same property.
 //!
 //! A message is identified by the step that sent it, or else by its content, not by its place in a
 //! queue. Places shift when anything before them is left out. At the end every message has a place
@@ -19,10 +19,10 @@ use super::trace::{format_action, format_setup};
 use super::violation::{Property, Violation, catching};
 use super::world::{Effect, World};
 
-/// The most runs that one cut may take.
+/// The most runs that one shrinking may take.
 pub const MAX_RUNS: u32 = 50_000;
 
-/// The longest time that one cut may take.
+/// The longest time that one shrinking may take.
 pub const MAX_TIME: Duration = Duration::from_secs(60);
 
 /// A hash of a message's content, with its term and without.
@@ -108,8 +108,8 @@ fn locate(world: &World, origins: &Origins, step: &Step) -> Option<Action> {
     Some(action)
 }
 
-/// Runs steps until one breaks a promise. Returns the violation, if there was one, how many steps
-/// were taken, and the actions.
+/// Runs steps until one violates a property. Returns the violation, if there was one, how many
+/// steps were taken, and the actions.
 fn replay(recording: &Recording, steps: &[Step]) -> (Option<Violation>, usize, Vec<Action>) {
     let (mut taken, mut done) = (0, Vec::new());
     let result = catching(|| {
@@ -135,7 +135,7 @@ fn replay(recording: &Recording, steps: &[Step]) -> (Option<Violation>, usize, V
 /// Every recorded action, with the message that it involved.
 fn steps_of(recording: &Recording) -> Vec<Step> {
     let mut steps = Vec::new();
-    // The replay ends in a broken promise, perhaps in a panic.
+    // The replay ends in a violated property, perhaps in a panic.
     let _ = catching(|| {
         let mut world = World::new(&recording.setup);
         let mut origins = Origins::default();
@@ -162,7 +162,7 @@ fn steps_of(recording: &Recording) -> Vec<Step> {
     steps
 }
 
-/// Returns the shortest run that was found to break the same promise.
+/// Returns the shortest run that was found to violate the same property.
 pub fn shrink(recording: &Recording) -> Recording {
     let until = Instant::now() + MAX_TIME;
     let mut shrinker = Shrinker { recording, steps: steps_of(recording), runs: 0, until };
@@ -208,8 +208,8 @@ impl Shrinker<'_> {
         self.runs >= MAX_RUNS || Instant::now() >= self.until
     }
 
-    /// Goes on with these steps if they break the same promise. Steps after the violation are left
-    /// out, too.
+    /// Goes on with these steps if they violate the same property. Steps after the violation are
+    /// left out, too.
     fn keep_if_broken(&mut self, mut steps: Vec<Step>) -> bool {
         if self.exhausted() {
             return false;
@@ -286,7 +286,7 @@ impl Shrinker<'_> {
 }
 
 impl Recording {
-    /// The promise that the actions break, as they are.
+    /// The property that the actions violate, as they are.
     pub fn breaks(&self) -> Option<Violation> {
         let step = |(number, action): (usize, &Action)| {
             let action = action.clone();
@@ -296,7 +296,7 @@ impl Recording {
         replay(self, &steps).0
     }
 
-    /// The script that breaks the same promise, in the language of stories.
+    /// The script that violates the same property, in the language of traces.
     pub fn script(&self) -> String {
         let mut script = format!("# Seed {}: {}\n\n", self.seed, self.violation);
         script += &format_setup(&self.setup);

@@ -1,4 +1,4 @@
-//! How much was exercised, because a simulation without events proves nothing.
+//! The coverage summary: counts of events, because a simulation without events proves nothing.
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct Summary {
     pub reads_failed: u64,
     pub lease_reads_begun: u64,
     pub lease_reads: u64,
-    /// How often a leader came to rest, and lease reads that were allowed meanwhile.
+    /// How often a leader quiesced, and lease reads that were allowed meanwhile.
     pub quiesced: u64,
     pub quiescent_reads: u64,
     pub changes: u64,
@@ -72,11 +72,11 @@ impl Summary {
             ("writes acknowledged", &mut self.writes),
             ("reads at leaders", &mut self.reads_at_leaders),
             ("reads at followers", &mut self.reads_at_followers),
-            ("reads given up", &mut self.reads_failed),
+            ("reads failed", &mut self.reads_failed),
             ("lease reads allowed", &mut self.lease_reads_begun),
-            ("lease reads answered", &mut self.lease_reads),
-            ("leaders at rest", &mut self.quiesced),
-            ("lease reads at rest", &mut self.quiescent_reads),
+            ("lease reads served", &mut self.lease_reads),
+            ("leaders quiesced", &mut self.quiesced),
+            ("quiescent lease reads", &mut self.quiescent_reads),
             ("changes of members applied", &mut self.changes),
             ("  of them into joint", &mut self.joint),
             ("snapshots installed", &mut self.snapshots),
@@ -89,7 +89,7 @@ impl Summary {
             ("messages reordered", &mut self.reordered),
             ("recoveries", &mut self.recoveries),
             ("  of them around a cut link", &mut self.around),
-            ("  of them hopeless", &mut self.unrecoverable),
+            ("  of them unrecoverable", &mut self.unrecoverable),
         ]
     }
 }

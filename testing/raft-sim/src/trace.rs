@@ -1,4 +1,4 @@
-//! A cluster that a script drives, and that records what happens.
+//! Traces: a cluster that a script drives, and that prints what happens.
 
 mod format;
 mod script;
@@ -24,7 +24,7 @@ pub use script::{format_action, format_setup, padded};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// A cluster and the story so far. The network keeps the order of messages between two peers, and
+/// A cluster and the trace so far. The network keeps the order of messages between two peers, and
 /// delivers them only on command.
 #[derive(Default)]
 pub struct Trace {
@@ -42,7 +42,7 @@ pub struct Trace {
     /// The output of earlier commands.
     before: String,
     quiet: bool,
-    /// The promise that was broken, if one was. The story ends there.
+    /// The property that was violated, if one was. The trace ends there.
     pub violation: Option<Violation>,
 }
 
@@ -63,14 +63,14 @@ impl Runner for Trace {
 }
 
 impl Trace {
-    /// A story that begins with this cluster, in manual mode.
+    /// A trace that begins with this cluster, in manual mode.
     pub fn of(setup: &Setup) -> Trace {
         let mut trace = Trace::default();
         trace.start(setup.clone(), true);
         trace
     }
 
-    /// All output so far, up to where the story broke off.
+    /// All output so far, up to where the trace broke off.
     pub fn so_far(&self) -> String {
         format!("{}{}", self.before, self.output)
     }
@@ -78,32 +78,33 @@ impl Trace {
     /// Performs one action. Returns its effects as text.
     ///
     /// # Errors
-    /// If it broke a promise.
+    /// If it violated a property.
     pub fn perform(&mut self, action: &Action) -> Result<String, Violation> {
         self.output.clear();
         match self.act(action) {
             Ok(_) => Ok(std::mem::take(&mut self.output)),
             Err(error) => match self.violation.take() {
                 Some(violation) => Err(violation),
-                None => panic!("an action failed without breaking a promise: {error}"),
+                None => panic!("an action failed without violating a property: {error}"),
             },
         }
     }
 
     /// The language:
     ///
-    /// - `cluster voters=1/2/3 learners=4 witnesses=3 new=5 …` founds a group behind index 1 of
+    /// - `cluster voters=1/2/3 learners=4 witnesses=3 new=5 …` bootstraps a group behind index 1 of
     ///   term 1; `new` peers are empty. Settings: `append=BYTES entry=BYTES inflight=N
     ///   inflightbytes=BYTES uncommitted=BYTES cache=BYTES heartbeat=20ms prevote=no checkquorum=no
-    ///   promptcommits=no lazysync=yes slowreads=yes`, `fresh=yes` (founders begin in term 0 before
-    ///   index 1), `quiesce=yes` (the group may rest), and of single peers `priority=2/-1 seed=2/7`, `rate=2/1050` (of its clock, true is
-    ///   1000), `ahead=2/1.5ms` (its clock, at the beginning). Election timeout 100 ms, heartbeats
-    ///   every 20 ms. `cluster manual …`: disks and machines work only on command, `wait` ticks no
-    ///   peer, and messages outlive a crash of their sender
+    ///   promptcommits=no lazysync=yes slowreads=yes`, `fresh=yes` (initial members begin in term 0
+    ///   before index 1), `quiesce=yes` (the group may quiesce), and of single peers `priority=2/-1
+    ///   seed=2/7`, `rate=2/1050` (of its clock, true is 1000), `ahead=2/1.5ms` (its clock, at the
+    ///   beginning). Election timeout 100 ms, heartbeats every 20 ms. `cluster manual …`: disks and
+    ///   machines work only on command, `wait` ticks no peer, and messages outlive a crash of their
+    ///   sender
     /// - `campaign N`, `propose N WORD… [size=BYTES]`, `change N add=4/5 remove=3 learner=2
     ///   witness=6 [leave=explicit]` (without steps: leave), `transfer N [M]`, `read N ID…`,
     ///   `leaseread N`, `compact N INDEX`, `unreachable N M`
-    /// - `deliver [FROM TO [COUNT]]`: delivers the messages under way, without their replies; `drop
+    /// - `deliver [FROM TO [COUNT]]`: delivers the messages in flight, without their replies; `drop
     ///   FROM TO` loses them; `again FROM TO` doubles them. With `at=P` each command takes the one
     ///   message behind P others. `settle [quiet]`: delivers everything until nothing happens any
     ///   more
@@ -115,8 +116,8 @@ impl Trace {
     ///   (its driver is busy), `release N`
     /// - `slowdisk N` / `sync N [COUNT]` / `fastdisk N`, `slowapply N` / `apply N [COUNT]` /
     ///   `fastapply N`, `install N` installs a snapshot, `save N` syncs the machine
-    /// - `heartbeat N M [sent|recorded|answered]`: N tells M that it lives, and M answers, or one step of that.
-    ///   With `run` all do so with every heartbeat
+    /// - `liveness N M [sent|received|acked]`: N sends M a liveness heartbeat, and M replies, or
+    ///   one step of that. With `run` all do so in every heartbeat interval
     /// - `recover SEED`: faults end; the group must work again before long
     /// - `status`, `log N`, `progress N`, `lease N`, `members N`
     fn command(&mut self, command: &Command) -> Outcome {
@@ -202,7 +203,7 @@ impl Trace {
                 let lines: Vec<_> = lines.map(|(id, it)| format::progress(id, &it)).collect();
                 lines.into_iter().for_each(|line| self.print(line));
             }
-            "beat" => {
+            "liveness" => {
                 let (from, to) = (peer(word()?)?, peer(word()?)?);
                 let only = word().ok();
                 for (name, step) in script::LIVENESS_STEPS {
@@ -457,7 +458,7 @@ impl Trace {
         }
     }
 
-    /// The serials of messages under way, in the order in which they were sent.
+    /// The serials of messages in flight, in the order in which they were sent.
     fn in_flight(&self, wanted: impl Fn(&Message) -> bool) -> Vec<u64> {
         let Some(world) = &self.world else { return Vec::new() };
         let pairs = (0..world.nodes.len())
@@ -513,7 +514,7 @@ impl Trace {
         }
     }
 
-    /// Delivers the messages that are under way now. Messages that these cause stay under way.
+    /// Delivers the messages that are in flight now. Messages that these cause stay in flight.
     fn deliver(&mut self, wanted: impl Fn(&Message) -> bool, count: usize) -> Outcome {
         for id in self.ids() {
             self.work(id)?;
@@ -538,10 +539,11 @@ impl Trace {
                 return Ok(());
             }
         }
-        Err("the network does not come to rest".into())
+        Err("the network does not settle".into())
     }
 
-    /// Lets all nodes that reach each other say that they live, with every heartbeat.
+    /// Exchanges liveness heartbeats between all nodes that reach each other, once in a heartbeat
+    /// interval.
     fn exchange_liveness(&mut self) -> Outcome {
         let (now, every) = (self.world()?.now(), self.setup.config.heartbeat_interval);
         if !self.setup.quiesce || !u128::from(now).is_multiple_of(every.as_nanos()) {

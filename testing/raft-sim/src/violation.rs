@@ -1,11 +1,11 @@
-//! The promises, and how a broken one is reported.
+//! The properties that are checked, and their violations.
 
 use std::cell::RefCell;
 use std::fmt;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
-/// A promise of the protocol, or of this core.
+/// A property of the protocol, or of this core.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Property {
     /// A term has at most one leader.
@@ -65,14 +65,14 @@ pub enum Property {
 }
 
 impl Property {
-    /// The promise's name, without the place of a panic.
+    /// The property's name, without the place of a panic.
     pub fn name(&self) -> String {
         let name = format!("{self:?}");
         name.split(' ').next().unwrap_or_default().to_owned()
     }
 }
 
-/// A broken promise, in a sentence.
+/// A violated property, in a sentence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     pub property: Property,
@@ -90,7 +90,7 @@ impl std::error::Error for Violation {}
 /// The result of most functions in this package.
 pub type Checked<T = ()> = Result<T, Violation>;
 
-/// Returns a violation with this sentence unless the promise is kept.
+/// Returns a violation with this sentence unless the property holds.
 pub fn ensure(kept: bool, property: Property, message: impl FnOnce() -> String) -> Checked {
     if kept { Ok(()) } else { Err(Violation { property, message: message() }) }
 }

@@ -19,7 +19,7 @@ use super::violation::{Checked, Property, Violation, ensure};
 /// messages would, and is cheaper.
 const ENCODE_ONE_IN: u64 = 16;
 
-/// A message under way.
+/// A message in flight.
 pub struct Packet {
     /// A number that rises with every message of a world.
     pub serial: u64,
@@ -102,7 +102,7 @@ pub enum Effect {
     Proposed(LogIndex, Term),
     Refused(ProposeError),
     ReadRefused(ReadError),
-    /// A lease read was answered, or waits, at this index.
+    /// A lease read was served, or waits, at this index.
     Leased(LogIndex),
     Transferring(PeerId),
     TransferRefused(TransferError),
@@ -114,12 +114,12 @@ pub enum Effect {
     DoesNotStart(ConfigError),
 }
 
-/// What one node says to another.
+/// A liveness heartbeat and its reply.
 #[derive(Clone, Copy, Default)]
 struct LivenessHeartbeat {
     /// The start of the sender, and its time.
     sent: Option<(u64, Time)>,
-    /// The same, and the number of the promise.
+    /// The same, and the support epoch.
     reply: Option<(u64, Time, u64)>,
 }
 
@@ -129,16 +129,16 @@ pub struct World {
     pub nodes: Vec<Node>,
     /// Peers with a busy driver, and the term that each led when that began.
     held: Vec<Option<Option<Term>>>,
-    /// The messages under way from each peer to each, in the order of sending.
+    /// The messages in flight from each peer to each, in the order of sending.
     queues: Vec<VecDeque<Packet>>,
     serials: u64,
-    /// The newest beat from each node to each, and the newest answer.
+    /// The newest liveness heartbeat from each node to each, and the newest reply.
     liveness: Vec<LivenessHeartbeat>,
     /// The messages that were sent since this was last emptied.
     pub posted: Vec<Posted>,
     /// The events since this was last emptied, if they are recorded.
     pub recorded: Option<Vec<(PeerId, Event)>>,
-    /// Whether a message that is refused breaks a promise. A story may send messages that no
+    /// Whether a message that is refused violates a property. A trace may send messages that no
     /// correct peer would send.
     pub strict: bool,
     pub checks: Checks,
@@ -224,7 +224,7 @@ impl World {
         self.held[at].is_none_or(|led| led.is_some() && led == self.leads_term(at))
     }
 
-    /// The messages under way between two nodes.
+    /// The messages in flight between two nodes.
     pub fn queue(&self, from: usize, to: usize) -> &VecDeque<Packet> {
         &self.queues[from * self.nodes.len() + to]
     }
@@ -244,7 +244,7 @@ impl World {
     /// Performs an action.
     ///
     /// # Errors
-    /// If it broke a promise.
+    /// If it violated a property.
     pub fn execute(&mut self, action: &Action) -> Checked<Effect> {
         let Some(peer) = action.peer() else {
             if let Action::Pass(time) = action {
@@ -301,7 +301,7 @@ impl World {
                     return Ok(Effect::Nothing);
                 }
                 let index = node.group().commit_index();
-                self.checks.summary.quiescent_reads += u64::from(node.quiesce);
+                self.checks.summary.quiescent_reads += u64::from(node.was_quiescent);
                 self.checks.lease_read(&self.nodes, at, index)?;
                 return Ok(Effect::Leased(index));
             }
@@ -484,9 +484,8 @@ impl World {
 
     /// Takes a peer's output, and checks the peer.
     fn collect_and_check(&mut self, at: usize) -> Checked {
-        if !self.nodes[at].is_up() {
-            return Ok(());
-        }
+        let Some(group) = &self.nodes[at].group else { return Ok(()) };
+        group.check_invariants();
         self.checks.summary.quiesced += u64::from(self.nodes[at].take_quiesced());
         match self.held[at] {
             None => self.collect(at, true),
@@ -534,9 +533,10 @@ impl World {
         let mut outgoing = std::mem::take(&mut self.nodes[at].outgoing);
         for message in outgoing.drain(..) {
             self.checks.sent(&self.nodes, at, &message)?;
-            let message = match self.serials.is_multiple_of(ENCODE_ONE_IN) {
-                true => encoded(message)?,
-                false => message,
+            let message = if self.serials.is_multiple_of(ENCODE_ONE_IN) {
+                encoded(message)?
+            } else {
+                message
             };
             self.enqueue(message);
         }

@@ -18,7 +18,8 @@ const STEPS: u64 = 10_000;
 enum Found {
     /// At most this many seeds of this theme, from 0 on.
     By(Theme, u64),
-    /// Messages by hand, which no leader of ours would send. Returns whether a promise was broken.
+    /// Messages by hand, which no leader of ours would send. Returns whether a property was
+    /// violated.
     Hand(fn() -> bool),
     /// A trace whose effects differ from the record.
     Trace(&'static str),
@@ -39,12 +40,12 @@ fn table(bug: Bug) -> (Found, &'static [&'static str]) {
         Bug::CommitOlderTermByCount => (By(Theme::Elections, 20), &["CommitsOwnTermOnly"]),
         Bug::SkipLogMatchCheck => (By(Theme::Partitions, 20), &["LogsMatch", "NoPanic"]),
         Bug::TruncateOnEveryAppend => {
-            (By(Theme::Network, 20), &["CommittedIsOnMajorities", "MessagesAreTaken"])
+            (By(Theme::Network, 20), &["CommittedIsOnMajorities", "MessagesAreAccepted"])
         }
         // Our leader finds the exact point at which a follower's log departs from its own before
-        // the follower accepts any entry. The first entry after that point cuts off the rest of the
-        // follower's log, so the whole log is then verified. The check guards against leaders that
-        // search in another way, so the test plays such a leader.
+        // the follower accepts any entry. The first entry after that point truncates the rest of
+        // the follower's log, so the whole log is then verified. The check guards against leaders
+        // that search in another way, so the test plays such a leader.
         Bug::CommitUnverifiedEntries => (Hand(a_follower_commits_what_was_not_verified), &[]),
         Bug::CommitPastMatchIndex => (By(Theme::Partitions, 40), &["OneEntryCommitted"]),
         Bug::AcknowledgeBeforeSync => (By(Theme::Calm, 4), &["AcknowledgedIsDurable"]),
@@ -197,8 +198,8 @@ fn every_bug_is_found() {
 
 #[test]
 fn a_failing_run_shrinks_to_a_script_that_replays_it() {
-    // Each run takes thousands of actions. How many are left depends on the run, too, so each bug has
-    // the first seed that is tried, and the most that the shortened run may have.
+    // Each run takes thousands of actions. How many are left depends on the run, too, so each bug
+    // has the first seed that is tried, and the most that the shortened run may have.
     let cases = [
         (Bug::VoteForStaleLog, 0, 200),
         (Bug::CommitPastMatchIndex, 0, 200),

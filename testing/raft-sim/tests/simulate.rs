@@ -13,7 +13,7 @@ fn run(theme: Option<Theme>, seeds: u64) -> Summary {
     let summary = runner.run(|| {}, |_| {}).unwrap_or_else(|(run, violation)| {
         let theme = run.theme.map(|theme| format!(" --profile {}", theme.name()));
         panic!(
-            "seed {} broke a promise: {violation}\ncut it down with: cargo run --release -p \
+            "seed {} violated a property: {violation}\nshrink it with: cargo run --release -p \
              esker-raft-simulator -- --seed {} --steps {STEPS}{}",
             run.seed,
             run.seed,
@@ -54,7 +54,7 @@ fn no_fault_violates_a_property_and_every_kind_of_event_occurs() {
     }
     assert!(
         summary.unrecoverable * 20 <= runs.max(SEEDS),
-        "{} groups were beyond help",
+        "{} groups were unrecoverable",
         summary.unrecoverable
     );
 }
@@ -95,6 +95,6 @@ fn a_run_replayed_as_a_script_gives_the_same_output() {
         for line in output.lines() {
             assert_eq!(again.next(), Some(line), "seed {seed}");
         }
-        assert_eq!(again.next(), None, "seed {seed} tells more");
+        assert_eq!(again.next(), None, "seed {seed} prints more");
     }
 }

@@ -1,4 +1,4 @@
-//! Terms, votes and leaders.
+//! Checks of terms, votes and leaders.
 
 use esker_raft::{LogIndex, PeerId, RoleKind, Term};
 

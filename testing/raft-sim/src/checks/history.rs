@@ -1,6 +1,6 @@
-//! What clients saw. Every operation has a place in the log, so checking
-//! linearizability needs no search: an operation's place must not lie before
-//! the place of any operation that had ended when it began.
+//! The linearizability check of client histories. Every operation has a place in the log, so
+//! checking linearizability needs no search: an operation's place must not lie before the place of
+//! any operation that had ended when it began.
 
 use bytes::Bytes;
 use esker_raft::{Entry, LogIndex, Payload, Term};
@@ -91,7 +91,7 @@ impl History {
         let waiting = reads.find(|read| read.id == Some(id) && read.index.is_none());
         let Some(read) = waiting else {
             let (property, id) = (Property::Linearizable, node.id);
-            return ensure(false, property, || format!("a read at peer {id} was answered twice"));
+            return ensure(false, property, || format!("a read at peer {id} completed twice"));
         };
         let committed = read.committed;
         read.index = Some(index);

@@ -169,7 +169,7 @@ impl Logs {
     }
 
     /// Leader completeness. By log matching it is enough to look at the last entry that was
-    /// committed in an earlier term. A leader may be elected by votes that were long under way. It
+    /// committed in an earlier term. A leader may be elected by votes that were long in flight. It
     /// need not have the entries that a later leader has committed.
     pub fn leader_is_complete(&self, node: &Node, term: Term) -> Checked {
         let mut index = self.max_committed;

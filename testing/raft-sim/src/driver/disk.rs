@@ -1,4 +1,4 @@
-//! What survives a crash.
+//! The simulated disk: the log, the hard state and the state machine that survive a crash.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

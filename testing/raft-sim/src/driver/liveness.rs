@@ -1,4 +1,4 @@
-//! What the nodes say to each other for groups at rest. Here each peer is a node of its own.
+//! Store liveness for quiescent groups. Here each peer is a node of its own.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ impl NodeLiveness {
     }
 
     pub fn tracker(&self) -> MutexGuard<'_, SupportTracker> {
-        // A violated promise of the core panics, and is told as such.
+        // A violated invariant of the core panics, and is reported as such.
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

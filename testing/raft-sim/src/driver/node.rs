@@ -31,11 +31,11 @@ pub struct Settings {
     /// Whether writes that need no sync are reported at once. A crash loses them if no synced write
     /// came after them.
     pub lazy_sync: bool,
-    /// Whether the group may rest.
+    /// Whether the group may quiesce.
     pub quiesce: bool,
 }
 
-/// An event at a peer that a story might report.
+/// An event at a peer that a trace might report.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The peer has another role, term or leader.
@@ -72,12 +72,12 @@ pub struct Node {
     pub disk: Rc<RefCell<Disk>>,
     /// `None` while the peer is down.
     pub group: Option<Group<Borrowed>>,
-    /// What this peer's node and the others say to each other, if the group may rest.
+    /// The store liveness of this peer's node, if the group may quiesce.
     pub liveness: Option<Arc<NodeLiveness>>,
-    /// Whether this peer led and was at rest at the last look.
-    pub quiesce: bool,
+    /// Whether this peer led and was quiescent at the last check.
+    pub was_quiescent: bool,
     pub machine: Machine,
-    /// The log including the writes under way, as the core must see it.
+    /// The log including the writes in flight, as the core must see it.
     pub mirror: EntryLog,
     writes: VecDeque<Write>,
     /// Hard states that were reported as written and are not on the disk. The next sync writes
@@ -101,7 +101,7 @@ impl Node {
             disk: disk.shared(),
             group: None,
             liveness: None,
-            quiesce: false,
+            was_quiescent: false,
             writes: VecDeque::new(),
             unsynced: Vec::new(),
             to_apply: VecDeque::new(),
@@ -142,7 +142,7 @@ impl Node {
         self.group.is_some()
     }
 
-    /// Loses everything but the disk. The first `kept` of the writes under way have reached the
+    /// Loses everything but the disk. The first `kept` of the writes in flight have reached the
     /// disk without a report.
     pub fn crash(&mut self, kept: usize) {
         let mut disk = self.disk.borrow_mut();
@@ -242,11 +242,11 @@ impl Node {
         quiescent || group.lease_until().is_some_and(|until| now < until)
     }
 
-    /// Whether this peer leads, and has come to rest since the last call.
+    /// Whether this peer leads, and has quiesced since the last call.
     pub fn take_quiesced(&mut self) -> bool {
-        let quiesce = self.leads() && self.group.as_ref().is_some_and(Group::is_quiescent);
-        let rested = std::mem::replace(&mut self.quiesce, quiesce);
-        quiesce && !rested
+        let is_quiescent = self.leads() && self.group.as_ref().is_some_and(Group::is_quiescent);
+        let was_quiescent = std::mem::replace(&mut self.was_quiescent, is_quiescent);
+        is_quiescent && !was_quiescent
     }
 
     /// When this peer needs its next tick.
@@ -376,7 +376,7 @@ impl Node {
         self.is_installing() && self.writes.is_empty() && self.to_apply.is_empty()
     }
 
-    /// Finishes the installation of a snapshot, if one is under way and everything before it is
+    /// Finishes the installation of a snapshot, if one is in progress and everything before it is
     /// done.
     pub fn install(&mut self, now: Time) {
         if !self.may_install() {

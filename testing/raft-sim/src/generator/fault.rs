@@ -530,7 +530,7 @@ impl Generator {
         may_form(next) && may_form(left) || self.random.random_bool(ILL_FORMED)
     }
 
-    /// Hands over, and reads at the old leader before that one hears of the new one.
+    /// Transfers leadership, and reads at the old leader before that one hears of the new one.
     fn transfer_trap(&mut self, world: &World) {
         let Some(leader) = world.leader() else { return };
         let target = self.any();

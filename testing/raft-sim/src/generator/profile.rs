@@ -1,4 +1,4 @@
-//! What a seed decides before a run begins: the cluster and its faults.
+//! Profiles: the cluster and the mix of faults that a seed decides before a run begins.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub enum Theme {
     Snapshots,
     Transfers,
     Disks,
-    /// Clients are silent most of the time, and the group rests.
+    /// Clients are silent most of the time, and the group quiesces.
     Quiescence,
     Everything,
 }
@@ -174,8 +174,8 @@ pub fn setup(random: &mut ChaCha8Rng, theme: Theme) -> Setup {
                 _ => peer.rate,
             };
             peer.ahead = random.random_range(0..10_000) * MILLISECOND;
-            // Without pre-votes, if only a patient peer can win, it may forever be a term behind an
-            // impatient one that cannot.
+            // Without pre-votes, if only a peer of low priority can win, it may forever be a term
+            // behind one of higher priority that cannot.
             if random.random_bool(0.1) && config.pre_vote {
                 peer.priority = -random.random_range(1..=2);
             }

@@ -1,4 +1,4 @@
-//! How a story prints things: `3@2` is the entry at index 3 of term 2.
+//! The output format of traces: `3@2` is the entry at index 3 of term 2.
 
 use esker_raft::{
     AppendOutcome, ChangeStep, Configuration, Entry, Group, LogReader, Message, MessageBody,
@@ -26,7 +26,7 @@ fn payload(payload: &Payload) -> String {
     }
 }
 
-/// A command as its story wrote it, without the padding.
+/// A command as its trace wrote it, without the padding.
 pub fn text(command: &[u8]) -> String {
     String::from_utf8_lossy(command).trim_end_matches(PADDING).to_owned()
 }
@@ -100,7 +100,7 @@ pub fn event(id: PeerId, event: &Event) -> Option<String> {
         Event::Appended(_) | Event::Emitted(..) => return None,
         Event::Applied(applied) => format!("{id} applies {}", entry(applied)),
         Event::Read(read, index) => format!("{id} may serve read {read} at {index}"),
-        Event::ReadFailed(read) => format!("{id} gives up read {read}"),
+        Event::ReadFailed(read) => format!("{id} fails read {read}"),
         Event::SnapshotWanted(peer) => format!("{id} sends a snapshot to {peer}"),
         Event::Installed(index) => format!("{id} has installed the snapshot at {index}"),
     })
@@ -144,7 +144,7 @@ pub fn message(message: &Message) -> String {
             format!("would you vote for me? My log ends at {last_index}@{last_term}")
         }
         MessageBody::Vote { last_index, last_term, transfer, .. } => {
-            let by = if *transfer { ", by order of the leader" } else { "" };
+            let by = if *transfer { ", for a leader transfer" } else { "" };
             format!("vote for me! My log ends at {last_index}@{last_term}{by}")
         }
         MessageBody::PreVoteReply { granted: vote, .. } => format!("I would: {}", granted(*vote)),
@@ -163,9 +163,9 @@ pub fn message(message: &Message) -> String {
         MessageBody::Heartbeat { commit, .. } => format!("heartbeat, committed {commit}"),
         MessageBody::Commit { commit } => format!("committed {}@{}", commit.index, commit.term),
         MessageBody::HeartbeatReply { .. } => "still with you".into(),
-        MessageBody::Quiesce { last, .. } => format!("rest, committed {last}"),
+        MessageBody::Quiesce { last, .. } => format!("quiesce, committed {last}"),
         MessageBody::QuiesceReply { epoch, .. } => {
-            format!("at rest, promise {}.{}", epoch >> 32, *epoch as u32)
+            format!("quiescent, support epoch {}.{}", epoch >> 32, *epoch as u32)
         }
         MessageBody::InstallSnapshot { meta, .. } => {
             format!("snapshot at {}@{}", meta.index, meta.term)

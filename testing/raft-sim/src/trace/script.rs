@@ -1,4 +1,4 @@
-//! Actions and setups as lines of a story, and back.
+//! Actions and setups as lines of a trace, and back.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -96,7 +96,7 @@ pub fn setup(command: &Command) -> Parsed<(Setup, bool)> {
             "lazysync" => *lazy_sync = yes(value),
             "slowreads" => *slow_reads = yes(value),
             "fresh" => *fresh = yes(value),
-            "rests" => *quiesce = yes(value),
+            "quiesce" => *quiesce = yes(value),
             "priority" | "seed" | "rate" | "ahead" => own_settings.push((key, value)),
             other => return Err(format!("there is no setting {other}").into()),
         }
@@ -120,8 +120,8 @@ pub fn setup(command: &Command) -> Parsed<(Setup, bool)> {
     Ok((setup, manual))
 }
 
-/// The `cluster` line that founds this cluster, in manual mode: nothing happens
-/// without a command.
+/// The `cluster` line that bootstraps this cluster, in manual mode: nothing happens without a
+/// command.
 pub fn format_setup(setup: &Setup) -> String {
     let mut line = String::from("cluster manual");
     let mut print = |key: &str, value: String| {
@@ -176,7 +176,7 @@ pub fn format_setup(setup: &Setup) -> String {
         print("fresh", "yes".into());
     }
     if *quiesce {
-        print("rests", "yes".into());
+        print("quiesce", "yes".into());
     }
     for peer in peers {
         let PeerSetup { id, priority, seed, rate, ahead } = peer;
@@ -276,16 +276,16 @@ pub fn format_action(action: &Action) -> String {
         Action::Restart(peer) => format!("restart {peer}"),
         Action::Unreachable { peer, other } => format!("unreachable {peer} {other}"),
         Action::LivenessHeartbeat { from, to, step } => {
-            format!("beat {from} {to} {}", step_name(*step))
+            format!("liveness {from} {to} {}", step_name(*step))
         }
     }
 }
 
-/// The steps of a beat, by name.
+/// The steps of a liveness heartbeat, by name.
 pub const LIVENESS_STEPS: [(&str, LivenessStep); 3] = [
     ("sent", LivenessStep::Sent),
-    ("heard", LivenessStep::Received),
-    ("answered", LivenessStep::Acked),
+    ("received", LivenessStep::Received),
+    ("acked", LivenessStep::Acked),
 ];
 
 fn step_name(step: LivenessStep) -> &'static str {
