@@ -276,9 +276,8 @@ async fn a_node_that_is_told_to_end_while_it_starts_ends_well() {
             let (listen, nobody) = (free_address(), free_address());
             let join = if waits { &nobody } else { &listen };
             let node = Process::node(root.path(), &listen, std::slice::from_ref(join));
-            eventually(stage, MAX_WAIT, async || match root.path().join(stage).exists() {
-                true => Ok(()),
-                false => Err(node.log()),
+            eventually(stage, MAX_WAIT, async || {
+                if root.path().join(stage).exists() { Ok(()) } else { Err(node.log()) }
             })
             .await;
             if waits {
@@ -296,9 +295,8 @@ async fn a_node_that_is_told_to_end_while_it_starts_ends_well() {
         let root = tempfile::tempdir().expect("a temporary directory");
         let data_dir = text(root.path());
         let playground = Process::spawn(&["playground", "--port", "0", "--data-dir", data_dir]);
-        eventually(stage, MAX_WAIT, async || match root.path().join(stage).exists() {
-            true => Ok(()),
-            false => Err(playground.log()),
+        eventually(stage, MAX_WAIT, async || {
+            if root.path().join(stage).exists() { Ok(()) } else { Err(playground.log()) }
         })
         .await;
         assert_eq!(playground.end_by("TERM").await, Some(0), "{stage}");

@@ -257,16 +257,16 @@ async fn a_limit_that_is_too_low_for_a_node_is_refused_in_one_line() {
     let data_dir = data.to_str().expect("a plain name");
     let start = ["start", "--data-dir", data_dir, "--listen", &address, "--join", &address];
     let mut node = Process::spawn_limited("-n 64", &start);
-    eventually("it ends", MAX_WAIT, async || match node.still_runs() {
-        true => Err("it runs".to_owned()),
-        false => Ok(()),
+    eventually("it ends", MAX_WAIT, async || {
+        if node.still_runs() { Err("it runs".to_owned()) } else { Ok(()) }
     })
     .await;
     eventually("it says why", MAX_WAIT, async || {
         let log = node.log();
-        match log.contains("error: this process may have 64 open files, but needs") {
-            true => Ok(()),
-            false => Err(log),
+        if log.contains("error: this process may have 64 open files, but needs") {
+            Ok(())
+        } else {
+            Err(log)
         }
     })
     .await;

@@ -86,9 +86,10 @@ async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
         let region = operator.whole(NODES, MAX_WAIT).await.remove(0).region;
         let is_new = region.peers.iter().all(|peer| peer.id != before);
         let checked = check().await;
-        match is_new && checked.status.success() {
-            true => Ok(()),
-            false => Err(format!("{region:?}: {checked:?}")),
+        if is_new && checked.status.success() {
+            Ok(())
+        } else {
+            Err(format!("{region:?}: {checked:?}"))
         }
     })
     .await;

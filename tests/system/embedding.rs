@@ -118,12 +118,13 @@ async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() 
 fn allocated(path: &std::path::Path) -> u64 {
     const BLOCK: u64 = 512;
     let metadata = std::fs::symlink_metadata(path).expect("it is there");
-    let below: u64 = match metadata.is_dir() {
-        true => std::fs::read_dir(path)
+    let below: u64 = if metadata.is_dir() {
+        std::fs::read_dir(path)
             .expect("a directory")
             .map(|entry| allocated(&entry.expect("an entry").path()))
-            .sum(),
-        false => 0,
+            .sum()
+    } else {
+        0
     };
     metadata.blocks() * BLOCK + below
 }
@@ -225,9 +226,10 @@ async fn a_small_region_that_everybody_reads_is_split_and_its_parts_are_led_by_d
                     parts.push((region.leader.ok_or("no leader")?.store, keys));
                 }
             }
-            match parts.iter().any(|(store, _)| *store != parts[0].0) {
-                true => Ok(parts),
-                false => Err(format!("{parts:?}")),
+            if parts.iter().any(|(store, _)| *store != parts[0].0) {
+                Ok(parts)
+            } else {
+                Err(format!("{parts:?}"))
             }
         })
         .await;

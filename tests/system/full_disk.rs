@@ -67,9 +67,10 @@ async fn let_lead(cluster: &Cluster, node: usize, key: &'static str) {
 async fn lists_full(cluster: &Cluster, wanted: usize) {
     eventually("the list of stores says so", MAX_WAIT, async || {
         let listed = run(&["store", "list", "--placement", &cluster.nodes[0].address]).await;
-        match listed.output.matches("disk full").count() == wanted {
-            true => Ok(()),
-            false => Err(format!("{listed:?}")),
+        if listed.output.matches("disk full").count() == wanted {
+            Ok(())
+        } else {
+            Err(format!("{listed:?}"))
         }
     })
     .await;

@@ -252,9 +252,10 @@ async fn regions_are_split_spread_and_merged(api: &Api) {
     .await;
     let ended = format!("/pd/api/v1/operators/{}", left["id"]);
     eventually("the regions are one again", MAX_WAIT, async || {
-        match api.get("/pd/api/v1/region/key/a").await["id"] == right["id"] {
-            true => Ok(()),
-            false => Err(api.get(&ended).await.to_string()),
+        if api.get("/pd/api/v1/region/key/a").await["id"] == right["id"] {
+            Ok(())
+        } else {
+            Err(api.get(&ended).await.to_string())
         }
     })
     .await;

@@ -82,10 +82,7 @@ async fn split_into(client: &KvClient, regions: usize) {
             *led.entry(leader.store).or_insert(0) += 1;
         }
         let fair = |led: &usize| led * 10 >= regions / 3 * 8;
-        match led.len() == 3 && led.values().all(fair) {
-            true => Ok(()),
-            false => Err(format!("{led:?}")),
-        }
+        if led.len() == 3 && led.values().all(fair) { Ok(()) } else { Err(format!("{led:?}")) }
     })
     .await;
 }
@@ -115,9 +112,10 @@ impl Stores {
     async fn all_quiescent(&mut self) {
         eventually("all regions are quiescent", MAX_WAIT, async || {
             let details = self.details().await;
-            match details.iter().all(|store| store.resting_count == store.region_count) {
-                true => Ok(()),
-                false => Err(format!("{details:?}")),
+            if details.iter().all(|store| store.resting_count == store.region_count) {
+                Ok(())
+            } else {
+                Err(format!("{details:?}"))
             }
         })
         .await;

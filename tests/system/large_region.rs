@@ -184,9 +184,10 @@ async fn filled(operator: &Operator, store: u64, within: Duration) -> u64 {
         total = snapshots.fold(total, u64::max);
         let peers = &region.region.peers;
         let is_there = peers.iter().any(|peer| peer.store.0 == store && peer.role == Role::Voter);
-        match is_there && peers.len() == NODES && region.pending.is_empty() {
-            true => Ok(()),
-            false => Err(format!("{region:?}, {:?}", detail.progress)),
+        if is_there && peers.len() == NODES && region.pending.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{region:?}, {:?}", detail.progress))
         }
     })
     .await;

@@ -202,18 +202,22 @@ async fn unread_responses(batched: bool) {
     let channels = join_all((0..scans).map(|_| node.connect())).await;
     // Connections that stay when their responses are not wanted any more, and others that vanish.
     let staying = if batched { Vec::new() } else { channels.clone() };
-    let asking = channels.into_iter().map(async |channel| match batched {
-        true => Unread::batched(channel, request.clone()).await,
-        false => Unread::alone(channel, request.clone()).await,
+    let asking = channels.into_iter().map(async |channel| {
+        if batched {
+            Unread::batched(channel, request.clone()).await
+        } else {
+            Unread::alone(channel, request.clone()).await
+        }
     });
     let mut unread = join_all(asking).await;
     let (refused, taken) =
         ("esker_reads_refused_total{reason=\"answers\"}", "esker_responses_unread_bytes");
     eventually("every scan is served", MAX_WAIT, async || {
         let (refused, taken) = (node.metric(refused).await, node.metric(taken).await);
-        match refused + taken / reply == scans as u64 {
-            true => Ok(()),
-            false => Err(format!("{refused} of {scans} are refused, {taken} bytes are taken")),
+        if refused + taken / reply == scans as u64 {
+            Ok(())
+        } else {
+            Err(format!("{refused} of {scans} are refused, {taken} bytes are taken"))
         }
     })
     .await;
@@ -239,9 +243,10 @@ async fn unread_responses(batched: bool) {
     drop(unread);
     let left = eventually("the memory is free again", MEMORY_RELEASE_TIMEOUT, async || {
         let ((now, _), taken) = (node.process.memory(), node.metric(taken).await);
-        match now <= before + memory / 4 && taken == 0 {
-            true => Ok(now),
-            false => Err(format!("{} MiB, {} before, {taken} taken", now / MIB, before / MIB)),
+        if now <= before + memory / 4 && taken == 0 {
+            Ok(now)
+        } else {
+            Err(format!("{} MiB, {} before, {taken} taken", now / MIB, before / MIB))
         }
     })
     .await;
@@ -348,9 +353,10 @@ async fn clients_that_write_more_than_there_is_memory_for_wait_or_are_refused() 
         let left = eventually("the memory is free again", MEMORY_RELEASE_TIMEOUT, async || {
             let (now, _) = node.process.memory();
             // Caches and memtables stay full.
-            match now <= before + memory * MIB * 5 / 8 {
-                true => Ok(now),
-                false => Err(format!("{} MiB, {} before", now / MIB, before / MIB)),
+            if now <= before + memory * MIB * 5 / 8 {
+                Ok(now)
+            } else {
+                Err(format!("{} MiB, {} before", now / MIB, before / MIB))
             }
         })
         .await;

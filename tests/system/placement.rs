@@ -250,9 +250,10 @@ async fn command(words: &str, placement: &str) -> Result<Value, String> {
     arguments.extend(words.split(' '));
     arguments.extend(["--json", "--placement", placement]);
     let finished = process::run(&arguments).await;
-    match finished.status.success() {
-        true => serde_json::from_str(&finished.output).map_err(said),
-        false => Err(finished.errors),
+    if finished.status.success() {
+        serde_json::from_str(&finished.output).map_err(said)
+    } else {
+        Err(finished.errors)
     }
 }
 

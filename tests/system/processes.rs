@@ -203,10 +203,7 @@ async fn a_node_that_is_away_is_one_line_in_the_log_and_one_more_when_it_is_back
             let breaks =
                 metric(&cluster.nodes[other].address, "esker_transport_breaks_total").await;
             let breaks = breaks.unwrap_or(0.0);
-            match breaks >= ATTEMPTS {
-                true => Ok(()),
-                false => Err(format!("{breaks} attempts")),
-            }
+            if breaks >= ATTEMPTS { Ok(()) } else { Err(format!("{breaks} attempts")) }
         })
         .await;
     }

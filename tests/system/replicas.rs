@@ -162,9 +162,10 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
         cluster.nodes.begin(words(format!("region move-replica {id} --from {leader} --to {last}")));
     eventually("the new replica is to be filled", MAX_WAIT, async || {
         let listed = cluster.nodes.run(&words("operator list".to_owned())).await;
-        match listed.output.contains(&format!("on store {last}")) {
-            true => Ok(()),
-            false => Err(format!("{listed:?}")),
+        if listed.output.contains(&format!("on store {last}")) {
+            Ok(())
+        } else {
+            Err(format!("{listed:?}"))
         }
     })
     .await;

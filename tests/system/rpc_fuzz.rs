@@ -657,9 +657,10 @@ async fn send_mutated_requests() {
     assert_eq!(response.expect("a response").into_inner().region_error, None);
     let regions = eventually("placement hears of the split", MAX_WAIT, async || {
         let regions = operator.whole(1, MAX_WAIT).await;
-        match regions.iter().any(|region| region.region.range.start() == "x") {
-            true => Ok(regions),
-            false => Err(format!("{regions:?}")),
+        if regions.iter().any(|region| region.region.range.start() == "x") {
+            Ok(regions)
+        } else {
+            Err(format!("{regions:?}"))
         }
     })
     .await;

@@ -190,9 +190,10 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
         let shares = traffic.second(&cluster).await;
         let running = cluster.operator.placement().operators(None, 0).await;
         let running = running.map_err(|error| error.to_string())?.operators;
-        match is_balanced(&shares) && running.is_empty() {
-            true => Ok(()),
-            false => Err(format!("{shares:?}, with {} operators", running.len())),
+        if is_balanced(&shares) && running.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("{shares:?}, with {} operators", running.len()))
         }
     })
     .await;

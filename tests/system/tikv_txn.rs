@@ -86,9 +86,10 @@ impl Mode {
     }
 
     fn options(self) -> TransactionOptions {
-        let mut options = match self.pessimistic {
-            true => TransactionOptions::new_pessimistic(),
-            false => TransactionOptions::new_optimistic(),
+        let mut options = if self.pessimistic {
+            TransactionOptions::new_pessimistic()
+        } else {
+            TransactionOptions::new_optimistic()
         };
         if self.async_commit {
             options = options.use_async_commit();

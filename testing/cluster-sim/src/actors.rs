@@ -426,9 +426,10 @@ impl Client<'_> {
         let limit = self.rng.random_range(1..20);
         let reverse = self.rng.random_bool(0.4);
         let begun = self.history().begin_all(&start, &end, &Operation::Read(None));
-        let response = match reverse {
-            false => self.client.scan(start.clone(), end.clone(), limit).await,
-            true => self.client.scan_reverse(end.clone(), start.clone(), limit).await,
+        let response = if reverse {
+            self.client.scan_reverse(end.clone(), start.clone(), limit).await
+        } else {
+            self.client.scan(start.clone(), end.clone(), limit).await
         };
         let direction = if reverse { "backwards " } else { "" };
         let what = format!("scan {direction}[{}, {}) {limit}", text(&start), text(&end));
@@ -436,9 +437,10 @@ impl Client<'_> {
             return self.conclude_reads(begun, response, &what);
         };
         let keys: Vec<&Bytes> = pairs.iter().map(|(key, _)| key).collect();
-        let in_order = match reverse {
-            false => keys.windows(2).all(|pair| pair[0] < pair[1]),
-            true => keys.windows(2).all(|pair| pair[0] > pair[1]),
+        let in_order = if reverse {
+            keys.windows(2).all(|pair| pair[0] > pair[1])
+        } else {
+            keys.windows(2).all(|pair| pair[0] < pair[1])
         };
         let is_inside = keys.iter().all(|key| **key >= start && (end.is_empty() || **key < end));
         if !in_order || !is_inside || keys.len() > limit as usize {
@@ -447,10 +449,13 @@ impl Client<'_> {
         }
         // With as many pairs as were asked for, it says nothing of what comes behind them.
         let covered = match (keys.last(), keys.len() == limit as usize) {
-            (Some(last), true) => match reverse {
-                false => (start.clone(), Some((*last).clone())),
-                true => ((*last).clone(), None),
-            },
+            (Some(last), true) => {
+                if reverse {
+                    ((*last).clone(), None)
+                } else {
+                    (start.clone(), Some((*last).clone()))
+                }
+            }
             _ => (start.clone(), None),
         };
         let is_covered =

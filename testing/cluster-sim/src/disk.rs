@@ -99,10 +99,13 @@ impl Inner {
             let left = match (crash, rng.as_deref_mut()) {
                 (Crash::Process, _) => size,
                 // Some of the rest may have been written by itself.
-                (Crash::Power, Some(rng)) => match rng.random_bool(0.3) {
-                    true => rng.random_range(certain..=size),
-                    false => certain,
-                },
+                (Crash::Power, Some(rng)) => {
+                    if rng.random_bool(0.3) {
+                        rng.random_range(certain..=size)
+                    } else {
+                        certain
+                    }
+                }
                 // Half of the write in flight, two times in three.
                 (Crash::Power, None) if is_wal && size % 3 != 0 => certain.midpoint(size),
                 (Crash::Power, None) => certain,
@@ -208,9 +211,10 @@ impl Disk {
         let (from, was_powered_off) = (self.path(), self.is_powered_off());
         self.inner.generation.fetch_add(1, Ordering::SeqCst);
         self.reset();
-        match was_powered_off {
-            true => Ok(()),
-            false => self.inner.copy(&from, &self.path(), crash, Some(rng)),
+        if was_powered_off {
+            Ok(())
+        } else {
+            self.inner.copy(&from, &self.path(), crash, Some(rng))
         }
     }
 

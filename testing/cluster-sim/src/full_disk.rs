@@ -111,19 +111,15 @@ pub async fn ask(env: Environment, host: Host, space: Arc<Space>) {
             ..Context::default()
         });
         let deletes = turn.is_multiple_of(3);
-        let (operation, request) = match deletes {
-            true => {
-                let request =
-                    RawDeleteRequest { context, key: key.clone(), ..RawDeleteRequest::default() };
-                (Operation::Write(None), Request::RawDelete(request))
-            }
-            false => {
-                let value = env.history.lock().fresh_value();
-                let (key, bytes) = (key.clone(), encode(value));
-                let request =
-                    RawPutRequest { context, key, value: bytes, ..RawPutRequest::default() };
-                (Operation::Write(Some(value)), Request::RawPut(request))
-            }
+        let (operation, request) = if deletes {
+            let request =
+                RawDeleteRequest { context, key: key.clone(), ..RawDeleteRequest::default() };
+            (Operation::Write(None), Request::RawDelete(request))
+        } else {
+            let value = env.history.lock().fresh_value();
+            let (key, bytes) = (key.clone(), encode(value));
+            let request = RawPutRequest { context, key, value: bytes, ..RawPutRequest::default() };
+            (Operation::Write(Some(value)), Request::RawPut(request))
         };
         let Some(ticket) = env.history.lock().begin(&key, operation.clone()) else { continue };
         let response =

@@ -81,9 +81,12 @@ impl Specification for Register {
     }
 
     fn apply(Step { operation, is_lost }: &Step, state: &Held) -> (bool, Held) {
-        let with = |value| match *is_lost {
-            true => Held { now: value, ..*state },
-            false => Held { now: value, after_loss: value },
+        let with = |value| {
+            if *is_lost {
+                Held { now: value, ..*state }
+            } else {
+                Held { now: value, after_loss: value }
+            }
         };
         match operation {
             Operation::Read(found) => (*found == state.now, *state),
@@ -196,10 +199,7 @@ impl History {
 
     /// The same for every key that was ever used in `[start, end)`.
     pub fn begin_all(&mut self, start: &Bytes, end: &Bytes, operation: &Operation) -> Vec<Ticket> {
-        let upper = match end.is_empty() {
-            true => Bound::Unbounded,
-            false => Bound::Excluded(end.clone()),
-        };
+        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end.clone()) };
         if !end.is_empty() && start >= end {
             return Vec::new();
         }
@@ -388,10 +388,7 @@ pub fn text(key: &[u8]) -> String {
 /// A key as text, truncated if it is long.
 pub fn short(key: &[u8]) -> String {
     const LONG: usize = 40;
-    match key.len() > LONG {
-        true => format!("{}…", text(&key[..LONG])),
-        false => text(key),
-    }
+    if key.len() > LONG { format!("{}…", text(&key[..LONG])) } else { text(key) }
 }
 
 /// The bytes that stand for a value; their length differs from value to value.
@@ -441,9 +438,10 @@ mod tests {
         for is_unknown in [false, true] {
             let mut history = History::new(1);
             let (ticket, operation) = write(&mut history, 1);
-            match is_unknown {
-                true => history.mark_unknown(ticket, operation),
-                false => history.fail(ticket),
+            if is_unknown {
+                history.mark_unknown(ticket, operation)
+            } else {
+                history.fail(ticket)
             }
             read(&mut history, None);
             read(&mut history, Some(1));

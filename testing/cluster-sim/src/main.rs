@@ -174,10 +174,7 @@ impl Progress {
             return;
         }
         self.shown = Some(Instant::now());
-        match is_terminal {
-            true => eprint!("\r\x1b[K{line}"),
-            false => eprintln!("{line}"),
-        }
+        if is_terminal { eprint!("\r\x1b[K{line}") } else { eprintln!("{line}") }
     }
 
     fn end(&mut self) {

@@ -504,17 +504,19 @@ impl Plan {
 
     /// Any machine, or a client's.
     fn any_host(&self, rng: &mut ChaCha8Rng) -> Host {
-        match rng.random_bool(0.2) {
-            true => Host::client(rng.random_range(0..self.programs)),
-            false => self.host(rng),
+        if rng.random_bool(0.2) {
+            Host::client(rng.random_range(0..self.programs))
+        } else {
+            self.host(rng)
         }
     }
 
     /// Any machine, mostly a store's.
     fn host(&self, rng: &mut ChaCha8Rng) -> Host {
-        match rng.random_bool(0.75) {
-            true => self.store(rng),
-            false => Host::member(rng.random_range(0..self.members)),
+        if rng.random_bool(0.75) {
+            self.store(rng)
+        } else {
+            Host::member(rng.random_range(0..self.members))
         }
     }
 
@@ -527,19 +529,21 @@ impl Plan {
                 let crash = if rng.random_bool(0.5) { Crash::Power } else { Crash::Process };
                 let down_ms = rng.random_range(50..8_000);
                 let host = self.host(rng);
-                now(match rng.random_bool(0.4) {
-                    true => Fault::CutPower { host, syncs: rng.random_range(0..6) },
-                    false => Fault::Crash { host, crash, down_ms },
+                now(if rng.random_bool(0.4) {
+                    Fault::CutPower { host, syncs: rng.random_range(0..6) }
+                } else {
+                    Fault::Crash { host, crash, down_ms }
                 })
             }
             // Each costs a start of every machine.
-            Kind::Blackouts => match rng.random_bool(0.3) {
-                true => now(Fault::Blackout { down_ms: rng.random_range(50..1_000) }),
-                false => {
+            Kind::Blackouts => {
+                if rng.random_bool(0.3) {
+                    now(Fault::Blackout { down_ms: rng.random_range(50..1_000) })
+                } else {
                     let down_ms = rng.random_range(50..8_000);
                     now(Fault::Crash { host: self.host(rng), crash: Crash::Power, down_ms })
                 }
-            },
+            }
             Kind::Partitions => {
                 let healed = rng.random_range(200..4_000);
                 let fault = match rng.random_range(0..4) {
@@ -568,10 +572,13 @@ impl Plan {
                 now(Fault::StepClock { host: self.host(rng), ahead_ms })
             }
             Kind::NetworkQuality => now(Fault::NetworkQuality(quality(rng, true))),
-            Kind::Splits => match rng.random_bool(0.1) {
-                true => now(Fault::AddStore),
-                false => now(Fault::Split { position }),
-            },
+            Kind::Splits => {
+                if rng.random_bool(0.1) {
+                    now(Fault::AddStore)
+                } else {
+                    now(Fault::Split { position })
+                }
+            }
             Kind::Transfers => now(Fault::Transfer { position, choice }),
             Kind::Replicas => now(match rng.random_range(0..3) {
                 0 => Fault::AddReplica { position, choice },
@@ -593,13 +600,10 @@ fn wal_fault(rng: &mut ChaCha8Rng) -> WalFault {
 }
 
 fn quality(rng: &mut ChaCha8Rng, may_be_bad: bool) -> Quality {
-    match may_be_bad && rng.random_bool(0.3) {
-        true => {
-            Quality { delay_ms: rng.random_range(20..150), loss_percent: rng.random_range(5..30) }
-        }
-        false => {
-            Quality { delay_ms: rng.random_range(1..15), loss_percent: rng.random_range(0..3) }
-        }
+    if may_be_bad && rng.random_bool(0.3) {
+        Quality { delay_ms: rng.random_range(20..150), loss_percent: rng.random_range(5..30) }
+    } else {
+        Quality { delay_ms: rng.random_range(1..15), loss_percent: rng.random_range(0..3) }
     }
 }
 

@@ -138,9 +138,10 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
         if *at >= plan.length_ms {
             continue;
         }
-        match plan.is_scenario {
-            true => scenario::run_scenario(&mut world, *fault).await,
-            false => world.inject(*fault),
+        if plan.is_scenario {
+            scenario::run_scenario(&mut world, *fault).await
+        } else {
+            world.inject(*fault)
         }
     }
     let end = began + Duration::from_millis(plan.length_ms);

@@ -248,8 +248,9 @@ fn leftovers(kv: &KvEngine, held: &[&Arc<Region>]) -> Result<(), String> {
     for region in held {
         expected += content(kv, &region.range).map_err(|error| error.to_string())?.len();
     }
-    match all.len() == expected {
-        true => Ok(()),
-        false => Err(format!("{} pairs, of which {expected} belong to its regions", all.len())),
+    if all.len() == expected {
+        Ok(())
+    } else {
+        Err(format!("{} pairs, of which {expected} belong to its regions", all.len()))
     }
 }

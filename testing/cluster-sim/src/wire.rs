@@ -61,10 +61,7 @@ pub struct Leaders(BTreeMap<RegionId, BTreeMap<Host, Term>>);
 impl Leaders {
     fn heard(&mut self, region: RegionId, term: Term, host: Host, leads: bool) {
         let leaders = self.0.entry(region).or_default();
-        match leads {
-            true => drop(leaders.insert(host, term)),
-            false => drop(leaders.remove(&host)),
-        }
+        if leads { drop(leaders.insert(host, term)) } else { drop(leaders.remove(&host)) }
     }
 
     /// A host has ended.

@@ -165,9 +165,10 @@ impl World {
             machine.turn(&self.env, &mut self.rng);
             let responds = self.env.network.suspended_until(host).is_none();
             let mut store_slots = self.env.store_slots.lock();
-            match machine.is_store() && responds {
-                true => drop(store_slots.insert(host, machine.store_slot.clone())),
-                false => drop(store_slots.remove(&host)),
+            if machine.is_store() && responds {
+                drop(store_slots.insert(host, machine.store_slot.clone()))
+            } else {
+                drop(store_slots.remove(&host))
             }
         }
     }

@@ -60,9 +60,10 @@ impl Session {
 
     /// Runs one transaction, or reads one snapshot. Returns a line that says what happened.
     pub async fn act(&mut self, workload: Workload) -> String {
-        let (done, failure) = match self.rng.random_bool(READS) {
-            true => (self.read_snapshot(workload).await, "reads failed"),
-            false => (self.transact(workload).await, "transactions not begun"),
+        let (done, failure) = if self.rng.random_bool(READS) {
+            (self.read_snapshot(workload).await, "reads failed")
+        } else {
+            (self.transact(workload).await, "transactions not begun")
         };
         done.unwrap_or_else(|error| {
             self.count(format!("{failure}: {}", kind(&error)));
@@ -305,9 +306,10 @@ impl Session {
             pairs = txn.batch_get(intent.reads.clone()).await?;
         } else {
             for key in &intent.reads {
-                let found = match record.is_pessimistic {
-                    true => txn.get_for_update(key.clone()).await?,
-                    false => txn.get(key.clone()).await?,
+                let found = if record.is_pessimistic {
+                    txn.get_for_update(key.clone()).await?
+                } else {
+                    txn.get(key.clone()).await?
                 };
                 pairs.extend(found.map(|found| (key.clone().into(), found)));
             }

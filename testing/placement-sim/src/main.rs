@@ -77,10 +77,7 @@ fn run(arguments: Arguments) -> io::Result<bool> {
         }
         return Ok(true);
     }
-    let chosen = match arguments.scenarios.is_empty() {
-        true => Scenario::all(),
-        false => arguments.scenarios,
-    };
+    let chosen = if arguments.scenarios.is_empty() { Scenario::all() } else { arguments.scenarios };
     let (mut outcomes, mut failures) = (Vec::new(), Vec::new());
     for mut scenario in chosen {
         scenario.minutes = arguments.minutes.unwrap_or(scenario.minutes);

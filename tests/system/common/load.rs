@@ -78,9 +78,10 @@ impl Load {
         let wanted = self.ledger.lock().acknowledged + more;
         eventually("the load goes on", MAX_WAIT, async || {
             let ledger = self.ledger.lock();
-            match ledger.acknowledged >= wanted {
-                true => Ok(()),
-                false => Err(format!("{} of {wanted}: {:?}", ledger.acknowledged, ledger.errors)),
+            if ledger.acknowledged >= wanted {
+                Ok(())
+            } else {
+                Err(format!("{} of {wanted}: {:?}", ledger.acknowledged, ledger.errors))
             }
         })
         .await;

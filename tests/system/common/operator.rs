@@ -155,9 +155,10 @@ impl Operator {
         eventually("placement knows the parts", within, async || {
             let regions = self.whole(replicas, within).await;
             let is_known = |part: &Region| regions.iter().any(|known| known.region.id == part.id);
-            match made.iter().all(is_known) {
-                true => Ok(regions),
-                false => Err(format!("{made:?}, but placement says {regions:?}")),
+            if made.iter().all(is_known) {
+                Ok(regions)
+            } else {
+                Err(format!("{made:?}, but placement says {regions:?}"))
             }
         })
         .await
@@ -177,9 +178,10 @@ impl Operator {
                         let detail = self.replica(id, peer.store.0, true).await?;
                         seen.push(detail.checksum.ok_or("no checksum")?);
                     }
-                    match seen.iter().all(|checksum| *checksum == seen[0]) {
-                        true => Ok(seen[0].pairs),
-                        false => Err(format!("{seen:?}")),
+                    if seen.iter().all(|checksum| *checksum == seen[0]) {
+                        Ok(seen[0].pairs)
+                    } else {
+                        Err(format!("{seen:?}"))
                     }
                 })
                 .await;

@@ -55,9 +55,8 @@ impl Disk {
         let felt = self.order.with_extension("felt");
         let _ = fs::remove_file(&felt);
         self.order(order);
-        eventually("the disk is held up", MAX_WAIT, async || match felt.exists() {
-            true => Ok(()),
-            false => Err("nothing was synced".to_owned()),
+        eventually("the disk is held up", MAX_WAIT, async || {
+            if felt.exists() { Ok(()) } else { Err("nothing was synced".to_owned()) }
         })
         .await;
     }

@@ -68,9 +68,10 @@ impl Node {
         let is_its = |line: &str| line.split_whitespace().any(|word| word == store);
         eventually(what, MAX_WAIT, async || {
             let log = self.process.log();
-            match log.lines().any(|line| line.contains(what) && is_its(line)) {
-                true => Ok(()),
-                false => Err(log),
+            if log.lines().any(|line| line.contains(what) && is_its(line)) {
+                Ok(())
+            } else {
+                Err(log)
             }
         })
         .await;
@@ -127,9 +128,10 @@ impl Observed {
         eventually("every node leads its share", MAX_WAIT, async || {
             let leader_terms = self.try_leader_terms().await?;
             let led = || self.nodes.iter().map(|node| led_by(&leader_terms, node.store));
-            match led().max() <= led().min().map(|least| least + 1) {
-                true => Ok(()),
-                false => Err(format!("{leader_terms:?}")),
+            if led().max() <= led().min().map(|least| least + 1) {
+                Ok(())
+            } else {
+                Err(format!("{leader_terms:?}"))
             }
         })
         .await;
@@ -209,9 +211,10 @@ impl Observed {
         let after = self.leader_terms().await;
         for (region, was) in before {
             let is = after[region];
-            let is_right = match was.store == from {
-                true => is.store != from && is.term == was.term + 1,
-                false => is == *was,
+            let is_right = if was.store == from {
+                is.store != from && is.term == was.term + 1
+            } else {
+                is == *was
             };
             assert!(is_right, "region {region} of {before:?}, from store {from}: {after:?}");
         }

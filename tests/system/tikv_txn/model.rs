@@ -138,17 +138,19 @@ impl Subject {
             }
             Operation::Scan => {
                 let (range, limit, reverse, wanted) = self.scan(seen);
-                let found = match reverse {
-                    false => pairs(txn.scan(range, limit).await.expect(&what)),
-                    true => pairs(txn.scan_reverse(range, limit).await.expect(&what)),
+                let found = if reverse {
+                    pairs(txn.scan_reverse(range, limit).await.expect(&what))
+                } else {
+                    pairs(txn.scan(range, limit).await.expect(&what))
                 };
                 assert_eq!(found, wanted, "{what}, reverse: {reverse}");
             }
             Operation::ScanKeys => {
                 let (range, limit, reverse, wanted) = self.scan(seen);
-                let found: Vec<_> = match reverse {
-                    false => txn.scan_keys(range, limit).await.expect(&what).collect(),
-                    true => txn.scan_keys_reverse(range, limit).await.expect(&what).collect(),
+                let found: Vec<_> = if reverse {
+                    txn.scan_keys_reverse(range, limit).await.expect(&what).collect()
+                } else {
+                    txn.scan_keys(range, limit).await.expect(&what).collect()
                 };
                 let wanted: Vec<_> = wanted.into_iter().map(|(key, _)| key.into()).collect();
                 assert_eq!(found, wanted, "{what}, reverse: {reverse}");

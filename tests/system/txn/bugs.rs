@@ -18,9 +18,8 @@ async fn tidb_20976_a_prewrite_that_is_abandoned_beside_a_conflict_leaves_nothin
     let world = World::start().await;
     let keys = spread("k");
     let lost = keys[2].clone();
-    let (client, _) = world.tapped(SHORT_DEADLINE, move |request| match writes(request, &lost) {
-        true => Delivery::ResponseIsLost,
-        false => Delivery::Arrives,
+    let (client, _) = world.tapped(SHORT_DEADLINE, move |request| {
+        if writes(request, &lost) { Delivery::ResponseIsLost } else { Delivery::Arrives }
     });
     let mut txn = client.begin_optimistic().await?;
     world.write(&keys[..1], "old").await;

@@ -127,9 +127,8 @@ async fn a_prewrite_that_arrives_after_its_transaction_was_resolved_commits_noth
         let keys = spread(&case);
         world.write(&keys, "old").await;
         let late = keys[late].clone();
-        let (client, tap) = world.tapped(MAX_WAIT, move |request| match writes(request, &late) {
-            true => Delivery::Vanishes,
-            false => Delivery::Arrives,
+        let (client, tap) = world.tapped(MAX_WAIT, move |request| {
+            if writes(request, &late) { Delivery::Vanishes } else { Delivery::Arrives }
         });
         let coordinator = begin(&client, options(is_async, true, pessimistic), &keys);
         die(coordinator, &tap, |steps| steps == if pessimistic { 5 } else { 2 }).await;
