@@ -17,6 +17,7 @@ mod members;
 mod merge;
 mod region;
 mod replicas;
+mod rules;
 mod store;
 mod unsafe_recovery;
 

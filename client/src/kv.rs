@@ -24,6 +24,7 @@ mod fan_out;
 mod ops;
 mod replica;
 mod request;
+mod send_error;
 
 use std::collections::HashMap;
 use std::sync::Arc;

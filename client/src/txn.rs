@@ -40,6 +40,7 @@ use esker_model::Timestamp;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::KeyError;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
+use tokio::time::Instant;
 
 use crate::error::ClientError;
 use crate::kv::{KvClient, RegionRequest};
@@ -285,4 +286,10 @@ const LOCK_LOST_MESSAGES: [&str; 2] = ["PessimisticLockNotFound", "is rolled bac
 /// A time in whole milliseconds, as the protocol counts it.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The time to live of a lock that is written now. It counts from the transaction's start, and is
+/// never zero, which would mean that there is no lock.
+fn lock_ttl(options: &TxnOptions, began: Instant) -> u64 {
+    millis(began.elapsed().saturating_add(options.lock_ttl)).max(1)
 }

@@ -1,12 +1,10 @@
-//! Store decommissioning, store labels and placement rules. Requests flow to placement, which
-//! drains a store while it serves. A refusal changes nothing, and returns
-//! [`ClientError::Declined`].
+//! Store decommissioning. Requests flow to placement, which drains a store while it serves. A
+//! refusal changes nothing, and returns [`ClientError::Declined`].
 
 use std::time::Duration;
 
 use esker_model::StoreId;
-use esker_rpc::proto::esker::{PlacementRule, Retirement, StoreState};
-use esker_rpc::proto::metapb;
+use esker_rpc::proto::esker::{Retirement, StoreState};
 use tokio::time::{Instant, sleep};
 
 use super::AdminClient;
@@ -55,46 +53,4 @@ impl AdminClient {
             |state: &StoreState| state.store.as_ref().is_some_and(|known| known.id == store.0);
         states.into_iter().find(is_target).ok_or(ClientError::NoStore { store })
     }
-
-    /// Sets labels of a store. See
-    /// [`PlacementClient::set_store_labels`](crate::PlacementClient::set_store_labels).
-    ///
-    /// # Errors
-    /// [`ClientError::Declined`] with the reason, if nothing was changed.
-    pub async fn set_store_labels(
-        &self,
-        store: StoreId,
-        labels: Vec<metapb::StoreLabel>,
-        reset: bool,
-    ) -> Result<(), ClientError> {
-        let response = self.placement.set_store_labels(store, labels, reset).await?;
-        accepted(format!("store {store} was not changed"), response.refusal)
-    }
-
-    /// Adds a rule for replicas, or replaces the one of its name. See
-    /// [`PlacementClient::set_rule`](crate::PlacementClient::set_rule).
-    ///
-    /// # Errors
-    /// [`ClientError::Declined`] with the reason, if the rule makes no sense or cannot be met.
-    pub async fn set_rule(
-        &self,
-        rule: PlacementRule,
-        location: Vec<String>,
-    ) -> Result<(), ClientError> {
-        let what = format!("the rule `{}` was not set", rule.name);
-        accepted(what, self.placement.set_rule(rule, location).await?.refusal)
-    }
-
-    /// Removes a rule for replicas.
-    ///
-    /// # Errors
-    /// [`ClientError::Declined`] if there is none of this name.
-    pub async fn remove_rule(&self, name: &str) -> Result<(), ClientError> {
-        let what = format!("the rule `{name}` was not removed");
-        accepted(what, self.placement.remove_rule(name).await?.refusal)
-    }
-}
-
-fn accepted(what: String, reason: String) -> Result<(), ClientError> {
-    if reason.is_empty() { Ok(()) } else { Err(ClientError::Declined { what, reason }) }
 }

@@ -1,5 +1,6 @@
-//! Merges of a region into its neighbour. Placement plans them, because the replicas of both must be on
-//! the same stores first, and the stores carry them out.
+//! Region merges. Placement plans them, because the replicas of both regions must first be on the
+//! same stores, and the stores carry them out. A merge whose end is not known returns
+//! [`ClientError::ChangeUnknown`].
 
 use std::time::Duration;
 

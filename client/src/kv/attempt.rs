@@ -18,9 +18,10 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::cache::Route;
-use super::connections::{Connection, SendError};
+use super::connections::Connection;
 use super::dedup::WriteState;
 use super::request::{Effect, RegionRequest};
+use super::send_error::SendError;
 use super::{Attempts, Failure, KvClient, Retry, Wait};
 use crate::error::ClientError;
 use crate::placement::RegionInfo;
@@ -312,11 +313,12 @@ impl KvClient {
     /// The failure of a request to a store that could not be asked. The leader has probably moved,
     /// and the region's peers know that before placement does.
     fn retry_on_next_peer(&self, route: &Arc<Route>, reason: String) -> Failure {
-        self.shared.cache.try_next_peer(route, |store| self.is_unreachable(store));
+        self.shared.cache.try_next_peer(route, |store| self.poll_unreachable(store));
         Failure::Again(Retry { wait: Wait::Search, reason })
     }
 
-    pub(super) fn is_unreachable(&self, store: StoreId) -> bool {
+    /// Whether a store is known to be unreachable. Starts a reconnect to it when one is due.
+    pub(super) fn poll_unreachable(&self, store: StoreId) -> bool {
         self.shared.remote.poll_unreachable(store).is_some()
     }
 
@@ -367,7 +369,7 @@ impl KvClient {
                     again(Wait::None, reason)
                 }
                 _ => {
-                    cache.await_leader(route, Instant::now(), |store| self.is_unreachable(store));
+                    cache.await_leader(route, Instant::now(), |store| self.poll_unreachable(store));
                     again(Wait::Search, lost.unwrap_or_else(|| "it has no leader".into()))
                 }
             };

@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::transport::Channel;
 
-use super::connections::SendError;
+use super::send_error::SendError;
 
 static BATCH_REQUESTS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_client_batch_requests"));

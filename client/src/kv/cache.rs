@@ -111,12 +111,8 @@ impl RegionCache {
 
     /// Goes on to the next of a region's peers when a peer cannot be reached. Forgets the route
     /// after all peers have been tried.
-    pub(super) fn try_next_peer(
-        &self,
-        route: &Arc<Route>,
-        is_unreachable: impl Fn(StoreId) -> bool,
-    ) {
-        match next_peer(route, is_unreachable) {
+    pub(super) fn try_next_peer(&self, route: &Arc<Route>, unreachable: impl Fn(StoreId) -> bool) {
+        match next_peer(route, unreachable) {
             Some(next) if route.failures + 1 < route.region.peers.len() => {
                 let failures = route.failures + 1;
                 self.replace(route, Route { leader: next, failures, ..Route::clone(route) });
@@ -132,13 +128,13 @@ impl RegionCache {
         &self,
         route: &Arc<Route>,
         now: Instant,
-        is_unreachable: impl Fn(StoreId) -> bool,
+        unreachable: impl Fn(StoreId) -> bool,
     ) {
         let since = match route.leaderless {
             Some((since, last)) if now < last + MAX_ELECTION_TIME => since,
             _ => now,
         };
-        match next_peer(route, is_unreachable) {
+        match next_peer(route, unreachable) {
             Some(next) if now < since + MAX_ELECTION_TIME => {
                 let leaderless = Some((since, now));
                 let next = Route { leader: next, failures: 0, leaderless, ..Route::clone(route) };
@@ -162,11 +158,11 @@ impl RegionCache {
 
 /// The peer that comes after the one that was asked, and that is not on a lost store if there is such a
 /// peer.
-fn next_peer(route: &Route, is_unreachable: impl Fn(StoreId) -> bool) -> Option<Peer> {
+fn next_peer(route: &Route, unreachable: impl Fn(StoreId) -> bool) -> Option<Peer> {
     let peers = &route.region.peers;
     let asked = peers.iter().position(|peer| peer.id == route.leader.id)?;
     let after = |steps: usize| peers[(asked + steps) % peers.len()];
-    let reachable = (1..=peers.len()).map(after).find(|peer| !is_unreachable(peer.store));
+    let reachable = (1..=peers.len()).map(after).find(|peer| !unreachable(peer.store));
     reachable.or_else(|| Some(after(1)))
 }
 

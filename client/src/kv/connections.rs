@@ -12,55 +12,24 @@ use std::time::Duration;
 
 use esker_model::StoreId;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
-use esker_rpc::channel;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::tikvpb::BatchCommandsEmptyRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
-use esker_rpc::service::{Reply, Request, is_refusal};
+use esker_rpc::service::{Reply, Request};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use tonic::Status;
 use tonic::transport::Channel;
 
 use super::batch::BatchStream;
+use super::send_error::SendError;
 use crate::error::ClientError;
 use crate::placement::PlacementClient;
 
 /// How soon after a store could not be reached it is tried again, if somebody asks for it.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Why there is no response.
-#[derive(Clone, Debug)]
-pub(super) enum SendError {
-    /// The store has not seen the request.
-    NotSent(String),
-    /// The store may have seen the request, and may have acted on it.
-    Unknown(String),
-    /// The store has seen the request, and does not serve such requests.
-    Refused(String),
-    /// The store cannot be sent to.
-    Final(ClientError),
-}
-
-impl SendError {
-    /// The error for a status that `store` returned.
-    pub(super) fn of(store: impl std::fmt::Display, status: &Status) -> Self {
-        let reason = format!("{store}: {}", channel::describe(status));
-        if is_refusal(status) { SendError::Refused(reason) } else { SendError::Unknown(reason) }
-    }
-
-    fn reason(&self) -> String {
-        match self {
-            SendError::NotSent(reason)
-            | SendError::Unknown(reason)
-            | SendError::Refused(reason) => reason.clone(),
-            SendError::Final(error) => error.to_string(),
-        }
-    }
-}
 
 /// A connection and the stream on it.
 #[derive(Clone)]

@@ -34,7 +34,7 @@ impl KvClient {
         let serves = |peer: &&Peer| {
             !(skips_leader && peer.id == route.leader.id
                 || region.has_witness_on(peer.store)
-                || self.is_unreachable(peer.store))
+                || self.poll_unreachable(peer.store))
         };
         let mut peers: Vec<&Peer> = region.peers.iter().filter(serves).collect();
         let is_local = |peer: &&Peer| self.shared.local.contains_key(&peer.store);

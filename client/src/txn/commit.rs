@@ -28,8 +28,7 @@ use tokio::time::Instant;
 use super::background::log_failure;
 use super::pessimistic::Locks;
 use super::resolve::{LockWaiter, Purpose, TxnStatus, is_pessimistic};
-use super::transaction::{Entry, lock_ttl};
-use super::{TxnClient, TxnOptions, failure, key_size};
+use super::{TxnClient, TxnOptions, failure, key_size, lock_ttl};
 use crate::error::{ClientError, waited_since};
 use crate::kv::{At, FanOut, RegionRequest, Route, WriteState, unknown};
 
@@ -41,6 +40,17 @@ pub const MAX_ASYNC_KEY_BYTES: usize = 4 << 10;
 /// Keys of the primary's region that are committed in one request with it. A store carries out
 /// 200 as one entry. After an error for a later key, the primary would be committed all the same.
 const MAX_KEYS_WITH_PRIMARY: usize = 128;
+
+/// What a transaction does to one key.
+#[derive(Default)]
+pub(super) struct Entry {
+    /// What the transaction's reads return for the key, if not what the snapshot has.
+    pub(super) value: Option<Option<Bytes>>,
+    /// Whether that value is written. Otherwise the key is only locked.
+    pub(super) is_written: bool,
+    /// Whether the commit has yet to check that the key had no value.
+    pub(super) must_be_new: bool,
+}
 
 pub(super) struct Commit<'a> {
     client: &'a TxnClient,

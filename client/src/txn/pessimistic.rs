@@ -20,8 +20,7 @@ use tokio::time::Instant;
 
 use super::background::log_failure;
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
-use super::transaction::lock_ttl;
-use super::{TxnClient, TxnOptions, failure, key_size, millis};
+use super::{TxnClient, TxnOptions, failure, key_size, lock_ttl, millis};
 use crate::error::ClientError;
 use crate::kv::{FanOut, RegionRequest};
 

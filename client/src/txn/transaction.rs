@@ -9,10 +9,10 @@ use esker_model::Timestamp;
 use esker_rpc::display_key;
 use tokio::time::Instant;
 
-use super::commit::Commit;
+use super::commit::{Commit, Entry};
 use super::cursor::ScanCursor;
 use super::pessimistic::{Locks, Since};
-use super::{Snapshot, TxnOptions, millis};
+use super::{Snapshot, TxnOptions};
 use crate::error::ClientError;
 use crate::kv::Pair;
 
@@ -36,17 +36,6 @@ pub struct Transaction {
     locks: Option<Locks>,
     /// Whether the snapshot was read, so that writes may depend on it.
     has_read: AtomicBool,
-}
-
-/// What a transaction does to one key.
-#[derive(Default)]
-pub(super) struct Entry {
-    /// What the transaction's reads return for the key, if not what the snapshot has.
-    pub(super) value: Option<Option<Bytes>>,
-    /// Whether that value is written. Otherwise the key is only locked.
-    pub(super) is_written: bool,
-    /// Whether the commit has yet to check that the key had no value.
-    pub(super) must_be_new: bool,
 }
 
 impl Transaction {
@@ -303,12 +292,6 @@ impl Transaction {
         }
         Ok(pairs)
     }
-}
-
-/// The time to live of a lock that is written now. It counts from the transaction's start, and is
-/// never zero, which would mean that there is no lock.
-pub(super) fn lock_ttl(options: &TxnOptions, began: Instant) -> u64 {
-    millis(began.elapsed().saturating_add(options.lock_ttl)).max(1)
 }
 
 impl std::fmt::Debug for Transaction {
