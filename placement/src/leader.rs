@@ -8,9 +8,11 @@
 //! [`ReplicatedState::lease`] still names this very term, then respond. If it does, no other member
 //! could have served anything newer at that moment.
 
+mod gc_state;
 mod region_cache;
 pub mod term;
 mod tombstones;
+pub(crate) mod upgrade_state;
 mod write_lock;
 
 use std::collections::HashMap;
@@ -30,6 +32,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
 use tracing::debug;
 
+use self::gc_state::Collector;
+use self::upgrade_state::UpgradeState;
 pub use self::write_lock::WriteGuard;
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
@@ -40,8 +44,7 @@ use crate::rules::ChosenReplicas;
 use crate::rules::layers::Layers;
 use crate::schedule::tuning::Tuning;
 use crate::server::convert;
-use crate::server::gc::worker::Collector;
-use crate::server::upgrade::Progress;
+
 use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::tso::clock_guard::{ClockGuard, Reading};
 use crate::tso::oracle::{TimestampError, TimestampOracle};
@@ -135,7 +138,7 @@ pub struct LeaderState {
     pub(crate) gc: Collector,
     /// What the cluster version allows.
     pub features: FeatureGate,
-    pub(crate) upgrade: Progress,
+    pub(crate) upgrade: UpgradeState,
     streams: Mutex<HashMap<StoreId, CommandStream>>,
     /// When the stream of a store closed, until it opens another.
     disconnected: Mutex<HashMap<StoreId, tokio::time::Instant>>,
@@ -499,7 +502,7 @@ mod tests {
             splitting: tokio::sync::Mutex::default(),
             gc: Collector::default(),
             features: FeatureGate::new(esker_model::ClusterVersion::LATEST),
-            upgrade: Progress::new(esker_model::ClusterVersion::LATEST),
+            upgrade: UpgradeState::new(esker_model::ClusterVersion::LATEST),
             streams: Mutex::default(),
             disconnected: Mutex::default(),
             ended: watch::Sender::new(false),

@@ -20,8 +20,10 @@ mod limits;
 mod set;
 mod step;
 
-pub use limits::{MAX_OPERATORS, OperatorLimits, ScheduleLimits, StoreHeadroom, StoreLimits};
-pub use set::{Admission, Finished, OperatorSet, RESEND_AFTER_MS};
+pub use limits::{
+    Admission, MAX_OPERATORS, OperatorLimits, ScheduleLimits, StoreHeadroom, StoreLimits,
+};
+pub use set::{Finished, OperatorSet, RESEND_AFTER_MS};
 pub use step::{Exchange, Progress, Step};
 
 use std::collections::BTreeMap;
@@ -403,7 +405,7 @@ impl Operator {
     }
 
     /// Whether the region has the members of before a step, or those of after it: a step may wait for what it has
-    /// ordered.
+    /// asked for.
     fn has_its_members(&self, step: &Step, region: &Region) -> bool {
         let (present, mut after) = (members(region), self.members.clone());
         step.take_effect(&mut after);

@@ -6,7 +6,7 @@
 //! everything else with gRPC `UNAVAILABLE` after a short wait. Clients then look up the leader
 //! again. The wait matters, because published clients retry at once a small number of times, but
 //! look up the leader at most once a second. For the calls that it forwards instead, see
-//! `server/forwarding.rs`.
+//! `server/grpc/forwarding.rs`.
 //!
 //! A request for another cluster is an error in the response's header. The connection stays open.
 
@@ -267,8 +267,8 @@ impl Refusal {
     }
 }
 
-impl From<convert::Malformed> for Refusal {
-    fn from(malformed: convert::Malformed) -> Self {
+impl From<validation::Malformed> for Refusal {
+    fn from(malformed: validation::Malformed) -> Self {
         Self::invalid(malformed.to_string())
     }
 }

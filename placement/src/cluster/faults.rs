@@ -29,7 +29,7 @@ pub struct MapFaults {
     pub holes: Vec<KeyRange>,
     pub leaderless: Vec<Leaderless>,
     /// Regions that are reported with keys that others have.
-    pub disputes: Vec<Conflict>,
+    pub conflicts: Vec<Conflict>,
 }
 
 impl Cluster {
@@ -38,7 +38,7 @@ impl Cluster {
         MapFaults {
             holes: self.regions.holes().take(MAX_LISTED).collect(),
             leaderless: self.leaderless(now),
-            disputes: self.regions.disputes().take(MAX_LISTED).cloned().collect(),
+            conflicts: self.regions.conflicts().take(MAX_LISTED).cloned().collect(),
         }
     }
 
@@ -176,12 +176,12 @@ mod tests {
         assert_eq!(cluster.map_faults(NOW), MapFaults::default(), "it may have come late");
         let later = NOW.plus_millis(10_000);
         assert!(hear(&mut cluster, known, later) && !hear(&mut cluster, other(), later));
-        let disputes = cluster.map_faults(later).disputes;
-        let [dispute] = &disputes[..] else { panic!("one, not {disputes:?}") };
-        assert_eq!((dispute.region, dispute.known), (RegionId(9), RegionId(1)));
-        assert_eq!((dispute.store, &dispute.range), (StoreId(1), &range("c", "g")));
+        let conflicts = cluster.map_faults(later).conflicts;
+        let [conflict] = &conflicts[..] else { panic!("one, not {conflicts:?}") };
+        assert_eq!((conflict.region, conflict.known), (RegionId(9), RegionId(1)));
+        assert_eq!((conflict.store, &conflict.range), (StoreId(1), &range("c", "g")));
         let much_later = later.plus_millis(CLAIM_MS);
         cluster.tick(much_later, &mut || None);
-        assert!(cluster.map_faults(much_later).disputes.is_empty(), "nobody says it any more");
+        assert!(cluster.map_faults(much_later).conflicts.is_empty(), "nobody says it any more");
     }
 }

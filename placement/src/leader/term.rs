@@ -13,6 +13,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
+use super::gc_state::Collector;
+use super::upgrade_state::UpgradeState;
 use super::{Counters, Facts, LeaderState, region_cache, tombstones};
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
@@ -21,8 +23,8 @@ use crate::global_config::GlobalConfig;
 use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
 use crate::map::StoreMap;
-use crate::server::gc::{upgrade, worker::Collector};
-use crate::server::upgrade::{self as cluster_version, Progress};
+use crate::server::gc::upgrade;
+use crate::server::upgrade as cluster_version;
 use crate::server::{Shared, convert};
 use crate::state::{
     CLUSTER_ID_PREFIX, CorruptState, DurableState, Fact, Leadership, PREFIX, StateError,
@@ -223,7 +225,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         splitting: tokio::sync::Mutex::default(),
         gc: Collector::new(Automatic::new(history_start, !durable.bootstrapped)),
         features: FeatureGate::new(durable.versions.current),
-        upgrade: Progress::new(durable.versions.floor),
+        upgrade: UpgradeState::new(durable.versions.floor),
         streams: Mutex::default(),
         disconnected: Mutex::default(),
         ended: watch::Sender::new(false),

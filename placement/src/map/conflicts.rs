@@ -40,7 +40,7 @@ impl Conflicts {
         let before = self.0.get(&region).filter(|before| before.is_recent(now));
         let since = before.map_or(now, |before| before.since);
         if self.0.len() >= MAX_CONFLICTS && !self.0.contains_key(&region) {
-            self.0.retain(|_, dispute| dispute.is_recent(now));
+            self.0.retain(|_, conflict| conflict.is_recent(now));
             if self.0.len() >= MAX_CONFLICTS {
                 return;
             }
@@ -56,9 +56,9 @@ impl Conflicts {
 
     /// Those that go on.
     pub fn iter(&self, now: Time) -> impl Iterator<Item = &Conflict> {
-        self.0.values().filter(move |dispute| {
-            let lasted = dispute.heard.millis_since(dispute.since);
-            dispute.is_recent(now) && lasted >= REPEATED_AFTER_MS
+        self.0.values().filter(move |conflict| {
+            let lasted = conflict.heard.millis_since(conflict.since);
+            conflict.is_recent(now) && lasted >= REPEATED_AFTER_MS
         })
     }
 }

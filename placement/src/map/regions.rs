@@ -110,7 +110,7 @@ pub struct RegionMap {
     loose_ends: BTreeSet<Bytes>,
     /// Regions whose report was due and did not come, as far as anybody has looked.
     silent: BTreeSet<RegionId>,
-    disputes: Conflicts,
+    conflicts: Conflicts,
     now: Time,
 }
 
@@ -161,7 +161,7 @@ impl RegionMap {
             Ok(displaced) => displaced,
             Err(refused) => {
                 if let RefusedReport::Impossible { known_region, .. } = refused {
-                    self.disputes.refused(&report, known_region, self.now);
+                    self.conflicts.refused(&report, known_region, self.now);
                 }
                 return Err(refused);
             }
@@ -176,7 +176,7 @@ impl RegionMap {
         }
         let history = self.history_with(&report);
         self.silent.remove(&id);
-        self.disputes.settled(id);
+        self.conflicts.settled(id);
         if is_same {
             self.renew(report, history);
             return Ok(displaced);
@@ -376,8 +376,8 @@ impl RegionMap {
     }
 
     /// Regions that go on to be reported with keys that others have.
-    pub fn disputes(&self) -> impl Iterator<Item = &Conflict> {
-        self.disputes.iter(self.now)
+    pub fn conflicts(&self) -> impl Iterator<Item = &Conflict> {
+        self.conflicts.iter(self.now)
     }
 
     /// Whether any known region has a key of `range`.

@@ -30,7 +30,7 @@ pub struct StoreStats {
     pub keys_read: u64,
     pub log_sequence: u64,
     /// The corruption that was found, by file or entry. Empty for a store without corruption.
-    pub damage: String,
+    pub corruption: String,
     /// Drawn at the start of the store. Zero from stores that do not report it.
     pub start: u64,
     /// How often the store's directory was started.
@@ -544,7 +544,7 @@ impl StoreMap {
         match (store.descriptor.state, Self::liveness(store, config, now)) {
             (StoreState::Tombstone, _) => StoreHealth::Gone,
             // The store has stopped serving, and reports that for as long as its node lives.
-            _ if !store.stats.damage.is_empty() => StoreHealth::Down,
+            _ if !store.stats.corruption.is_empty() => StoreHealth::Down,
             (_, Liveness::Down) => StoreHealth::Down,
             // It is to leave anyway, so nobody waits for it to come back.
             (StoreState::Offline, Liveness::Disconnected) => StoreHealth::Down,

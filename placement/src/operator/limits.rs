@@ -3,16 +3,17 @@
 //! A copy is counted where it goes to, and at the store that leads the region, from where it comes: in number
 //! and in bytes a second.
 //!
-//! Repairs come before balance. Balance has half of the places, so that the others are free for repairs. What
-//! copies nothing is over soon, and repairs have as many places for it as balance, beside those. And a repair may
+//! Repairs come before balance. Balance has half of the slots, so that the others are free for repairs. What
+//! copies nothing is over soon, and repairs have as many slots for it as balance, beside those. And a repair may
 //! begin up to [`REPAIR_BURST_MS`] before the store has had the time for what was copied already. What a user asks
 //! for waits for no rate, but counts: the others wait for it.
 
 use std::collections::{BTreeMap, HashMap};
 
-use esker_model::{StoreId, Time};
+use esker_model::{RegionId, StoreId, Time};
+use thiserror::Error;
 
-use super::{Admission, Operator, OperatorKind};
+use super::{Operator, OperatorKind};
 
 /// How far repairs may be ahead of what a store copies in a second, in milliseconds.
 const REPAIR_BURST_MS: u64 = 10_000;
@@ -22,6 +23,22 @@ const MAX_COPY_WAIT_MS: u64 = 60_000;
 
 /// The most operators that a cluster can be set to run at once.
 pub const MAX_OPERATORS: usize = 65_536;
+
+/// Why an operator was not admitted.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Admission {
+    #[error("region {region} has an operator already: {running}")]
+    Busy { region: RegionId, running: String },
+    #[error("{limit} operators run already, which is the limit")]
+    Full { limit: usize },
+    #[error("store {store} has {limit} {what} already, which is its limit")]
+    StoreLimit { store: StoreId, limit: usize, what: &'static str },
+    #[error(
+        "store {store} has copied as much as it may for now: the next replica may follow in {} s",
+        .wait_ms.div_ceil(1_000)
+    )]
+    Rate { store: StoreId, wait_ms: u64 },
+}
 
 /// How many operators of each kind the schedulers may have running. Zero stops that kind of scheduling. Operators
 /// that a user asks for are not held back.
@@ -137,7 +154,7 @@ pub struct StoreHeadroom {
     pub outgoing: usize,
 }
 
-/// How many of the places are for operators of a kind.
+/// How many of the slots are for operators of a kind.
 pub(super) fn part(limit: usize, kind: OperatorKind) -> usize {
     if kind.comes_first() { limit } else { limit.div_ceil(2) }
 }

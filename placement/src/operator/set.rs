@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use esker_model::{Action, RegionId, RegionReport, SchedulingCommand, StoreId, Time};
-use thiserror::Error;
 
-use super::limits::{OperatorLimits, StoreHeadroom, Usage, part};
+use super::limits::{Admission, OperatorLimits, StoreHeadroom, Usage, part};
 use super::{Advance, Operator, OperatorKind, Status};
 
 /// Ended operators that are kept, for a question about how one ended, and so that a moved region has its
@@ -17,22 +16,6 @@ pub const RESEND_AFTER_MS: u64 = 2_000;
 const COMMAND_TIMEOUT_MS: u64 = 60_000;
 /// Balance is at work for so long after its last operator.
 const BALANCE_ACTIVE_MS: u64 = 60_000;
-
-/// Why an operator was not admitted.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Admission {
-    #[error("region {region} has an operator already: {running}")]
-    Busy { region: RegionId, running: String },
-    #[error("{limit} operators run already, which is the limit")]
-    Full { limit: usize },
-    #[error("store {store} has {limit} {what} already, which is its limit")]
-    StoreLimit { store: StoreId, limit: usize, what: &'static str },
-    #[error(
-        "store {store} has copied as much as it may for now: the next replica may follow in {} s",
-        .wait_ms.div_ceil(1_000)
-    )]
-    Rate { store: StoreId, wait_ms: u64 },
-}
 
 /// An operator that ended.
 #[derive(Clone, Debug)]

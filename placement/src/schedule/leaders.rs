@@ -44,7 +44,7 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     // The leaders that move change nothing about it.
     let middle = round.shares.middle(measure);
     let mut spent = Spent::of(&round.shares);
-    let (budget, mut unexecuted_reason) = (MAX_REGIONS_PER_ROUND / sample, 0);
+    let (budget, mut failures) = (MAX_REGIONS_PER_ROUND / sample, 0);
     for _ in 0..budget {
         if round.proposed.len() >= batch {
             break;
@@ -57,9 +57,9 @@ pub fn balance(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
             }
             None => {
                 spent.mark(end);
-                unexecuted_reason += 1;
-                // The next round would examine the same stores first. Each of the others examines up to two.
-                if unexecuted_reason == budget / 2 {
+                failures += 1;
+                // The next round would examine the same stores first. Each of the others takes up to two attempts.
+                if failures == budget / 2 {
                     spent.skip_stores(&round.skipped_stores(budget / 4));
                 }
             }

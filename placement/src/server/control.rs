@@ -17,8 +17,8 @@ use esker_rpc::proto::{esker as wire, pdpb};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::validation::MAX_AHEAD_MS;
-use super::{Refusal, Shared, convert, gc, splits};
+use super::validation::{MAX_AHEAD_MS, Malformed};
+use super::{Refusal, Shared, gc, splits};
 use crate::cluster::{CancelError, MoveRequest};
 use crate::leader::LeaderState;
 use crate::schedule::merges::MergeError;
@@ -103,7 +103,7 @@ pub async fn change_replicas(
 ) -> Result<(), Refusal> {
     // It is checked as if it had come by command.
     let changes = ReplicaChanges::try_from(wire::ReplicaChanges::from(&changes));
-    let changes = changes.map_err(convert::Malformed::from)?;
+    let changes = changes.map_err(Malformed::from)?;
     // Nobody asks for the change again under its ticket.
     let ticket = rand::random::<u64>().max(1);
     let request = MoveRequest { region, changes, ticket, begun: None };

@@ -8,25 +8,13 @@ use std::collections::HashSet;
 use esker_model::{Region, RegionReport, ReplicaCounts, SchedulingCommand, StoreId, Time};
 use esker_rpc::proto::{esker as wire, metapb, pdpb};
 use esker_rpc::{convert, version};
-use thiserror::Error;
 
-use super::validation;
+use super::validation::{self, Malformed};
 use crate::map::{Label, Store, StoreDescriptor, StoreStamp, StoreState, StoreStats};
 use crate::operator::StoreLimits;
 use crate::rules::ChosenReplicas;
 use crate::schedule::registry::Scheduler;
 use crate::schedule::tuning::{StorePolicy, Tuning};
-
-/// What a message lacks, or what it contradicts itself in.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Malformed {
-    #[error(transparent)]
-    Wire(#[from] convert::Malformed),
-    #[error("region {region}: {what}")]
-    Region { region: u64, what: &'static str },
-    #[error("store {store}: {what}")]
-    Store { store: u64, what: &'static str },
-}
 
 pub fn region(message: Option<metapb::Region>) -> Result<Region, Malformed> {
     let region = convert::region(message)?;
@@ -160,7 +148,7 @@ pub fn stats(message: &pdpb::StoreStats) -> Result<StoreStats, Malformed> {
         keys_read: message.keys_read,
         log_sequence: message.esker_log_sequence,
         // Only one line is shown. The whole finding is in the store's own log.
-        damage: message.esker_damage.chars().take(validation::MAX_TEXT_BYTES).collect(),
+        corruption: message.esker_damage.chars().take(validation::MAX_TEXT_BYTES).collect(),
         start: message.esker_start,
         generation: message.esker_generation,
         log_write_us: message.esker_log_write_us,
@@ -188,7 +176,7 @@ pub fn stats_message(store: &Store) -> pdpb::StoreStats {
         keys_written: stats.keys_written,
         keys_read: stats.keys_read,
         esker_log_sequence: stats.log_sequence,
-        esker_damage: stats.damage.clone(),
+        esker_damage: stats.corruption.clone(),
         esker_start: stats.start,
         esker_generation: stats.generation,
         esker_log_write_us: stats.log_write_us,

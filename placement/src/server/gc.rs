@@ -21,10 +21,13 @@ use esker_mutants::bug;
 use esker_rpc::proto::{esker as wire, pdpb};
 
 use super::Refusal;
-use super::stores::{MAX_GC_SERVICE_ID, MAX_GC_SERVICES};
 use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::state::{Fact, ServiceSafePoint};
 
+/// Services that may hold a GC safe point.
+pub(super) const MAX_GC_SERVICES: usize = 1_024;
+/// The longest name of such a service, in bytes.
+pub(super) const MAX_GC_SERVICE_ID: usize = 256;
 /// The keyspace id by which clients name the whole cluster.
 const NULL_KEYSPACE: u32 = u32::MAX;
 /// The etcd key at which TiDB and client-go share the transactions' safe point, in decimal.

@@ -33,7 +33,7 @@ const SCATTER_BATCH_REGIONS: usize = 1_024;
 /// The name by which published clients know the operator that spreads a region for them.
 const SCATTER: &str = "scatter-region";
 
-/// Looks again and again until `poll` finds something or `max_wait` ends.
+/// Polls until `poll` finds something or `max_wait` ends.
 async fn poll_until<T>(
     leader_state: &LeaderState,
     max_wait: Duration,

@@ -373,7 +373,7 @@ pub async fn set_rule(
 ) -> Result<wire::SetRuleResponse, Refusal> {
     let log = |why: &dyn Display| validation::decline(&format_args!("a rule was not set: {why}"));
     let rule = convert::rules::rule(request.rule.unwrap_or_default());
-    let rule = rule.map_err(convert::Malformed::from).inspect_err(|why| log(why))?;
+    let rule = rule.map_err(validation::Malformed::from).inspect_err(|why| log(why))?;
     let labels = request.location_labels;
     let refusal = change(&leader_state, |wanted, view| wanted.set(view, rule, labels)).await?;
     if let Some(why) = &refusal {

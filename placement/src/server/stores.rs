@@ -5,6 +5,7 @@ use std::sync::Arc;
 use esker_model::{KeyRange, StoreId};
 use esker_rpc::proto::{esker as wire, pdpb};
 
+use super::gc::{MAX_GC_SERVICE_ID, MAX_GC_SERVICES};
 use super::{Refusal, Shared, convert, gc, scheduling, upgrade, validation};
 use crate::cluster::Decision;
 use crate::leader::{Facts, LeaderState};
@@ -12,10 +13,6 @@ use crate::map::{PutStoreError, Store, StoreDescriptor, StoreState};
 use crate::schedule::settings::MAX_REPLICAS;
 use crate::state::{Fact, ServiceSafePoint};
 
-/// Services that may hold a GC safe point.
-pub(super) const MAX_GC_SERVICES: usize = 1_024;
-/// The longest name of such a service, in bytes.
-pub(super) const MAX_GC_SERVICE_ID: usize = 256;
 /// Stores whose stamp is made durable in one write.
 const MAX_STORES_PER_WRITE: usize = 256;
 

@@ -12,22 +12,21 @@
 //! because it may be in the middle of a rollback. A new cluster has no data to protect, and takes both steps
 //! with its bootstrap.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use esker_model::{ClusterVersion, MemberId, StoreId};
+use esker_model::{ClusterVersion, StoreId};
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::upgradepb::{self as wire, upgrade_server::Upgrade};
 use esker_rpc::version::{HOLD_NAME, HOLD_PATH, sync_member};
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::grpc::pd;
 use super::{Refusal, Shared, stores};
+use crate::leader::upgrade_state::SealReport;
 use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::map::{StoreDescriptor, StoreState};
 use crate::state::{Fact, MemberInfo, Versions};
@@ -37,32 +36,6 @@ const LATEST: ClusterVersion = ClusterVersion::LATEST;
 const STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a store counts as running after its report. It reports several times in this period.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// What a leader knows of an upgrade, beside its gate.
-pub(crate) struct Progress {
-    /// As it is durable. Changed in a [`WriteGuard`].
-    floor: Mutex<ClusterVersion>,
-    /// The last report of each store in this term.
-    stores: Mutex<HashMap<StoreId, Report>>,
-    /// The version for which each member is known to have sealed its directory.
-    members: Mutex<HashMap<MemberId, ClusterVersion>>,
-}
-
-#[derive(Clone, Copy)]
-struct Report {
-    at: Instant,
-    sealed: ClusterVersion,
-}
-
-impl Progress {
-    pub fn new(floor: ClusterVersion) -> Progress {
-        Progress { floor: Mutex::new(floor), stores: Mutex::default(), members: Mutex::default() }
-    }
-
-    fn floor(&self) -> ClusterVersion {
-        *self.floor.lock()
-    }
-}
 
 /// Shows versions that have become durable.
 pub(super) fn show(leader_state: &LeaderState, versions: Versions) {
@@ -180,7 +153,7 @@ async fn commit(guard: WriteGuard, versions: Versions) -> Result<(), LeaderError
 /// One line for each store that is not a tombstone and for which `obstacle` returns something.
 fn stores_with(
     leader_state: &LeaderState,
-    obstacle: impl Fn(&StoreDescriptor, Option<&Report>) -> Option<String>,
+    obstacle: impl Fn(&StoreDescriptor, Option<&SealReport>) -> Option<String>,
 ) -> Vec<String> {
     let cluster = leader_state.cluster.read();
     let reports = leader_state.upgrade.stores.lock();
@@ -195,7 +168,7 @@ fn stores_with(
 /// The stores that are older, or have not reported lately and `after` a moment.
 fn unready_stores(leader_state: &LeaderState, after: Option<Instant>) -> Vec<String> {
     let is_recent =
-        |report: &Report| report.at.elapsed() < REPORT_TIMEOUT && Some(report.at) > after;
+        |report: &SealReport| report.at.elapsed() < REPORT_TIMEOUT && Some(report.at) > after;
     stores_with(leader_state, |store, report| {
         if is_older(store, LATEST) {
             return Some(format!("runs {}: upgrade or remove it", store.version));
@@ -286,7 +259,8 @@ async fn sync_store(
     if leader_state.cluster.read().stores.get(id).is_none() {
         return Err(stores::unknown_store(id));
     }
-    let report = Report { at: Instant::now(), sealed: ClusterVersion::from_bits(request.sealed) };
+    let report =
+        SealReport { at: Instant::now(), sealed: ClusterVersion::from_bits(request.sealed) };
     leader_state.upgrade.stores.lock().insert(id, report);
     // In this order, so that the floor is never behind the version.
     let version = leader_state.features.version().to_bits();

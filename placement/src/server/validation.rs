@@ -12,8 +12,8 @@ use esker_model::limits::MAX_LABEL_BYTES;
 use esker_model::{DownPeer, PeerId, Region, RegionReport, StoreId, Traffic};
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
+use thiserror::Error;
 
-use super::convert::Malformed;
 use crate::cluster::Cluster;
 use crate::leader::LeaderState;
 use crate::map::{Label, StoreDescriptor, StoreState, StoreStats};
@@ -34,6 +34,17 @@ pub const MAX_AHEAD_MS: u64 = 24 * 60 * 60 * 1_000;
 pub const MAX_MERGED_REGIONS: usize = 1_024;
 /// Regions that one split leaves.
 pub const MAX_PARTS: usize = 1_025;
+
+/// What a message lacks, or what it contradicts itself in.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Malformed {
+    #[error(transparent)]
+    Wire(#[from] esker_rpc::convert::Malformed),
+    #[error("region {region}: {what}")]
+    Region { region: u64, what: &'static str },
+    #[error("store {store}: {what}")]
+    Store { store: u64, what: &'static str },
+}
 
 /// Checks a well-formed region: it must have peers.
 pub fn region(region: &Region) -> Result<(), Malformed> {

@@ -133,7 +133,7 @@ fn the_silence_of_a_store_carries_over_to_the_next_leader() {
 fn a_corrupt_store_is_left_at_once() {
     let mut stores = StoreMap::default();
     stores.put(descriptor(1, "a:1"), Time::from_millis(0));
-    let stats = StoreStats { damage: "000012.sst".to_owned(), ..StoreStats::default() };
+    let stats = StoreStats { corruption: "000012.sst".to_owned(), ..StoreStats::default() };
     stores.heartbeat(StoreId(1), stats, Time::from_millis(1), 1).unwrap();
     let health = stores.health(StoreId(1), &StoreConfig::default(), Time::from_millis(2));
     assert!(health.must_be_left() && !health.is_live());

@@ -208,7 +208,7 @@ fn what_makes_no_sense_is_refused_with_the_reason_and_what_to_do() {
 fn a_store_that_cannot_take_a_replica_is_named_with_what_is_wrong() {
     let add = changes(&[(4, Voter)], &[]);
     let full = StoreStats { capacity: 1_000, ..StoreStats::default() };
-    let corrupt = StoreStats { damage: "000012.sst".to_owned(), ..StoreStats::default() };
+    let corrupt = StoreStats { corruption: "000012.sst".to_owned(), ..StoreStats::default() };
     let mut scene = Scene::new(three());
     for (stats, why) in [(full, "has a full disk"), (corrupt, "is down or corrupt")] {
         scene.stores.heartbeat(StoreId(4), stats, NOW, 0);

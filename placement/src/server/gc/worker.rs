@@ -23,12 +23,10 @@ use esker_model::{Feature, Timestamp};
 use esker_mutants::bug;
 use esker_rpc::repeat::Repeated;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::first_barrier;
-use crate::gc::{self, Automatic, MAX_LOCK_AGE_MS, TICK};
+use crate::gc::{self, MAX_LOCK_AGE_MS, TICK};
 use crate::leader::{Facts, LeaderError, LeaderState, WriteGuard};
 use crate::server::Shared;
 use crate::state::Fact;
@@ -44,23 +42,6 @@ pub trait LockResolver: Send + Sync + 'static {
         up_to: Timestamp,
         evict_before: Timestamp,
     ) -> BoxFuture<'_, Result<Option<Timestamp>, String>>;
-}
-
-/// What the worker shares with the services during one term.
-#[derive(Default)]
-pub struct Collector {
-    pub(super) automatic: Mutex<Automatic>,
-    /// Why the last round did not reach its target.
-    pub(super) obstacle: Mutex<Option<String>>,
-    requested: Notify,
-    /// The last point that was published in this term.
-    published: watch::Sender<u64>,
-}
-
-impl Collector {
-    pub fn new(automatic: Automatic) -> Self {
-        Collector { automatic: Mutex::new(automatic), ..Collector::default() }
-    }
 }
 
 /// How long a request waits for its point to be published. Clients give up an attempt after two seconds.

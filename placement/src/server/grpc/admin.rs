@@ -15,7 +15,7 @@ use crate::map::{Liveness, Store, StoreMap};
 use crate::operator::{self, Operator, OperatorKind};
 use crate::schedule;
 use crate::schedule::scatter::{self, Scattering};
-use crate::server::convert::Malformed;
+use crate::server::validation::Malformed;
 use crate::server::{Refusal, Shared, convert, drain, rules, scheduling, stores};
 
 /// The most regions that one request may spread.
@@ -192,7 +192,7 @@ async fn store_states(
         .into(),
         silent_ms: store.silent_ms(now),
         is_heard: store.is_heard && store.last_heartbeat_ms != 0,
-        damaged: store.stats.damage.clone(),
+        damaged: store.stats.corruption.clone(),
         disk_full: store.stats.is_full(),
         policy: Some(policy(store)),
     });
@@ -387,7 +387,7 @@ async fn map_faults(
     leader_state: Arc<LeaderState>,
     _: wire::MapFaultsRequest,
 ) -> Result<wire::MapFaultsResponse, Refusal> {
-    let MapFaults { holes, leaderless, disputes } =
+    let MapFaults { holes, leaderless, conflicts } =
         leader_state.cluster.read().map_faults(leader_state.clock.awake());
     let bounds = |range: &KeyRange| wire::KeyBounds {
         start_key: range.start().clone(),
@@ -403,13 +403,13 @@ async fn map_faults(
                 silent_ms: *silent_ms,
             })
             .collect(),
-        disputes: disputes
+        disputes: conflicts
             .iter()
-            .map(|dispute| wire::RegionDispute {
-                region_id: dispute.region.0,
-                store_id: dispute.store.0,
-                keys: Some(bounds(&dispute.range)),
-                known_region_id: dispute.known.0,
+            .map(|conflict| wire::RegionDispute {
+                region_id: conflict.region.0,
+                store_id: conflict.store.0,
+                keys: Some(bounds(&conflict.range)),
+                known_region_id: conflict.known.0,
             })
             .collect(),
         ..Default::default()

@@ -22,8 +22,8 @@ use tracing::debug;
 use super::headers::ResponseWithHeader;
 use crate::leader::{CommandStream, Facts, LeaderState};
 use crate::map::RefusedReport;
-use crate::server::convert::Malformed;
 use crate::server::lookup::{Client, View};
+use crate::server::validation::Malformed;
 use crate::server::{Refusal, Shared, convert, validation};
 
 /// Commands that wait for one store. More than one for each of its regions makes no sense. A

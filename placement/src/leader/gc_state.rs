@@ -1,0 +1,23 @@
+//! The leader's state of garbage collection. The services write clients' holds into it, and the GC worker its progress.
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::gc::Automatic;
+
+/// What the GC worker shares with the services during one term.
+#[derive(Default)]
+pub(crate) struct Collector {
+    pub automatic: Mutex<Automatic>,
+    /// Why the last round did not reach its target.
+    pub obstacle: Mutex<Option<String>>,
+    pub requested: Notify,
+    /// The last point that was published in this term.
+    pub published: watch::Sender<u64>,
+}
+
+impl Collector {
+    pub fn new(automatic: Automatic) -> Self {
+        Collector { automatic: Mutex::new(automatic), ..Collector::default() }
+    }
+}
