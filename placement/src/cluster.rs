@@ -19,7 +19,8 @@ use crate::map::{
     bare,
 };
 use crate::operator::{
-    Admission, Asked, Finished, Operator, OperatorKind, OperatorLimits, OperatorSet, Status, Step,
+    AdmissionError, Finished, ManualRequest, Operator, OperatorKind, OperatorLimits, OperatorSet,
+    Status, Step,
 };
 use crate::schedule::merges::MergeError;
 use crate::schedule::registry::Scheduler;
@@ -27,8 +28,8 @@ use crate::schedule::slow::Suspicions;
 use crate::schedule::{ScheduleConfig, View, merges, replicas, rule_placement};
 
 pub use faults::{Leaderless, MapFaults};
-pub use lookups::Unsaved;
-pub use manual_ops::{Begun, CancelError, MoveRequest};
+pub use lookups::DirtyRegion;
+pub use manual_ops::{CancelError, MoveProgress, MoveRequest};
 pub use overrides::{ALL_SCHEDULERS, Decision, DecisionError, SettingState, StoreChange};
 
 /// Regions that one tick examines, beside those with an operator, so that a tick takes a bounded time.
@@ -261,7 +262,7 @@ impl Cluster {
             self.log_end(id);
             if let Some(Finished { operator, status: Status::Success, .. }) =
                 self.operators.last_finished(id)
-                && let Some(Asked { wanted, .. }) = operator.asked
+                && let Some(ManualRequest { wanted, .. }) = operator.asked
             {
                 self.config.choose(operator.range(), wanted);
             }
@@ -290,7 +291,7 @@ impl Cluster {
         &mut self,
         operator: Operator,
         now: Time,
-    ) -> Result<Option<SchedulingCommand>, Admission> {
+    ) -> Result<Option<SchedulingCommand>, AdmissionError> {
         let region = operator.region;
         let described = operator.to_string();
         if let Err(refused) = self.operators.admit(operator) {

@@ -44,7 +44,7 @@ struct Hold {
 
 /// What one leader knows for automatic collection.
 #[derive(Debug, Default)]
-pub struct Automatic {
+pub struct AutoGc {
     ticks: u64,
     /// The time at the last ticks, in milliseconds, oldest first.
     recent_ms: VecDeque<u64>,
@@ -56,11 +56,11 @@ pub struct Automatic {
     has_transactions: bool,
 }
 
-impl Automatic {
+impl AutoGc {
     /// The state of a new leader. The first leader of a cluster has no reports to wait for.
     pub fn new(history_start: Timestamp, is_first_leader: bool) -> Self {
         let ticks = if is_first_leader { HOLD_TICKS } else { 0 };
-        Automatic { ticks, history_start, ..Automatic::default() }
+        AutoGc { ticks, history_start, ..AutoGc::default() }
     }
 
     /// To be called every [`TICK`] while the leader serves, with the time of its timestamps.
@@ -135,13 +135,13 @@ mod tests {
         Timestamp::new(START_MS + seconds * 1_000, 0)
     }
 
-    fn run(automatic: &mut Automatic, seconds: std::ops::RangeInclusive<u64>) {
+    fn run(automatic: &mut AutoGc, seconds: std::ops::RangeInclusive<u64>) {
         seconds.for_each(|second| automatic.tick(at(second).physical()));
     }
 
     #[test]
     fn the_goal_is_a_life_time_behind_and_only_where_there_is_history() {
-        let mut automatic = Automatic::new(at(0), true);
+        let mut automatic = AutoGc::new(at(0), true);
         run(&mut automatic, 1..=100);
         assert_eq!(automatic.goal(60_000), None, "no store has transactions");
         automatic.record_transactions();
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_later_leader_waits_for_the_reports_of_clients() {
-        let mut automatic = Automatic::new(Timestamp::ZERO, false);
+        let mut automatic = AutoGc::new(Timestamp::ZERO, false);
         automatic.record_transactions();
         run(&mut automatic, 1..=HOLD_TICKS - 1);
         assert_eq!(automatic.goal(10_000), None);
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn the_hold_of_a_dead_client_expires() {
-        let mut automatic = Automatic::default();
+        let mut automatic = AutoGc::default();
         automatic.hold(1, Some(at(1)));
         run(&mut automatic, 1..=HOLD_TICKS - 1);
         automatic.hold(2, Some(at(2)));
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_full_table_keeps_the_oldest_holds() {
-        let mut automatic = Automatic::default();
+        let mut automatic = AutoGc::default();
         (0..=MAX_HOLDS as u64).rev().for_each(|client| automatic.hold(client, Some(at(client))));
         assert_eq!((automatic.holds.len(), automatic.oldest_hold()), (MAX_HOLDS, Some(at(0))));
     }

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tonic::Status;
 use tracing::debug;
 
-use self::gc_state::Collector;
+use self::gc_state::GcState;
 use self::upgrade_state::UpgradeState;
 pub use self::write_lock::WriteGuard;
 use crate::cluster::Cluster;
@@ -77,7 +77,7 @@ pub enum LeaderError {
 }
 
 /// Why nothing was drawn.
-enum Missing {
+enum AllocFailure {
     /// The remainder of the next window, which is being written.
     Window,
     /// Time. It comes by itself.
@@ -135,7 +135,7 @@ pub struct LeaderState {
     pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
     /// Held by the task that has key spaces split, because others would ask for the same splits.
     pub splitting: tokio::sync::Mutex<()>,
-    pub(crate) gc: Collector,
+    pub(crate) gc: GcState,
     /// What the cluster version allows.
     pub features: FeatureGate,
     pub(crate) upgrade: UpgradeState,
@@ -193,9 +193,9 @@ impl LeaderState {
             while let Some(count) = counts.get(given.len()) {
                 match counters.timestamps.allocate(*count, now_ms) {
                     Ok(last) => given.push(last),
-                    Err(TimestampError::WindowExhausted) => return Err(Missing::Window),
-                    Err(TimestampError::TimeExhausted) => return Err(Missing::Time),
-                    Err(error) => return Err(Missing::Never(LeaderError::Timestamps(error))),
+                    Err(TimestampError::WindowExhausted) => return Err(AllocFailure::Window),
+                    Err(TimestampError::TimeExhausted) => return Err(AllocFailure::Time),
+                    Err(error) => return Err(AllocFailure::Never(LeaderError::Timestamps(error))),
                 }
             }
             Ok(())
@@ -221,8 +221,8 @@ impl LeaderState {
     pub async fn ids(&self, count: u32) -> Result<u64, LeaderError> {
         self.draw(|counters| {
             counters.ids.allocate(count).map_err(|error| match error {
-                IdError::WindowExhausted => Missing::Window,
-                other => Missing::Never(LeaderError::Ids(other)),
+                IdError::WindowExhausted => AllocFailure::Window,
+                other => AllocFailure::Never(LeaderError::Ids(other)),
             })
         })
         .await
@@ -232,7 +232,7 @@ impl LeaderState {
     /// missing for a moment.
     async fn draw<T>(
         &self,
-        mut take: impl FnMut(&mut Counters) -> Result<T, Missing>,
+        mut take: impl FnMut(&mut Counters) -> Result<T, AllocFailure>,
     ) -> Result<T, LeaderError> {
         let deadline = tokio::time::Instant::now() + REQUEST_TIMEOUT;
         let mut windows = self.windows.subscribe();
@@ -244,12 +244,12 @@ impl LeaderState {
                     self.current().await?;
                     return Ok(value);
                 }
-                Err(Missing::Never(error)) => return Err(error),
-                Err(Missing::Window) => {
+                Err(AllocFailure::Never(error)) => return Err(error),
+                Err(AllocFailure::Window) => {
                     self.window_wanted.notify_one();
                     deadline
                 }
-                Err(Missing::Time) => {
+                Err(AllocFailure::Time) => {
                     deadline.min(tokio::time::Instant::now() + TIMESTAMP_RETRY_DELAY)
                 }
             };
@@ -500,7 +500,7 @@ mod tests {
             facts: Arc::default(),
             etcd: Arc::new(EtcdPairs::resume(Vec::new()).into()),
             splitting: tokio::sync::Mutex::default(),
-            gc: Collector::default(),
+            gc: GcState::default(),
             features: FeatureGate::new(esker_model::ClusterVersion::LATEST),
             upgrade: UpgradeState::new(esker_model::ClusterVersion::LATEST),
             streams: Mutex::default(),

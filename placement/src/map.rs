@@ -21,7 +21,7 @@ pub use conflicts::Conflict;
 pub use descriptor::{Label, StoreDescriptor, StoreSettings, StoreStamp, StoreState};
 pub use flows::{BUSY_THRESHOLD, Flow, Flows};
 pub use loads::StoreLoad;
-pub use location::{Nearness, Place, Site, SiteError};
+pub use location::{Place, Proximity, Site, SiteError};
 pub use region_cache::{RegionCache, bare};
 pub(crate) use regions::scan_ranges;
 pub use regions::{CLAIM_MS, Gap, History, RefusedReport, RegionMap, StaleReport};

@@ -21,7 +21,7 @@ mod set;
 mod step;
 
 pub use limits::{
-    Admission, MAX_OPERATORS, OperatorLimits, ScheduleLimits, StoreHeadroom, StoreLimits,
+    AdmissionError, MAX_OPERATORS, OperatorLimits, ScheduleLimits, StoreHeadroom, StoreLimits,
 };
 pub use set::{Finished, OperatorSet, RESEND_AFTER_MS};
 pub use step::{Exchange, Progress, Step};
@@ -127,7 +127,7 @@ pub enum Status {
 
 /// What a user who asked for an operator is to hear of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct ManualRequest {
     /// Drawn by the one who asked.
     pub ticket: u64,
     /// How many replicas the region is to have when the operator has succeeded.
@@ -145,7 +145,7 @@ pub struct Operator {
     pub version: u64,
     pub created: Time,
     /// Where a user asked for it to change the region's replicas.
-    pub asked: Option<Asked>,
+    pub asked: Option<ManualRequest>,
     /// The store that led the region when the operator was planned. New replicas are copied from there.
     leader: StoreId,
     /// Bytes of one replica, as its leader estimated them then.

@@ -11,7 +11,7 @@ use super::Cluster;
 use crate::map::{Gap, scan_ranges};
 
 /// A region whose record is to be written, or one that is gone.
-pub type Unsaved = (RegionId, Option<Arc<RegionReport>>);
+pub type DirtyRegion = (RegionId, Option<Arc<RegionReport>>);
 
 impl Cluster {
     /// The region that holds `key`.
@@ -90,7 +90,7 @@ impl Cluster {
         count: usize,
         limit: usize,
         weight: impl Fn(&RegionReport) -> usize,
-    ) -> Vec<Unsaved> {
+    ) -> Vec<DirtyRegion> {
         let (mut taken, mut size) = (Vec::new(), 0);
         while taken.len() < count && size < limit {
             let Some(id) = self.region_cache.take_unsaved() else { break };

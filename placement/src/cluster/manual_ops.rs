@@ -4,7 +4,7 @@ use esker_model::{RegionId, ReplicaChanges, ReplicaCounts, SchedulingCommand, Ti
 use thiserror::Error;
 
 use super::{Cluster, FreshPeer};
-use crate::operator::{Asked, Finished, Operator, OperatorKind, Status};
+use crate::operator::{Finished, ManualRequest, Operator, OperatorKind, Status};
 use crate::schedule::moves::{self, MoveError};
 
 /// For how long the end of an operator is reported again to a user who asks for it again. A client
@@ -20,13 +20,13 @@ pub struct MoveRequest {
     pub changes: ReplicaChanges,
     /// Drawn for this change. The same request may come again.
     pub ticket: u64,
-    /// What an earlier leader of placement said when it began the change: see [`Begun::wanted`].
+    /// What an earlier leader of placement said when it began the change: see [`MoveProgress::wanted`].
     pub begun: Option<ReplicaCounts>,
 }
 
 /// What has come of a [`MoveRequest`] so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Begun {
+pub struct MoveProgress {
     /// The command for the region's leader, if there is one at once.
     pub command: Option<SchedulingCommand>,
     /// How many replicas the region is to have afterwards.
@@ -66,11 +66,11 @@ impl Cluster {
         request: &MoveRequest,
         now: Time,
         fresh: FreshPeer<'_>,
-    ) -> Result<Begun, MoveError> {
+    ) -> Result<MoveProgress, MoveError> {
         let MoveRequest { region, ticket, .. } = *request;
         let known = self.asked_for(region, ticket).and_then(|(operator, _)| operator.asked);
-        if let Some(Asked { wanted, .. }) = known {
-            return Ok(Begun { command: None, wanted, is_done: false });
+        if let Some(ManualRequest { wanted, .. }) = known {
+            return Ok(MoveProgress { command: None, wanted, is_done: false });
         }
         let view = self.view(now);
         let planned = moves::plan(&view, region, &request.changes, request.begun, fresh);
@@ -86,12 +86,12 @@ impl Cluster {
             if let Some(known) = self.regions.get(region) {
                 self.config.choose(&known.region.range, wanted);
             }
-            return Ok(Begun { command: None, wanted, is_done: true });
+            return Ok(MoveProgress { command: None, wanted, is_done: true });
         };
         let reason = format!("region {region}: replicas changed on request");
         let mut operator = Operator::plan(&report, OperatorKind::Admin, reason, plan.steps, now);
-        operator.asked = Some(Asked { ticket, wanted });
-        Ok(Begun { command: self.admit(operator, now)?, wanted, is_done: false })
+        operator.asked = Some(ManualRequest { ticket, wanted });
+        Ok(MoveProgress { command: self.admit(operator, now)?, wanted, is_done: false })
     }
 
     /// Ends a region's operator on request, and returns it.
@@ -155,7 +155,7 @@ mod tests {
         };
         let begun = cluster.change_replicas(&request, now, &mut fresh).unwrap();
         let again = cluster.change_replicas(&request, now, &mut fresh).unwrap();
-        assert_eq!(again, Begun { command: None, ..begun.clone() });
+        assert_eq!(again, MoveProgress { command: None, ..begun.clone() });
         let mut command = begun.command;
         let learner = PeerLocation { peer: PeerId(901), store: StoreId(4) };
         let first = command.as_ref().map(|command| &command.action);

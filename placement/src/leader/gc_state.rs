@@ -3,12 +3,12 @@
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::gc::Automatic;
+use crate::gc::AutoGc;
 
 /// What the GC worker shares with the services during one term.
 #[derive(Default)]
-pub(crate) struct Collector {
-    pub automatic: Mutex<Automatic>,
+pub(crate) struct GcState {
+    pub automatic: Mutex<AutoGc>,
     /// Why the last round did not reach its target.
     pub obstacle: Mutex<Option<String>>,
     pub requested: Notify,
@@ -16,8 +16,8 @@ pub(crate) struct Collector {
     pub published: watch::Sender<u64>,
 }
 
-impl Collector {
-    pub fn new(automatic: Automatic) -> Self {
-        Collector { automatic: Mutex::new(automatic), ..Collector::default() }
+impl GcState {
+    pub fn new(automatic: AutoGc) -> Self {
+        GcState { automatic: Mutex::new(automatic), ..GcState::default() }
     }
 }

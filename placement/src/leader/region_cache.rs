@@ -92,7 +92,7 @@ async fn save(leader_state: &LeaderState) {
     if unsaved.is_empty() {
         return;
     }
-    let write = |(id, known): &crate::cluster::Unsaved| match known {
+    let write = |(id, known): &crate::cluster::DirtyRegion| match known {
         Some(report) => records::write(report),
         None => records::delete(*id),
     };

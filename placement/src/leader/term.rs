@@ -13,12 +13,12 @@ use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
-use super::gc_state::Collector;
+use super::gc_state::GcState;
 use super::upgrade_state::UpgradeState;
 use super::{Counters, Facts, LeaderState, region_cache, tombstones};
 use crate::cluster::Cluster;
 use crate::etcd::EtcdPairs;
-use crate::gc::Automatic;
+use crate::gc::AutoGc;
 use crate::global_config::GlobalConfig;
 use crate::ids::IdAllocator;
 use crate::keyspaces::Keyspaces;
@@ -223,7 +223,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         })),
         etcd: Arc::new(EtcdPairs::resume(durable.etcd).into()),
         splitting: tokio::sync::Mutex::default(),
-        gc: Collector::new(Automatic::new(history_start, !durable.bootstrapped)),
+        gc: GcState::new(AutoGc::new(history_start, !durable.bootstrapped)),
         features: FeatureGate::new(durable.versions.current),
         upgrade: UpgradeState::new(durable.versions.floor),
         streams: Mutex::default(),

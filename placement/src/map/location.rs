@@ -38,7 +38,7 @@ pub struct Place([u64; MAX_LOCATION_LABELS]);
 
 /// How near a replica is to others of its region. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Nearness {
+pub struct Proximity {
     /// Others in the same place of the kind in which no two are to be.
     isolated: u16,
     /// Others in the same place, for each of the site's labels.
@@ -109,8 +109,8 @@ impl Site {
         place: Place,
         others: impl Iterator<Item = Place>,
         isolation: Option<usize>,
-    ) -> Nearness {
-        let mut near = Nearness::default();
+    ) -> Proximity {
+        let mut near = Proximity::default();
         for other in others {
             for level in (0..self.labels.len()).filter(|level| self.in_use[*level]) {
                 let (here, there) = (place.0[level], other.0[level]);
@@ -149,7 +149,7 @@ mod tests {
         let near =
             |isolation| places.map(|place| site.nearness(here, std::iter::once(place), isolation));
         assert!(near(None).windows(2).all(|two| two[0] > two[1]), "{:?}", near(None));
-        assert_eq!(near(None)[3], Nearness::default());
+        assert_eq!(near(None)[3], Proximity::default());
         // That two are on one rack counts before all else.
         let rack = near(site.level("rack"));
         assert_eq!(rack.map(|near| near.isolated), [1, 1, 0, 0]);
@@ -163,7 +163,7 @@ mod tests {
         let near = |site: &Site, one: usize, other: usize| {
             site.nearness(places[one], std::iter::once(places[other]), None)
         };
-        let far = Nearness::default();
+        let far = Proximity::default();
         assert_eq!(near(&site, 0, 2), far, "no store has said anything yet");
         site.detect_used_labels(places.into_iter());
         assert_eq!(near(&site, 0, 1), far);

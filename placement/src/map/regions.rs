@@ -140,15 +140,15 @@ impl RegionMap {
 
     /// Takes in what a leader reports, and returns the regions that it displaced.
     pub fn report(&mut self, report: RegionReport) -> Result<Vec<RegionId>, RefusedReport> {
-        self.take_in(report, false)
+        self.apply_report(report, false)
     }
 
     /// As [`RegionMap::report`], for a region that may have been asked to merge into another.
     pub fn report_merging(&mut self, report: RegionReport) -> Result<Vec<RegionId>, RefusedReport> {
-        self.take_in(report, true)
+        self.apply_report(report, true)
     }
 
-    fn take_in(
+    fn apply_report(
         &mut self,
         mut report: RegionReport,
         is_merging: bool,

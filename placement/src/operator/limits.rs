@@ -26,7 +26,7 @@ pub const MAX_OPERATORS: usize = 65_536;
 
 /// Why an operator was not admitted.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Admission {
+pub enum AdmissionError {
     #[error("region {region} has an operator already: {running}")]
     Busy { region: RegionId, running: String },
     #[error("{limit} operators run already, which is the limit")]
@@ -208,14 +208,14 @@ impl Usage {
         operator: &Operator,
         limits: &OperatorLimits,
         now: Time,
-    ) -> Option<Admission> {
+    ) -> Option<AdmissionError> {
         let filled = operator.fills();
         if filled.is_empty() {
             let limit = limits.leader_per_store * if operator.kind.comes_first() { 2 } else { 1 };
             let is_full = |store: &StoreId| self.changes_at(*store) >= limit;
             let store = operator.stores().into_iter().find(is_full)?;
             let what = "changes of leaders and members";
-            return Some(Admission::StoreLimit { store, limit, what });
+            return Some(AdmissionError::StoreLimit { store, limit, what });
         }
         let refused = |copies: Option<&Copies>, store, limit, what| {
             let copies = copies.copied().unwrap_or_default();
@@ -224,8 +224,8 @@ impl Usage {
             }
             let limit = part(limit, operator.kind);
             Some(match copies.wait_ms(operator.kind, now) {
-                0 => Admission::StoreLimit { store, limit, what },
-                wait_ms => Admission::Rate { store, wait_ms },
+                0 => AdmissionError::StoreLimit { store, limit, what },
+                wait_ms => AdmissionError::Rate { store, wait_ms },
             })
         };
         let to = filled.into_iter().find_map(|store| {
@@ -338,12 +338,15 @@ mod tests {
         assert_eq!(refused, "store 2 has 2 incoming replicas already, which is its limit");
         set.admit(repair(3, 2)).unwrap();
         set.admit(balance(4, 3)).unwrap();
-        assert_eq!(set.admit(balance(5, 4)), Err(Admission::Full { limit: 3 }));
+        assert_eq!(set.admit(balance(5, 4)), Err(AdmissionError::Full { limit: 3 }));
         set.admit(repair(5, 4)).unwrap();
         set.admit(repair(6, 2)).unwrap();
-        assert_eq!(set.admit(repair(7, 4)), Err(Admission::Full { limit: 6 }));
+        assert_eq!(set.admit(repair(7, 4)), Err(AdmissionError::Full { limit: 6 }));
         set.cancel(RegionId(5), "for the test", Time(0));
-        assert!(matches!(set.admit(repair(7, 2)), Err(Admission::StoreLimit { limit: 4, .. })));
+        assert!(matches!(
+            set.admit(repair(7, 2)),
+            Err(AdmissionError::StoreLimit { limit: 4, .. })
+        ));
     }
 
     #[test]
@@ -361,8 +364,8 @@ mod tests {
         assert!(set.admit(of(3, OperatorKind::Replica, Step::Remove)).is_err());
     }
 
-    fn waits(store: u64, wait_ms: u64) -> Result<(), Admission> {
-        Err(Admission::Rate { store: StoreId(store), wait_ms })
+    fn waits(store: u64, wait_ms: u64) -> Result<(), AdmissionError> {
+        Err(AdmissionError::Rate { store: StoreId(store), wait_ms })
     }
 
     #[test]

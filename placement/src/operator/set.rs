@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use esker_model::{Action, RegionId, RegionReport, SchedulingCommand, StoreId, Time};
 
-use super::limits::{Admission, OperatorLimits, StoreHeadroom, Usage, part};
+use super::limits::{AdmissionError, OperatorLimits, StoreHeadroom, Usage, part};
 use super::{Advance, Operator, OperatorKind, Status};
 
 /// Ended operators that are kept, for a question about how one ended, and so that a moved region has its
@@ -147,11 +147,11 @@ impl OperatorSet {
     }
 
     /// Starts an operator, unless its region has one or a limit forbids it.
-    pub fn admit(&mut self, operator: Operator) -> Result<(), Admission> {
+    pub fn admit(&mut self, operator: Operator) -> Result<(), AdmissionError> {
         let into = operator.merges_into();
         for region in std::iter::once(operator.region).chain(into) {
             if let Some(running) = self.concerning(region) {
-                return Err(Admission::Busy { region, running: running.to_string() });
+                return Err(AdmissionError::Busy { region, running: running.to_string() });
             }
         }
         self.now = self.now.max(operator.created);
@@ -160,7 +160,7 @@ impl OperatorSet {
         let limit = part(self.limits.total, operator.kind);
         let has_its_part = balances && self.balancing >= limit;
         if self.is_full() || has_its_part {
-            return Err(Admission::Full { limit });
+            return Err(AdmissionError::Full { limit });
         }
         if let Some(refused) = self.usage.refusal(&operator, &self.limits, self.now) {
             return Err(refused);
@@ -350,14 +350,14 @@ mod tests {
         let store = StoreLimits { incoming: 2, ..StoreLimits::default() };
         let mut set = OperatorSet::new(OperatorLimits { total: 3, store, ..Default::default() });
         set.admit(add_replica(1, 2)).unwrap();
-        assert!(matches!(set.admit(add_replica(1, 3)), Err(Admission::Busy { .. })));
+        assert!(matches!(set.admit(add_replica(1, 3)), Err(AdmissionError::Busy { .. })));
         set.admit(add_replica(2, 2)).unwrap();
         assert!(matches!(
             set.admit(add_replica(3, 2)),
-            Err(Admission::StoreLimit { limit: 2, .. })
+            Err(AdmissionError::StoreLimit { limit: 2, .. })
         ));
         set.admit(add_replica(3, 3)).unwrap();
-        assert_eq!(set.admit(add_replica(4, 4)), Err(Admission::Full { limit: 3 }));
+        assert_eq!(set.admit(add_replica(4, 4)), Err(AdmissionError::Full { limit: 3 }));
         assert!(set.cancel(RegionId(1), "asked for", Time::from_millis(1)));
         assert!(!set.cancel(RegionId(1), "asked for", Time::from_millis(1)));
         set.admit(add_replica(4, 2)).unwrap();
@@ -474,7 +474,10 @@ mod tests {
         set.admit(merge(1, 2)).unwrap();
         for other in [add_replica(2, 4), merge(3, 2), merge(2, 1)] {
             let refused = set.admit(other).unwrap_err();
-            assert!(matches!(refused, Admission::Busy { region: RegionId(2), .. }), "{refused}");
+            assert!(
+                matches!(refused, AdmissionError::Busy { region: RegionId(2), .. }),
+                "{refused}"
+            );
         }
         assert_eq!(set.concerning(RegionId(2)).unwrap().region, RegionId(1));
         assert!(set.cancel(RegionId(1), "asked for", Time::from_millis(1)));

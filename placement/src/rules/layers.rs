@@ -36,7 +36,7 @@ pub struct Layer {
     /// Whether it takes the place of the layers before it in its group.
     pub overrides: bool,
     pub range: KeyRange,
-    pub duty: Duty,
+    pub duty: LayerRole,
     pub count: usize,
     /// What their stores must be like.
     pub on: Vec<Constraint>,
@@ -51,7 +51,7 @@ pub struct Layer {
 
 /// What replicas are for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum LayerRole {
     /// They vote, and can lead.
     Voter,
     /// It leads.
@@ -106,7 +106,7 @@ pub enum LayerError {
     Rule { key: String, error: RuleError },
 }
 
-impl Duty {
+impl LayerRole {
     /// The kind of the replicas.
     pub fn kind(self) -> ReplicaKind {
         match self {
@@ -117,7 +117,7 @@ impl Duty {
     }
 }
 
-impl From<ReplicaKind> for Duty {
+impl From<ReplicaKind> for LayerRole {
     fn from(kind: ReplicaKind) -> Self {
         match kind {
             ReplicaKind::Voter => Self::Voter,
@@ -136,7 +136,7 @@ impl Layer {
             index: 0,
             overrides: false,
             range: KeyRange::all(),
-            duty: Duty::Voter,
+            duty: LayerRole::Voter,
             count: voters,
             on: Vec::new(),
             leaders: Vec::new(),
@@ -149,7 +149,7 @@ impl Layer {
     fn is_default(&self) -> bool {
         let is_free = self.on.is_empty() && self.leaders.is_empty();
         let is_named = self.group == DEFAULT_GROUP && self.id == DEFAULT;
-        is_named && is_free && self.duty == Duty::Voter && self.range == KeyRange::all()
+        is_named && is_free && self.duty == LayerRole::Voter && self.range == KeyRange::all()
     }
 
     fn name(&self) -> (String, String) {
@@ -412,19 +412,22 @@ fn joined<'a>(
 
 /// What the store of a leader is to be like.
 fn leaders(layers: &[&Layer], key: impl Fn() -> String) -> Result<Vec<Constraint>, LayerError> {
-    let with = |duty: Duty| layers.iter().filter(move |layer| layer.duty == duty);
-    if let Some(leader) = with(Duty::Leader).next() {
-        return match with(Duty::Leader).map(|layer| layer.count).fold(0, usize::saturating_add) {
+    let with = |duty: LayerRole| layers.iter().filter(move |layer| layer.duty == duty);
+    if let Some(leader) = with(LayerRole::Leader).next() {
+        return match with(LayerRole::Leader).map(|layer| layer.count).fold(0, usize::saturating_add)
+        {
             1 => Ok(leader.on.clone()),
             count => Err(LayerError::Leaders { key: key(), count }),
         };
     }
-    if with(Duty::Follower).next().is_none() {
+    if with(LayerRole::Follower).next().is_none() {
         return Ok(layers.iter().flat_map(|layer| &layer.leaders).cloned().collect());
     }
     // The leader is one of the others.
-    match with(Duty::Voter).next() {
-        Some(first) if with(Duty::Voter).all(|other| other.on == first.on) => Ok(first.on.clone()),
+    match with(LayerRole::Voter).next() {
+        Some(first) if with(LayerRole::Voter).all(|other| other.on == first.on) => {
+            Ok(first.on.clone())
+        }
         _ => Err(LayerError::Followers { key: key() }),
     }
 }
@@ -464,11 +467,11 @@ impl<'a> Names<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::Duty::{Follower, Leader, Learner, Voter, Witness};
+    use super::LayerRole::{Follower, Leader, Learner, Voter, Witness};
     use super::*;
     use crate::testing::{constraints, range, rule};
 
-    fn layer(name: &str, keys: (&str, &str), duty: Duty, count: usize) -> Layer {
+    fn layer(name: &str, keys: (&str, &str), duty: LayerRole, count: usize) -> Layer {
         let (group, id) = name.split_once('/').expect("two names");
         let (group, id) = (group.to_owned(), id.to_owned());
         let range = range(keys.0, keys.1);

@@ -1,7 +1,7 @@
 //! Rule fit: how well stores match the replicas that a region is to have.
 //!
 //! A replica lies badly where its store does not have the labels that the region's rule wants, or where it is
-//! nearer to the others than it would be elsewhere. [`Standing`] makes that comparable: less is better. Whoever
+//! nearer to the others than it would be elsewhere. [`PlacementScore`] makes that comparable: less is better. Whoever
 //! moves replicas moves one only to where it stands better, or, for a reason of another kind, at least as well
 //! ([`may_move`]). So replicas converge: with each move for its place, a region lies better than before, and
 //! there are only so many ways for it to lie.
@@ -16,7 +16,7 @@ use esker_model::{KeyRange, RegionReport, ReplicaCounts, ReplicaKind, StoreId};
 
 use super::View;
 use super::matching::KINDS;
-use crate::map::{Label, Nearness, Store};
+use crate::map::{Label, Proximity, Store};
 use crate::rules::{self, Part, Rule, labels};
 
 /// A replica that a region has, or would have.
@@ -28,10 +28,10 @@ pub struct Held<'a> {
 
 /// How badly a replica lies beside the others of its region. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Standing {
+pub struct PlacementScore {
     /// Replicas of its kind for which the rule has no place.
     misfits: usize,
-    near: Nearness,
+    near: Proximity,
 }
 
 /// What a region is to have, beside the stores that there are.
@@ -103,17 +103,17 @@ impl<'a> Fit<'a> {
     }
 
     /// How badly a replica would lie beside others.
-    pub fn standing(&self, one: Held<'_>, others: &[Held<'_>]) -> Standing {
+    pub fn standing(&self, one: Held<'_>, others: &[Held<'_>]) -> PlacementScore {
         let alike = others.iter().filter(|held| held.kind == one.kind).chain([&one]);
         let stores: Vec<_> = alike.map(|held| held.store.labels.as_slice()).collect();
-        Standing {
+        PlacementScore {
             misfits: self.misfits(one.kind, &stores),
             near: self.nearness(one.store, others),
         }
     }
 
     /// How near a store is to the voters among some replicas.
-    pub fn nearness(&self, store: &Store, others: &[Held<'_>]) -> Nearness {
+    pub fn nearness(&self, store: &Store, others: &[Held<'_>]) -> Proximity {
         // What happens to one place is to take no two votes.
         let votes = others.iter().filter(|held| held.kind != ReplicaKind::Learner);
         let places = votes.map(|held| held.store.place);
@@ -142,7 +142,7 @@ impl<'a> Fit<'a> {
         kind: ReplicaKind,
         others: &[Held<'_>],
         is_free: impl Fn(StoreId) -> bool,
-    ) -> Vec<(Standing, &'a Store)> {
+    ) -> Vec<(PlacementScore, &'a Store)> {
         let most = self.misfits_among(kind, others);
         let stores = self.view.good_stores().filter(|store| self.view.has_free_disk(store));
         stores
@@ -164,7 +164,7 @@ impl<'a> Fit<'a> {
     }
 }
 
-impl Standing {
+impl PlacementScore {
     /// Whether a replica could lie better, if there were the right store for it.
     pub fn is_bad(self) -> bool {
         self != Self::default()

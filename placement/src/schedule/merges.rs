@@ -17,7 +17,7 @@ use thiserror::Error;
 
 use super::{View, moves};
 use crate::map::{StoreHealth, bounds};
-use crate::operator::{Admission, Operator, OperatorKind, Step};
+use crate::operator::{AdmissionError, Operator, OperatorKind, Step};
 
 /// For this part of [`ScheduleConfig::merge_cooldown_ms`](super::ScheduleConfig) (one in so many) neither
 /// region may have been in use.
@@ -56,7 +56,7 @@ pub enum MergeError {
     #[error("placement has no id at hand for a new replica")]
     NoId,
     #[error(transparent)]
-    NotAdmitted(#[from] Admission),
+    NotAdmitted(#[from] AdmissionError),
 }
 
 impl MergeError {
@@ -126,7 +126,7 @@ fn bound_between<'a>(one: &'a Region, other: &'a Region) -> Option<&'a Bytes> {
 fn check_ready(view: &View<'_>, report: &RegionReport) -> Result<(), MergeError> {
     let region = report.region.id;
     if let Some(running) = view.operators.concerning(region) {
-        return Err(Admission::Busy { region, running: running.to_string() }.into());
+        return Err(AdmissionError::Busy { region, running: running.to_string() }.into());
     }
     let is_away = |peer: &&Peer| {
         !report.is_caught_up(peer.id)
@@ -470,7 +470,7 @@ mod tests {
         scene.operators.admit(scene.plan(1, 2).unwrap()).unwrap();
         for (region, into) in [(1, 2), (2, 1), (2, 3), (3, 2)] {
             let refused = scene.plan(region, into).unwrap_err();
-            let is_busy = matches!(refused, MergeError::NotAdmitted(Admission::Busy { .. }));
+            let is_busy = matches!(refused, MergeError::NotAdmitted(AdmissionError::Busy { .. }));
             assert!(is_busy && refused.is_passing(), "{region} into {into}: {refused}");
         }
         scene.operators.cancel(RegionId(1), "for the test", scene.now);

@@ -26,7 +26,7 @@ use thiserror::Error;
 use super::View;
 use super::fit::{Fit, Held};
 use crate::map::StoreHealth;
-use crate::operator::{Admission, Exchange, Step};
+use crate::operator::{AdmissionError, Exchange, Step};
 
 /// Why a region's replicas are not changed. Each message goes on from "the replicas of region A were not
 /// changed".
@@ -107,7 +107,7 @@ pub enum MoveError {
     #[error("placement has no id at hand for a new replica; try again")]
     NoId,
     #[error(transparent)]
-    NotAdmitted(#[from] Admission),
+    NotAdmitted(#[from] AdmissionError),
 }
 
 impl MoveError {

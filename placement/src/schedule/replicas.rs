@@ -33,7 +33,7 @@ use esker_model::{Peer, PeerId, PeerLocation, RegionReport, ReplicaKind, Role, S
 use esker_mutants::bug;
 
 use self::target::Target;
-use super::fit::{Fit, Held, Standing};
+use super::fit::{Fit, Held, PlacementScore};
 use super::{View, moves, placeholder_peer};
 use crate::map::{Store, StoreHealth};
 use crate::operator::{Operator, OperatorKind, Step};
@@ -463,7 +463,7 @@ impl<'a> Replicas<'a> {
 
     /// How badly a replica lies: whether the rule would sooner do without it than without another one, and how
     /// near it is to the others.
-    fn lying(&self, replica: &Replica) -> (bool, Standing) {
+    fn lying(&self, replica: &Replica) -> (bool, PlacementScore) {
         let Some(held) = self.held(replica) else { return Default::default() };
         let others = self.beside(&[replica.peer.id]);
         (self.fit.is_misfit(held, &others), self.fit.standing(held, &others))
@@ -484,7 +484,7 @@ impl<'a> Replicas<'a> {
     /// The replicas that could lie better if there were the right stores, the worst first. A copy without a vote may
     /// be near to the others.
     fn badly_placed(&self) -> Vec<&Replica> {
-        let is_bad = |replica: &Replica, (is_misfit, standing): (bool, Standing)| {
+        let is_bad = |replica: &Replica, (is_misfit, standing): (bool, PlacementScore)| {
             is_misfit || replica.peer.role != Role::Learner && standing.is_bad()
         };
         let all = self.voters.iter().chain(&self.learners);
@@ -558,7 +558,7 @@ impl<'a> Replicas<'a> {
     }
 
     /// The stores on which a replica would lie better than where it is.
-    fn better_stores(&self, worse: &Replica) -> Vec<(Standing, &'a Store)> {
+    fn better_stores(&self, worse: &Replica) -> Vec<(PlacementScore, &'a Store)> {
         let others = self.beside(&[worse.peer.id]);
         let Some(held) = self.held(worse) else { return Vec::new() };
         let here = self.fit.standing(held, &others);
@@ -573,7 +573,11 @@ impl<'a> Replicas<'a> {
     }
 
     /// The stores that can take one more replica beside others.
-    fn candidates(&self, kind: ReplicaKind, others: &[Held<'_>]) -> Vec<(Standing, &'a Store)> {
+    fn candidates(
+        &self,
+        kind: ReplicaKind,
+        others: &[Held<'_>],
+    ) -> Vec<(PlacementScore, &'a Store)> {
         self.fit.candidates(kind, others, |store| {
             let is_free = self.report.region.peer_on(store).is_none();
             bug!(PlaceTwoReplicasOnOneStore, is_free = !is_free);
@@ -586,7 +590,7 @@ impl<'a> Replicas<'a> {
     /// waited for, if the replica would lie worse on all others: it would only have to move once more.
     fn best(
         &self,
-        mut candidates: Vec<(Standing, &Store)>,
+        mut candidates: Vec<(PlacementScore, &Store)>,
         replaced_replica: Option<&Replica>,
         kind: OperatorKind,
     ) -> Option<StoreId> {

@@ -28,7 +28,7 @@ const MAX_CANDIDATE_MOVES: usize = 50_000;
 
 /// What is to change of each region, or what has to be waited for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scattering {
+pub struct ScatterPlan {
     /// Regions that do not change are left out.
     pub changes: Vec<(RegionId, ReplicaChanges)>,
     /// Regions that are to get or to lose a replica first. As long as there are any, nothing is planned.
@@ -86,7 +86,7 @@ struct Spread<'a> {
 }
 
 /// Plans to spread some regions. Those that placement does not know are an error, by the first of them.
-pub fn plan(view: &View<'_>, regions: &[RegionId]) -> Result<Scattering, RegionId> {
+pub fn plan(view: &View<'_>, regions: &[RegionId]) -> Result<ScatterPlan, RegionId> {
     let mut settled = Vec::new();
     let mut unsettled = Vec::new();
     for region in regions {
@@ -95,7 +95,7 @@ pub fn plan(view: &View<'_>, regions: &[RegionId]) -> Result<Scattering, RegionI
     }
     // The caller asks again, every moment until they are settled.
     let changes = if unsettled.is_empty() { changes_of(view, settled) } else { Vec::new() };
-    Ok(Scattering { changes, unsettled })
+    Ok(ScatterPlan { changes, unsettled })
 }
 
 /// Why a region is not spread that a client has named.
@@ -340,7 +340,7 @@ mod tests {
     }
 
     /// The stores of a region's replicas, and that of its leader, when a plan was carried out.
-    fn after(scene: &Cluster, plan: &Scattering, id: RegionId) -> (Vec<StoreId>, StoreId) {
+    fn after(scene: &Cluster, plan: &ScatterPlan, id: RegionId) -> (Vec<StoreId>, StoreId) {
         let region = scene.regions.get(id).unwrap();
         let changes = plan.changes.iter().find(|(changed, _)| *changed == id);
         let changes = changes.map(|(_, changes)| changes.clone()).unwrap_or_default();
@@ -444,7 +444,7 @@ mod tests {
     fn a_region_that_lacks_a_replica_is_waited_for_and_an_unknown_one_is_named() {
         let scene = scene(stores(4, NOW), [report(1, "", "").voters(&[1, 2])]);
         let view = scene.view(NOW);
-        let waits = Scattering { changes: Vec::new(), unsettled: vec![RegionId(1)] };
+        let waits = ScatterPlan { changes: Vec::new(), unsettled: vec![RegionId(1)] };
         assert_eq!(plan(&view, &[RegionId(1)]), Ok(waits));
         assert_eq!(plan(&view, &[RegionId(1), RegionId(9)]), Err(RegionId(9)));
     }

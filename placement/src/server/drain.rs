@@ -149,7 +149,7 @@ pub async fn set_store(
     let settings = match settings {
         Ok(settings) => settings,
         Err(refused) => {
-            validation::decline(&format_args!("store {id} was not changed: {refused}"));
+            validation::log_refused(&format_args!("store {id} was not changed: {refused}"));
             let refusal = refused.to_string();
             return Ok(wire::SetStoreResponse { refusal, ..Default::default() });
         }

@@ -159,7 +159,7 @@ async fn scan(
         let why = format!(
             "there are more than {MAX_SCAN_REGIONS} regions for one response: ask for at most so many at a time"
         );
-        validation::decline(&why);
+        validation::log_refused(&why);
         return Err(Refusal::invalid(why));
     }
     Ok(found)

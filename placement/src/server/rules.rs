@@ -371,7 +371,8 @@ pub async fn set_rule(
     leader_state: Arc<LeaderState>,
     request: wire::SetRuleRequest,
 ) -> Result<wire::SetRuleResponse, Refusal> {
-    let log = |why: &dyn Display| validation::decline(&format_args!("a rule was not set: {why}"));
+    let log =
+        |why: &dyn Display| validation::log_refused(&format_args!("a rule was not set: {why}"));
     let rule = convert::rules::rule(request.rule.unwrap_or_default());
     let rule = rule.map_err(validation::Malformed::from).inspect_err(|why| log(why))?;
     let labels = request.location_labels;
@@ -390,7 +391,7 @@ pub async fn remove_rule(
     let refusal =
         change(&leader_state, |wanted, _| wanted.remove(&name).map(|()| Vec::new())).await?;
     if let Some(why) = &refusal {
-        validation::decline(&format_args!("a rule was not removed: {why}"));
+        validation::log_refused(&format_args!("a rule was not removed: {why}"));
     }
     Ok(wire::RemoveRuleResponse { refusal: refusal.unwrap_or_default(), ..Default::default() })
 }

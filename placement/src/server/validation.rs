@@ -180,7 +180,7 @@ pub fn stats(store: u64, stats: &StoreStats) -> Result<(), Malformed> {
 }
 
 /// Logs that a message was refused: once, then at most once in a while, however many come.
-pub fn complain(from: Option<StoreId>, why: &dyn std::fmt::Display) {
+pub fn log_invalid(from: Option<StoreId>, why: &dyn std::fmt::Display) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_placement_reports_refused_total").increment(1);
     let times = REFUSALS.lock().failed(Instant::now());
@@ -200,7 +200,7 @@ pub fn log_foreign_caller(why: &dyn std::fmt::Display) {
 }
 
 /// The same for what a client or a command of this cluster has asked for.
-pub fn decline(why: &dyn std::fmt::Display) {
+pub fn log_refused(why: &dyn std::fmt::Display) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     let times = REFUSALS.lock().failed(Instant::now());
     if let Some(times) = times {

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::cluster::Cluster;
 use crate::map::{Label, Site, SiteError, StoreSettings};
-use crate::rules::layers::{Duty, Layer, Layers, Rank};
+use crate::rules::layers::{Layer, LayerRole, Layers, Rank};
 use crate::rules::{Part, Rule, RuleError, Rules};
 
 /// Why stored rules cannot be used.
@@ -89,11 +89,11 @@ pub fn stored(
 
 fn layer_message(layer: &Layer) -> wire::RuleLayer {
     let duty = match layer.duty {
-        Duty::Voter => wire::Duty::Voter,
-        Duty::Leader => wire::Duty::Leader,
-        Duty::Follower => wire::Duty::Follower,
-        Duty::Learner => wire::Duty::Learner,
-        Duty::Witness => wire::Duty::Witness,
+        LayerRole::Voter => wire::LayerRole::Voter,
+        LayerRole::Leader => wire::LayerRole::Leader,
+        LayerRole::Follower => wire::LayerRole::Follower,
+        LayerRole::Learner => wire::LayerRole::Learner,
+        LayerRole::Witness => wire::LayerRole::Witness,
     };
     let (start_key, end_key) = (layer.range.start().clone(), end_key(&layer.range));
     wire::RuleLayer {
@@ -112,7 +112,7 @@ fn layer_message(layer: &Layer) -> wire::RuleLayer {
 }
 
 fn layer(message: wire::RuleLayer) -> Result<Layer, Malformed> {
-    let duty = wire::Duty::try_from(message.duty).map_err(|_| {
+    let duty = wire::LayerRole::try_from(message.duty).map_err(|_| {
         let value = message.duty.unsigned_abs().into();
         Malformed::Impossible { what: "duty of replicas", value }
     })?;
@@ -124,11 +124,11 @@ fn layer(message: wire::RuleLayer) -> Result<Layer, Malformed> {
         overrides: message.overrides,
         range: key_range(keys.start_key, keys.end_key)?,
         duty: match duty {
-            wire::Duty::Voter => Duty::Voter,
-            wire::Duty::Leader => Duty::Leader,
-            wire::Duty::Follower => Duty::Follower,
-            wire::Duty::Learner => Duty::Learner,
-            wire::Duty::Witness => Duty::Witness,
+            wire::LayerRole::Voter => LayerRole::Voter,
+            wire::LayerRole::Leader => LayerRole::Leader,
+            wire::LayerRole::Follower => LayerRole::Follower,
+            wire::LayerRole::Learner => LayerRole::Learner,
+            wire::LayerRole::Witness => LayerRole::Witness,
         },
         count: message.count as usize,
         on: constraints(message.on)?,
@@ -215,9 +215,11 @@ mod tests {
         let isolation = Some("region".to_owned());
         let default = Layer::default_of(3, vec!["zone".to_owned()], isolation.clone());
         let mut set = Layers::of(&rules, default.clone(), &Layers::default());
-        for (id, duty) in
-            ["a", "b", "c"].into_iter().zip([Duty::Leader, Duty::Follower, Duty::Learner])
-        {
+        for (id, duty) in ["a", "b", "c"].into_iter().zip([
+            LayerRole::Leader,
+            LayerRole::Follower,
+            LayerRole::Learner,
+        ]) {
             set.set(Layer {
                 id: id.to_owned(),
                 index: -7,

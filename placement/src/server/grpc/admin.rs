@@ -14,7 +14,7 @@ use crate::leader::LeaderState;
 use crate::map::{Liveness, Store, StoreMap};
 use crate::operator::{self, Operator, OperatorKind};
 use crate::schedule;
-use crate::schedule::scatter::{self, Scattering};
+use crate::schedule::scatter::{self, ScatterPlan};
 use crate::server::validation::Malformed;
 use crate::server::{Refusal, Shared, convert, drain, rules, scheduling, stores};
 
@@ -314,7 +314,7 @@ async fn plan_scatter(
     }
     let cluster = leader_state.cluster.read();
     Ok(match scatter::plan(&cluster.view(leader_state.clock.awake()), &regions) {
-        Ok(Scattering { changes, unsettled }) => wire::PlanScatterResponse {
+        Ok(ScatterPlan { changes, unsettled }) => wire::PlanScatterResponse {
             changes: changes
                 .iter()
                 .map(|(region, changes)| wire::RegionChange {

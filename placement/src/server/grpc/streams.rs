@@ -283,7 +283,7 @@ fn take_report(
     }
     // A stream belongs to the store that sends the first report on it.
     let report = checked_report(leader_state, message, *connected)
-        .inspect_err(|malformed| validation::complain(*connected, malformed))?;
+        .inspect_err(|malformed| validation::log_invalid(*connected, malformed))?;
     let store = report.leader.store;
     if connected.is_none() {
         *connected = Some(store);
@@ -304,7 +304,7 @@ fn take_report(
         }
         // Late reports are common, and the sender finds out by itself.
         Err(RefusedReport::Stale(stale)) => debug!(%stale, "a late heartbeat"),
-        Err(impossible) => validation::complain(Some(store), &impossible),
+        Err(impossible) => validation::log_invalid(Some(store), &impossible),
     }
     Ok(())
 }

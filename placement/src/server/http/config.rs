@@ -6,7 +6,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
-use super::input::{Query, Sent};
+use super::input::{JsonObject, Query};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control};
 
@@ -51,7 +51,7 @@ async fn all(Extension(leader_state): LeaderExtension) -> Json<Value> {
 async fn change(
     Extension(leader_state): LeaderExtension,
     query: Query,
-    mut sent: Sent,
+    mut sent: JsonObject,
 ) -> JsonResult {
     // It comes back with a configuration that was fetched and edited.
     let version = leader_state.features.version().to_string();
@@ -81,7 +81,7 @@ async fn mode() -> Json<Value> {
 }
 
 /// During a rolling update, `tiup` sends schedule limits here, as `{"set": {NAME: VALUE}}`.
-async fn change_mode(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn change_mode(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     let changes = sent.0.get("set").and_then(Value::as_object).unwrap_or(&sent.0);
     control::change_settings(&leader_state, changes).await?;
     Ok(DONE)

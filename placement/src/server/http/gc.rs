@@ -8,7 +8,7 @@ use esker_rpc::proto::pdpb;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::input::{InPath, Sent};
+use super::input::{InPath, JsonObject};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::server::{Shared, control, stores};
 
@@ -64,7 +64,10 @@ async fn resolved() -> Json<Value> {
 }
 
 /// Tools know the status of a refusal here as 403.
-async fn raise_timestamps(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn raise_timestamps(
+    Extension(leader_state): LeaderExtension,
+    sent: JsonObject,
+) -> JsonResult {
     let is_forced = match sent.0.get("force-use-larger") {
         None => false,
         Some(Value::Bool(is_forced)) => *is_forced,
@@ -75,7 +78,7 @@ async fn raise_timestamps(Extension(leader_state): LeaderExtension, sent: Sent) 
     Ok(DONE)
 }
 
-async fn raise_ids(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn raise_ids(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     let raised = control::raise_ids(&leader_state, sent.digits("id")?).await;
     raised.map_err(|refused| ApiError::from(refused).forbidden())?;
     Ok(DONE)

@@ -198,9 +198,9 @@ impl Query {
 
 /// A body of JSON, whatever content type it claims to have.
 #[derive(Debug, Default)]
-pub struct SentJson<T = Value>(pub T);
+pub struct JsonBody<T = Value>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for SentJson<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
@@ -214,13 +214,13 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for SentJson<T> {
 
 /// A body with named parts: a JSON object.
 #[derive(Debug, Default)]
-pub struct Sent(pub Map<String, Value>);
+pub struct JsonObject(pub Map<String, Value>);
 
-impl<S: Send + Sync> FromRequest<S> for Sent {
+impl<S: Send + Sync> FromRequest<S> for JsonObject {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        match SentJson::<Value>::from_request(request, state).await?.0 {
+        match JsonBody::<Value>::from_request(request, state).await?.0 {
             Value::Object(object) => Ok(Self(object)),
             _ => Err(ApiError::invalid("the body is JSON, and no object")),
         }
@@ -235,7 +235,7 @@ fn id(value: &Value) -> Option<u64> {
     value.as_u64().filter(|id| (1..=MAX_ID).contains(id))
 }
 
-impl Sent {
+impl JsonObject {
     pub fn text(&self, name: &str) -> Result<&str, ApiError> {
         self.0.get(name).and_then(Value::as_str).ok_or_else(|| wrong(name, "text"))
     }

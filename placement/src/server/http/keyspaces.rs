@@ -9,7 +9,7 @@ use esker_rpc::proto::keyspacepb::KeyspaceState;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::input::{InPath, MAX_LIMIT, Query, Sent};
+use super::input::{InPath, JsonObject, MAX_LIMIT, Query};
 use super::json::keyspace_json;
 use super::{JsonResult, LeaderExtension};
 use crate::keyspaces::{DEFAULT_ID, KeyspaceError, MAX_KEYSPACE_ID, Settings};
@@ -29,7 +29,7 @@ pub fn routes() -> Router<Arc<Shared>> {
 }
 
 /// An object of the body with texts, or `null` where a setting is not to be there. Empty if it is missing.
-fn settings(sent: &Sent, name: &str) -> Result<Settings, ApiError> {
+fn settings(sent: &JsonObject, name: &str) -> Result<Settings, ApiError> {
     let wrong = || ApiError::invalid(format!("`{name}` is no object with texts"));
     let settings = match sent.0.get(name) {
         None | Some(Value::Null) => return Ok(Settings::new()),
@@ -44,7 +44,7 @@ fn settings(sent: &Sent, name: &str) -> Result<Settings, ApiError> {
     settings.collect()
 }
 
-async fn create(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn create(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     let config = settings(&sent, "config")?.into_iter();
     let config: HashMap<_, _> = config.filter_map(|(name, value)| Some((name, value?))).collect();
     let keyspace = keyspace::create(&leader_state, sent.text("name")?, config).await?;
@@ -76,7 +76,7 @@ async fn by_id(Extension(leader_state): LeaderExtension, id: InPath) -> JsonResu
 async fn configure(
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    sent: Sent,
+    sent: JsonObject,
 ) -> JsonResult {
     let (changes, expected) = (settings(&sent, "config")?, settings(&sent, "preconditions")?);
     if changes.is_empty() {
@@ -89,7 +89,7 @@ async fn configure(
 async fn set_state(
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    sent: Sent,
+    sent: JsonObject,
 ) -> JsonResult {
     let text = sent.text("state")?;
     let state = KeyspaceState::from_str_name(&text.to_ascii_uppercase())

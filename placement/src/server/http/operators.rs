@@ -9,7 +9,7 @@ use esker_rpc::proto::pdpb;
 use serde_json::Value;
 
 use super::error::ApiError;
-use super::input::{InPath, Query, Sent};
+use super::input::{InPath, JsonObject, Query};
 use super::json::time;
 use super::regions::spread;
 use super::{DONE, JsonResult, LeaderExtension};
@@ -119,7 +119,10 @@ fn onto(region: &Region, stores: &[StoreId]) -> ReplicaChanges {
 }
 
 /// What a body asks to change of a region's replicas. `None` for an operator of another name.
-fn changes(leader_state: &LeaderState, sent: &Sent) -> Result<Option<ReplicaChanges>, ApiError> {
+fn changes(
+    leader_state: &LeaderState,
+    sent: &JsonObject,
+) -> Result<Option<ReplicaChanges>, ApiError> {
     let mut changes = ReplicaChanges::default();
     let new = |kind| Ok::<_, ApiError>(vec![NewReplica { store: sent.store("store_id")?, kind }]);
     match sent.text("name")? {
@@ -149,7 +152,7 @@ fn changes(leader_state: &LeaderState, sent: &Sent) -> Result<Option<ReplicaChan
 }
 
 /// Begins the operator that the body names.
-async fn begin(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn begin(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     if let Some(changes) = changes(&leader_state, &sent)? {
         control::change_replicas(&leader_state, sent.region("region_id")?, changes).await?;
         return Ok(DONE);

@@ -10,7 +10,7 @@ use esker_model::RegionReport;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::input::{InPath, Query, Sent, range};
+use super::input::{InPath, JsonObject, Query, range};
 use super::json::{region_json, regions_json};
 use super::region_scan::{RegionScan, listed};
 use super::{JsonResult, LeaderExtension};
@@ -71,7 +71,7 @@ async fn siblings(Extension(leader_state): LeaderExtension, id: InPath) -> JsonR
     Ok(Json(regions_json(&siblings)))
 }
 
-async fn split(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn split(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     let outcome = splits::split_at_keys(&leader_state, sent.keys("split_keys")?).await?;
     let regions: Vec<_> = outcome.regions.iter().map(|region| region.0).collect();
     Ok(Json(json!({ "processed-percentage": outcome.percentage, "regions-id": regions })))
@@ -80,7 +80,7 @@ async fn split(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResu
 /// The ids of the regions that a body is about: those that it names, or those of a range.
 async fn named(
     leader_state: &Arc<LeaderState>,
-    sent: &Sent,
+    sent: &JsonObject,
     list: &str,
 ) -> Result<Vec<u64>, ApiError> {
     let Some(range) = sent.range()? else { return sent.ids(list) };
@@ -96,13 +96,13 @@ async fn named(
 }
 
 /// Begins to spread the regions that a body names, or those of its range.
-pub async fn spread(leader_state: &Arc<LeaderState>, sent: &Sent, list: &str) -> JsonResult {
+pub async fn spread(leader_state: &Arc<LeaderState>, sent: &JsonObject, list: &str) -> JsonResult {
     regions::bootstrapped(leader_state)?;
     let regions = regions::to_scatter(named(leader_state, sent, list).await?)?;
     let percentage = regions::scatter(leader_state, &regions).percentage;
     Ok(Json(json!({ "processed-percentage": percentage })))
 }
 
-async fn scatter(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn scatter(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     spread(&leader_state, &sent, "regions_id").await
 }

@@ -11,10 +11,10 @@ use esker_rpc::proto::esker as wire;
 use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
-use super::input::{self, InPath, Query, SentJson};
+use super::input::{self, InPath, JsonBody, Query};
 use super::json::hex;
 use super::{DONE, JsonResult, LeaderExtension};
-use crate::rules::layers::{Duty, Layer, LayerError, Layers, Rank};
+use crate::rules::layers::{Layer, LayerError, LayerRole, Layers, Rank};
 use crate::server::{Shared, rules};
 
 pub fn routes() -> Router<Arc<Shared>> {
@@ -124,10 +124,10 @@ fn constraints_json(constraints: &[Constraint]) -> Option<Vec<ConstraintJson>> {
 impl From<&Layer> for RuleJson {
     fn from(layer: &Layer) -> Self {
         let role = match layer.duty {
-            Duty::Voter | Duty::Witness => "voter",
-            Duty::Leader => "leader",
-            Duty::Follower => "follower",
-            Duty::Learner => "learner",
+            LayerRole::Voter | LayerRole::Witness => "voter",
+            LayerRole::Leader => "leader",
+            LayerRole::Follower => "follower",
+            LayerRole::Learner => "learner",
         };
         Self {
             group_id: layer.group.clone(),
@@ -137,7 +137,7 @@ impl From<&Layer> for RuleJson {
             start_key: hex(layer.range.start()).to_lowercase(),
             end_key: hex(&end_key(&layer.range)).to_lowercase(),
             role: role.to_owned(),
-            is_witness: layer.duty == Duty::Witness,
+            is_witness: layer.duty == LayerRole::Witness,
             count: u32::try_from(layer.count).unwrap_or(u32::MAX),
             label_constraints: constraints_json(&layer.on),
             location_labels: Some(layer.location.clone()).filter(|labels| !labels.is_empty()),
@@ -183,11 +183,11 @@ impl TryFrom<RuleJson> for Layer {
     fn try_from(json: RuleJson) -> Result<Layer, ApiError> {
         let RuleJson { group_id: group, id, .. } = json;
         let duty = match (json.role.as_str(), json.is_witness) {
-            ("voter", false) => Duty::Voter,
-            ("leader", false) => Duty::Leader,
-            ("follower", false) => Duty::Follower,
-            ("learner", false) => Duty::Learner,
-            ("voter" | "follower", true) => Duty::Witness,
+            ("voter", false) => LayerRole::Voter,
+            ("leader", false) => LayerRole::Leader,
+            ("follower", false) => LayerRole::Follower,
+            ("learner", false) => LayerRole::Learner,
+            ("voter" | "follower", true) => LayerRole::Witness,
             (role, _) => {
                 let why = "it is leader, voter, follower or learner, and of a witness voter";
                 return Err(ApiError::invalid(format!(
@@ -260,7 +260,7 @@ async fn one(
 
 async fn set(
     Extension(leader_state): LeaderExtension,
-    SentJson(rule): SentJson<RuleJson>,
+    JsonBody(rule): JsonBody<RuleJson>,
 ) -> JsonResult {
     let layer = Layer::try_from(rule)?;
     rules::change_layers(&leader_state, |layers| layers.set(layer)).await?;
@@ -269,7 +269,7 @@ async fn set(
 
 async fn set_several(
     Extension(leader_state): LeaderExtension,
-    SentJson(sent): SentJson<Vec<RuleJson>>,
+    JsonBody(sent): JsonBody<Vec<RuleJson>>,
 ) -> JsonResult {
     let new = sent.into_iter().map(Layer::try_from).collect::<Result<Vec<_>, _>>()?;
     let set = |layers: &mut Layers| new.into_iter().try_for_each(|layer| layers.set(layer));
@@ -327,7 +327,7 @@ impl Change {
 
 async fn change_several(
     Extension(leader_state): LeaderExtension,
-    SentJson(sent): SentJson<Vec<ChangeJson>>,
+    JsonBody(sent): JsonBody<Vec<ChangeJson>>,
 ) -> JsonResult {
     let changes = sent.into_iter().map(Change::try_from).collect::<Result<Vec<_>, _>>()?;
     let make = |layers: &mut Layers| changes.into_iter().try_for_each(|change| change.make(layers));
@@ -355,7 +355,7 @@ async fn group(
 
 async fn set_group(
     Extension(leader_state): LeaderExtension,
-    SentJson(sent): SentJson<GroupJson>,
+    JsonBody(sent): JsonBody<GroupJson>,
 ) -> JsonResult {
     let rank = Rank { index: sent.index, overrides: sent.overrides };
     rules::change_layers(&leader_state, |layers| layers.set_rank(&sent.id, rank)).await?;
@@ -440,7 +440,7 @@ async fn bundle(
 async fn set_bundles(
     Extension(leader_state): LeaderExtension,
     query: Query,
-    SentJson(sent): SentJson<Vec<BundleJson>>,
+    JsonBody(sent): JsonBody<Vec<BundleJson>>,
 ) -> JsonResult {
     let bundles = sent.into_iter().map(Bundle::try_from).collect::<Result<Vec<_>, _>>()?;
     let others_stay = query.has("partial");
@@ -457,7 +457,7 @@ async fn set_bundles(
 async fn set_bundle(
     Extension(leader_state): LeaderExtension,
     InPath(group): InPath,
-    SentJson(mut sent): SentJson<BundleJson>,
+    JsonBody(mut sent): JsonBody<BundleJson>,
 ) -> JsonResult {
     if sent.group_id.is_empty() {
         sent.group_id.clone_from(&group);
@@ -524,7 +524,7 @@ mod tests {
         // What tools leave out.
         let few =
             read(json!({ "group_id": "pd", "id": "a", "role": "voter", "count": 3 })).unwrap();
-        assert_eq!((few.range, few.duty, few.index), (KeyRange::all(), Duty::Voter, 0));
+        assert_eq!((few.range, few.duty, few.index), (KeyRange::all(), LayerRole::Voter, 0));
 
         for (name, value, why) in [
             ("role", json!("odd"), "`odd` is no role of tiflash/table-71-r"),

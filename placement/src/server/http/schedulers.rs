@@ -11,7 +11,7 @@ use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::input::{InPath, Query, Sent};
+use super::input::{InPath, JsonObject, Query};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
 use crate::schedule::registry::{SUFFIX, Scheduler};
@@ -46,7 +46,7 @@ async fn schedulers(Extension(leader_state): LeaderExtension, query: Query) -> J
     Ok(Json(schedulers.map(|(known, _)| format!("{known}{SUFFIX}")).collect()))
 }
 
-async fn add(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn add(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     let store = if sent.0.contains_key("store_id") { Some(sent.store("store_id")?) } else { None };
     control::add_scheduler(&leader_state, sent.text("name")?, store).await?;
     Ok(DONE)
@@ -61,7 +61,7 @@ async fn remove(Extension(leader_state): LeaderExtension, InPath(name): InPath) 
 async fn pause(
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    sent: Sent,
+    sent: JsonObject,
 ) -> JsonResult {
     let seconds = sent.number("delay")?;
     if seconds > MAX_PAUSE_S {
@@ -120,7 +120,7 @@ async fn settings_of(Extension(leader_state): LeaderExtension, InPath(name): InP
 async fn configure(
     Extension(leader_state): LeaderExtension,
     InPath(name): InPath,
-    mut sent: Sent,
+    mut sent: JsonObject,
 ) -> JsonResult {
     if Scheduler::named(&name) == Some(Scheduler::EvictLeader) && sent.0.contains_key("store_id") {
         control::lead_nothing(&leader_state, sent.store("store_id")?).await?;

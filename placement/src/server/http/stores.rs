@@ -8,7 +8,7 @@ use axum::{Extension, Json, Router};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::input::{InPath, Query, Sent, SentJson};
+use super::input::{InPath, JsonBody, JsonObject, Query};
 use super::json::{store_json, store_state};
 use super::{DONE, JsonResult, LeaderExtension};
 use crate::leader::LeaderState;
@@ -113,7 +113,7 @@ async fn label(
     Extension(leader_state): LeaderExtension,
     id: InPath,
     query: Query,
-    sent: Sent,
+    sent: JsonObject,
 ) -> JsonResult {
     let id = id.store()?;
     let names = sent.0.keys();
@@ -130,7 +130,7 @@ async fn label(
 async fn unlabel(
     Extension(leader_state): LeaderExtension,
     id: InPath,
-    sent: SentJson,
+    sent: JsonBody,
 ) -> JsonResult {
     let id = id.store()?;
     let name =
@@ -140,14 +140,18 @@ async fn unlabel(
     Ok(DONE)
 }
 
-async fn weigh(Extension(leader_state): LeaderExtension, id: InPath, sent: Sent) -> JsonResult {
+async fn weigh(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+    sent: JsonObject,
+) -> JsonResult {
     let id = id.store()?;
     control::weigh_store(&leader_state, id, sent.real("leader")?, sent.real("region")?).await?;
     Ok(DONE)
 }
 
 /// The copies that a limit is for, in the words of tools. All, if the body does not say.
-fn copies(sent: &Sent) -> Result<Copies, ApiError> {
+fn copies(sent: &JsonObject) -> Result<Copies, ApiError> {
     match sent.0.get("type").map(|_| sent.text("type")).transpose()? {
         None => Ok(Copies::All),
         Some("add-peer") => Ok(Copies::Incoming),
@@ -159,13 +163,17 @@ fn copies(sent: &Sent) -> Result<Copies, ApiError> {
     }
 }
 
-async fn limit(Extension(leader_state): LeaderExtension, id: InPath, sent: Sent) -> JsonResult {
+async fn limit(
+    Extension(leader_state): LeaderExtension,
+    id: InPath,
+    sent: JsonObject,
+) -> JsonResult {
     let id = id.store()?;
     control::limit_store(&leader_state, id, copies(&sent)?, sent.real("rate")?).await?;
     Ok(DONE)
 }
 
-async fn limit_all(Extension(leader_state): LeaderExtension, sent: Sent) -> JsonResult {
+async fn limit_all(Extension(leader_state): LeaderExtension, sent: JsonObject) -> JsonResult {
     let (copies, rate) = (copies(&sent)?, sent.real("rate")?);
     let Some(labels) = sent.0.get("labels") else {
         control::limit_stores(&leader_state, copies, rate).await?;
