@@ -46,7 +46,7 @@ use crate::snapshot::installer::Job;
 use crate::snapshot::limiter::TransferState;
 use crate::state::{self, Applied, bounds};
 use crate::store::journal::{Journal, Note};
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
 use crate::worker::range_index::Ranges;
 use crate::worker::routing::Places;
@@ -140,7 +140,7 @@ impl Applier {
             taken: 0,
             regions: HashMap::new(),
             away: HashMap::new(),
-            installs: shared.installs.clone(),
+            installs: shared.snapshots.installs().clone(),
             batch: KvBatch::new(),
             checksums: shared.checksums.clone(),
             journal: shared.journal.clone(),
@@ -190,9 +190,10 @@ impl Applier {
         applied: Applied,
     ) -> Result<(), StoreError> {
         let id = region.id;
-        let shaped = match region.has_witness_on(self.store) {
-            true => state::shaped(&self.kv, id)?,
-            false => LogIndex(0),
+        let shaped = if region.has_witness_on(self.store) {
+            state::shaped(&self.kv, id)?
+        } else {
+            LogIndex(0)
         };
         let progress = Progress {
             region,
@@ -302,6 +303,7 @@ impl Applier {
 
     /// What follows when all is written.
     fn finish(&mut self) {
+        assert!(self.batch.is_empty(), "a response must not precede its write");
         for answer in self.answers.drain(..) {
             // A caller who has gone needs no answer.
             match answer {
@@ -413,6 +415,10 @@ impl Applier {
                 entry.index,
                 progress.applied.index.next(),
                 "region {region} must apply its entries one after another"
+            );
+            debug_assert!(
+                proposals.peek().is_none_or(|next| next.index >= entry.index),
+                "proposals come in the order of their entries"
             );
             let waiters =
                 proposals.next_if(|proposal| proposal.index == entry.index).map(|p| p.waiters);
@@ -543,4 +549,27 @@ fn decode(region: RegionId, at: Applied, command: Bytes) -> Result<Command, Stor
         CommandError::Format { found, known } => StoreError::Format { what: what(), found, known },
         error => StoreError::Corrupt { what: what(), why: error.to_string() },
     })
+}
+
+/// The queues of a store's apply workers, by their numbers.
+pub(crate) struct ApplyQueues {
+    senders: Vec<Sender<Vec<ApplyTask>>>,
+    backlogs: Vec<Arc<Backlog>>,
+}
+
+impl ApplyQueues {
+    pub fn new(senders: Vec<Sender<Vec<ApplyTask>>>, limit: usize, workers: usize) -> Self {
+        let backlogs = senders.iter().map(|_| Arc::new(Backlog::new(limit, workers))).collect();
+        ApplyQueues { senders, backlogs }
+    }
+
+    /// Where the tasks of each go.
+    pub fn senders(&self) -> &[Sender<Vec<ApplyTask>>] {
+        &self.senders
+    }
+
+    /// The bytes that wait for each.
+    pub fn backlogs(&self) -> &[Arc<Backlog>] {
+        &self.backlogs
+    }
 }

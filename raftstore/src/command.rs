@@ -263,12 +263,13 @@ impl TryFrom<wire::Mutation> for Mutation {
                 cf: family(cas.cf)?,
                 key: cas.key,
                 expected: (!cas.expect_absent).then_some(cas.expected),
-                then: match cas.delete {
-                    true => Swap::Delete,
-                    false => Swap::Put {
+                then: if cas.delete {
+                    Swap::Delete
+                } else {
+                    Swap::Put {
                         value: cas.value,
                         expires_at: Some(cas.expire_at_s).filter(|at| *at != 0),
-                    },
+                    }
                 },
                 now_s: cas.now_s,
             }),

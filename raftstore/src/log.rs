@@ -7,3 +7,71 @@ pub(crate) mod reader;
 pub(crate) mod reclaimer;
 pub(crate) mod stored_log;
 pub(crate) mod writer;
+
+use std::sync::Arc;
+
+use crossbeam_channel::Sender;
+
+use self::fetcher::FetchTask;
+use self::flusher::Points;
+use self::quota::LogSpace;
+use crate::config::StoreConfig;
+use crate::message::LogTask;
+use crate::worker::backlog::Backlog;
+
+/// The workers' handle on the logs of all regions.
+pub(crate) struct RaftLogs {
+    tasks: Sender<LogTask>,
+    fetches: Sender<FetchTask>,
+    backlog: Arc<Backlog>,
+    points: Arc<Points>,
+    disk_quota: Arc<LogSpace>,
+    cache_quota: Arc<LogSpace>,
+}
+
+impl RaftLogs {
+    pub fn new(
+        config: &StoreConfig,
+        tasks: Sender<LogTask>,
+        fetches: Sender<FetchTask>,
+        backlog: Arc<Backlog>,
+        points: Arc<Points>,
+    ) -> Self {
+        let disk_quota = LogSpace::new(config.log_bytes);
+        let cache_quota = LogSpace::new(config.log_cache as u64);
+        RaftLogs { tasks, fetches, backlog, points, disk_quota, cache_quota }
+    }
+
+    /// Queues one turn's appends for the log writer.
+    pub fn append(&self, task: LogTask) {
+        self.backlog.add(task.batch.bytes());
+        // The log writer is gone only when the store ends.
+        let _ = self.tasks.send(task);
+    }
+
+    /// Queues a read for the fetcher.
+    pub fn fetch(&self, task: FetchTask) {
+        // The fetcher is gone only when the store ends.
+        let _ = self.fetches.send(task);
+    }
+
+    /// The bytes that wait for the log writer.
+    pub fn backlog(&self) -> &Arc<Backlog> {
+        &self.backlog
+    }
+
+    /// How much of the key-value engine is durable.
+    pub fn points(&self) -> &Arc<Points> {
+        &self.points
+    }
+
+    /// The size of all logs on disk.
+    pub fn disk_quota(&self) -> &Arc<LogSpace> {
+        &self.disk_quota
+    }
+
+    /// The size of all cached entries.
+    pub fn cache_quota(&self) -> &Arc<LogSpace> {
+        &self.cache_quota
+    }
+}

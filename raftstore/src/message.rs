@@ -18,6 +18,7 @@ use esker_raft::{
     Entries, Entry, LogIndex, PeerId, ProgressState, ReadyNumber, SnapshotMeta, Term, Time,
 };
 use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
+use esker_rpc::quota::Permit;
 use tokio::sync::oneshot;
 
 use crate::command::{MergeStep, Mutation};
@@ -31,7 +32,6 @@ use crate::peer::Peer as RegionPeer;
 use crate::raw_value::RawValue;
 use crate::read::RegionSnapshot;
 use crate::router::Kept;
-use crate::router::budget::Taken;
 use crate::router::validation::Arrived;
 use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::limiter::{SnapshotProgress, TransferState};
@@ -137,7 +137,7 @@ pub struct WriteRequest {
     /// Size of the mutations' keys and values.
     pub bytes: usize,
     /// What it has of the store's budget, until it is answered.
-    pub taken: Taken,
+    pub taken: Permit,
     pub reply: Reply<WriteResult>,
 }
 
@@ -241,7 +241,7 @@ pub enum Input {
     Read(ReadRequest),
     Admin(AdminRequest),
     /// With what the message has of the store's budget until the worker has taken it.
-    Raft(Box<Arrived>, Taken),
+    Raft(Box<Arrived>, Permit),
     /// A snapshot whose blocks are all here.
     Snapshot(Box<Arrived>, ReceivedSnapshot),
     /// A store did not answer.
@@ -488,7 +488,7 @@ pub struct Waiter {
     /// Which of the entry's tagged commands it is.
     pub tagged: Option<usize>,
     /// What the command has of the store's budget.
-    pub taken: Taken,
+    pub taken: Permit,
 }
 
 impl Waiters {

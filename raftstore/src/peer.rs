@@ -37,19 +37,16 @@ pub(crate) mod writes;
 
 use std::sync::Arc;
 
-use esker_model::{Peer as PeerMeta, Region, RegionId, StoreId};
-use esker_raft::{
-    Group, GroupId, Identity, LogIndex, PeerId, Progress, ProgressState, Restored, RoleKind, Term,
-    Time,
-};
+use esker_model::{Peer as PeerMeta, Region, RegionId};
+use esker_raft::{Group, GroupId, Identity, PeerId, ProgressState, Restored, RoleKind, Term, Time};
 
 use self::heartbeat::Reports;
 use self::membership::Members;
-use self::witness::Missed;
+use self::witness::WitnessState;
 use self::writes::Writes;
 use crate::consistency::Check;
 use crate::error::{RequestError, StoreError};
-use crate::health::leader_count::Leading;
+use crate::health::peer::PeerHealth;
 use crate::log::quota::LogPart;
 use crate::log::reader::GroupLog;
 use crate::log::stored_log::StoredLog;
@@ -63,10 +60,11 @@ use crate::region::configuration;
 use crate::snapshot::incoming::Snapshots;
 use crate::snapshot::targets::Recipients;
 use crate::state::{Applied, RaftState};
-use crate::worker::{Shared, Tombstone};
+use crate::store::shared::Shared;
+use crate::worker::Tombstone;
+use crate::worker::balance::PeerLoad;
 
 pub use outputs::Outputs;
-pub use ready::Held;
 
 /// What a peer is made from.
 pub struct PeerSeed {
@@ -85,9 +83,6 @@ pub struct PeerSeed {
 
 /// Below every peer that is sound.
 const RETIRED_PRIORITY: i32 = i32::MIN;
-/// Of a peer whose store has a slow disk: it campaigns one election timeout later than others.
-const SLOW_PRIORITY: i32 = -1;
-
 /// What a peer is here for. It only moves on in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Life {
@@ -106,7 +101,6 @@ pub(crate) enum Life {
 
 pub struct Peer {
     pub(crate) id: RegionId,
-    pub(crate) store: StoreId,
     pub(crate) generation: u64,
     /// This peer as the descriptor names it, or as its leader named it where there is none yet.
     /// The id never changes.
@@ -121,42 +115,15 @@ pub struct Peer {
     /// What readers on other threads see. A lease is in it only between a [`Peer::publish_lease`]
     /// that found one and whatever ends the lease, which withdraws it before any message leaves.
     pub(crate) delegate: Arc<ReadDelegate>,
-    /// While the worker was told last that this peer leads.
-    pub(crate) leading: Option<Leading>,
-    /// The store to which this peer has handed its region over, until it is known who leads.
-    pub(crate) heir: Option<StoreId>,
-    /// What the followers had made durable that is not durable here, and since when: see
-    /// [`crate::health::slow_disk`]. Only a leader knows.
-    pub(crate) behind: Option<(LogIndex, Time)>,
-    /// The last index that was durable here at the last look.
-    pub(crate) was_durable: LogIndex,
-    /// Followers on full disks that get no entries from this leader.
-    pub(crate) spared: Box<[PeerId]>,
-    /// No witness has a log that begins behind this entry, as far as a leader can know: where its log ended
-    /// when it was elected, or where the logs were cut since.
-    pub(crate) witnesses_begin_by: LogIndex,
-    /// What a witness could not make up for if another replica got a snapshot now.
-    pub(crate) missed: Missed,
-    /// The regions that were made by the splits which are missed, unless another replica with data led then.
-    pub(crate) split_off: Box<[RegionId]>,
-    /// When a client's write was last taken here.
-    pub(crate) wrote_at: Time,
-    pub(crate) life: Life,
-    /// It goes to another worker when nothing is being applied, and begins nothing until then.
-    pub(crate) leaves: bool,
-    /// Turns, requests and messages since the worker last looked, as of the last turn.
-    pub(crate) load: usize,
-    /// Requests and messages since then.
-    pub(crate) arrived: usize,
 
+    pub(crate) life: Life,
+
+    pub(crate) health: PeerHealth,
+    pub(crate) witness: WitnessState,
+    pub(crate) load: PeerLoad,
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
     pub(crate) log: StoredLog,
-    /// What the group has of the log in memory.
-    pub(crate) cached: LogPart,
-    /// Until when no more writes are proposed, because the log takes the room of others, or that of a new
-    /// replica. Only while there are writes that wait, or were proposed just before.
-    pub(crate) slowed_until: Option<Time>,
     pub(crate) snapshots: Snapshots,
     pub(crate) recipients: Recipients,
     pub(crate) reports: Reports,
@@ -191,16 +158,16 @@ impl Peer {
             why: e.to_string(),
         })?;
         if shared.config.quiesce_idle_regions {
-            group.enable_quiescence(shared.liveness.clone());
+            group.enable_quiescence(shared.quiescence.raft_liveness().clone());
         }
         // Only what is found at the start of a store has entries.
         let has_entries = raft_state.last > raft_state.truncated.0;
         let bytes = if has_entries { shared.log.size_of(id.0)? } else { 0 };
-        let part = LogPart::new(shared.log_space.clone(), bytes);
-        let cached = LogPart::new(shared.log_memory.clone(), 0);
+        let part = LogPart::new(shared.logs.disk_quota().clone(), bytes);
+        let cached = LogPart::new(shared.logs.cache_quota().clone(), 0);
         let descriptor = Arc::new(descriptor);
         let delegate = Arc::new(ReadDelegate::new(descriptor.clone(), me.id));
-        let missed = if fresh { Missed::Nothing } else { Missed::Either(raft_state.last) };
+
         let mut reports = Reports::new(id, now);
         if merge.is_some() {
             // See `on_merge_prepared`.
@@ -208,31 +175,20 @@ impl Peer {
         }
         let mut peer = Peer {
             id,
-            store: shared.store,
+
             generation,
             me,
             descriptor,
             group,
             applied,
             delegate,
-            leading: None,
-            heir: None,
-            behind: None,
-            was_durable: LogIndex(0),
-            spared: Box::default(),
-            witnesses_begin_by: LogIndex(0),
-            missed,
-            split_off: Box::default(),
-            wrote_at: Time(0),
             life: Life::Serving,
-            leaves: false,
-            load: 0,
-            arrived: 0,
+            health: PeerHealth::default(),
+            witness: WitnessState::new(fresh, raft_state.last),
+            load: PeerLoad::default(),
             writes: Writes::new(id),
             reads: Reads::new(),
-            log: StoredLog::new(id, raft_state, part, now + shared.config.log_gc_interval),
-            cached,
-            slowed_until: None,
+            log: StoredLog::new(id, raft_state, part, cached, now + shared.config.log_gc_interval),
             snapshots: Snapshots::new(id),
             recipients: Recipients::default(),
             reports,
@@ -287,37 +243,10 @@ impl Peer {
         matches!(self.life, Life::Destroying { .. } | Life::Absorbed)
     }
 
-    /// Counts a turn. Returns whether it is the first thing that is counted.
-    pub fn count_turn(&mut self) -> bool {
-        let is_first = self.load == 0;
-        self.load += 1 + std::mem::take(&mut self.arrived);
-        is_first
-    }
-
-    /// What this peer had to do since the last call.
-    pub fn take_load(&mut self) -> usize {
-        std::mem::take(&mut self.load)
-    }
-
     /// What an apply worker has to know before tasks of this peer come.
     pub fn registration(&self) -> ApplyTask {
         let (region, applied) = ((*self.descriptor).clone(), self.applied);
         ApplyTask::Register { region, generation: self.generation, applied }
-    }
-
-    /// Whether another worker may have this peer, when it is at rest.
-    pub fn may_leave(&self) -> bool {
-        let waits_for_snapshot =
-            |(_, progress): (PeerId, Progress)| progress.state == ProgressState::Snapshot;
-        self.is_initialized()
-            && self.life == Life::Serving
-            && !self.is_installing()
-            && !self.group.progress().any(waits_for_snapshot)
-    }
-
-    /// From now on this peer comes to rest, to leave its worker, or goes on.
-    pub fn leaves(&mut self, leaves: bool) {
-        self.leaves = leaves;
     }
 
     /// Whether this peer has anything to do after it heard that something is durable or applied. A
@@ -325,20 +254,10 @@ impl Peer {
     pub fn wants_turn(&self) -> bool {
         let durable = self.group.commit_index().min(self.group.persisted_index());
         self.group.role() != RoleKind::Follower
-            || self.leaves
+            || self.load.is_moving()
             || self.is_installing()
             || durable > self.applied.index.max(self.reads.given())
             || self.reads.is_waiting()
-    }
-
-    /// Whether nothing is under way whose order matters.
-    pub fn is_at_rest(&self) -> bool {
-        !self.group.is_applying()
-    }
-
-    /// Whether this peer sends nothing and expects nothing.
-    pub fn rests(&self) -> bool {
-        self.group.is_quiescent()
     }
 
     pub fn term(&self) -> Term {
@@ -356,7 +275,7 @@ impl Peer {
 
     /// The term in which this peer leads, if it does.
     pub fn reign(&self) -> Option<Term> {
-        self.leading.is_some().then(|| self.term())
+        self.health.is_counted_as_leader().then(|| self.term())
     }
 
     pub(crate) fn is_learner(&self) -> bool {
@@ -400,6 +319,7 @@ impl Peer {
                     && self.life == Life::Serving
                     && sees_commits =>
             {
+                debug_assert!(self.is_leader(), "only a leader holds a lease");
                 self.delegate.publish_lease(self.applied.term, until);
                 self.delegate.rest(self.group.quiescent_lease());
             }

@@ -3,5 +3,42 @@
 pub(crate) mod count;
 pub(crate) mod elections;
 pub(crate) mod liveness;
+mod peer;
 pub(crate) mod timers;
 pub(crate) mod worker;
+
+use std::sync::Arc;
+
+use esker_raft::SharedLiveness;
+
+use self::count::QuiesceCounts;
+use self::liveness::Beats;
+
+/// What the quiescent regions of one store share.
+pub(crate) struct Quiescence {
+    liveness: Arc<Beats>,
+    raft_liveness: SharedLiveness,
+    counts: Arc<QuiesceCounts>,
+}
+
+impl Quiescence {
+    pub fn new(liveness: Arc<Beats>) -> Self {
+        let raft_liveness: SharedLiveness = Arc::new(Box::new(liveness.clone()));
+        Quiescence { liveness, raft_liveness, counts: Arc::default() }
+    }
+
+    /// The store's heartbeats.
+    pub fn liveness(&self) -> &Arc<Beats> {
+        &self.liveness
+    }
+
+    /// The store's heartbeats, as its Raft groups consult them.
+    pub fn raft_liveness(&self) -> &SharedLiveness {
+        &self.raft_liveness
+    }
+
+    /// How many replicas are quiescent.
+    pub fn counts(&self) -> &Arc<QuiesceCounts> {
+        &self.counts
+    }
+}

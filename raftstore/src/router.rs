@@ -3,7 +3,6 @@
 //! A request is sent and answered in `request`, and held in `hold` while it is refused for a
 //! reason that is over soon.
 
-pub(crate) mod budget;
 pub mod envelope;
 pub(crate) mod outbox;
 mod request;
@@ -21,6 +20,7 @@ use esker_engine::{Cf, EngineError, KvEngine, LogEngine};
 use esker_model::{Clock, Epoch, FeatureGate, KeyRange, Peer, RegionId, StoreId};
 use esker_raft::{PeerId, Term};
 use esker_rpc::proto::esker::RaftMessage;
+use esker_rpc::quota::{Permit, Quota};
 use prost::Message as _;
 use tokio::sync::SetOnce;
 
@@ -36,7 +36,6 @@ use crate::message::{Admin, Input, Notice, RequestContext};
 use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::liveness::{Beat, Beats};
 use crate::read::ReadDelegates;
-use crate::router::budget::{Budget, Taken};
 use crate::router::validation::{Arrived, Checked, Claimed, Reach, ValidationError, complain};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
 use crate::worker::range_index::Ranges;
@@ -65,10 +64,10 @@ pub struct StoreHandle {
     pub(crate) damage: Arc<SetOnce<String>>,
     pub(crate) held: Arc<HeldRoom>,
     /// Bytes of writes that are not answered, and of messages that no worker has taken.
-    pub(crate) writes: Arc<Budget>,
-    pub(crate) messages: Arc<Budget>,
+    pub(crate) writes: Arc<Quota>,
+    pub(crate) messages: Arc<Quota>,
     /// The places of the snapshots that are received.
-    pub(crate) receiving: Arc<Budget>,
+    pub(crate) receiving: Arc<Quota>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) space: Arc<Space>,
     pub(crate) beats: Arc<Beats>,
@@ -161,7 +160,7 @@ impl StoreHandle {
                 (least, since) = (led, Instant::now());
             }
             // The outcome of a write comes here from the next leader.
-            let is_done = led == 0 && self.writes.is_whole();
+            let is_done = led == 0 && self.writes.used() == 0;
             if is_done || since.elapsed() > WITHOUT_PROGRESS || began.elapsed() > WITHIN {
                 return;
             }
@@ -401,10 +400,11 @@ impl StoreHandle {
 
     /// Heartbeats and votes are bounded by the inbox alone: entries that find no room must not cost
     /// leases.
-    fn room_for(&self, bytes: usize) -> Option<Taken> {
-        match bytes <= SMALL_MESSAGE_BYTES {
-            true => Some(Taken::nothing()),
-            false => self.messages.take(bytes),
+    fn room_for(&self, bytes: usize) -> Option<Permit> {
+        if bytes <= SMALL_MESSAGE_BYTES {
+            Some(Permit::default())
+        } else {
+            self.messages.try_acquire(bytes)
         }
     }
 
@@ -459,8 +459,10 @@ impl StoreHandle {
             return Err(ValidationError::Missing("snapshot"));
         };
         let (store, limit) = (self.store, MAX_RECEIVED_SNAPSHOTS);
-        let place =
-            self.receiving.take(1).ok_or(ValidationError::TooManySnapshots { store, limit })?;
+        let place = self
+            .receiving
+            .try_acquire(1)
+            .ok_or(ValidationError::TooManySnapshots { store, limit })?;
         let receiver = SnapshotReceiver::new(self.kv.clone(), directory, stem);
         Ok(receiver.within(region.range).holding(place))
     }

@@ -10,3 +10,32 @@ pub(crate) mod targets;
 pub use stream::{
     ReceivedSnapshot, RegionSnapshotSource, SnapshotBlock, SnapshotReceiver, SourceError,
 };
+
+use std::sync::Arc;
+
+use crossbeam_channel::Sender;
+
+use self::installer::Job;
+use self::limiter::Sending;
+
+/// The workers' handle on incoming and outgoing snapshots.
+pub(crate) struct StoreSnapshots {
+    installs: Sender<Job>,
+    limiter: Arc<Sending>,
+}
+
+impl StoreSnapshots {
+    pub fn new(installs: Sender<Job>) -> Self {
+        StoreSnapshots { installs, limiter: Arc::default() }
+    }
+
+    /// The installer's queue.
+    pub fn installs(&self) -> &Sender<Job> {
+        &self.installs
+    }
+
+    /// The limit on outgoing snapshots.
+    pub fn limiter(&self) -> &Arc<Sending> {
+        &self.limiter
+    }
+}

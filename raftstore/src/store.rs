@@ -8,6 +8,7 @@ pub mod config;
 pub(crate) mod journal;
 pub mod migration;
 pub(crate) mod recovery;
+pub(crate) mod shared;
 pub mod state;
 pub(crate) mod threads;
 pub(crate) mod usage;
@@ -20,37 +21,42 @@ use crossbeam_channel::{bounded, unbounded};
 use esker_engine::{KvEngine, LogEngine};
 use esker_model::{Clock, StoreId};
 use esker_mutants::bug;
+use esker_rpc::quota::Quota;
 use tokio::sync::SetOnce;
 
+use crate::apply::ApplyQueues;
 use crate::apply::{Applier, SharedApplier};
 use crate::config::{
     MAX_INBOX_MESSAGES, MAX_RECEIVED_SNAPSHOTS, MAX_SURVEYS, MAX_WAITING_CHECKSUMS, StoreConfig,
 };
 use crate::consistency::Checker;
 use crate::error::StoreError;
+use crate::health::StoreHealth;
 use crate::health::disk_full::Space;
 use crate::health::slow_disk::DiskWatch;
+use crate::log::RaftLogs;
 use crate::log::fetcher::Fetcher;
 use crate::log::flusher::{Flusher, Points};
-use crate::log::quota::LogSpace;
 use crate::log::reclaimer::Reclaimer;
 use crate::log::writer::LogWriter;
 use crate::message::{ApplyTask, Input, Notice};
+use crate::quiesce::Quiescence;
 use crate::quiesce::liveness::Beats;
 use crate::read::ReadDelegates;
 use crate::router::StoreHandle;
-use crate::router::budget::Budget;
 use crate::router::outbox::Outbox;
+use crate::snapshot::StoreSnapshots;
 use crate::snapshot::installer::Installer;
 use crate::split::load::LoadWatch;
 use crate::split::size_scan::SizeScanner;
 use crate::store::journal::Journal;
 use crate::store::recovery::restore;
+use crate::store::shared::Shared;
 use crate::store::threads::RunningStore;
 use crate::store::usage::UsageChecker;
 use crate::worker::backlog::Backlog;
 use crate::worker::routing::Places;
-use crate::worker::{Queues, Shared, Worker, recall};
+use crate::worker::{Queues, Worker, recall};
 
 /// What a store is made of, before it runs.
 pub struct Parts {
@@ -113,10 +119,7 @@ impl Store {
         let log_backlog = Backlog::new(config.log_backlog, workers);
         // Else writes that are held here would take all room from entries that are sent once.
         let log_backlog = Arc::new(log_backlog.with_reserve(config.log_backlog / 4));
-        let apply_backlogs: Vec<_> = apply_tasks
-            .iter()
-            .map(|_| Arc::new(Backlog::new(config.apply_backlog, workers)))
-            .collect();
+        let apply = ApplyQueues::new(apply_tasks, config.apply_backlog, workers);
         let (journal, notes_left) = Journal::open(log.clone())?;
         let journal = Arc::new(journal);
         let points = Arc::new(Points::open(&kv)?);
@@ -138,8 +141,7 @@ impl Store {
             disk: disk.clone(),
             clock: clock.clone(),
         };
-        let log_space = LogSpace::new(config.log_bytes);
-        let log_memory = LogSpace::new(config.log_cache as u64);
+        let logs = RaftLogs::new(&config, log_tasks, fetches, log_backlog, points.clone());
         let shared = Arc::new(Shared {
             store,
             raft: Arc::new(config.raft()),
@@ -150,31 +152,20 @@ impl Store {
             delegates: delegates.clone(),
             ranges: Arc::default(),
             places,
-            log_tasks,
-            apply_tasks,
             surveys,
-            fetches,
             checksums,
-            installs,
-            sending: Arc::default(),
-            log_backlog,
-            apply_backlogs,
             notices: notice_senders,
             journal: journal.clone(),
             merges: Arc::default(),
-            points: points.clone(),
-            disk: disk.clone(),
-            space: space.clone(),
-            beats: beats.clone(),
-            liveness: Arc::new(Box::new(beats.clone())),
-            rests: Arc::default(),
-            leaders: Arc::default(),
-            log_space,
-            log_memory,
+            logs,
+            apply,
+            snapshots: StoreSnapshots::new(installs),
+            health: StoreHealth::new(disk.clone(), space.clone()),
+            quiescence: Quiescence::new(beats.clone()),
         });
         let appliers: Arc<[SharedApplier]> = apply_queues
             .into_iter()
-            .zip(&shared.apply_backlogs)
+            .zip(shared.apply.backlogs())
             .enumerate()
             .map(|(number, (queue, backlog))| Applier::new(&shared, number, queue, backlog.clone()))
             .map(SharedApplier::new)
@@ -219,13 +210,13 @@ impl Store {
             stopped: Arc::new(AtomicBool::new(false)),
             damage: Arc::new(SetOnce::new()),
             held: Default::default(),
-            writes: Budget::new(shared.config.write_quota),
-            messages: Budget::new(shared.config.message_quota),
-            receiving: Budget::new(MAX_RECEIVED_SNAPSHOTS),
+            writes: Quota::new(shared.config.write_quota),
+            messages: Quota::new(shared.config.message_quota),
+            receiving: Quota::new(MAX_RECEIVED_SNAPSHOTS),
             disk,
             space: space.clone(),
             beats,
-            rests: shared.rests.clone(),
+            rests: shared.quiescence.counts().clone(),
             region_sizes: shared.config.region_sizes,
             features: shared.config.features.clone(),
         };
@@ -255,7 +246,7 @@ impl Store {
         let fetcher = Fetcher::new(log.clone(), places.clone(), notices.clone(), wanted);
         let checker = Checker::new(handle.clone(), views, shared.config.check_round);
         let installer = Installer::new(&shared, jobs);
-        let reclaimer = Reclaimer::new(store, log.clone(), shared.log_space.clone());
+        let reclaimer = Reclaimer::new(store, log.clone(), shared.logs.disk_quota().clone());
         let flusher = Flusher::new(kv, log, journal, points, space, &shared.config);
         let usage_checker = UsageChecker::new(handle.clone());
         Ok(Store {
@@ -277,13 +268,13 @@ impl Store {
 
     /// Bytes that wait for the log writer, and for all apply workers.
     pub fn backlog_bytes(&self) -> (usize, usize) {
-        let apply = self.shared.apply_backlogs.iter().map(|backlog| backlog.bytes());
-        (self.shared.log_backlog.bytes(), apply.sum())
+        let apply = self.shared.apply.backlogs().iter().map(|backlog| backlog.bytes());
+        (self.shared.logs.backlog().bytes(), apply.sum())
     }
 
     /// Bytes of the regions' logs that are in memory, as of each region's last turn.
     pub fn log_cache_bytes(&self) -> u64 {
-        self.shared.log_memory.bytes()
+        self.shared.logs.cache_quota().bytes()
     }
 
     /// Bytes that the log takes on the disk.

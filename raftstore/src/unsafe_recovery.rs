@@ -112,9 +112,10 @@ fn last_words(
     lost.sort_by_key(|peer| !peer.witness);
     let Some(&from) = lost.first() else { return Ok(None) };
     let term = next_term(status);
-    let payloads = match end.index > status.commit {
-        true => Vec::new(),
-        false => farewell(region, me.id, &lost, writes)?,
+    let payloads = if end.index > status.commit {
+        Vec::new()
+    } else {
+        farewell(region, me.id, &lost, writes)?
     };
     let entries: Vec<Entry> = (end.index.next().0..)
         .zip(payloads)

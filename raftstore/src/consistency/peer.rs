@@ -165,7 +165,7 @@ impl Peer {
     fn is_heard(&self, peer: PeerId) -> bool {
         let mut progress = self.group.progress();
         // One on a full disk gets no entries, and not the one that asks for its checksum.
-        !self.spared.contains(&peer)
+        !self.health.paused_followers().contains(&peer)
             && progress.find(|(known, _)| *known == peer).is_none_or(|(_, it)| it.recently_active)
     }
 

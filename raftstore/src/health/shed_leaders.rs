@@ -1,9 +1,8 @@
 //! What a worker does while its store gives way to others, because its disk is slower than theirs (see
 //! [`crate::health::slow_disk`]), because it stood still ([`super::stalls`]), or because it is about to stop.
 
-use std::time::Duration;
-
 use esker_raft::Time;
+use esker_rpc::backoff::Backoff;
 
 use crate::config::{DISK_PROBE, GIVE_WAY_AGAIN, HAND_OVER_NEXT, MAX_HANDED_OVER};
 use crate::health::slow_disk::Change;
@@ -14,23 +13,31 @@ pub(crate) struct GivingWay {
     /// When it looks for regions that it still leads, or leads again because nobody else could.
     hand_over_at: Time,
     /// How long it waits after that.
-    again: Duration,
+    again: Backoff,
     /// When it looks what has changed.
-    pub look_at: Time,
+    look_at: Time,
     /// The store is about to stop: everything goes at once.
     leaves: bool,
     /// It has been through all regions that it led when the store began to give way.
     has_handed_over: bool,
 }
 
+impl GivingWay {
+    /// When the worker has something to do for it.
+    pub fn deadline(&self) -> Time {
+        self.look_at
+    }
+}
+
 impl Worker {
     /// Follows what is known of the disk: hands over this worker's regions where the disk is slow.
     pub(crate) fn watch_disk(&mut self, now: Time) {
         let seen = std::mem::take(&mut self.out.disk);
-        if let Some(change) = self.shared.disk.observe(now, seen) {
+        if let Some(change) = self.shared.health.disk().observe(now, seen) {
             self.tell_of_disk(change);
         }
-        let (gives_way, leaves) = (self.shared.disk.gives_way(), self.shared.disk.leaves());
+        let (gives_way, leaves) =
+            (self.shared.health.disk().gives_way(), self.shared.health.disk().leaves());
         if let Some(giving) = &mut self.giving_way
             && leaves
             && !giving.leaves
@@ -40,7 +47,7 @@ impl Worker {
         match &mut self.giving_way {
             None if !gives_way => return,
             None => {
-                let again = GIVE_WAY_AGAIN.0;
+                let again = GIVE_WAY_AGAIN;
                 let look_at = now + DISK_PROBE;
                 let (hand_over_at, has_handed_over) = (now, false);
                 self.giving_way =
@@ -67,8 +74,9 @@ impl Worker {
         }
         // A store that runs well again keeps what it gets all the same. No better one was there for these
         // regions: the others may have stood still as well, and all would hand each region on and on.
-        let keeps =
-            giving.has_handed_over && !giving.leaves && self.shared.disk.has_only_stood_still(now);
+        let keeps = giving.has_handed_over
+            && !giving.leaves
+            && self.shared.health.disk().has_only_stood_still(now);
         let (mut given, mut led) = (0, None);
         for (region, peer) in self.peers.iter_mut() {
             if keeps || peer.is_handing_over() {
@@ -86,12 +94,11 @@ impl Worker {
             giving.look_at = giving.hand_over_at;
         } else {
             giving.has_handed_over = true;
-            giving.hand_over_at = now + giving.again;
-            giving.again = (giving.again * 2).min(GIVE_WAY_AGAIN.1);
+            giving.hand_over_at = now + giving.again.step_exact();
         }
         if given > 0 {
             let store = self.shared.store;
-            if self.shared.disk.leaves() {
+            if self.shared.health.disk().leaves() {
                 tracing::info!(%store, regions = given, "regions are handed over before the store stops");
             } else {
                 tracing::warn!(
@@ -105,7 +112,7 @@ impl Worker {
     /// Writes what is in the log already, if the log writer has nothing to do: a store that gives way
     /// has perhaps nothing else to write, and how long its disk takes must be seen.
     fn probe_disk(&mut self) {
-        let disk = &self.shared.disk;
+        let disk = self.shared.health.disk();
         if let Some((region, peer)) = self.peers.iter().next() {
             if disk.is_idle() {
                 self.out.log.batch.put_state(region.0, &peer.raft_state().encode());

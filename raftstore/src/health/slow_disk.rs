@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use esker_mutants::bug;
 use esker_raft::Time;
+use esker_rpc::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -72,7 +73,6 @@ pub struct DiskWatch {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
 struct State {
     /// How long a write takes, on average over time: a write that took long counts for as long as it
     /// took, and what came before is forgotten with time.
@@ -89,7 +89,7 @@ struct State {
     stood_still: bool,
     /// How long it must stay so. Longer with each time that the store gave way, and back to the first
     /// after an hour.
-    well_after: Duration,
+    well_after: Backoff,
     gave_way_at: Option<Time>,
 }
 
@@ -116,7 +116,17 @@ impl DiskWatch {
             is_in_doubt: AtomicBool::new(false),
             changed: Notify::new(),
             busy_since: AtomicU64::new(IDLE),
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                takes: Duration::ZERO,
+                wrote_at: Time(0),
+                behind: Duration::ZERO,
+                samples: 0,
+                seen_at: Time(0),
+                well_since: Time(0),
+                stood_still: false,
+                well_after: DISK_WELL_AFTER,
+                gave_way_at: None,
+            }),
         }
     }
 
@@ -250,7 +260,9 @@ impl DiskWatch {
             return Some(change);
         }
         // A disk that does not answer has kept `well_since` up to now.
-        if now < state.well_since + state.well_after || now >= state.wrote_at + state.well_after {
+        if now < state.well_since + state.well_after.delay()
+            || now >= state.wrote_at + state.well_after.delay()
+        {
             return None;
         }
         (state.behind, state.samples) = (Duration::ZERO, 0);
@@ -261,10 +273,11 @@ impl DiskWatch {
     /// The store gives way from now on.
     fn begin(&self, state: &mut State, now: Time) {
         let again = state.gave_way_at.is_some_and(|at| now < at + MEMORY_OF_EPISODES);
-        state.well_after = match again {
-            true => (state.well_after * 2).min(DISK_WELL_AFTER.1),
-            false => DISK_WELL_AFTER.0,
-        };
+        if again {
+            state.well_after.grow();
+        } else {
+            state.well_after.reset();
+        }
         state.gave_way_at = Some(now);
         state.well_since = now;
         state.stood_still = false;

@@ -39,28 +39,28 @@ impl Worker {
     /// Notices that the first worker, which has something to do with every beat, had no turn for so long
     /// that others may lead what was led here.
     pub(crate) fn notice_stall(&mut self, now: Time) {
-        let (due, timeout) = (self.beat_at, self.shared.config.election_timeout);
-        if !self.begins_beats() || due == Time(0) || now < due + timeout {
+        let Some(due) = self.liveness_timer.next_heartbeat() else { return };
+        if now < due + self.shared.config.election_timeout {
             return;
         }
-        self.stalls.led = self.stalls.led.max(self.shared.leaders.get());
+        self.stalls.led = self.stalls.led.max(self.shared.health.leaders().get());
         self.stalls.last = Some(Stall { ended: now, lasted: now - due });
-        self.shared.disk.doubt(true);
+        self.shared.health.disk().doubt(true);
     }
 
     /// Decides what follows from a stall, when each region has a leader again.
     pub(crate) fn judge_stall(&mut self, now: Time) {
         let Some(Stall { ended, lasted }) = self.stalls.last else {
-            self.stalls.led = self.shared.leaders.get();
+            self.stalls.led = self.shared.health.leaders().get();
             return;
         };
-        let has_settled = now > ended && self.led_by(StoreId(0)) == 0;
+        let has_settled = now > ended && self.led_by(None) == 0;
         if !has_settled && now < ended + JUDGED_WITHIN {
             return;
         }
         self.stalls.last = None;
-        let disk = &self.shared.disk;
-        let kept = self.led_by(self.shared.store) + self.led_by(StoreId(0));
+        let disk = self.shared.health.disk();
+        let kept = self.led_by(Some(self.shared.store)) + self.led_by(None);
         if kept * 2 < self.stalls.led
             && let Some(change) = disk.stood_still(now, lasted)
         {
@@ -69,8 +69,8 @@ impl Worker {
         disk.doubt(false);
     }
 
-    /// How many of the regions here a store leads; store 0 stands for none.
-    fn led_by(&self, store: StoreId) -> usize {
+    /// How many of the regions here a store leads, or how many have no leader.
+    fn led_by(&self, store: Option<StoreId>) -> usize {
         self.shared.delegates.led().get(&store).map_or(0, |led| led.regions)
     }
 }

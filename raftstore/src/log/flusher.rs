@@ -179,9 +179,10 @@ impl Flusher {
     fn must_flush(&mut self, now: Time) -> bool {
         let (notes, files) = self.journal.waiting();
         self.files_since = files.then(|| self.files_since.unwrap_or(now));
-        let flush_after = match self.space.is_full() {
-            true => self.flush_after.min(FLUSH_FULL_AFTER),
-            false => self.flush_after,
+        let flush_after = if self.space.is_full() {
+            self.flush_after.min(FLUSH_FULL_AFTER)
+        } else {
+            self.flush_after
         };
         let old = |since: Time, limit: Duration| now - since >= limit;
         let oldest = self.waiting.front();

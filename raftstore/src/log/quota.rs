@@ -18,6 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use esker_rpc::quota::{Permit, Quota};
+
 use crate::config::{MAX_LAG_BYTES, SLOW_WRITES};
 
 /// However many logs there are, one smaller than this is not worth the entry that shortens it. It is little more
@@ -30,62 +32,65 @@ const MAX_SLOWER: u64 = 4;
 /// What the logs of a store take.
 #[derive(Debug)]
 pub struct LogSpace {
-    limit: u64,
-    bytes: AtomicU64,
+    all: Arc<Quota>,
     /// How many of them are in logs that this store may not shorten by itself.
-    kept: AtomicU64,
+    kept: Arc<Quota>,
     logs: AtomicU64,
 }
 
 impl LogSpace {
     pub fn new(limit: u64) -> Arc<LogSpace> {
-        let (bytes, kept, logs) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
-        Arc::new(LogSpace { limit, bytes, kept, logs })
+        let (all, kept) = (Quota::new(to_usize(limit)), Quota::new(usize::MAX));
+        Arc::new(LogSpace { all, kept, logs: AtomicU64::new(0) })
+    }
+
+    fn limit(&self) -> u64 {
+        self.all.limit() as u64
     }
 
     /// What all logs take.
     pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.all.used() as u64
     }
 
     /// The same without those that the limit is not for.
     fn limited(&self) -> u64 {
         // The two change one after the other.
-        self.bytes().saturating_sub(self.kept.load(Ordering::Relaxed))
+        self.bytes().saturating_sub(self.kept.used() as u64)
     }
 
     /// Whether the logs take so much that they wait for no follower that is away.
     pub fn is_full(&self) -> bool {
-        self.limited() > self.limit / 2
+        self.limited() > self.limit() / 2
     }
 
     /// Whether they take so much that they are not kept for followers that get a snapshot, either.
     pub fn is_exhausted(&self) -> bool {
-        self.limited() > self.limit / 4 * 3
+        self.limited() > self.limit() / 4 * 3
     }
 
     /// What the logs may take while followers get snapshots of which so many hundredths are sent. Past that,
     /// writes are slowed. It is always less than what exhausts the logs: also when a snapshot has arrived, and
     /// its follower has yet to put it in place and to catch up.
     fn most(&self, percent: u64) -> u64 {
-        self.limit / 2 + self.limit / 800 * percent.min(100)
+        self.limit() / 2 + self.limit() / 800 * percent.min(100)
     }
 
     /// So many bytes that can go are worth an entry: then all logs together take about half of what
     /// they may.
     pub fn share(&self) -> u64 {
         let logs = self.logs.load(Ordering::Relaxed).max(1);
-        (self.limit / 4 / logs).max(LEAST_SHARE)
+        (self.limit() / 4 / logs).max(LEAST_SHARE)
     }
 
     /// With so many bytes, a follower that comes along is waited for however little room there is.
     pub fn close_lag(&self) -> u64 {
-        MAX_LAG_BYTES.min(self.limit / 8)
+        MAX_LAG_BYTES.min(self.limit() / 8)
     }
 
     /// So much may be in files and not be needed any more.
     pub fn waste(&self) -> u64 {
-        self.limit / 4
+        self.limit() / 4
     }
 }
 
@@ -93,15 +98,16 @@ impl LogSpace {
 #[derive(Debug)]
 pub struct LogPart {
     space: Arc<LogSpace>,
-    bytes: u64,
-    is_kept: bool,
+    bytes: Permit,
+    /// The same bytes again, while the store may not shorten this log by itself.
+    kept: Option<Permit>,
 }
 
 impl LogPart {
     pub fn new(space: Arc<LogSpace>, bytes: u64) -> LogPart {
         space.logs.fetch_add(1, Ordering::Relaxed);
-        space.bytes.fetch_add(bytes, Ordering::Relaxed);
-        LogPart { space, bytes, is_kept: false }
+        let bytes = space.all.force_acquire(to_usize(bytes));
+        LogPart { space, bytes, kept: None }
     }
 
     pub fn space(&self) -> &LogSpace {
@@ -109,21 +115,19 @@ impl LogPart {
     }
 
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes.bytes() as u64
     }
 
     /// Whether this is a log that the store may not shorten by itself. Only the disk bounds it then.
     pub fn keep(&mut self, is_kept: bool) {
-        if is_kept != self.is_kept {
-            self.is_kept = is_kept;
-            let change = if is_kept { self.bytes } else { self.bytes.wrapping_neg() };
-            self.space.kept.fetch_add(change, Ordering::Relaxed);
+        if is_kept != self.kept.is_some() {
+            self.kept = is_kept.then(|| self.space.kept.force_acquire(self.bytes.bytes()));
         }
     }
 
     /// Whether this log has a large part of what the limit is for.
     pub fn is_large(&self) -> bool {
-        !self.is_kept && self.bytes >= self.space.share()
+        self.kept.is_none() && self.bytes() >= self.space.share()
     }
 
     /// Whether this log is among those that leave the others no room.
@@ -140,19 +144,14 @@ impl LogPart {
         if over == 0 || !self.is_large() {
             return None;
         }
-        let steps = over / (self.space.limit / 64).max(1);
+        let steps = over / (self.space.limit() / 64).max(1);
         Some(SLOW_WRITES.saturating_mul(1 << steps.min(MAX_SLOWER)))
     }
 
     pub fn set(&mut self, bytes: u64) {
-        if bytes != self.bytes {
-            // A negative difference wraps around, and so does the sum.
-            let change = bytes.wrapping_sub(self.bytes);
-            self.space.bytes.fetch_add(change, Ordering::Relaxed);
-            if self.is_kept {
-                self.space.kept.fetch_add(change, Ordering::Relaxed);
-            }
-            self.bytes = bytes;
+        self.bytes.resize(to_usize(bytes));
+        if let Some(kept) = &mut self.kept {
+            kept.resize(to_usize(bytes));
         }
     }
 
@@ -160,15 +159,18 @@ impl LogPart {
     /// limit, however many there are, and a few that are busy may have most of it.
     pub fn allowance(&self) -> u64 {
         let all = self.space.bytes();
-        self.space.limit.saturating_sub(all.saturating_sub(self.bytes)) / 2
+        self.space.limit().saturating_sub(all.saturating_sub(self.bytes())) / 2
     }
 }
 
 impl Drop for LogPart {
     fn drop(&mut self) {
-        self.set(0);
         self.space.logs.fetch_sub(1, Ordering::Relaxed);
     }
+}
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

@@ -40,6 +40,8 @@ pub struct StoredLog {
     under_way_bytes: usize,
     /// About what the entries take on the disk.
     part: LogPart,
+    /// What the group has of the log in memory.
+    cached: LogPart,
     /// When to look again whether the log may be shortened.
     next_look: Time,
     /// The end of the log at the last look.
@@ -51,7 +53,17 @@ pub struct StoredLog {
 }
 
 impl StoredLog {
-    pub fn new(region: RegionId, state: RaftState, part: LogPart, next_look: Time) -> Self {
+    pub fn new(
+        region: RegionId,
+        state: RaftState,
+        part: LogPart,
+        cached: LogPart,
+        next_look: Time,
+    ) -> Self {
+        assert!(
+            state.truncated.0 <= state.last,
+            "the log of region {region} ends before it begins"
+        );
         StoredLog {
             region,
             state,
@@ -62,12 +74,24 @@ impl StoredLog {
             under_way: VecDeque::new(),
             under_way_bytes: 0,
             part,
+            cached,
             next_look,
             looked_at: LogIndex(0),
             old: LogIndex(0),
             seen: LogIndex(0),
             ages_at: next_look,
         }
+    }
+
+    /// Keeps no more of the log in memory than the other regions leave.
+    pub fn trim_cache(&mut self, group: &mut Group<GroupLog>) {
+        let mut spare = group.evictable_bytes();
+        let allowance = usize::try_from(self.cached.allowance()).unwrap_or(usize::MAX);
+        if spare > allowance {
+            group.trim_cache(allowance);
+            spare = group.evictable_bytes();
+        }
+        self.cached.set(spare as u64);
     }
 
     pub fn state(&self) -> &RaftState {
@@ -91,6 +115,10 @@ impl StoredLog {
         while let Some((_, bytes)) = self.under_way.pop_front_if(|(of, _)| *of <= number) {
             self.under_way_bytes -= bytes;
         }
+        debug_assert_eq!(
+            self.under_way_bytes,
+            self.under_way.iter().map(|(_, bytes)| bytes).sum::<usize>()
+        );
     }
 
     /// Writes what the group wants to be durable.
@@ -107,6 +135,12 @@ impl StoredLog {
         }
         let group = self.region.0;
         if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
+            assert!(
+                self.state.truncated.0 < first.index && first.index <= self.state.last.next(),
+                "an append to region {} must continue its log, or replace a suffix",
+                self.region
+            );
+            debug_assert!(self.under_way.back().is_none_or(|(earlier, _)| *earlier < number));
             let bytes = entries.bytes();
             self.under_way.push_back((number, bytes));
             self.under_way_bytes += bytes;
@@ -186,10 +220,8 @@ impl StoredLog {
             points.need(point);
         }
         let ((wanted, term), durable) = self.may_truncate.zip(self.durable)?;
-        let (index, term) = match durable.index < wanted {
-            true => (durable.index, durable.term),
-            false => (wanted, term),
-        };
+        let (index, term) =
+            if durable.index < wanted { (durable.index, durable.term) } else { (wanted, term) };
         if index == wanted {
             self.may_truncate = None;
         }
@@ -197,6 +229,7 @@ impl StoredLog {
         if index < from {
             return None;
         }
+        assert!(index <= self.state.last, "region {} truncates past its log's end", self.region);
         self.part.set(self.bytes_of(self.state.last.0 - index.0));
         self.state.truncated = (index, term);
         // With the turn's appends, behind those that are under way: a record
@@ -349,7 +382,13 @@ mod tests {
         let options = EngineOptions::in_memory(MemoryEnv::new());
         let log = LogEngine::open(Path::new("/log"), &options).unwrap();
         let part = LogPart::new(LogSpace::new(1 << 30), 0);
-        let mut stored = StoredLog::new(region, RaftState::initial(PeerId(1)), part, Time(0));
+        let mut stored = StoredLog::new(
+            region,
+            RaftState::initial(PeerId(1)),
+            part,
+            LogPart::new(LogSpace::new(1 << 30), 0),
+            Time(0),
+        );
         let append = |stored: &mut StoredLog, number, indexes: std::ops::Range<u64>, commit| {
             let hard_state = HardState { term: Term(6), vote: None, commit: LogIndex(commit) };
             let entry =

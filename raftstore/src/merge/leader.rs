@@ -16,7 +16,7 @@ use crate::message::{Admin, AdminRequest, AdminResult, ApplyTask, Reply, Waiters
 use crate::peer::{Life, Outputs, Peer};
 use crate::read::ReadDelegates;
 use crate::region::are_neighbours;
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 
 /// While the region takes no requests, because it is to be merged.
 pub struct Merging {
@@ -76,7 +76,7 @@ impl Peer {
     /// The target, if the region can be merged into it now.
     fn may_merge(&self, into: RegionId, shared: &Shared) -> Result<Arc<Region>, String> {
         let Some(here) = shared.delegates.get(into) else {
-            return Err(format!("region {into} has no replica on store {}", self.store));
+            return Err(format!("region {into} has no replica on store {}", self.me.store));
         };
         // First its epoch: if it begins to be merged after this, it has a later one.
         let target = here.descriptor();
@@ -114,7 +114,7 @@ impl Peer {
     fn has_all_followers(&self) -> bool {
         /// More entries than are on their way as a rule.
         const FEW: u64 = 1 << 10;
-        if !self.spared.is_empty() {
+        if !self.health.paused_followers().is_empty() {
             return false;
         }
         let last = self.group.last_index();
@@ -216,7 +216,7 @@ impl Peer {
             return;
         };
         if !target.leads() {
-            let led_by = target.leader().filter(|store| *store != self.store);
+            let led_by = target.leader().filter(|store| *store != self.me.store);
             let there = led_by.and_then(|store| self.descriptor.peer_on(store));
             let is_late = now - merging.since >= MERGE_PATIENCE;
             if there.is_some() || is_late {

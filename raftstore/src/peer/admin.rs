@@ -1,16 +1,15 @@
 //! What placement and operators ask of a region: splits, changes of members, transfers.
 
 use bytes::Bytes;
-use esker_model::limits::{KEYS_TOP, MAX_SPLIT_KEYS, MAX_STORED_KEY_BYTES};
-use esker_model::{Epoch, NewRegion, PeerChange, Region};
+use esker_model::{Epoch, PeerChange};
 use esker_raft::{ConfChange, LeaveJoint, PeerId, Time, TransferError};
 
 use super::{Life, Peer};
-use crate::command::{Body, Split};
+use crate::command::Body;
 use crate::error::RequestError;
 use crate::message::{Admin, AdminRequest, AdminResult, Reply, Waiters};
 use crate::region;
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 
 impl Peer {
     pub fn on_admin(&mut self, now: Time, request: AdminRequest, shared: &Shared) {
@@ -22,7 +21,7 @@ impl Peer {
         // A leader at rest knows of its followers only what was so when it was last looked at.
         self.group.tick(now);
         match admin {
-            Admin::Split { keys, regions } => self.split(now, keys, regions, reply),
+            Admin::Split { keys, regions } => self.propose_split(now, keys, regions, reply),
             Admin::ChangePeers(changes) => match self.check_parts(&changes, &shared.delegates) {
                 Ok(()) => self.change_peers(now, &changes, reply),
                 Err(error) => drop(reply.send(Err(error.into()))),
@@ -60,45 +59,6 @@ impl Peer {
     /// The region as it is, for a request that has taken effect.
     fn unchanged(&self) -> AdminResult {
         AdminResult { regions: vec![(*self.descriptor).clone()] }
-    }
-
-    fn split(
-        &mut self,
-        now: Time,
-        keys: Vec<Bytes>,
-        regions: Vec<NewRegion>,
-        reply: Reply<AdminResult>,
-    ) {
-        let split = self.may_split().and_then(|()| checked_split(&self.descriptor, keys, regions));
-        match split {
-            Ok(split) => {
-                let command = self.command(Body::Split(split));
-                // Before the message leaves: see `Writes::splitting`.
-                self.delegate.withdraw_lease();
-                if let Some(index) = self.propose(now, command, Waiters::Admin(reply)) {
-                    self.writes.split_proposed(index);
-                    // The new regions' first elections wait for it on every store.
-                    self.group.announce_commit(index);
-                }
-            }
-            Err(error) => {
-                let _ = reply.send(Err(error));
-            }
-        }
-    }
-
-    fn may_split(&self) -> Result<(), RequestError> {
-        let refused = |reason: &str| RequestError::Split { region: self.id, reason: reason.into() };
-        if self.writes.is_splitting() {
-            return Err(refused("an earlier split is not applied yet; try again"));
-        }
-        if self.group.configuration().is_joint() {
-            return Err(refused("its members are being changed; try again"));
-        }
-        if !self.may_be_split() {
-            return Err(refused("a replica is far behind, and has to catch up first; try again"));
-        }
-        Ok(())
     }
 
     pub(crate) fn change_peers(
@@ -139,7 +99,7 @@ impl Peer {
             let mut progress = self.group.progress();
             progress.any(|(other, progress)| other == peer && progress.match_index < last)
         };
-        if to.is_some_and(|to| self.spared.contains(&to) && lacks_some(to)) {
+        if to.is_some_and(|to| self.health.paused_followers().contains(&to) && lacks_some(to)) {
             return refused("the disk there is full, and what it lacks is not sent".into());
         }
         if to.is_some_and(|to| self.group.configuration().is_witness(to)) {
@@ -163,51 +123,6 @@ impl Peer {
     }
 }
 
-/// A split of the region as it is, if it can be cut so.
-fn checked_split(
-    region: &Region,
-    keys: Vec<Bytes>,
-    regions: Vec<NewRegion>,
-) -> Result<Split, RequestError> {
-    let refused = |reason: String| RequestError::Split { region: region.id, reason };
-    if keys.is_empty() || keys.len() > MAX_SPLIT_KEYS {
-        return Err(refused(format!(
-            "{} keys; 1 to {MAX_SPLIT_KEYS} are possible at once",
-            keys.len()
-        )));
-    }
-    if keys.len() != regions.len() {
-        return Err(refused(format!(
-            "{} keys but ids for {} new regions",
-            keys.len(),
-            regions.len()
-        )));
-    }
-    if !keys.is_sorted_by(|a, b| a < b) {
-        return Err(refused("the keys are not in ascending order".into()));
-    }
-    for key in &keys {
-        // A cluster of format 1 has yet to split off the region above all keys.
-        if key.len() > MAX_STORED_KEY_BYTES && *key != KEYS_TOP[..] {
-            let limit = MAX_STORED_KEY_BYTES;
-            return Err(refused(format!("a key of {} bytes is longer than {limit}", key.len())));
-        }
-        if !region.contains(key) || key == region.range.start() {
-            return Err(refused(format!(
-                "key {} is not inside the region",
-                esker_rpc::display_key(key)
-            )));
-        }
-    }
-    let peers = region.peers.len();
-    if regions.iter().any(|region| region.peers.len() != peers) {
-        return Err(refused(format!("every new region needs ids for {peers} peers")));
-    }
-    // The old id stays with the right part: appends at the end of the key
-    // space, the commonest cause of splits, then stay where they are.
-    Ok(Split { keys, regions, right_derive: true })
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -215,7 +130,9 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use esker_engine::{EngineOptions, KvEngine, LogEngine, MemoryEnv};
-    use esker_model::{Clock, KeyRange, Peer as PeerMeta, RegionId, RegionReport, StoreId, Term};
+    use esker_model::{
+        Clock, KeyRange, NewRegion, Peer as PeerMeta, Region, RegionId, RegionReport, StoreId, Term,
+    };
 
     use super::*;
     use crate::envelope::Envelope;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use esker_model::Region;
-use esker_raft::{ConfChange, Entry, LogIndex, ReadyNumber, SnapshotMeta, Time};
+use esker_raft::{ConfChange, Entry, ReadyNumber, SnapshotMeta, Time};
 
 use super::{Outputs, Peer};
 use crate::error::StoreError;
@@ -38,6 +38,11 @@ impl Peer {
 
     /// Entries are applied. Effects on the region's shape are the worker's to carry out first.
     pub fn on_applied(&mut self, notice: &AppliedNotice) {
+        assert!(
+            self.applied.index <= notice.applied.index,
+            "the applied index of region {} must not fall",
+            self.id
+        );
         self.applied = notice.applied;
         self.publish_applied();
         self.reports.count_writes(notice);
@@ -58,16 +63,8 @@ impl Peer {
         self.group.applied(notice.applied.index);
         if !self.wants_turn() {
             // Nothing is left that the apply worker is still to be given from memory.
-            self.keep_to_memory();
+            self.log.trim_cache(&mut self.group);
         }
-    }
-
-    /// A split of this region is applied with this entry, of which this is the part that keeps the id.
-    pub fn on_split(&mut self, index: LogIndex, descriptor: Region, children: &[Region]) {
-        self.was_split(index, children);
-        self.delegate.size().forget();
-        self.delegate.load().forget();
-        self.set_descriptor(descriptor);
     }
 
     /// A change of members is applied. Returns whether this peer is still a member.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use esker_model::{DownPeer, Peer as PeerMeta, Region, RegionId, RegionReport, Traffic};
 use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
+use esker_rpc::backoff::Backoff;
 
 use crate::config::{ABSORBED_IS_TOLD, DOWN_AFTER, MAX_ABSORBED, REST_ROUND};
 use crate::log::reader::GroupLog;
@@ -15,10 +16,8 @@ use crate::split::size::RegionSize;
 /// How soon a leader looks again whether its pending peers have caught up.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// The same when none of them answers: they may come back.
-const LOOK_AT_SILENT: Duration = Duration::from_secs(1);
-/// Where the region rests meanwhile, the next look comes after twice as long each time, up to this. The
-/// leader's store notices when theirs is back.
-const LOOK_AT_SILENT_AT_MOST: Duration = Duration::from_secs(32);
+/// While the region is quiescent the interval doubles: the leader's store notices when theirs is back.
+const LOOK_AT_SILENT: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 /// How soon placement hears of a region that rested, and is read again.
 const USED_WITHIN: Duration = Duration::from_secs(10);
 /// A peer is caught up when it lacks no more entries than may be on their way to it.
@@ -37,7 +36,7 @@ pub struct Reports {
     /// up: placement's next step waits for that. `None` when there were none.
     next_look: Option<Time>,
     /// How soon to look again if none of them answers.
-    patience: Duration,
+    patience: Backoff,
     /// Whether nobody did anything with the region when it was reported last.
     was_idle: bool,
     /// Whether the next report comes only with the region's moment in the [`REST_ROUND`].
@@ -123,7 +122,7 @@ impl Reports {
     /// Looks by then at the latest whether there is something to report.
     pub fn look_by(&mut self, time: Time) {
         self.next_look = Some(self.next_look.map_or(time, |look| look.min(time)));
-        self.patience = LOOK_AT_SILENT;
+        self.patience.reset();
     }
 
     /// There is a report to make by then, if there is none before.
@@ -204,12 +203,13 @@ impl Reports {
         self.next_look = match (pending.is_empty(), are_coming) {
             (true, _) => None,
             (false, true) => Some(now + LOOK_AGAIN),
-            (false, false) => Some(next_second(now + self.patience)),
+            (false, false) => Some(next_second(now + self.patience.delay())),
         };
-        self.patience = match region.sleeps && !are_coming {
-            true => (self.patience * 2).min(LOOK_AT_SILENT_AT_MOST),
-            false => LOOK_AT_SILENT,
-        };
+        if region.sleeps && !are_coming {
+            self.patience.grow();
+        } else {
+            self.patience.reset();
+        }
         pending
     }
 

@@ -26,7 +26,7 @@ impl Peer {
         address: &Address,
         consensus: Consensus,
     ) -> Result<(), StoreError> {
-        self.arrived += 1;
+        self.load.count_input();
         let sender = address.from;
         self.members.heard(now, sender, self.descriptor.peer(sender.id).is_some());
         let Consensus { message, applied, .. } = consensus;
@@ -65,14 +65,14 @@ impl Peer {
                 metrics::counter!("esker_raft_peers_lost_entries_total").increment(1);
                 if let Some(times) = LOSSES.lock().failed(Instant::now()) {
                     tracing::error!(
-                        region = %self.id, store = %self.store, times, %broken, "message refused"
+                        region = %self.id, store = %self.me.store, times, %broken, "message refused"
                     );
                 }
                 Ok(())
             }
             Err(refused) => {
                 metrics::counter!("esker_raft_messages_refused_total").increment(1);
-                tracing::debug!(region = %self.id, store = %self.store, %refused, "message refused");
+                tracing::debug!(region = %self.id, store = %self.me.store, %refused, "message refused");
                 Ok(())
             }
         }
@@ -213,7 +213,7 @@ impl Peer {
 
     /// Asks the same of peers that this one does not know.
     pub fn ask_strangers_for_membership(&self, strangers: &[PeerMeta], out: &mut Outputs) {
-        for to in strangers.iter().filter(|peer| peer.store != self.store) {
+        for to in strangers.iter().filter(|peer| peer.store != self.me.store) {
             out.messages
                 .push(Envelope { address: self.address_of(*to), content: Content::Question });
         }

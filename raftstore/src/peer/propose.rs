@@ -12,15 +12,18 @@ use crate::error::RequestError;
 use crate::health::disk_full::Space;
 use crate::message::{ReadRequest, RequestContext, Waiters, WriteRequest};
 use crate::split::load::only;
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 
 impl Peer {
     pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &Space) {
-        self.arrived += 1;
+        self.load.count_input();
         let checked = self.check_write(&request);
-        let has_room = |()| match request.context.uses_reserve {
-            true => Ok(()),
-            false => self.check_room(now, space, &request.mutations),
+        let has_room = |()| {
+            if request.context.uses_reserve {
+                Ok(())
+            } else {
+                self.check_room(now, space, &request.mutations)
+            }
         };
         match checked.and_then(has_room) {
             Ok(()) => {
@@ -30,7 +33,7 @@ impl Peer {
                         Keys::Range(range) => range.detached(),
                     });
                 }
-                self.wrote_at = now;
+                self.health.on_write(now);
                 self.writes.push(request);
             }
             Err(error) => {
@@ -58,7 +61,7 @@ impl Peer {
             let reason = format!("region {} has too many writes under way", self.id);
             return Err(RequestError::ServerIsBusy { reason });
         }
-        if self.slowed_until.is_some()
+        if self.writes.slowed_until().is_some()
             && self.writes.waiting_bytes() + request.bytes > MAX_SLOWED_BYTES
         {
             let reason = format!("region {} is slowed, because its log is too large", self.id);
@@ -78,7 +81,7 @@ impl Peer {
     }
 
     pub fn on_read(&mut self, mut request: ReadRequest, space: &Space) {
-        self.arrived += 1;
+        self.load.count_input();
         // For its view: see `RegionSnapshot::term`.
         request.context.term = self.leads().then(|| self.group.term());
         match self.check_read(&request.context, space) {
@@ -152,7 +155,7 @@ impl Peer {
 
     /// Proposes what waits, as far as there is room in the log's backlog besides `beside` bytes.
     pub(crate) fn propose_waiting(&mut self, now: Time, shared: &Shared, beside: usize) {
-        self.slowed_until = self.slowed_until.filter(|until| now < *until);
+        self.writes.set_slowed_until(self.writes.slowed_until().filter(|until| now < *until));
         if !self.writes.is_waiting() {
             return;
         }
@@ -175,13 +178,13 @@ impl Peer {
         });
         let has_room = |peer: &Peer, handed: usize| {
             peer.log.has_room_beside(handed, &shared.config)
-                && shared.log_backlog.has_room_beside(beside + handed)
+                && shared.logs.backlog().has_room_beside(beside + handed)
         };
-        if self.slowed_until.is_some() || !has_room(self, 0) {
+        if self.writes.slowed_until().is_some() || !has_room(self, 0) {
             return;
         }
         let pause = self.log.pause(self.recipients.percent());
-        self.slowed_until = pause.map(|pause| now + pause);
+        self.writes.set_slowed_until(pause.map(|pause| now + pause));
         if pause.is_some() {
             metrics::counter!("esker_log_slowed_entries_total").increment(1);
             // Perhaps the log can be shortened already.

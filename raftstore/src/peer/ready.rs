@@ -1,36 +1,22 @@
 //! What the group wants after a turn: for each part of it the room that sees to it, in the order
 //! that its promises need.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use esker_engine::KvEngine;
-use esker_model::StoreId;
 use esker_mutants::bug;
-use esker_raft::{PeerId, Ready, RoleChange, SnapshotMeta, Time};
+use esker_raft::{Ready, RoleChange, SnapshotMeta, Time};
 
-use super::{Life, Outputs, Peer, SLOW_PRIORITY};
+use super::{Outputs, Peer};
 use crate::config::StoreConfig;
 use crate::error::StoreError;
-use crate::health::leader_count::Leading;
 use crate::log::fetcher::FetchTask;
 use crate::message::{ApplyTask, Durable, Persisted};
-use crate::quiesce::count::Resting;
-use crate::read::Led;
 use crate::snapshot::limiter::Sending;
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
-
-/// What a region holds back.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Held {
-    /// Writes, for which the log writer has no room.
-    pub for_log: bool,
-    /// Committed entries, for which the apply worker has no room.
-    pub for_apply: bool,
-}
+use crate::worker::backpressure::Held;
 
 impl Peer {
     /// Proposes what waits, and moves everything the group wants to `out`.
@@ -48,7 +34,7 @@ impl Peer {
         if bug!(StallOnApplyBacklog) && !backlog.has_room_beside(0) {
             return Ok(());
         }
-        self.spare_full_disks(now, &shared.space);
+        self.spare_full_disks(now, shared.health.space());
         self.propose_waiting(now, shared, out.log.batch.bytes());
         self.confirm_waiting_reads(now);
         self.see_to_merge(now, &shared.delegates, out);
@@ -56,31 +42,23 @@ impl Peer {
         let mut has_arrived = self.group.reader().has_arrived();
         loop {
             let has_room = backlog.has_room_beside(0) || std::mem::take(&mut has_arrived);
-            self.group.hold_committed(!has_room || self.leaves);
+            self.group.hold_committed(!has_room || self.load.is_moving());
             let Some(ready) = self.group.ready() else { break };
             self.take_ready(now, shared, backlog, ready, out)?;
         }
-        self.begin_snapshots(now, &shared.sending, out);
+        self.begin_snapshots(now, shared.snapshots.limiter(), out);
         for fetch in self.group.reader().take_wanted() {
             let (region, generation) = (self.id, self.generation);
-            // The reader of the log is gone only when the store ends.
-            let _ = shared.fetches.send(FetchTask { region, generation, fetch });
+            shared.logs.fetch(FetchTask { region, generation, fetch });
         }
-        self.keep_to_memory();
+        self.log.trim_cache(&mut self.group);
         self.watch_disk(now, out);
         self.serve_confirmed(&shared.kv);
         self.delegate.set_committed(self.group.commit_index());
         // Before the messages of this turn leave: among them may be the one that
         // makes another peer the leader.
         self.publish_lease();
-        let rests = self.group.is_quiescent();
-        if rests != self.resting.is_some() {
-            self.resting = rests.then(|| Resting::begin(&shared.rests));
-            self.reads.shrink();
-            if rests {
-                self.reports.comes_to_rest(now);
-            }
-        }
+        self.track_quiescence(now, shared.quiescence.counts());
         Ok(())
     }
 
@@ -92,10 +70,10 @@ impl Peer {
         Held {
             // Where the region itself has no room, it is touched when its own writes are durable.
             for_log: self.writes.is_waiting()
-                && self.slowed_until.is_none()
+                && self.writes.slowed_until().is_none()
                 && self.log.has_room_beside(0, config),
             // One that leaves goes on at another worker.
-            for_apply: self.group.has_held_committed() && !self.leaves,
+            for_apply: self.group.has_held_committed() && !self.load.is_moving(),
         }
     }
 
@@ -188,103 +166,15 @@ impl Peer {
         }
     }
 
-    /// Keeps no more of the log in memory than the other regions leave.
-    pub(crate) fn keep_to_memory(&mut self) {
-        let mut spare = self.group.evictable_bytes();
-        let allowance = usize::try_from(self.cached.allowance()).unwrap_or(usize::MAX);
-        if spare > allowance {
-            self.group.trim_cache(allowance);
-            spare = self.group.evictable_bytes();
-        }
-        self.cached.set(spare as u64);
-    }
-
-    /// Compares the disk of this leader with those of its followers.
-    fn watch_disk(&mut self, now: Time, out: &mut Outputs) {
-        if !self.is_leader() {
-            self.behind = None;
-            return;
-        }
-        let (commit, durable) = (self.group.commit_index(), self.group.persisted_index());
-        let was_durable = std::mem::replace(&mut self.was_durable, durable);
-        if let Some((index, since)) = self.behind {
-            if durable < index {
-                out.disk.waits_for(now - since);
-                return;
-            }
-            out.disk.was_behind(now - since);
-            self.behind = None;
-        } else if durable > was_durable {
-            // It was here no later than on the others.
-            out.disk.was_behind(Duration::ZERO);
-        }
-        if commit > durable {
-            self.behind = Some((commit, now));
-        }
-    }
-
-    /// Whether this peer does not lead, or hands its leadership over already.
-    pub fn is_handing_over(&self) -> bool {
-        !self.is_leader() || self.group.transfer_target().is_some()
-    }
-
-    /// From now on this peer campaigns after the others, or no more than they.
-    pub fn yield_elections(&mut self, yields: bool) {
-        if self.life == Life::Serving {
-            self.group.set_priority(if yields { SLOW_PRIORITY } else { 0 });
-        }
-    }
-
-    /// Gives way to the peers of other stores: see [`crate::health::slow_disk`]. `led` is how many regions each
-    /// store leads. Returns whether this peer leads, and hands over.
-    pub fn give_way(&mut self, now: Time, led: &mut HashMap<StoreId, Led>) -> bool {
-        self.yield_elections(true);
-        // A leader at rest may not know yet which followers are gone.
-        self.group.advance_clock(now);
-        if self.life != Life::Serving || !self.is_leader() {
-            return false;
-        }
-        let successor = self.successor(led);
-        // Where there is nobody to hand over to, a slow leader is better than none.
-        let Ok(successor) = self.group.transfer_leader(now, successor) else { return false };
-        let store = self.meta_of(successor).map(|peer| peer.store);
-        if let Some(store) = store {
-            led.entry(store).or_default().regions += 1;
-        }
-        self.heir = store;
-        self.delegate.set_leader(store);
-        true
-    }
-
-    /// Of the peers that have all that is committed, the one whose store leads least. Otherwise
-    /// placement would soon move some of the regions again. A store that leads nothing comes last: it
-    /// may have given way itself.
-    fn successor(&self, led: &HashMap<StoreId, Led>) -> Option<PeerId> {
-        let (members, commit) = (self.group.configuration(), self.group.commit_index());
-        let followers = self.group.progress().filter(|(peer, progress)| {
-            *peer != self.me.id
-                && members.voters.contains(peer)
-                && !members.is_witness(*peer)
-                && progress.recently_active
-                && progress.match_index >= commit
-        });
-        let stores = followers.filter_map(|(peer, _)| Some((peer, self.meta_of(peer)?.store)));
-        let least = stores.min_by_key(|(_, store)| {
-            let led = led.get(store).copied().unwrap_or_default();
-            (!led.leads, led.regions)
-        });
-        least.map(|(peer, _)| peer)
-    }
-
     fn take_role(&mut self, role: &RoleChange, shared: &Shared, out: &mut Outputs) {
         let leads = self.leads();
         if leads {
-            self.witnesses_begin_by = self.group.last_index();
+            self.witness.on_elected(self.group.last_index());
         }
         self.look_who_leads();
         self.count_log();
-        if leads != self.leading.is_some() {
-            self.leading = leads.then(|| Leading::begin(&shared.leaders));
+        if leads != self.health.is_counted_as_leader() {
+            self.health.count_as_leader(leads, shared.health.leaders());
             self.delegate.set_leads(leads);
             self.writes.forget_split();
             out.leadership.push(self.id);
@@ -293,7 +183,7 @@ impl Peer {
                 // What was written and read here under other leaders is no traffic of this one.
                 self.reports.begin_to_lead();
                 for peer in &self.descriptor.peers {
-                    if shared.beats.has_fallen_silent(peer.store) {
+                    if shared.quiescence.liveness().has_fallen_silent(peer.store) {
                         self.group.mark_silent(peer.id);
                     }
                 }
@@ -304,7 +194,7 @@ impl Peer {
                 self.recipients.forget();
             }
             tracing::info!(
-                region = %self.id, store = %self.store, term = %role.term,
+                region = %self.id, store = %self.me.store, term = %role.term,
                 "{}", if leads { "leads" } else { "no longer leads" }
             );
         }
@@ -314,12 +204,8 @@ impl Peer {
             self.refuse_reads(waiting);
         }
         let leader = self.leader();
-        if leader.is_some() {
-            self.heir = None;
-        }
-        // Until the region has a leader again, it counts as one of the store to which it was handed over. The
-        // other workers hand over theirs meanwhile, and would all choose the same store.
-        self.delegate.set_leader(leader.map(|leader| leader.store).or(self.heir));
+        let store = self.health.on_leader_changed(leader.map(|leader| leader.store));
+        self.delegate.set_leader(store);
         shared.outbox.leadership(self.id, role.term, leader, leads);
     }
 

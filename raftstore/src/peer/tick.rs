@@ -1,7 +1,7 @@
 //! What a peer does without being asked, when it is time: elections and heartbeats, reports,
 //! shortening the log, asking whether it is still a member.
 
-use esker_model::{Peer as PeerMeta, RegionReport, StoreId};
+use esker_model::RegionReport;
 use esker_raft::{LogIndex, PeerId, Progress, ProgressState, Time};
 
 use super::heartbeat::Led;
@@ -9,8 +9,7 @@ use super::{Outputs, Peer};
 use crate::command::Body;
 use crate::config::StoreConfig;
 use crate::log::stored_log;
-use crate::quiesce::liveness::Beats;
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 
 impl Peer {
     /// When this peer next has something to do without being asked.
@@ -23,7 +22,7 @@ impl Peer {
             self.group.next_deadline(),
             leads.then(|| self.reports.deadline()),
             self.log.deadline(leads, rests),
-            self.slowed_until,
+            self.writes.slowed_until(),
             self.recipients.deadline(),
             (!leads && (rests || self.is_learner()))
                 .then(|| self.members.deadline(self.is_patient())),
@@ -33,54 +32,8 @@ impl Peer {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether this peer asks seldom whether it is still a member. Learners do not campaign when they are
-    /// awake, either. They are few, and removed more often than others.
-    fn is_patient(&self) -> bool {
-        self.group.is_quiescent() && !self.is_learner()
-    }
-
     pub fn tick(&mut self, now: Time) {
         self.group.tick(now);
-    }
-
-    /// The same for a peer that has something to do anyway. A leader that has no reason to wake rests on.
-    pub fn look_after(&mut self, now: Time, beats: &Beats) {
-        match self.sleeps(now, beats) {
-            true => self.group.advance_clock(now),
-            false => self.tick(now),
-        }
-    }
-
-    /// Whether this leader rests, a majority answers, and whoever it has left out is on a store that does
-    /// not. Then there is nobody to wake for.
-    pub fn sleeps(&self, now: Time, beats: &Beats) -> bool {
-        let Some(rest) = self.group.quiescent_lease() else { return false };
-        let is_away =
-            |peer: PeerId| self.meta_of(peer).is_some_and(|peer| beats.is_silent(now, peer.store));
-        rest.lease_until() > now
-            && self.group.followers_without_support(now).into_iter().all(is_away)
-    }
-
-    /// Whether this peer, which does not lead, may be bound to a leader on that store.
-    pub fn may_be_bound_to(&self, store: StoreId) -> bool {
-        self.leader().is_none_or(|leader| leader.store == store)
-    }
-
-    /// Has a follower that rests look whether it is still bound to its leader. Returns whether this is one.
-    pub fn look_at_bond(&mut self, now: Time) -> bool {
-        let is_bound = self.rests() && !self.is_leader() && !self.is_destroying();
-        if is_bound {
-            self.tick(now);
-        }
-        is_bound
-    }
-
-    /// How many of the region's replicas would campaign at once if that store were lost. At least one.
-    pub fn rivals_without(&self, store: StoreId) -> usize {
-        let members = self.group.configuration();
-        let may_lead =
-            |peer: &&PeerMeta| peer.store != store && !peer.witness && members.is_voter(peer.id);
-        self.descriptor.peers.iter().filter(may_lead).count().max(1)
     }
 
     pub fn campaign(&mut self, now: Time) {
@@ -114,7 +67,8 @@ impl Peer {
         shared: &Shared,
         out: &mut Outputs,
     ) -> Option<RegionReport> {
-        let Shared { config, points, surveys, beats, .. } = shared;
+        let Shared { config, surveys, .. } = shared;
+        let (points, beats) = (shared.logs.points(), shared.quiescence.liveness());
         if self.is_destroying() {
             return None;
         }
@@ -205,9 +159,8 @@ impl Peer {
         let for_all = dispensable(self.may_be_cut());
         let alone = || dispensable(LogIndex::MAX).filter(|_| self.may_cut_alone());
         let Some((index, term)) = for_all.or_else(alone) else { return };
-        self.witnesses_begin_by = self.witnesses_begin_by.max(index);
+        self.witness.on_truncation(index, for_all.is_none());
         if for_all.is_none() {
-            self.cuts_alone(index);
             self.log.may_truncate(index, term);
             return;
         }

@@ -9,7 +9,7 @@
 //! A replica that is behind may be given a snapshot instead, but none that skips a split. It would take away the
 //! data with which that replica is to begin the new region. If the other one was lost then, the witness's log of
 //! the new region would help nobody. So either this leader's log is cut behind what a replica has, or the
-//! region is split ([`Missed`]). For the same reason its voters do not change meanwhile (`check_parts`).
+//! region is split (`Missed`). For the same reason its voters do not change meanwhile (`check_parts`).
 //!
 //! A region has one witness at most. Only while one takes the place of another are there two.
 //!
@@ -28,7 +28,7 @@ use crate::snapshot::RegionSnapshotSource;
 
 /// What has happened to a region, and a replica with data may have missed. Only its leader asks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Missed {
+enum Missed {
     Nothing,
     /// Entries up to this one, which are not in this leader's log any more.
     Entries(LogIndex),
@@ -60,6 +60,38 @@ fn votes(region: &Region) -> BTreeSet<(StoreId, bool)> {
     voters.map(|peer| (peer.store, peer.witness)).collect()
 }
 
+/// What a peer tracks so that a witness can always bring a lagging replica up to date.
+pub struct WitnessState {
+    /// No witness has a log that begins behind this entry, as far as a leader can know: where its log ended
+    /// when it was elected, or where the logs were cut since.
+    logs_begin_by: LogIndex,
+    /// What a witness could not make up for if another replica got a snapshot now.
+    missed: Missed,
+    /// The regions that were made by the splits which are missed, unless another replica with data led then.
+    split_off: Box<[RegionId]>,
+}
+
+impl WitnessState {
+    /// For a peer whose log ends at `last`. A `fresh` one never ran before.
+    pub fn new(fresh: bool, last: LogIndex) -> Self {
+        let missed = if fresh { Missed::Nothing } else { Missed::Either(last) };
+        WitnessState { logs_begin_by: LogIndex(0), missed, split_off: Box::default() }
+    }
+
+    /// This peer became the leader, with a log that ends at `last`.
+    pub fn on_elected(&mut self, last: LogIndex) {
+        self.logs_begin_by = last;
+    }
+
+    /// This leader truncates the log up to `index`: on all replicas, or only its own if `alone`.
+    pub fn on_truncation(&mut self, index: LogIndex, alone: bool) {
+        self.logs_begin_by = self.logs_begin_by.max(index);
+        if alone {
+            self.missed = Missed::Entries(index);
+        }
+    }
+}
+
 impl Peer {
     fn matched(&self, peer: PeerId) -> LogIndex {
         let mut progress = self.group.progress();
@@ -76,9 +108,10 @@ impl Peer {
         let held_by = |voters: &PeerSet| {
             held_by_every_majority(voters, &members.witnesses, |peer| self.matched(peer))
         };
-        match members.is_joint() {
-            true => held_by(&members.voters).min(held_by(&members.voters_outgoing)),
-            false => held_by(&members.voters),
+        if members.is_joint() {
+            held_by(&members.voters).min(held_by(&members.voters_outgoing))
+        } else {
+            held_by(&members.voters)
         }
     }
 
@@ -105,18 +138,12 @@ impl Peer {
 
     /// What of it is missed by now.
     fn missed(&self) -> Missed {
-        let (Missed::Entries(end) | Missed::Splits(end) | Missed::Either(end)) = self.missed else {
+        let (Missed::Entries(end) | Missed::Splits(end) | Missed::Either(end)) =
+            self.witness.missed
+        else {
             return Missed::Nothing;
         };
-        match self.may_be_cut() >= end {
-            true => Missed::Nothing,
-            false => self.missed,
-        }
-    }
-
-    /// This leader forgets its log up to an entry, alone.
-    pub(crate) fn cuts_alone(&mut self, index: LogIndex) {
-        self.missed = Missed::Entries(index);
+        if self.may_be_cut() >= end { Missed::Nothing } else { self.witness.missed }
     }
 
     /// These regions were split off with this entry.
@@ -124,15 +151,14 @@ impl Peer {
         // A split that was proposed here may be committed by a witness, which then hands over to this peer.
         let is_others_care = self.leader().is_some_and(|leader| leader.id != self.me.id);
         if !self.me.witness && !is_others_care {
-            let earlier = std::mem::take(&mut self.split_off);
+            let earlier = std::mem::take(&mut self.witness.split_off);
             if !self.group.configuration().witnesses.is_empty() {
                 let earlier = earlier.iter().copied().filter(|_| self.missed() != Missed::Nothing);
-                self.split_off = earlier.chain(children.iter().map(|child| child.id)).collect();
+                self.witness.split_off =
+                    earlier.chain(children.iter().map(|child| child.id)).collect();
             }
-            self.missed = match self.may_be_split() {
-                true => Missed::Splits(index),
-                false => Missed::Either(index),
-            };
+            self.witness.missed =
+                if self.may_be_split() { Missed::Splits(index) } else { Missed::Either(index) };
         }
     }
 
@@ -143,10 +169,12 @@ impl Peer {
         match self.leader() {
             // That one has all that is committed, and sees to the others.
             Some(leader) if leader.id != self.me.id => {
-                (self.missed, self.split_off) = (Missed::Nothing, Box::default());
+                (self.witness.missed, self.witness.split_off) = (Missed::Nothing, Box::default());
             }
             // So had the leader before. But of more than two replicas another one may lack something.
-            Some(_) if with_data > 2 => self.missed = Missed::Either(self.group.last_index()),
+            Some(_) if with_data > 2 => {
+                self.witness.missed = Missed::Either(self.group.last_index())
+            }
             _ => {}
         }
     }
@@ -186,7 +214,7 @@ impl Peer {
             peer.role != Role::Learner && !peer.witness && self.matched(peer.id) < end
         };
         let behind = self.descriptor.peers.iter().find(is_behind);
-        match behind.zip(self.split_off.iter().find(counts_on_them)) {
+        match behind.zip(self.witness.split_off.iter().find(counts_on_them)) {
             Some((peer, part)) => {
                 Err(ChangeError::MissedSplit { region: self.id, store: peer.store, part: *part })
             }
@@ -220,11 +248,11 @@ impl Peer {
             return Ok(());
         }
         let held = held_by_every_majority(voters, witnesses, |peer| self.matched(peer));
-        if held < self.witnesses_begin_by {
+        if held < self.witness.logs_begin_by {
             let is_behind = |peer: &&PeerMeta| {
                 matches!(peer.role, Role::Voter | Role::IncomingVoter)
                     && !peer.witness
-                    && self.matched(peer.id) < self.witnesses_begin_by
+                    && self.matched(peer.id) < self.witness.logs_begin_by
             };
             let behind = next.peers.iter().find(is_behind).unwrap_or(&self.me);
             return Err(ChangeError::DataBehind { region, store: behind.store });

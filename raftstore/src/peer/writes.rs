@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use esker_model::RegionId;
 use esker_mutants::bug;
-use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term};
+use esker_raft::{Entries, Entry, LogIndex, ProposeError, Term, Time};
 use metrics::Histogram;
 
 use crate::command::{Mutation, TaggedCommand, Write};
@@ -41,6 +41,9 @@ pub struct Writes {
     /// Another store may apply it first and let the new region be written there: until it is
     /// applied here, this leader answers no reads under its lease, and proposes no other split.
     splitting: Option<LogIndex>,
+    /// Until when no more writes are proposed, because the log takes the room of others, or that of a new
+    /// replica. Only while there are writes that wait, or were proposed just before.
+    slowed_until: Option<Time>,
 }
 
 impl Writes {
@@ -51,6 +54,7 @@ impl Writes {
             waiting_bytes: 0,
             proposals: VecDeque::new(),
             splitting: None,
+            slowed_until: None,
         }
     }
 
@@ -93,6 +97,10 @@ impl Writes {
 
     /// Everything that waits: as few entries as their size allows.
     pub fn take_batches(&mut self) -> Batches {
+        debug_assert_eq!(
+            self.waiting_bytes,
+            self.waiting.iter().map(|write| write.bytes).sum::<usize>()
+        );
         self.waiting_bytes = 0;
         Batches(std::mem::take(&mut self.waiting).into_iter().peekable())
     }
@@ -104,6 +112,10 @@ impl Writes {
 
     /// The group has taken an entry for which somebody waits.
     pub fn await_outcome(&mut self, index: LogIndex, term: Term, waiters: Waiters) {
+        debug_assert!(
+            self.proposals.back().is_none_or(|last| (last.term, last.index) < (term, index)),
+            "proposals are ordered by term, then by index"
+        );
         self.proposals.push_back(Proposal { index, term, waiters });
     }
 
@@ -168,6 +180,16 @@ impl Writes {
         for write in self.waiting.drain(..) {
             let _ = write.reply.send(Err(error.clone()));
         }
+    }
+
+    /// Until when proposals are throttled.
+    pub fn slowed_until(&self) -> Option<Time> {
+        self.slowed_until
+    }
+
+    /// Throttles proposals until then, or not at all.
+    pub fn set_slowed_until(&mut self, until: Option<Time>) {
+        self.slowed_until = until;
     }
 
     pub fn is_splitting(&self) -> bool {
@@ -283,6 +305,7 @@ mod tests {
     use bytes::Bytes;
     use esker_engine::Cf;
     use esker_raft::Payload;
+    use esker_rpc::quota::Permit;
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
     use tokio::sync::oneshot;
@@ -291,14 +314,13 @@ mod tests {
     use super::*;
     use crate::command::{CompareAndSwap, Swap};
     use crate::message::{RequestContext, ResponseReceiver, WriteResult};
-    use crate::router::budget::Taken;
 
     const REGION: RegionId = RegionId(7);
 
     fn write(mutation: Mutation, term: Option<Term>, bytes: usize) -> WriteRequest {
         let context = RequestContext { term, ..RequestContext::default() };
         let reply = oneshot::channel().0.into();
-        let taken = Taken::nothing();
+        let taken = Permit::default();
         WriteRequest { region: REGION, context, mutations: vec![mutation], bytes, taken, reply }
     }
 
@@ -358,7 +380,7 @@ mod tests {
     /// Somebody waits for an entry of this index and term.
     fn propose(writes: &mut Writes, index: u64, term: u64) -> ResponseReceiver<WriteResult> {
         let (reply, answer) = oneshot::channel();
-        let (reply, taken) = (reply.into(), Taken::nothing());
+        let (reply, taken) = (reply.into(), Permit::default());
         let waiters = Waiters::Write(vec![Waiter { reply, tagged: None, taken }]);
         writes.await_outcome(LogIndex(index), Term(term), waiters);
         answer

@@ -5,7 +5,10 @@ use std::sync::{Arc, LazyLock};
 
 use metrics::{Counter, Gauge};
 
-static AT_REST: LazyLock<Gauge> = LazyLock::new(|| metrics::gauge!("esker_regions_at_rest"));
+/// The gauge under its name, and under the name that earlier releases gave it.
+static QUIESCENT: LazyLock<[Gauge; 2]> = LazyLock::new(|| {
+    [metrics::gauge!("esker_regions_quiescent"), metrics::gauge!("esker_regions_at_rest")]
+});
 static WOKEN: LazyLock<Counter> = LazyLock::new(|| metrics::counter!("esker_regions_woken_total"));
 
 /// The counts of one store.
@@ -34,7 +37,7 @@ pub struct Resting(Arc<QuiesceCounts>);
 impl Resting {
     pub fn begin(counts: &Arc<QuiesceCounts>) -> Resting {
         counts.resting.fetch_add(1, Relaxed);
-        AT_REST.increment(1.0);
+        QUIESCENT.iter().for_each(|gauge| gauge.increment(1.0));
         Resting(counts.clone())
     }
 }
@@ -43,7 +46,7 @@ impl Drop for Resting {
     fn drop(&mut self) {
         self.0.resting.fetch_sub(1, Relaxed);
         self.0.woken.fetch_add(1, Relaxed);
-        AT_REST.decrement(1.0);
+        QUIESCENT.iter().for_each(|gauge| gauge.decrement(1.0));
         WOKEN.increment(1);
     }
 }

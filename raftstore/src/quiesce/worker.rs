@@ -13,6 +13,28 @@ use crate::message::Notice;
 use crate::peer::Peer;
 use crate::worker::Worker;
 
+/// The store-liveness timers. Only the first worker sets them.
+#[derive(Default)]
+pub struct LivenessTimer {
+    /// When the next beat is due, which the first worker begins.
+    beat_at: Option<Time>,
+    /// When another store will have been silent for too long, if it says nothing until then.
+    silent_at: Option<Time>,
+}
+
+impl LivenessTimer {
+    /// When the next heartbeat is due; `None` before the first.
+    pub fn next_heartbeat(&self) -> Option<Time> {
+        self.beat_at
+    }
+
+    /// When the worker has something to do. The first heartbeat is due at once.
+    pub fn deadline(&self) -> Time {
+        let heartbeat = self.beat_at.unwrap_or_default();
+        self.silent_at.map_or(heartbeat, |silent| silent.min(heartbeat))
+    }
+}
+
 impl Worker {
     pub(crate) fn begins_beats(&self) -> bool {
         self.number == 0 && self.shared.config.quiesce_idle_regions
@@ -20,23 +42,23 @@ impl Worker {
 
     /// Begins a beat when it is time, and tells all workers of stores that fell silent or are back.
     pub(crate) fn beat(&mut self, now: Time) {
-        if !self.begins_beats() || now < self.beat_at.min(self.silent_at) {
+        if !self.begins_beats() || now < self.liveness_timer.deadline() {
             return;
         }
-        let beats = &self.shared.beats;
+        let beats = self.shared.quiescence.liveness();
         for store in beats.look(now) {
             for worker in &self.shared.notices {
                 let _ = worker.send(Notice::Changed(store));
             }
         }
         // When a store dies, its regions elect others as soon as that is safe, and not with the next beat.
-        self.silent_at = beats.next_look().unwrap_or(Time(u64::MAX));
-        if now < self.beat_at {
+        self.liveness_timer.silent_at = beats.next_look();
+        if self.liveness_timer.beat_at.is_some_and(|due| now < due) {
             return;
         }
-        self.beat_at = now + self.shared.config.heartbeat_interval;
+        self.liveness_timer.beat_at = Some(now + self.shared.config.heartbeat_interval);
         self.judge_stall(now);
-        if self.shared.beats.begin() {
+        if self.shared.quiescence.liveness().begin() {
             self.pass_beat(now);
         }
     }
@@ -44,14 +66,14 @@ impl Worker {
     pub(crate) fn pass_beat(&self, began: Time) {
         match self.shared.notices.get(self.number + 1) {
             Some(next) => drop(next.send(Notice::Beat(began))),
-            _ => self.shared.beats.finish(began),
+            _ => self.shared.quiescence.liveness().finish(began),
         }
     }
 
     /// Wakes the regions that rest with this store, unless they can still do so. Those that it only followed
     /// sleep on while it is away. Otherwise the loss of one store would wake all regions of the cluster.
     pub(crate) fn look_at_rest(&mut self, now: Time, store: StoreId) {
-        let beats = self.shared.beats.clone();
+        let beats = self.shared.quiescence.liveness().clone();
         let (mut followers, mut share) = (Vec::new(), 0.0);
         for (region, peer) in self.peers.iter_mut() {
             if !peer.rests() || peer.descriptor().peer_on(store).is_none() {
@@ -69,10 +91,11 @@ impl Worker {
             }
         }
         self.begin_campaigns(now, store, followers, share);
-        match beats.is_silent(now, store) {
+        if beats.is_silent(now, store) {
             // Then its replicas count as down. A report may come before, and must not be the last for long.
-            true => self.look_together(now + DOWN_AFTER, store, Peer::report_twice_by),
-            false => self.look_together(now + LOOK_AFTER_RETURN, store, Peer::look_by),
+            self.look_together(now + DOWN_AFTER, store, Peer::report_twice_by)
+        } else {
+            self.look_together(now + LOOK_AFTER_RETURN, store, Peer::look_by)
         }
     }
 
@@ -104,7 +127,7 @@ impl Worker {
             deadlines.push((*region, peer.next_deadline()));
         }
         for (region, deadline) in deadlines {
-            self.schedule(region, deadline);
+            self.deadlines.schedule(region, deadline);
         }
     }
 }

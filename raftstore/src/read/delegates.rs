@@ -105,13 +105,12 @@ impl ReadDelegates {
         self.shards.iter().map(|shard| shard.read().len()).sum()
     }
 
-    /// What each store leads, of the regions that have a replica here.
-    pub fn led(&self) -> HashMap<StoreId, Led> {
-        let mut led: HashMap<StoreId, Led> = HashMap::new();
+    /// What each store leads, of the regions that have a replica here. `None` has those without a leader.
+    pub fn led(&self) -> HashMap<Option<StoreId>, Led> {
+        let mut led: HashMap<Option<StoreId>, Led> = HashMap::new();
         for shard in &self.shards {
             for delegate in shard.read().values() {
-                let store = StoreId(delegate.leader.load(Ordering::Relaxed));
-                let led = led.entry(store).or_default();
+                let led = led.entry(delegate.leader()).or_default();
                 led.regions += 1;
                 led.leads = true;
             }

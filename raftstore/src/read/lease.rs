@@ -44,7 +44,7 @@ pub struct ReadDelegate {
     pub(super) rest: ArcSwapOption<LeaseAtRest>,
     peer: AtomicU64,
     /// The store that leads the region, or is about to, as far as its replica here knows; 0 for none.
-    pub(super) leader: AtomicU64,
+    leader: AtomicU64,
     /// Whether this replica leads.
     leads: AtomicBool,
     /// Bytes and keys that reads returned since they were last asked for, whoever leads.
@@ -179,6 +179,7 @@ impl ReadDelegate {
 
     /// Only the region's worker calls this, after withdrawing the lease of an earlier term.
     pub fn publish_lease(&self, term: Term, until: Time) {
+        assert!(self.last_lease_term() <= term, "the term of a lease must not fall");
         self.lease_term.store(term.0, Ordering::Release);
         self.lease_until.store(until.0, Ordering::Release);
     }
@@ -465,12 +466,11 @@ impl RegionIter {
     fn passed(&self) -> KeyRange {
         let Ok(true) = self.iter.valid() else { return self.range.detached() };
         let here = self.iter.key();
-        match self.is_reverse {
-            true => {
-                let rest = KeyRange::from(Bytes::copy_from_slice(here));
-                rest.intersection(&self.range).unwrap_or(rest).detached()
-            }
-            false => only(self.range.start()).spanning(&only(here)),
+        if self.is_reverse {
+            let rest = KeyRange::from(Bytes::copy_from_slice(here));
+            rest.intersection(&self.range).unwrap_or(rest).detached()
+        } else {
+            only(self.range.start()).spanning(&only(here))
         }
     }
 }

@@ -91,7 +91,8 @@ impl Reads {
 
     /// The group was asked to confirm these.
     pub fn await_confirmation(&mut self, number: u64, reads: Vec<ReadRequest>) {
-        self.places.get_or_insert_default().confirming.insert(number, reads);
+        let earlier = self.places.get_or_insert_default().confirming.insert(number, reads);
+        assert!(earlier.is_none(), "ReadIndex request {number} was made twice");
     }
 
     /// The reads of this number must see what is applied up to `index`.

@@ -228,7 +228,7 @@ impl Call for Write {
         reply: Reply<WriteResult>,
     ) -> Result<Input, RequestError> {
         let (context, bytes) = (self.context, self.bytes.clone()?);
-        let taken = store.writes.take(bytes).ok_or_else(|| store.is_busy())?;
+        let taken = store.writes.try_acquire(bytes).ok_or_else(|| store.is_busy())?;
         let mutations = self.kept.mutations().ok_or_else(|| store.is_busy())?;
         Ok(Input::Write(WriteRequest { region, context, mutations, bytes, taken, reply }))
     }

@@ -9,6 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use esker_rpc::backoff::Backoff;
+use esker_rpc::quota::{Permit, Quota};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -19,7 +21,6 @@ use crate::config::{
     MAX_HELD_REQUESTS, RETRY_TIMEOUT,
 };
 use crate::error::{Passing, RequestError};
-use crate::router::budget::{Budget, Taken};
 
 /// Room for requests that wait until the store is less busy, and for those that wait until a
 /// region has a leader.
@@ -33,14 +34,14 @@ pub struct HeldRoom {
 struct Room {
     places: Arc<Semaphore>,
     /// For the writes among them.
-    bytes: Arc<Budget>,
+    bytes: Arc<Quota>,
 }
 
 impl Default for HeldRoom {
     fn default() -> Self {
         let room = |requests, bytes| Room {
             places: Arc::new(Semaphore::new(requests)),
-            bytes: Budget::new(bytes),
+            bytes: Quota::new(bytes),
         };
         HeldRoom {
             busy: room(MAX_HELD_REQUESTS, MAX_BUSY_RETRY_BYTES),
@@ -73,7 +74,7 @@ pub struct Kept {
 struct Load {
     mutations: Vec<Mutation>,
     /// While it is refused: why, and its part of the bytes of that room.
-    waits: Option<(Passing, Taken)>,
+    waits: Option<(Passing, Permit)>,
 }
 
 impl Kept {
@@ -106,7 +107,7 @@ impl Kept {
             return;
         }
         let taken = passing.and_then(|passing| {
-            let taken = self.room.of(passing).bytes.take(self.bytes)?;
+            let taken = self.room.of(passing).bytes.try_acquire(self.bytes)?;
             Some((passing, taken))
         });
         match taken {
@@ -128,33 +129,32 @@ struct Place {
     since: Instant,
     passing: Passing,
     /// Between the next two attempts.
-    wait: Duration,
+    wait: Backoff,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Held {
     /// How long to wait before the next attempt; nothing when there should be none.
     pub fn next_wait(&mut self, room: &HeldRoom, error: &RequestError) -> Option<Duration> {
-        let (first, longest) = HOLD_RETRY;
         let passing = error.passing()?;
         if self.place.as_ref().is_none_or(|place| place.passing != passing) {
             let permit = Arc::clone(&room.of(passing).places).try_acquire_owned().ok()?;
             let (since, wait) = match &self.place {
                 // In the other room by now, and for no longer in all.
-                Some(place) => (place.since, place.wait),
+                Some(place) => (place.since, place.wait.clone()),
                 None => {
                     metrics::counter!("esker_requests_held_total").increment(1);
-                    (Instant::now(), first)
+                    (Instant::now(), HOLD_RETRY)
                 }
             };
             self.place = Some(Place { since, passing, wait, _permit: permit });
         }
         let place = self.place.as_mut()?;
-        let wait = place.wait;
+        let wait = place.wait.delay();
         if place.since.elapsed() + wait > RETRY_TIMEOUT {
             return None;
         }
-        place.wait = (wait * 2).min(longest);
+        place.wait.grow();
         Some(wait)
     }
 }

@@ -24,7 +24,7 @@ use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::installation::{Installation, bury, clear_range};
 use crate::state::{self, Applied, RegionState};
 use crate::store::journal::{Journal, Note};
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 use crate::worker::range_index::Ranges;
 use crate::worker::routing::Places;
 
@@ -93,7 +93,7 @@ impl Installer {
             places: shared.places.clone(),
             merges: shared.merges.clone(),
             jobs,
-            appliers: shared.apply_tasks.clone(),
+            appliers: shared.apply.senders().to_vec(),
             notices: shared.notices.clone(),
         }
     }

@@ -14,9 +14,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use esker_engine::{Cf, KvEngine, KvIter, KvSnapshot, SstBuilder, SstFile};
 use esker_model::{KeyRange, Region};
 use esker_raft::SnapshotMeta;
+use esker_rpc::quota::Permit;
 
 use crate::error::StoreError;
-use crate::router::budget::Taken;
 use crate::router::validation::PairCheck;
 use crate::snapshot::limiter::TransferState;
 use crate::state::bounds;
@@ -258,7 +258,7 @@ pub struct SnapshotReceiver {
     /// See [`FILE_BYTES`].
     file_bytes: u64,
     /// Its place among the snapshots that the store receives, given back when this is dropped.
-    _place: Taken,
+    _place: Permit,
 }
 
 impl SnapshotReceiver {
@@ -273,13 +273,13 @@ impl SnapshotReceiver {
             began: None,
             check: PairCheck::default(),
             file_bytes: FILE_BYTES,
-            _place: Taken::nothing(),
+            _place: Permit::default(),
         }
     }
 
     /// Holds this place until all is here, or nothing more comes.
     #[must_use]
-    pub(crate) fn holding(mut self, place: Taken) -> Self {
+    pub(crate) fn holding(mut self, place: Permit) -> Self {
         self._place = place;
         self
     }

@@ -10,11 +10,12 @@
 use std::time::Duration;
 
 use esker_raft::{LogIndex, PeerId, Time};
+use esker_rpc::backoff::Backoff;
 
 use crate::snapshot::limiter::{SnapshotProgress, Transfer};
 
 /// How long a follower waits after an attempt that came to nothing, at first and at most.
-const AGAIN_AFTER: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const AGAIN_AFTER: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// How often it is looked for a place where there was none.
 const PLACE_LOOK: Duration = Duration::from_millis(500);
@@ -25,8 +26,8 @@ pub struct Recipients(Vec<Recipient>);
 
 struct Recipient {
     peer: PeerId,
-    /// Attempts in a row that came to nothing.
-    failures: u32,
+    /// The pause after the next failed attempt.
+    backoff: Backoff,
     /// A snapshot was given up here, and what became of it is yet to be heard. It would be taken for the
     /// end of the next one, so that waits.
     is_ending: bool,
@@ -46,9 +47,7 @@ enum Stage {
 impl Recipient {
     /// The present attempt came to nothing.
     fn fail(&mut self, now: Time) {
-        let (first, most) = AGAIN_AFTER;
-        let pause = first.saturating_mul(1 << self.failures.min(16)).min(most);
-        self.failures += 1;
+        let pause = self.backoff.step_exact();
         self.give_up(now + pause);
     }
 
@@ -76,7 +75,7 @@ impl Recipients {
     pub fn want(&mut self, now: Time, peer: PeerId) {
         let Some(recipient) = self.find(peer) else {
             let stage = Stage::Waits { until: now, is_wanted: true };
-            self.0.push(Recipient { peer, failures: 0, is_ending: false, stage });
+            self.0.push(Recipient { peer, backoff: AGAIN_AFTER, is_ending: false, stage });
             return;
         };
         if !matches!(recipient.stage, Stage::Waits { .. }) {
@@ -207,7 +206,7 @@ impl Recipients {
     pub fn forget(&mut self) {
         self.0.retain_mut(|recipient| {
             recipient.give_up(Time(0));
-            recipient.failures = 0;
+            recipient.backoff.reset();
             recipient.is_ending
         });
         self.0.shrink_to_fit();
@@ -248,7 +247,7 @@ mod tests {
         }
         assert_eq!(pauses[0], Duration::ZERO);
         assert!(pauses[1] > Duration::ZERO && pauses.is_sorted(), "{pauses:?}");
-        assert_eq!(pauses.last(), Some(&AGAIN_AFTER.1));
+        assert_eq!(pauses.last(), Some(&Duration::from_secs(5)));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_model::KeyRange;
+use esker_raft::mix;
 use parking_lot::Mutex;
 
 use crate::config::{LARGE_REQUEST_BYTES, MAX_KEPT_REQUESTS};
@@ -125,7 +126,7 @@ impl RegionLoad {
         }
         kept.requests.push(keys());
         // Not after as many each time: clients have a rhythm, too.
-        let pause = kept.one_of / 2 + scattered(count) % kept.one_of;
+        let pause = kept.one_of / 2 + (mix::fibonacci(count) >> 32) % kept.one_of;
         self.keep_at.store(count + pause, Relaxed);
     }
 
@@ -163,12 +164,6 @@ impl RegionLoad {
 pub fn only(key: &[u8]) -> KeyRange {
     let next = [key, &[0]].concat();
     KeyRange::new(Bytes::copy_from_slice(key), Some(next.into())).expect("a key is below the next")
-}
-
-/// A number without a pattern, for each number.
-fn scattered(number: u64) -> u64 {
-    // 2⁶⁴ by the golden ratio. The upper half of the product depends on all of the number.
-    number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32
 }
 
 #[cfg(test)]

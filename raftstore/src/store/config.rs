@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use esker_model::{ClusterVersion, FeatureGate, QUIESCENT_REPORT_TTL_MS};
+use esker_rpc::backoff::Backoff;
 
 /// The Raft log of a region starts behind this index, in this term, on every
 /// first replica: what bootstrap and split create is "a snapshot at 5".
@@ -25,7 +26,7 @@ pub const WORKER_TURN: usize = 2 << 10;
 /// that an election on slow disks would be an error to them.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two such attempts, at first and at most.
-pub const HOLD_RETRY: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+pub const HOLD_RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(50));
 /// Requests that are held so at the same time because the store is busy; past it callers are told
 /// at once.
 pub const MAX_HELD_REQUESTS: usize = 4 << 10;
@@ -146,15 +147,15 @@ pub const SMALL_MESSAGE_BYTES: usize = 1 << 10;
 pub const DISK_WELL_BELOW: Duration = Duration::from_millis(50);
 /// How long they may not have done so until a store that gave way seeks to lead again, the first time
 /// and at most.
-pub const DISK_WELL_AFTER: (Duration, Duration) =
-    (Duration::from_secs(10), Duration::from_secs(600));
+pub const DISK_WELL_AFTER: Backoff =
+    Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 /// Over how long a disk is judged.
 pub const DISK_MEMORY: Duration = Duration::from_millis(2_500);
 /// How often a store that gave way writes its log for no other reason than to see how long it takes.
 pub const DISK_PROBE: Duration = Duration::from_secs(1);
 /// How long a store that gave way waits before it tries again to hand over regions that nobody took,
 /// at first and at most.
-pub const GIVE_WAY_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(32));
+pub const GIVE_WAY_AGAIN: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 /// Regions that one worker hands over at once. The next follow a little later.
 pub const MAX_HANDED_OVER: usize = 1_024;
 /// See [`MAX_HANDED_OVER`].

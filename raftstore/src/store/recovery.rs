@@ -26,7 +26,7 @@ use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::installation::{Installation, bury, clear_range};
 use crate::state::{self, Applied, RaftState, RegionState, decode_entry};
 use crate::store::journal::Note;
-use crate::worker::Shared;
+use crate::store::shared::Shared;
 
 /// Carries out again what the notes say and the key-value engine has lost. Afterwards all of it is
 /// durable there, and the journal is empty.
@@ -50,7 +50,7 @@ fn redo(shared: &Shared, notes: Vec<Note>, snapshots: &Path) -> Result<(), Store
         }
     }
     let (_, no_tasks) = unbounded();
-    let mut applier = Applier::new(shared, 0, no_tasks, shared.apply_backlogs[0].clone());
+    let mut applier = Applier::new(shared, 0, no_tasks, shared.apply.backlogs()[0].clone());
     let mut files = Vec::new();
     for (place, note) in notes.into_iter().enumerate() {
         match note {

@@ -213,7 +213,7 @@ impl RunningStore {
             "flush".into(),
             Box::new(move || run_flusher(flusher, &*clock, &flush_stopped, &watched)),
         )?;
-        let (notices, installs) = (shared.notices.clone(), shared.installs.clone());
+        let (notices, installs) = (shared.notices.clone(), shared.snapshots.installs().clone());
         let kv = shared.kv.clone();
         Ok(RunningStore { handle, notices, installs, threads, stopped, kv })
     }

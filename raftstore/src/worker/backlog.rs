@@ -6,13 +6,15 @@
 //! whether there is room before it hands over anything large. Where there is none, the region
 //! keeps what it has, and its worker is woken when there is room again.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use esker_rpc::quota::Quota;
 
 /// The bytes in one queue.
 #[derive(Debug)]
 pub struct Backlog {
-    bytes: AtomicUsize,
-    limit: usize,
+    quota: Arc<Quota>,
     /// So much of the limit is kept for what cannot be held back.
     reserve: usize,
     /// The workers that wait for room.
@@ -22,7 +24,7 @@ pub struct Backlog {
 impl Backlog {
     pub fn new(limit: usize, workers: usize) -> Backlog {
         let waiting = (0..workers).map(|_| AtomicBool::new(false)).collect();
-        Backlog { bytes: AtomicUsize::new(0), limit, reserve: 0, waiting }
+        Backlog { quota: Quota::new(limit), reserve: 0, waiting }
     }
 
     #[must_use]
@@ -31,17 +33,17 @@ impl Backlog {
     }
 
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::SeqCst)
+        self.quota.used()
     }
 
     /// Whether something may be added besides so many bytes that will be, without the reserve.
     pub fn has_room_beside(&self, more: usize) -> bool {
-        self.is_below(self.limit - self.reserve, more)
+        self.is_below(self.quota.limit() - self.reserve, more)
     }
 
     /// The same for what cannot be held back.
     pub fn has_reserve_beside(&self, more: usize) -> bool {
-        self.is_below(self.limit, more)
+        self.is_below(self.quota.limit(), more)
     }
 
     fn is_below(&self, limit: usize, more: usize) -> bool {
@@ -50,7 +52,7 @@ impl Backlog {
 
     /// Something was handed over.
     pub fn add(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes, Ordering::SeqCst);
+        self.quota.charge(bytes);
     }
 
     /// The worker wants to be woken when there is room. Returns whether there is room already.
@@ -66,8 +68,7 @@ impl Backlog {
 
     /// What was handed over is done. Calls `wake` for each worker that waited, if there is room.
     pub fn done(&self, bytes: usize, mut wake: impl FnMut(usize)) {
-        let before = self.bytes.fetch_sub(bytes, Ordering::SeqCst);
-        assert!(before >= bytes, "{bytes} bytes were done of {before} that were handed over");
+        self.quota.release(bytes);
         if !self.has_room_beside(0) {
             return;
         }

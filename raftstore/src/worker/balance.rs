@@ -7,15 +7,16 @@
 //!
 //! A region that is busier than all others together stays, and the others leave it.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use esker_model::RegionId;
-use esker_raft::Time;
+use esker_raft::{PeerId, Progress, ProgressState, Time};
 
 use super::Worker;
 use crate::error::RequestError;
 use crate::message::{Adopted, ApplyTask, Input, Notice};
-use crate::peer::Peer;
+use crate::peer::{Life, Peer};
 
 /// How often a worker compares what it has to do with the others.
 const BALANCE_EVERY: Duration = Duration::from_secs(1);
@@ -29,22 +30,94 @@ const MAX_MOVED: usize = 64;
 /// How soon placement hears again of a region that has moved: it may have missed a request to report.
 const REPORT_WITHIN: Duration = Duration::from_secs(1);
 
+/// The work that one peer causes its worker.
+#[derive(Default)]
+pub struct PeerLoad {
+    /// It goes to another worker when nothing is being applied, and begins nothing until then.
+    is_moving: bool,
+    /// Turns, requests and messages since the worker last looked, as of the last turn.
+    work: usize,
+    /// Requests and messages since then.
+    arrived: usize,
+}
+
+impl PeerLoad {
+    /// Whether the peer is about to move to another worker.
+    pub fn is_moving(&self) -> bool {
+        self.is_moving
+    }
+
+    fn set_moving(&mut self, is_moving: bool) {
+        self.is_moving = is_moving;
+    }
+
+    /// Counts a request or a message.
+    pub fn count_input(&mut self) {
+        self.arrived += 1;
+    }
+
+    /// The work since the last call.
+    fn take(&mut self) -> usize {
+        std::mem::take(&mut self.work)
+    }
+}
+
+/// A worker's part in the balance between workers.
+#[derive(Default)]
+pub struct Balancer {
+    /// Where regions have gone that were here, and have not come back.
+    moved: HashMap<RegionId, usize>,
+    /// Regions that go to another worker as soon as nothing of them is being applied, and which.
+    leaving: Vec<(RegionId, usize)>,
+    /// Regions that had something to do since the last look at the workers' loads, and the time of the
+    /// next.
+    worked: Vec<RegionId>,
+    balance_at: Time,
+}
+
+impl Balancer {
+    /// Counts a turn of the region whose peer has this `load`.
+    pub fn count_turn(&mut self, region: RegionId, load: &mut PeerLoad) {
+        if load.work == 0 {
+            self.worked.push(region);
+        }
+        load.work += 1 + std::mem::take(&mut load.arrived);
+    }
+}
+
+impl Peer {
+    /// Whether another worker may have this peer, when it is at rest.
+    pub fn may_leave(&self) -> bool {
+        let waits_for_snapshot =
+            |(_, progress): (PeerId, Progress)| progress.state == ProgressState::Snapshot;
+        self.is_initialized()
+            && self.life == Life::Serving
+            && !self.is_installing()
+            && !self.group.progress().any(waits_for_snapshot)
+    }
+
+    /// Whether nothing is under way whose order matters.
+    pub fn is_apply_idle(&self) -> bool {
+        !self.group.is_applying()
+    }
+}
+
 impl Worker {
     /// Hands regions to another worker, if that has had much less to do.
     pub(crate) fn balance(&mut self, now: Time) {
         self.see_off(now);
-        if now < self.balance_at {
+        if now < self.balancer.balance_at {
             return;
         }
-        self.balance_at = now + BALANCE_EVERY;
-        for (region, _) in std::mem::take(&mut self.leaving) {
+        self.balancer.balance_at = now + BALANCE_EVERY;
+        for (region, _) in std::mem::take(&mut self.balancer.leaving) {
             // It did not come to rest.
             self.keep(now, region);
         }
-        let mut loads: Vec<(usize, RegionId)> = Vec::with_capacity(self.worked.len());
-        for region in self.worked.drain(..) {
+        let mut loads: Vec<(usize, RegionId)> = Vec::with_capacity(self.balancer.worked.len());
+        for region in self.balancer.worked.drain(..) {
             if let Some(peer) = self.peers.get_mut(&region) {
-                loads.push((peer.take_load(), region));
+                loads.push((peer.load.take(), region));
             }
         }
         let own: usize = loads.iter().map(|(load, _)| load).sum();
@@ -60,29 +133,29 @@ impl Worker {
         loads.sort_unstable_by(|one, other| other.cmp(one));
         for (load, region) in loads {
             if load <= left
-                && self.leaving.len() < MAX_MOVED
+                && self.balancer.leaving.len() < MAX_MOVED
                 && let Some(peer) = self.peers.get_mut(&region)
                 && peer.may_leave()
             {
-                peer.leaves(true);
-                self.leaving.push((region, idlest));
+                peer.load.set_moving(true);
+                self.balancer.leaving.push((region, idlest));
                 left -= load;
             }
         }
-        if !self.leaving.is_empty() {
+        if !self.balancer.leaving.is_empty() {
             // The other worker has to count first what it has now.
-            self.balance_at = now + 2 * BALANCE_EVERY;
+            self.balancer.balance_at = now + 2 * BALANCE_EVERY;
         }
         self.see_off(now);
     }
 
     /// Hands over the regions that have come to rest.
     fn see_off(&mut self, now: Time) {
-        if self.leaving.is_empty() {
+        if self.balancer.leaving.is_empty() {
             return;
         }
         let mut gone = 0;
-        let mut leaving = std::mem::take(&mut self.leaving);
+        let mut leaving = std::mem::take(&mut self.balancer.leaving);
         leaving.retain(|&(region, worker)| {
             if self.peers.get(&region).is_some_and(Peer::may_leave) {
                 let went = self.hand_to(worker, region);
@@ -92,50 +165,51 @@ impl Worker {
             self.keep(now, region);
             false
         });
-        self.leaving = leaving;
+        self.balancer.leaving = leaving;
         metrics::counter!("esker_regions_moved_between_workers_total").increment(gone);
     }
 
     /// Lets a region go on here that was to leave, if it exists.
     fn keep(&mut self, now: Time, region: RegionId) {
         if let Some(peer) = self.peers.get_mut(&region) {
-            peer.leaves(false);
+            peer.load.set_moving(false);
             self.touched.insert(region);
             // So that there is a turn for it.
-            self.schedule(region, Some(now));
+            self.deadlines.schedule(region, Some(now));
         }
     }
 
     /// Returns whether the region could go.
     fn hand_to(&mut self, worker: usize, region: RegionId) -> bool {
-        let may_go = |peer: &Peer| peer.may_leave() && peer.is_at_rest();
+        let may_go = |peer: &Peer| peer.may_leave() && peer.is_apply_idle();
         if !self.peers.get(&region).is_some_and(may_go) {
             return false;
         }
         let Some(peer) = self.peers.remove(&region) else { return false };
-        self.schedule(region, None);
-        self.held.remove(&region);
+        self.deadlines.schedule(region, None);
+        self.backpressure.release(region);
         let shared = &self.shared;
         let applier = |worker| shared.places.applier_beside(worker, region);
         let (from, to) = (applier(self.number), applier(worker));
         if from != to {
             let (registration, generation) = (peer.registration(), peer.generation());
-            let _ = shared.apply_tasks[from].send(vec![ApplyTask::Leave { region, generation }]);
-            let _ = shared.apply_tasks[to].send(vec![registration]);
+            let _ =
+                shared.apply.senders()[from].send(vec![ApplyTask::Leave { region, generation }]);
+            let _ = shared.apply.senders()[to].send(vec![registration]);
         }
         let _ = shared.notices[worker].send(Notice::Adopt(Adopted(peer)));
-        self.moved.insert(region, worker);
+        self.balancer.moved.insert(region, worker);
         true
     }
 
     /// Takes over a region of another worker.
     pub(crate) fn adopt(&mut self, now: Time, mut peer: Box<Peer>) {
         let region = peer.id();
-        self.moved.remove(&region);
+        self.balancer.moved.remove(&region);
         self.shared.places.put(region, self.number);
-        peer.leaves(false);
+        peer.load.set_moving(false);
         // What it had to do elsewhere; its next turn here is its first.
-        peer.take_load();
+        peer.load.take();
         if self.retired {
             peer.retire(now);
         } else {
@@ -156,7 +230,7 @@ impl Worker {
 
     /// The worker that this one has given the region to, if it has not come back.
     pub(crate) fn elsewhere(&self, region: RegionId) -> Option<usize> {
-        self.moved.get(&region).copied()
+        self.balancer.moved.get(&region).copied()
     }
 
     /// Passes on what is for a region that another worker has by now.

@@ -2,13 +2,15 @@
 //! other stores, some of them for regions that are not here, not here yet, or not
 //! here any more.
 
+use crossbeam_channel::Receiver;
 use esker_model::limits::MAX_EPOCH_JUMP;
 use esker_model::{Epoch, Region, RegionId, may_follow};
 use esker_mutants::bug;
 use esker_raft::{CommitPoint, LogIndex, Message, MessageBody, PeerId, Time};
+use esker_rpc::repeat::Repeated;
 
 use super::Worker;
-use crate::config::MAX_EMPTY_PEERS;
+use crate::config::{MAX_EMPTY_PEERS, WORKER_TURN};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::{RequestError, StoreError};
 use crate::merge::is_later;
@@ -18,6 +20,54 @@ use crate::router::validation::{Arrived, Checked, ValidationError, complain};
 use crate::snapshot::ReceivedSnapshot;
 use crate::state::Applied;
 
+/// What comes to a worker.
+#[derive(Clone)]
+pub(crate) struct Queues {
+    /// Requests.
+    pub requests: Receiver<Input>,
+    /// Other stores' messages.
+    pub raft: Receiver<Input>,
+    /// From the store's own parts.
+    pub notices: Receiver<Notice>,
+}
+
+/// The receiving end of a worker.
+pub(super) struct Inbox {
+    queues: Queues,
+    /// Snapshots that other regions are in the way of: they may come again and again.
+    crowded: Repeated<Time>,
+    /// Room for what one turn takes, kept from turn to turn.
+    inputs: Vec<Input>,
+    taken_notices: Vec<Notice>,
+}
+
+impl Inbox {
+    pub fn new(queues: Queues) -> Self {
+        Inbox { queues, crowded: Repeated::new(), inputs: Vec::new(), taken_notices: Vec::new() }
+    }
+
+    pub fn queues(&self) -> &Queues {
+        &self.queues
+    }
+
+    /// Takes what one turn handles. The buffers come back through [`Inbox::recycle`].
+    pub fn take(&mut self) -> (Vec<Input>, Vec<Notice>) {
+        let mut inputs = std::mem::take(&mut self.inputs);
+        let mut notices = std::mem::take(&mut self.taken_notices);
+        // Each queue has a share of its own: a flood of one delays no other.
+        let Queues { requests, raft, notices: waiting } = &self.queues;
+        inputs.extend(raft.try_iter().take(WORKER_TURN));
+        inputs.extend(requests.try_iter().take(WORKER_TURN));
+        notices.extend(waiting.try_iter().take(WORKER_TURN));
+        (inputs, notices)
+    }
+
+    /// Keeps the drained buffers for the next turn.
+    pub fn recycle(&mut self, inputs: Vec<Input>, notices: Vec<Notice>) {
+        (self.inputs, self.taken_notices) = (inputs, notices);
+    }
+}
+
 impl Worker {
     pub(crate) fn on_input(&mut self, now: Time, input: Input) -> Result<(), StoreError> {
         let Some(input) = self.pass_on_input(input) else { return Ok(()) };
@@ -25,7 +75,7 @@ impl Worker {
             Input::Write(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
                     self.touched.insert(request.region);
-                    peer.on_write(now, request, &self.shared.space);
+                    peer.on_write(now, request, self.shared.health.space());
                 }
                 None => {
                     let _ = request.reply.send(Err(RequestError::RegionNotFound(request.region)));
@@ -34,7 +84,7 @@ impl Worker {
             Input::Read(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
                     self.touched.insert(request.region);
-                    peer.on_read(request, &self.shared.space);
+                    peer.on_read(request, self.shared.health.space());
                 }
                 None => {
                     let _ = request.reply.send(Err(RequestError::RegionNotFound(request.region)));
@@ -110,14 +160,15 @@ impl Worker {
                         return Ok(());
                     }
                     let bytes = consensus.appended_bytes();
-                    let has_room = self.shared.log_backlog.has_reserve_beside(self.appended);
+                    let has_room =
+                        self.shared.logs.backlog().has_reserve_beside(self.backpressure.appended());
                     if bytes > 0 && (!has_room || peer.is_behind_its_log()) {
                         // The leader sends it again when it hears that it is missing. Heartbeats
                         // come by themselves.
                         metrics::counter!("esker_raft_messages_dropped_total").increment(1);
                         return Ok(());
                     }
-                    self.appended += bytes;
+                    self.backpressure.count_appended(bytes);
                     peer.step(now, &address, *consensus)?;
                     self.touched.insert(region);
                 }
@@ -411,7 +462,7 @@ impl Worker {
         let claimed = self.shared.ranges.claim_for_snapshot(region, kept, &descriptor.range);
         bug!(AcceptOverlappingRange, claimed = Ok(()));
         if let Err(other) = claimed {
-            if let Some(times) = self.crowded.failed(now) {
+            if let Some(times) = self.inbox.crowded.failed(now) {
                 tracing::info!(
                     %region, %other, store = %self.shared.store, times,
                     "snapshot refused: its range is not free"

@@ -80,9 +80,7 @@ impl Worker {
 
     /// Begins to drive a peer. For regions found at the start of a store, too.
     pub(crate) fn add_peer(&mut self, now: Time, mut seed: PeerSeed) -> Result<(), StoreError> {
-        // Each worker has numbers of its own, which a region keeps when it moves.
-        self.next_generation += self.shared.notices.len() as u64;
-        seed.generation = self.next_generation;
+        seed.generation = self.peers.next_generation(self.shared.notices.len());
         let mut peer = Box::new(Peer::new(seed, &self.shared, now)?);
         if self.retired {
             peer.retire(now);
@@ -180,7 +178,7 @@ impl Worker {
         self.withdraw(region, last);
         let task = ApplyTask::Destroy { region, generation, peer: id, tombstone_conf_ver };
         self.out.apply.push((region, task));
-        self.schedule(region, None);
+        self.deadlines.schedule(region, None);
     }
 
     /// Nobody finds the region here any more. Who follows its leaders learns that this peer is none any more,

@@ -9,44 +9,59 @@ use esker_model::RegionId;
 
 use crate::peer::Peer;
 
-#[derive(Default)]
-pub(crate) struct Peers(HashMap<RegionId, Box<Peer>>);
+pub(crate) struct Peers {
+    peers: HashMap<RegionId, Box<Peer>>,
+    /// The generation that was given out last.
+    generation: u64,
+}
 
 impl Peers {
+    /// For the worker with this number.
+    pub fn new(worker: usize) -> Self {
+        Peers { peers: HashMap::new(), generation: worker as u64 }
+    }
+
+    /// A generation for a new peer. Each of the store's `workers` has numbers of its own, which a region
+    /// keeps when it moves.
+    pub fn next_generation(&mut self, workers: usize) -> u64 {
+        self.generation += workers as u64;
+        self.generation
+    }
+
     pub fn get(&self, region: &RegionId) -> Option<&Peer> {
-        self.0.get(region).map(|peer| &**peer)
+        self.peers.get(region).map(|peer| &**peer)
     }
 
     pub fn get_mut(&mut self, region: &RegionId) -> Option<&mut Peer> {
-        self.0.get_mut(region).map(|peer| &mut **peer)
+        self.peers.get_mut(region).map(|peer| &mut **peer)
     }
 
     pub fn contains_key(&self, region: &RegionId) -> bool {
-        self.0.contains_key(region)
+        self.peers.contains_key(region)
     }
 
     /// Returns the region's former peer.
     pub fn insert(&mut self, region: RegionId, peer: Box<Peer>) -> Option<Box<Peer>> {
-        self.0.insert(region, peer)
+        self.peers.insert(region, peer)
     }
 
     pub fn remove(&mut self, region: &RegionId) -> Option<Box<Peer>> {
-        self.0.remove(region)
+        self.peers.remove(region)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&RegionId, &Peer)> {
-        self.0.iter().map(|(region, peer)| (region, &**peer))
+        self.peers.iter().map(|(region, peer)| (region, &**peer))
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&RegionId, &mut Peer)> {
-        self.0.iter_mut().map(|(region, peer)| (region, &mut **peer))
+        self.peers.iter_mut().map(|(region, peer)| (region, &mut **peer))
     }
 
     pub fn values(&self) -> impl Iterator<Item = &Peer> {
-        self.0.values().map(|peer| &**peer)
+        self.peers.values().map(|peer| &**peer)
     }
 
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut Peer> {
-        self.0.values_mut().map(|peer| &mut **peer)
+        self.peers.values_mut().map(|peer| &mut **peer)
     }
 }

@@ -9,15 +9,13 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use esker_model::RegionId;
-use esker_raft::Time;
+use esker_raft::{Time, mix};
 use parking_lot::RwLock;
 
 /// Regions that come together often have ids with equal distances, and not the same remainder of
 /// this number. The result is spread over all of its 32 bits.
 pub fn mixed(region: RegionId) -> u32 {
-    const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
-    let once = region.0.wrapping_mul(ODD);
-    ((once ^ (once >> 32)).wrapping_mul(ODD) >> 32) as u32
+    (mix::scramble(region.0) >> 32) as u32
 }
 
 /// The places of a store's regions.

@@ -12,12 +12,13 @@ use esker_engine::KvEngine;
 use esker_model::{Epoch, Region, RegionId};
 use esker_raft::PeerId;
 
-use super::{Shared, Worker};
+use super::Worker;
 use crate::config::MAX_TOMBSTONES;
 use crate::error::StoreError;
 use crate::state::{
     Applied, RaftState, RegionState, collected, raft_state, region_state, region_states,
 };
+use crate::store::shared::Shared;
 
 /// What is left of a peer that was removed: as much of its record as messages ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]

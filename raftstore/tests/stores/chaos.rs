@@ -595,9 +595,10 @@ impl Chaos {
                     let store = peer.store.0;
                     let (local, remembers) =
                         (cluster.local(store, &key), remembered(cluster, store));
-                    let is_right = match peer.witness {
-                        true => local.is_none() && remembers.is_empty(),
-                        false => local == expected && remembers == known,
+                    let is_right = if peer.witness {
+                        local.is_none() && remembers.is_empty()
+                    } else {
+                        local == expected && remembers == known
                     };
                     settled(peer.role)
                         && cluster.region_on(store, region.id.0).as_ref() == Some(&region)

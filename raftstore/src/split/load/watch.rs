@@ -164,6 +164,8 @@ impl LoadWatch {
         }
         let (region, requests, percent) = (region.id, hot.requests, hot.percent);
         let Some(key) = divide(&load.end_keeping()) else {
+            metrics::counter!("esker_regions_load_splits_skipped_total").increment(1);
+            // The name that earlier releases gave it.
             metrics::counter!("esker_regions_undivided_total").increment(1);
             tracing::info!(
                 %region, requests, percent,

@@ -1,0 +1,257 @@
+//! What a leader does while the disk of its own store, or of others of its region, is full: see
+//! [`crate::health::disk_full`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_model::{Peer as PeerMeta, StoreId};
+use esker_mutants::bug;
+use esker_raft::quorum::{self, Tally};
+use esker_raft::{LogIndex, PeerId, Progress, Time};
+
+use super::leader_count::{LeaderCount, Leading};
+use crate::command::Mutation;
+use crate::error::RequestError;
+use crate::health::disk_full::Space;
+use crate::peer::{Life, Outputs, Peer};
+use crate::read::Led;
+
+/// Where a leader takes no data, a follower on a full disk gets what it lacks if that is no more than so
+/// many entries. They take little room, and the follower may then be made the leader.
+const FEW: u64 = 128;
+
+/// So does a follower of a region to which nobody writes any more: then the region can rest.
+const QUIET_AFTER: Duration = Duration::from_secs(10);
+
+/// A follower that lacks more is needed only when others have been away for this long. It would have to get
+/// all that it lacks first, which its disk has no room for, and they may be back sooner.
+const ABSENT_AFTER: Duration = Duration::from_secs(60);
+/// The same where it lacks little.
+const SILENT_AFTER: Duration = Duration::from_secs(1);
+
+/// Of a peer whose store has a slow disk: it campaigns one election timeout later than others.
+const SLOW_PRIORITY: i32 = -1;
+
+/// The leadership of one peer, and what it knows of its own and its followers' disks.
+#[derive(Default)]
+pub struct PeerHealth {
+    /// While the worker was told last that this peer leads.
+    leading: Option<Leading>,
+    /// The store to which this peer has handed its region over, until it is known who leads.
+    heir: Option<StoreId>,
+    /// What the followers had made durable that is not durable here, and since when: see
+    /// [`crate::health::slow_disk`]. Only a leader knows.
+    behind: Option<(LogIndex, Time)>,
+    /// The last index that was durable here at the last look.
+    was_durable: LogIndex,
+    /// Followers on full disks that get no entries from this leader.
+    spared: Box<[PeerId]>,
+    /// When a client's write was last taken here.
+    wrote_at: Time,
+}
+
+impl PeerHealth {
+    /// Whether the store counts this peer among its leaders.
+    pub fn is_counted_as_leader(&self) -> bool {
+        self.leading.is_some()
+    }
+
+    /// Adds this peer to the store's count of leaders, or takes it out.
+    pub fn count_as_leader(&mut self, leads: bool, count: &Arc<LeaderCount>) {
+        self.leading = leads.then(|| Leading::begin(count));
+    }
+
+    /// Takes the store of the region's leader, if there is one. Returns the store that the region counts for.
+    pub fn on_leader_changed(&mut self, leader: Option<StoreId>) -> Option<StoreId> {
+        if leader.is_some() {
+            self.heir = None;
+        }
+        // Until the region has a leader again, it counts for the transferee's store. The other workers
+        // transfer their leaders meanwhile, and would all choose the same store.
+        leader.or(self.heir)
+    }
+
+    /// The followers to which replication is paused.
+    pub fn paused_followers(&self) -> &[PeerId] {
+        &self.spared
+    }
+
+    /// A client's write was accepted.
+    pub fn on_write(&mut self, now: Time) {
+        self.wrote_at = now;
+    }
+}
+
+impl Peer {
+    /// Whether there is room for what the mutations add: on this store, and on enough others to commit
+    /// it without those that are full.
+    ///
+    /// # Errors
+    /// Which stores have none.
+    pub(crate) fn check_room(
+        &self,
+        now: Time,
+        space: &Space,
+        mutations: &[Mutation],
+    ) -> Result<(), RequestError> {
+        let full = self.on_full_disks(now, space);
+        let adds_data = !full.is_empty() && mutations.iter().any(Mutation::adds_data);
+        bug!(RefuseDeletesOnFullDisk, adds_data = !full.is_empty() && !mutations.is_empty());
+        bug!(AcceptDataOnFullDisk, adds_data = false);
+        if !adds_data {
+            return Ok(());
+        }
+        if self.takes_data(&full) {
+            return Ok(());
+        }
+        let stores = full.iter().map(|peer| peer.store).collect();
+        Err(RequestError::DiskFull { region: self.id, stores })
+    }
+
+    /// Sends no entries to followers on full disks, as far as the others decide without them.
+    pub(crate) fn spare_full_disks(&mut self, now: Time, space: &Space) {
+        let full = if self.is_leader() && space.is_any_other_full(now) {
+            self.on_full_disks(now, space)
+        } else {
+            Vec::new()
+        };
+        if full.is_empty() && self.health.spared.is_empty() {
+            return;
+        }
+        let (takes_data, commit) = (self.takes_data(&full), self.group.commit_index());
+        let takes_data = takes_data && now - self.health.wrote_at < QUIET_AFTER;
+        let lacks_much = |progress: &Progress| progress.match_index.0 + FEW < commit.0;
+        let mut followers: Vec<(LogIndex, PeerId)> = self
+            .group
+            .progress()
+            .filter(|(peer, _)| *peer != self.me.id && full.iter().any(|other| other.id == *peer))
+            .filter(|(_, progress)| takes_data || lacks_much(progress))
+            .map(|(peer, progress)| (progress.match_index, peer))
+            .collect();
+        // Where some of them are needed, it is those that lack least.
+        followers.sort_unstable();
+        let mut spared = Vec::new();
+        for (index, peer) in followers {
+            let silence = if index.0 + FEW < commit.0 { ABSENT_AFTER } else { SILENT_AFTER };
+            spared.push(peer);
+            if !self.decides_without(&spared, |progress| now - progress.last_ack < silence) {
+                spared.pop();
+            }
+        }
+        self.group.pause_replication(&spared);
+        if bug!(ReplicateToFullDisk) {
+            self.group.pause_replication(&[]);
+        }
+        self.health.spared = spared.into();
+    }
+
+    /// The region's peers whose stores have a full disk.
+    fn on_full_disks(&self, now: Time, space: &Space) -> Vec<PeerMeta> {
+        if !space.is_full() && !space.is_any_other_full(now) {
+            return Vec::new();
+        }
+        let is_full = |peer: &&PeerMeta| {
+            if peer.store == self.me.store {
+                space.is_full()
+            } else {
+                space.is_other_full(peer.store, now)
+            }
+        };
+        self.descriptor.peers.iter().filter(is_full).copied().collect()
+    }
+
+    /// Whether this leader takes data although the disks of these peers are full.
+    fn takes_data(&self, full: &[PeerMeta]) -> bool {
+        let full: Vec<PeerId> = full.iter().map(|peer| peer.id).collect();
+        !full.contains(&self.me.id)
+            && self.decides_without(&full, |progress| progress.recently_active)
+    }
+
+    /// Whether this leader and the followers that answer are a majority without these peers.
+    fn decides_without(&self, left_out: &[PeerId], answers: impl Fn(&Progress) -> bool) -> bool {
+        let answers = |peer: PeerId| {
+            let mut all = self.group.progress();
+            peer == self.me.id || all.any(|(other, progress)| other == peer && answers(&progress))
+        };
+        let takes_part = |peer: PeerId| Some(answers(peer) && !left_out.contains(&peer));
+        quorum::tally(self.group.configuration(), takes_part) == Tally::Won
+    }
+
+    /// Compares the disk of this leader with those of its followers.
+    pub(crate) fn watch_disk(&mut self, now: Time, out: &mut Outputs) {
+        if !self.is_leader() {
+            self.health.behind = None;
+            return;
+        }
+        let (commit, durable) = (self.group.commit_index(), self.group.persisted_index());
+        let was_durable = std::mem::replace(&mut self.health.was_durable, durable);
+        if let Some((index, since)) = self.health.behind {
+            if durable < index {
+                out.disk.waits_for(now - since);
+                return;
+            }
+            out.disk.was_behind(now - since);
+            self.health.behind = None;
+        } else if durable > was_durable {
+            // It was here no later than on the others.
+            out.disk.was_behind(Duration::ZERO);
+        }
+        if commit > durable {
+            self.health.behind = Some((commit, now));
+        }
+    }
+
+    /// Whether this peer does not lead, or hands its leadership over already.
+    pub fn is_handing_over(&self) -> bool {
+        !self.is_leader() || self.group.transfer_target().is_some()
+    }
+
+    /// From now on this peer campaigns after the others, or no more than they.
+    pub fn yield_elections(&mut self, yields: bool) {
+        if self.life == Life::Serving {
+            self.group.set_priority(if yields { SLOW_PRIORITY } else { 0 });
+        }
+    }
+
+    /// Gives way to the peers of other stores: see [`crate::health::slow_disk`]. `led` is how many regions each
+    /// store leads. Returns whether this peer leads, and hands over.
+    pub fn give_way(&mut self, now: Time, led: &mut HashMap<Option<StoreId>, Led>) -> bool {
+        self.yield_elections(true);
+        // A leader at rest may not know yet which followers are gone.
+        self.group.advance_clock(now);
+        if self.life != Life::Serving || !self.is_leader() {
+            return false;
+        }
+        let successor = self.successor(led);
+        // Where there is nobody to hand over to, a slow leader is better than none.
+        let Ok(successor) = self.group.transfer_leader(now, successor) else { return false };
+        let store = self.meta_of(successor).map(|peer| peer.store);
+        if store.is_some() {
+            led.entry(store).or_default().regions += 1;
+        }
+        self.health.heir = store;
+        self.delegate.set_leader(store);
+        true
+    }
+
+    /// Of the peers that have all that is committed, the one whose store leads least. Otherwise
+    /// placement would soon move some of the regions again. A store that leads nothing comes last: it
+    /// may have given way itself.
+    fn successor(&self, led: &HashMap<Option<StoreId>, Led>) -> Option<PeerId> {
+        let (members, commit) = (self.group.configuration(), self.group.commit_index());
+        let followers = self.group.progress().filter(|(peer, progress)| {
+            *peer != self.me.id
+                && members.voters.contains(peer)
+                && !members.is_witness(*peer)
+                && progress.recently_active
+                && progress.match_index >= commit
+        });
+        let stores = followers.filter_map(|(peer, _)| Some((peer, self.meta_of(peer)?.store)));
+        let least = stores.min_by_key(|(_, store)| {
+            let led = led.get(&Some(*store)).copied().unwrap_or_default();
+            (!led.leads, led.regions)
+        });
+        least.map(|(peer, _)| peer)
+    }
+}

@@ -1,0 +1,75 @@
+//! A peer's side of quiescence: entering it, staying in it, and waking.
+//!
+//! The Raft group decides when it quiesces. The peer follows that after each turn, and withholds the
+//! ticks that would wake a leader for nothing.
+
+use std::sync::Arc;
+
+use esker_model::{Peer as PeerMeta, StoreId};
+use esker_raft::{PeerId, Time};
+
+use super::count::{QuiesceCounts, Resting};
+use super::liveness::Beats;
+use crate::peer::Peer;
+
+impl Peer {
+    /// Records at the end of a turn that the group has quiesced, or has woken.
+    pub(crate) fn track_quiescence(&mut self, now: Time, counts: &Arc<QuiesceCounts>) {
+        let rests = self.group.is_quiescent();
+        if rests != self.resting.is_some() {
+            self.resting = rests.then(|| Resting::begin(counts));
+            self.reads.shrink();
+            if rests {
+                self.reports.comes_to_rest(now);
+            }
+        }
+    }
+
+    /// Whether this peer sends nothing and expects nothing.
+    pub fn rests(&self) -> bool {
+        self.group.is_quiescent()
+    }
+
+    /// Whether this peer asks seldom whether it is still a member. Learners do not campaign when they are
+    /// awake, either. They are few, and removed more often than others.
+    pub(crate) fn is_patient(&self) -> bool {
+        self.group.is_quiescent() && !self.is_learner()
+    }
+
+    /// The same for a peer that has something to do anyway. A leader that has no reason to wake rests on.
+    pub fn look_after(&mut self, now: Time, beats: &Beats) {
+        if self.sleeps(now, beats) { self.group.advance_clock(now) } else { self.tick(now) }
+    }
+
+    /// Whether this leader rests, a majority answers, and whoever it has left out is on a store that does
+    /// not. Then there is nobody to wake for.
+    pub fn sleeps(&self, now: Time, beats: &Beats) -> bool {
+        let Some(rest) = self.group.quiescent_lease() else { return false };
+        let is_away =
+            |peer: PeerId| self.meta_of(peer).is_some_and(|peer| beats.is_silent(now, peer.store));
+        rest.lease_until() > now
+            && self.group.followers_without_support(now).into_iter().all(is_away)
+    }
+
+    /// Whether this peer, which does not lead, may be bound to a leader on that store.
+    pub fn may_be_bound_to(&self, store: StoreId) -> bool {
+        self.leader().is_none_or(|leader| leader.store == store)
+    }
+
+    /// Has a follower that rests look whether it is still bound to its leader. Returns whether this is one.
+    pub fn look_at_bond(&mut self, now: Time) -> bool {
+        let is_bound = self.rests() && !self.is_leader() && !self.is_destroying();
+        if is_bound {
+            self.tick(now);
+        }
+        is_bound
+    }
+
+    /// How many of the region's replicas would campaign at once if that store were lost. At least one.
+    pub fn rivals_without(&self, store: StoreId) -> usize {
+        let members = self.group.configuration();
+        let may_lead =
+            |peer: &&PeerMeta| peer.store != store && !peer.witness && members.is_voter(peer.id);
+        self.descriptor.peers.iter().filter(may_lead).count().max(1)
+    }
+}

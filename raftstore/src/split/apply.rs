@@ -1,0 +1,113 @@
+//! The application of a split entry.
+//!
+//! In: a committed [`Split`]. Out: the descriptors of the parent and its children, in one write with
+//! the applied index, and an [`Effect::Split`] from which the worker creates the new peers. No data
+//! moves. Every replica accepts or refuses a split alike.
+
+use esker_model::{Epoch, Peer, Region};
+use esker_mutants::bug;
+
+use crate::apply::{Applier, Progress};
+use crate::command::Split;
+use crate::error::{RequestError, StoreError};
+use crate::message::{AdminResult, AppliedNotice, Effect, Waiters};
+use crate::router::validation::split_fits;
+use crate::state::{self, Applied, RegionState};
+
+impl Applier {
+    /// Applies a split that was proposed at `epoch`.
+    pub(crate) fn apply_split(
+        &mut self,
+        progress: &mut Progress,
+        at: Applied,
+        epoch: Epoch,
+        split: &Split,
+        waiters: Option<Waiters>,
+        notice: &mut AppliedNotice,
+    ) -> Result<(), StoreError> {
+        if epoch != progress.region.epoch {
+            notice.effects.push(Effect::SplitRefused { index: at.index });
+            let error = RequestError::epoch_not_match(&progress.region);
+            self.answer_admin(waiters, Err(error));
+            return Ok(());
+        }
+        // Was checked when it was proposed. Should that ever fail, every replica
+        // refuses alike what would leave regions that overlap or have no peer.
+        if !split_fits(&progress.region, split) {
+            notice.effects.push(Effect::SplitRefused { index: at.index });
+            let reason = "its keys or its new ids do not fit the region".into();
+            self.answer_admin(
+                waiters,
+                Err(RequestError::Split { region: progress.region.id, reason }),
+            );
+            return Ok(());
+        }
+
+        let (parent, children) = split_descriptors(&progress.region, split);
+        let mut regions = children.clone();
+        regions.push(parent.clone());
+        regions.sort_by(|a, b| a.range.start().cmp(b.range.start()));
+        let (mut here, mut left) = (Vec::new(), Vec::new());
+        for child in children {
+            let place = if self.has_place_for(&child)? { &mut here } else { &mut left };
+            place.push(child);
+        }
+        let id = parent.id;
+        state::put_region(&mut self.batch, id, &RegionState::Normal(parent.clone()));
+        for child in &here {
+            let child_id = child.id;
+            state::put_region(&mut self.batch, child_id, &RegionState::Normal(child.clone()));
+            state::put_applied(&mut self.batch, child_id, Applied::INITIAL);
+        }
+        self.note_at(progress, at)?;
+        progress.region = parent.clone();
+        self.answer_admin(waiters, Ok(AdminResult { regions }));
+        notice.effects.push(Effect::Split { index: at.index, parent, children: here, left });
+        Ok(())
+    }
+
+    /// Whether a region that a split creates gets its peer on this store. A store that got the
+    /// parent by a snapshot from before the split may have had the child already: made by a
+    /// message, filled by its leader, and removed or followed by a later peer.
+    fn has_place_for(&self, child: &Region) -> Result<bool, StoreError> {
+        let Some(me) = child.peer_on(self.store) else { return Ok(false) };
+        self.ranges.fill(child.id, me.id, || {
+            let has_left = match state::region_state(&self.kv, child.id)? {
+                Some(RegionState::Tombstone { peer, .. }) => peer >= me.id,
+                Some(RegionState::Normal(_)) => false,
+                None => state::collected(&self.kv)? >= me.id,
+            };
+            // The vote of a later peer that has no data, and was emptied by a restart.
+            let promised = state::raft_state(&self.log, child.id)?;
+            Ok(has_left || promised.is_some_and(|later| later.peer > me.id))
+        })
+    }
+}
+
+/// The parent and its new neighbours, in key order. The keys were checked when the split was
+/// proposed, against the epoch that was just compared.
+fn split_descriptors(region: &Region, split: &Split) -> (Region, Vec<Region>) {
+    let mut epoch = region.epoch;
+    epoch.version += split.keys.len() as u64;
+    let mut parts = region.range.split_at(&split.keys).expect("the keys lie inside the region");
+    let own = if split.right_derive { parts.len() - 1 } else { 0 };
+    let range = parts.remove(own);
+    bug!(KeepParentRangeOnSplit, range = region.range.clone());
+    let parent = Region { range, epoch, ..region.clone() };
+    let children = parts
+        .into_iter()
+        .zip(&split.regions)
+        .map(|(range, new)| Region {
+            id: new.id,
+            range,
+            epoch,
+            peers: region
+                .peers
+                .iter()
+                .zip(&new.peers)
+                .map(|(peer, id)| Peer { id: *id, ..*peer })
+                .collect(),
+        })
+        .collect();
+    (parent, children)
+}

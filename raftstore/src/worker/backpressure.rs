@@ -1,0 +1,105 @@
+//! Backpressure within a worker: the regions that hold work back because a backlog is full.
+//!
+//! Such a region gets a turn when the backlog has capacity again. The first that was blocked goes
+//! first, so that none starves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use esker_model::RegionId;
+
+use super::Worker;
+use super::backlog::Backlog;
+
+/// What a region holds back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Held {
+    /// Writes, for which the log writer has no room.
+    pub for_log: bool,
+    /// Committed entries, for which the apply worker has no room.
+    pub for_apply: bool,
+}
+
+#[derive(Default)]
+pub struct Backpressure {
+    /// Regions that keep something until there is room for it.
+    held: BTreeMap<RegionId, Held>,
+    /// The region that comes first when there is room: the first that found none for its writes.
+    begin_with: Option<RegionId>,
+    /// Bytes of other stores' entries that were taken in this turn.
+    appended: usize,
+}
+
+impl Backpressure {
+    /// Begins to collect the `touched` regions. Returns the id from which they take their turns.
+    pub fn begin_round(&mut self, touched: &BTreeSet<RegionId>) -> RegionId {
+        let Some(first) = self.begin_with else { return RegionId(u64::MIN) };
+        // A turn without capacity does not touch the region, and does not cost it its priority.
+        if touched.contains(&first) || !self.held.contains_key(&first) {
+            self.begin_with = None;
+        }
+        first
+    }
+
+    /// Records what a region holds back after its turn.
+    pub fn record(&mut self, region: RegionId, held: Held) {
+        if held == Held::default() {
+            self.release(region);
+            return;
+        }
+        self.held.insert(region, held);
+        if held.for_log {
+            self.begin_with.get_or_insert(region);
+        }
+    }
+
+    /// The region holds nothing back on this worker.
+    pub fn release(&mut self, region: RegionId) {
+        self.held.remove(&region);
+    }
+
+    /// Bytes of other stores' entries that this turn has accepted.
+    pub fn appended(&self) -> usize {
+        self.appended
+    }
+
+    pub fn count_appended(&mut self, bytes: usize) {
+        self.appended += bytes;
+    }
+
+    /// The turn's appends go to the log writer, whose backlog counts them from now on.
+    pub fn end_turn(&mut self) {
+        self.appended = 0;
+    }
+}
+
+impl Worker {
+    /// Lets regions go on that had to keep something for which there is room now.
+    pub(crate) fn take_up_held(&mut self) {
+        for (&region, held) in &self.backpressure.held {
+            let has_room = |backlog: &Backlog| backlog.has_room_beside(0);
+            if held.for_log && has_room(self.shared.logs.backlog())
+                || held.for_apply && has_room(self.shared.apply_backlog(self.number, region))
+            {
+                self.touched.insert(region);
+            }
+        }
+    }
+
+    /// Asks to be woken when there is room for what is held. Returns whether there is already.
+    pub(crate) fn wait_for_room(&mut self) -> bool {
+        // A region that is gone holds nothing.
+        self.backpressure.held.retain(|region, _| self.peers.contains_key(region));
+        let mut has_room = false;
+        if self.backpressure.held.values().any(|held| held.for_log) {
+            has_room |= self.shared.logs.backlog().wait(self.number);
+        }
+        for (number, backlog) in self.shared.apply.backlogs().iter().enumerate() {
+            let applier = |region| self.shared.places.applier_beside(self.number, region);
+            let mut held = self.backpressure.held.iter().filter(|(_, held)| held.for_apply);
+            if held.any(|(region, _)| applier(*region) == number) {
+                has_room |= backlog.wait(self.number);
+            }
+        }
+        has_room
+    }
+}
