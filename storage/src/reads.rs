@@ -241,7 +241,7 @@ type Outcome<A> = Result<Option<A>, StorageError>;
 impl Storage {
     /// A reservation for one response that leaves by this connection.
     pub(crate) fn reserve_response(&self, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
-        self.shared.reads.quota.claim(connection)
+        self.shared.reads.quota.reserve(connection)
     }
 
     /// Carries out a read of one view of a region, and returns its response with its memory permit.

@@ -119,7 +119,7 @@ impl ResponseQuota {
 
     /// Begins an answer that goes out by this connection. An answer without a connection stays in
     /// this process, with whoever asked, and takes no room.
-    pub fn claim(self: &Arc<Self>, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
+    pub fn reserve(self: &Arc<Self>, connection: Option<Arc<ConnectionQuota>>) -> Reservation {
         Reservation { store: Arc::clone(self), connection, taken: None, waits_until: None }
     }
 }
@@ -329,7 +329,7 @@ mod tests {
     fn fill(store: &Arc<ResponseQuota>, bytes: usize) -> Vec<ResponsePermit> {
         let connection = connection();
         let make = || {
-            let mut claim = store.claim(connection.clone());
+            let mut claim = store.reserve(connection.clone());
             claim.try_reserve(bytes).then(|| claim.finish(bytes))
         };
         std::iter::from_fn(make).collect()
@@ -345,7 +345,7 @@ mod tests {
         let most = CONNECTION_SHARE_BYTES / (1 << 20);
         let unread: Vec<_> = (0..3).map(|_| fill(&store, 1 << 20)).collect();
         assert_eq!(unread.iter().map(Vec::len).collect::<Vec<_>>(), [most; 3], "a share for each");
-        let mut other = store.claim(connection());
+        let mut other = store.reserve(connection());
         assert!(other.try_reserve(100 << 10), "it is short");
         assert!(!other.try_reserve(SHORT_RESPONSE_BYTES + 1));
         drop(unread);
@@ -370,14 +370,17 @@ mod tests {
     fn an_answer_above_the_share_of_its_connection_is_the_only_large_one_there() {
         let (store, one) =
             (ResponseQuota::new(DEFAULT_RESPONSE_QUOTA_BYTES, PATIENCE), connection());
-        let mut claim = store.claim(one.clone());
+        let mut claim = store.reserve(one.clone());
         let largest = claim.max_bytes();
         assert_eq!(largest, 168 << 20);
         assert!(claim.try_reserve(largest) && !claim.try_reserve(largest + 1));
         let _unread = claim.finish(largest);
-        assert!(store.claim(one.clone()).try_reserve(SHORT_RESPONSE_BYTES));
-        assert!(!store.claim(one).try_reserve(SHORT_RESPONSE_BYTES + 1));
-        assert!(store.claim(connection()).try_reserve(24 << 20), "others still read large values");
+        assert!(store.reserve(one.clone()).try_reserve(SHORT_RESPONSE_BYTES));
+        assert!(!store.reserve(one).try_reserve(SHORT_RESPONSE_BYTES + 1));
+        assert!(
+            store.reserve(connection()).try_reserve(24 << 20),
+            "others still read large values"
+        );
     }
 
     #[test]
@@ -385,7 +388,7 @@ mod tests {
         let store = ResponseQuota::new(DEFAULT_RESPONSE_QUOTA_BYTES, PATIENCE);
         let connection = connection();
         for bytes in [1, SHORT_RESPONSE_BYTES, 5 << 20, LARGE, 3 * LARGE] {
-            let mut claim = store.claim(connection.clone());
+            let mut claim = store.reserve(connection.clone());
             for so_far in (0..=bytes).step_by(1 << 10).chain([bytes]) {
                 assert!(claim.try_reserve(so_far));
             }
@@ -394,20 +397,20 @@ mod tests {
             drop(room);
             assert_eq!(free(&store), DEFAULT_RESPONSE_QUOTA_BYTES);
         }
-        assert!(store.claim(connection).finish(0).is_none());
+        assert!(store.reserve(connection).finish(0).is_none());
     }
 
     #[tokio::test(start_paused = true)]
     async fn who_waits_holds_nothing_and_is_refused_in_time() {
         let store = ResponseQuota::new(MIN_RESPONSE_QUOTA_BYTES, PATIENCE);
-        let (mut one, mut other) = (store.claim(connection()), store.claim(connection()));
+        let (mut one, mut other) = (store.reserve(connection()), store.reserve(connection()));
         assert!(one.try_reserve(LARGE / 2) && !other.try_reserve(LARGE));
         let began = Instant::now();
         assert_eq!(other.wait_for(LARGE, LARGE).await, Err(QuotaExhausted));
         assert_eq!(began.elapsed(), PATIENCE);
         assert_eq!(other.wait_for(LARGE, LARGE).await, Err(QuotaExhausted), "no second patience");
         assert_eq!(began.elapsed(), PATIENCE);
-        let mut next = store.claim(connection());
+        let mut next = store.reserve(connection());
         let (waited, ()) = tokio::join!(next.wait_for(LARGE, LARGE), async { drop(one) });
         assert_eq!(waited, Ok(()));
     }
