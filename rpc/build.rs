@@ -20,8 +20,8 @@ const SCHEMAS: [&str; 15] = [
     "proto/upgradepb.proto",
 ];
 
-/// Fields of answers that are large and rarely there, such as the errors of keys with the locks in
-/// them. Every answer of every procedure would be as large.
+/// Fields of responses that are large and rarely there, such as the errors of keys with the locks in
+/// them. Every response of every procedure would be as large.
 const RARE: [&str; 22] = [
     "exec_details",
     "exec_details_v2",
@@ -72,7 +72,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     build
         // Keys and values are slices of the message that they came in, not copies.
         .bytes(".")
-        // A method that a service does not implement answers UNIMPLEMENTED.
+        // A method that a service does not implement returns UNIMPLEMENTED.
         .generate_default_stubs(true)
         .include_file("schemas.rs")
         .compile_fds(schemas)?;

@@ -128,7 +128,7 @@ impl KeyRange {
         KeyRange::between(self.start().min(other.start()).clone(), end)
     }
 
-    /// The parts into which `keys` cut the range, in key order: one more than there are keys.
+    /// The parts into which `keys` split the range, in key order: one more than there are keys.
     /// `None` where a key does not lie inside the range, or the keys are not in ascending order.
     pub fn split_at(&self, keys: &[Bytes]) -> Option<Vec<KeyRange>> {
         let mut parts = Vec::with_capacity(keys.len() + 1);

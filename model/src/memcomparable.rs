@@ -44,7 +44,7 @@ pub fn decode(stored: &[u8]) -> Option<Vec<u8>> {
     decode_into(stored, &mut key).then_some(key)
 }
 
-/// The same in the place of what `key` holds. Returns whether `stored` is such a form.
+/// Decodes into `key`, replacing its content. Returns whether `stored` is such a form.
 pub fn decode_into(stored: &[u8], key: &mut Vec<u8>) -> bool {
     key.clear();
     if length(stored) != Some(stored.len()) {
@@ -69,13 +69,13 @@ pub fn ceiling(bound: &[u8]) -> Bytes {
 /// The least key whose memcomparable form is not below `bound`.
 pub fn first_key_from(bound: &[u8]) -> Bytes {
     let mut key = Vec::with_capacity(bound.len());
-    let mut rest = bound;
-    while let Some((group, [0xff, more @ ..])) = rest.split_at_checked(GROUP) {
+    let mut remaining = bound;
+    while let Some((group, [0xff, more @ ..])) = remaining.split_at_checked(GROUP) {
         key.extend_from_slice(group);
-        rest = more;
+        remaining = more;
     }
     // Zeros at the end of the last group may be padding, or bytes of the key.
-    let group = &rest[..rest.len().min(GROUP)];
+    let group = &remaining[..remaining.len().min(GROUP)];
     key.extend_from_slice(
         &group[..group.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)],
     );

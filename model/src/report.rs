@@ -19,11 +19,11 @@ pub const RESTING_CLAIM_MS: u64 = QUIESCENT_REPORT_TTL_MS;
 pub struct Traffic {
     /// Bytes of the keys and values that were written.
     pub bytes_written: u64,
-    /// Bytes that were read to answer clients.
+    /// Bytes that were read to serve clients.
     pub bytes_read: u64,
     /// Keys that were written.
     pub keys_written: u64,
-    /// Keys that were read to answer clients.
+    /// Keys that were read to serve clients.
     pub keys_read: u64,
     /// Requests a second, on average over about the last ten seconds. A key that is read or written is
     /// one, and so is a scan. Each counts for more where it is large. `None` where that is not known,

@@ -1,5 +1,8 @@
-//! Admission control: the memory quotas of requests and responses, and the two kinds of byte quota
-//! from which all of Esker's are built.
+//! Admission control: the memory quotas of [`requests`] and [`responses`], and the two kinds of byte
+//! [`quota`] that they and the layers above are built from.
+//!
+//! The sizes of messages flow in, and permits flow out. No number of clients can make a store hold more
+//! than its quotas in large requests or unread responses, and every wait for a permit ends.
 
 pub mod quota;
 pub mod requests;

@@ -73,7 +73,7 @@ pub enum Route {
 }
 
 impl Route {
-    /// Whether a request's route can be anything but [`Route::Stored`]. It takes no look at the region.
+    /// Whether a request's route can be anything but [`Route::Stored`]. It does not read the region.
     pub fn may_be_rounded(context: &Context) -> bool {
         context.peer.is_some_and(|peer| peer.role() != metapb::PeerRole::Voter || peer.is_witness)
     }
@@ -113,7 +113,7 @@ impl Route {
 }
 
 /// Leaves only boundaries that decode in a store's reply to a client that decodes them.
-pub fn round_reply(reply: &mut Reply, habit: ScanQuirk) {
+pub fn round_reply(reply: &mut Reply, quirk: ScanQuirk) {
     if let Reply::SplitRegion(response) = reply {
         let stored = std::mem::take(&mut response.regions);
         for region in stored.into_iter().filter_map(|one| Region::try_from(one).ok()) {
@@ -132,7 +132,7 @@ pub fn round_reply(reply: &mut Reply, habit: ScanQuirk) {
             stored.is_ok_and(|stored| matches!(rounded(&stored, None), Some(Cow::Borrowed(_))))
         });
         // After a mismatch without regions, `tikv-client` uses up its retries without a pause.
-        if had_regions && mismatch.current_regions.is_empty() && habit != ScanQuirk::Walks {
+        if had_regions && mismatch.current_regions.is_empty() && quirk != ScanQuirk::Walks {
             error.epoch_not_match = None;
             error.region_not_found = Some(errorpb::RegionNotFound::default());
         }

@@ -10,7 +10,7 @@ use tonic::codegen::http::uri::Authority;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{Service, service_fn};
 
-use crate::server::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 
 /// How long a connection attempt may take.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -19,7 +19,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// that is sent on a dead connection is lost until its death is noticed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long the answer to the ping may take before the connection counts as broken.
+/// How long the response to the ping may take before the connection counts as broken.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a text is not the address of a server, in one line.
@@ -33,7 +33,7 @@ pub struct AddressError {
 }
 
 /// The endpoint at `host:port`, with or without `http://` before it. A dead connection to it is
-/// noticed within seconds, and calls that wait for an answer on that connection fail.
+/// noticed within seconds, and calls that wait for a response on that connection fail.
 ///
 /// # Errors
 /// When the text is no address.

@@ -374,7 +374,7 @@ impl From<&SchedulingCommand> for pdpb::RegionHeartbeatResponse {
                 let (policy, keys) = (pdpb::CheckPolicy::Approximate.into(), Vec::new());
                 message.split_region = Some(pdpb::SplitRegion { policy, keys });
             }
-            // Without keys the store looks where the region's requests divide. An earlier release refuses that.
+            // Without keys the store splits the region by load. An earlier release refuses that.
             Action::Divide => {
                 let (policy, keys) = (pdpb::CheckPolicy::Usekey.into(), Vec::new());
                 message.split_region = Some(pdpb::SplitRegion { policy, keys });
@@ -388,10 +388,10 @@ impl From<&SchedulingCommand> for pdpb::RegionHeartbeatResponse {
     }
 }
 
-/// An order of placement; `None` for a message without an order, such as a leader's sign of life.
+/// A scheduling command; `None` for a message without one, such as a leader's keepalive.
 ///
 /// # Errors
-/// When the message contradicts itself, or contains an order that no store carries out.
+/// When the message contradicts itself, or contains a command that no store carries out.
 pub fn scheduling_command(
     message: pdpb::RegionHeartbeatResponse,
 ) -> Result<Option<SchedulingCommand>, Malformed> {
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_absent_or_makes_no_sense_is_an_error_that_names_the_region() {
+    fn a_missing_or_invalid_field_is_an_error_that_names_the_region() {
         assert_eq!(refused(|r| r.id = 0), "region 0: zero is not an id");
         assert_eq!(refused(|r| r.region_epoch = None), "region 7: no epoch");
         let end = Bytes::from_static(b"a");
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn orders_read_back_as_they_were_written() {
+    fn scheduling_commands_read_back_as_they_were_written() {
         let location = PeerLocation { peer: PeerId(4), store: StoreId(2) };
         for action in [
             Action::TransferLeader(location),
@@ -578,7 +578,7 @@ mod tests {
         assert_eq!(
             super::scheduling_command(Default::default()),
             Ok(None),
-            "a beat orders nothing"
+            "a keepalive has no command"
         );
     }
 }

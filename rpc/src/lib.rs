@@ -6,16 +6,17 @@
 //! | [`convert`] | messages | values of `esker-model`, or typed errors; and back |
 //! | [`boundaries`] | regions as they are stored | regions whose boundaries every client can decode |
 //! | [`procedures`] | the table of a store's procedures | a request and a reply type for all of them |
-//! | [`service`] | | the trait by which a store answers requests |
-//! | [`room`] | the sizes of answers | room for them, or none, until their clients have taken them |
+//! | [`service`] | | the trait by which a store serves requests |
+//! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
+//! | [`limits`] | | the largest message, and the flow-control windows |
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
 //! | [`transport`] | Raft messages and snapshots, from any thread | the same on another store, in order or not at all |
 //! | [`channel`] | an address | a connection with the settings that all of them share |
-//! | [`members`] | questions of one placement member to another | their answers |
+//! | [`members`] | requests of one placement member to another | their responses |
 //! | [`backoff`] | failures in a row | how long to wait after each |
 //! | [`repeat`] | failures of one kind | those that deserve a line in the log |
 //! | [`setting`] | settings as operators type them | whole numbers in their units, or an error with the range |
-//! | [`text`] | bytes | text that people can read, and that reads back as the same bytes |
+//! | [`text`] | bytes | readable text that reads back as the same bytes |
 //! | [`version`] | a node's release of Esker | the version of TiKV that clients are told; the cluster version that a member supports |
 //!
 //! The crate promises that no client or store can make it hold more than the bounds that its
@@ -28,6 +29,7 @@ pub mod backoff;
 pub mod boundaries;
 pub mod channel;
 pub mod convert;
+pub mod limits;
 pub mod members;
 pub mod procedures;
 pub mod proto;

@@ -1,5 +1,5 @@
-//! What the members of the placement driver ask each other, and how often the leading member sends
-//! a sign of life to the stores.
+//! Clients for the calls between placement members, and the keepalive interval of the leader's streams
+//! to stores. Every call has a timeout.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::proto::esker::{
     RemoveMemberRequest,
 };
 
-/// How often a leader sends a sign of life on each stream of heartbeats: a message about no region.
+/// How often a leader sends a keepalive on each stream of heartbeats: a message about no region.
 pub const STREAM_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A connection to one member, opened when it is first used and again when it breaks.
@@ -51,14 +51,14 @@ impl MemberClient {
         &self.address
     }
 
-    /// What the member reports of itself, or one line about why there is no answer.
+    /// What the member reports of itself, or one line about why there is no response.
     pub async fn status(&self, within: Duration) -> Result<MemberStatusResponse, String> {
         let mut client = self.client.clone();
         let asked = client.member_status(MemberStatusRequest {});
         match tokio::time::timeout(within, asked).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(format!("{}: {}", self.address, channel::describe(&status))),
-            Err(_) => Err(format!("{}: no answer within {within:?}", self.address)),
+            Err(_) => Err(format!("{}: no response within {within:?}", self.address)),
         }
     }
 }
@@ -67,18 +67,18 @@ impl MemberClient {
 /// Returns why it does not, or nothing if that has begun. Must be called within a runtime.
 ///
 /// # Errors
-/// One line about why there is no answer.
+/// One line about why there is no response.
 pub async fn transfer_leader(
     dialer: &Dialer,
     address: &str,
     name: String,
     within: Duration,
 ) -> Result<String, String> {
-    let mut leader = founding(dialer, address)?;
+    let mut leader = bootstrap_client(dialer, address)?;
     refusal(address, within, leader.hand_over(HandOverRequest { name })).await
 }
 
-/// The same to take the member of this name out for good.
+/// Asks the member that leads, at `address`, to remove the member of this name permanently.
 ///
 /// # Errors
 /// As above.
@@ -88,11 +88,11 @@ pub async fn remove(
     name: String,
     within: Duration,
 ) -> Result<String, String> {
-    let mut leader = founding(dialer, address)?;
+    let mut leader = bootstrap_client(dialer, address)?;
     refusal(address, within, leader.remove(RemoveMemberRequest { name })).await
 }
 
-fn founding(dialer: &Dialer, address: &str) -> Result<FoundingClient<Channel>, String> {
+fn bootstrap_client(dialer: &Dialer, address: &str) -> Result<FoundingClient<Channel>, String> {
     let channel = dialer.connect_lazy(address).map_err(|error| error.to_string())?;
     Ok(FoundingClient::new(channel))
 }
@@ -103,13 +103,13 @@ async fn refusal(
     asked: impl Future<Output = Result<tonic::Response<ChangeMemberResponse>, tonic::Status>>,
 ) -> Result<String, String> {
     match tokio::time::timeout(within, asked).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner().refusal),
+        Ok(Ok(response)) => Ok(response.into_inner().refusal),
         Ok(Err(status)) => Err(format!("{address}: {}", channel::describe(&status))),
-        Err(_) => Err(format!("{address}: no answer within {within:?}")),
+        Err(_) => Err(format!("{address}: no response within {within:?}")),
     }
 }
 
-/// Passes a request for a page on to the member at `address`, and returns its response. The body of
+/// Forwards an HTTP request to the member at `address`, and returns its response. The body of
 /// either is read as it comes, and never held as a whole. Must be called within a runtime.
 ///
 /// # Errors
@@ -121,10 +121,10 @@ pub async fn forward_http(
     within: Duration,
 ) -> Result<Response<Body>, String> {
     let channel = dialer.connect_lazy(address).map_err(|error| error.to_string())?;
-    let passed_on = channel.oneshot(request.map(tonic::body::Body::new));
-    match tokio::time::timeout(within, passed_on).await {
+    let forwarded = channel.oneshot(request.map(tonic::body::Body::new));
+    match tokio::time::timeout(within, forwarded).await {
         Ok(Ok(response)) => Ok(response.map(Body::new)),
         Ok(Err(error)) => Err(format!("{address}: {error}")),
-        Err(_) => Err(format!("{address}: no answer within {within:?}")),
+        Err(_) => Err(format!("{address}: no response within {within:?}")),
     }
 }

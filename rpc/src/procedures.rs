@@ -184,7 +184,7 @@ macro_rules! types {
             /// Sends the request by itself.
             ///
             /// # Errors
-            /// The status that the store answers instead of a response, or the connection's end.
+            /// The status that the store returns instead of a response, or the connection's end.
             pub async fn send_alone(
                 self,
                 client: &mut TikvClient<Channel>,

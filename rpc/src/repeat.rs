@@ -1,4 +1,4 @@
-//! Which of many similar events deserve a line in the log.
+//! Log rate limiting for repeated failures.
 //!
 //! When a store is away, every attempt to reach it fails, many times a second. The log gets the
 //! first failure, then one line a minute with the number of failures that it stands for, and one
@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 /// The time between two lines about the same failure.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What is remembered of one kind of failure.
+/// The rate limiter of one kind of failure.
 #[derive(Debug, Clone)]
 pub struct Repeated<T = Instant> {
     /// When the last line was written.
-    told: Option<T>,
+    logged: Option<T>,
     /// Failures since that line.
-    untold: u64,
+    unlogged: u64,
     outage: Option<Outage<T>>,
 }
 
@@ -26,7 +26,7 @@ pub struct Repeated<T = Instant> {
 struct Outage<T> {
     began: T,
     times: u64,
-    told: bool,
+    logged: bool,
 }
 
 /// The failures that are over, for the line about their end.
@@ -38,7 +38,7 @@ pub struct Recovery {
 
 impl<T> Repeated<T> {
     pub const fn new() -> Self {
-        Repeated { told: None, untold: 0, outage: None }
+        Repeated { logged: None, unlogged: 0, outage: None }
     }
 }
 
@@ -52,24 +52,24 @@ impl<T: Copy + Sub<Output = Duration>> Repeated<T> {
     /// Counts a failure. Returns the number of failures for the line that is due now, this one
     /// included; `None` when no line is due.
     pub fn failed(&mut self, now: T) -> Option<u64> {
-        let outage = self.outage.get_or_insert(Outage { began: now, times: 0, told: false });
+        let outage = self.outage.get_or_insert(Outage { began: now, times: 0, logged: false });
         outage.times += 1;
-        self.untold += 1;
+        self.unlogged += 1;
         // This holds across recoveries, too: a thing that breaks and heals twice a second gets one
         // line a minute.
-        if self.told.is_some_and(|told| now - told < REPEAT_INTERVAL) {
+        if self.logged.is_some_and(|logged| now - logged < REPEAT_INTERVAL) {
             return None;
         }
-        outage.told = true;
-        self.told = Some(now);
-        Some(std::mem::take(&mut self.untold))
+        outage.logged = true;
+        self.logged = Some(now);
+        Some(std::mem::take(&mut self.unlogged))
     }
 
     /// Counts a success. Returns the failures that are over if there was a line about them; `None`
     /// otherwise.
     pub fn recovered(&mut self, now: T) -> Option<Recovery> {
         let outage = self.outage.take()?;
-        outage.told.then(|| Recovery { times: outage.times, lasted: now - outage.began })
+        outage.logged.then(|| Recovery { times: outage.times, lasted: now - outage.began })
     }
 }
 
@@ -90,19 +90,19 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_told_once_then_once_a_minute_with_the_count_then_once_when_it_is_over() {
+    fn a_failure_is_logged_at_once_then_every_minute_and_on_recovery() {
         let mut repeated = Repeated::new();
-        let told: Vec<(u64, u64)> = (0..=150)
+        let logged: Vec<(u64, u64)> = (0..=150)
             .filter_map(|second| repeated.failed(Second(second)).map(|times| (second, times)))
             .collect();
-        assert_eq!(told, [(0, 1), (60, 60), (120, 60)]);
+        assert_eq!(logged, [(0, 1), (60, 60), (120, 60)]);
         let over = Recovery { times: 151, lasted: Duration::from_secs(151) };
         assert_eq!(repeated.recovered(Second(151)), Some(over));
         assert_eq!(repeated.recovered(Second(152)), None, "it was well already");
     }
 
     #[test]
-    fn what_breaks_and_heals_all_the_time_is_not_told_more_often() {
+    fn a_flapping_failure_is_logged_once_a_minute() {
         let mut repeated = Repeated::new();
         let (mut broken, mut healed) = (Vec::new(), 0);
         for second in (0..240).step_by(2) {
@@ -110,11 +110,11 @@ mod tests {
             healed += u64::from(repeated.recovered(Second(second + 1)).is_some());
         }
         assert_eq!(broken, [1, 30, 30, 30]);
-        assert_eq!(healed, 4, "one end for each beginning that was told");
+        assert_eq!(healed, 4, "one end for each beginning that was logged");
     }
 
     #[test]
-    fn an_outage_long_after_the_last_is_told_at_once() {
+    fn an_outage_long_after_the_last_is_logged_at_once() {
         let mut repeated = Repeated::new();
         assert_eq!(repeated.failed(Second(0)), Some(1));
         assert!(repeated.recovered(Second(1)).is_some());

@@ -2,13 +2,14 @@
 //!
 //! A listener, the gRPC services and an HTTP router flow in. [`serve`] runs until its shutdown
 //! signal. It promises to return soon after the signal, however long-lived the streams of its
-//! clients are. Streams get [`SHUTDOWN_GRACE`] to end, and are then cut. It also promises that idle
+//! clients are. Streams get [`SHUTDOWN_GRACE`] to end, and are then closed. It also promises that idle
 //! connections never keep out or slow down a client that works: see `connections`.
 
+mod admit;
 pub(crate) mod batch;
 mod calls;
 mod chunked;
-pub(crate) mod connections;
+mod connections;
 mod dispatch;
 mod java;
 mod preface;
@@ -27,16 +28,14 @@ use tonic::service::Routes;
 
 use connections::Connections;
 
-pub use crate::admission::requests::{
-    BATCH_ADMISSION_TIMEOUT, Bounded, DEFAULT_REQUEST_QUOTA_BYTES, MAX_WAITING_PER_CONNECTION,
-    MESSAGE_IDLE_TIMEOUT, MIN_REQUEST_QUOTA_BYTES, RESPONSE_TIMEOUT, RequestQuota,
-    SMALL_REQUEST_BYTES, UNARY_ADMISSION_TIMEOUT,
-};
+pub use crate::admission::requests::RequestQuota;
+pub use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
+pub use admit::AdmissionService;
 pub use batch::{MAX_IN_FLIGHT_PER_STREAM, MAX_RESPONSE_BATCH_BYTES, MAX_RESPONSES_PER_BATCH};
 pub use chunked::Chunked;
 pub use connections::{
-    ConnectionLimits, DEFAULT_CONNECTIONS, HTTP1_CALL_TIMEOUT, HTTP1_IDLE_TIMEOUT, MAX_ENDING,
-    PREFACE_TIMEOUT,
+    ConnectionLimits, DEFAULT_CONNECTIONS, HTTP1_CALL_TIMEOUT, HTTP1_IDLE_TIMEOUT,
+    MAX_CLOSING_CONNECTIONS, PREFACE_TIMEOUT,
 };
 pub use dispatch::Dispatch;
 pub use socket::{LISTEN_BACKLOG, listen};
@@ -47,18 +46,6 @@ pub fn lookup_history(call: &tonic::Extensions) -> Option<Arc<crate::boundaries:
     call.get::<Arc<connections::Connection>>().map(|connection| Arc::clone(&connection.lookups))
 }
 
-/// The largest message in either direction. It is above every limit of the layers behind the
-/// socket, so these layers refuse what is too large for them, with a response that gives the
-/// reason.
-pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
-
-/// How many unread bytes of one stream may be on the way: enough for 250 MB/s where a round trip takes a
-/// millisecond, and so few that thousands of clients, whose requests wait, take little memory.
-pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-
-/// How many unread bytes of all streams of a connection together may be on the way.
-pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-
 /// Calls that may be open at once on one connection.
 pub const MAX_CONCURRENT_STREAMS: u32 = 4096;
 
@@ -68,15 +55,15 @@ pub const MAX_CONCURRENT_STREAMS: u32 = 4096;
 pub const MAX_PENDING_RESET_STREAMS: usize = 8 * MAX_CONCURRENT_STREAMS as usize;
 
 /// The call whose messages have many requests.
-pub(crate) const BATCH_COMMANDS_PATH: &str = "/tikvpb.Tikv/BatchCommands";
+const BATCH_COMMANDS_PATH: &str = "/tikvpb.Tikv/BatchCommands";
 
 /// A connection on which nothing is heard for this long is sent a ping.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long the answer to the ping may take before the connection is closed.
+/// How long the response to the ping may take before the connection is closed.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the server looks for connections that are overdue.
+/// How often the server checks for connections that are overdue.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long open calls may take to end after the shutdown signal.
@@ -108,7 +95,7 @@ pub async fn serve(
     // Two routers that both have a fallback cannot be merged.
     let http = http.merge(services.into_axum_router().reset_fallback());
     let routes = Routes::from(http.layer(axum::middleware::from_fn(calls::counted)));
-    let connections = Ending(Connections::new(limits));
+    let connections = CloseOnDrop(Connections::new(limits));
     let (stop, mut stop_seen) = watch::channel(false);
     let server = tonic::transport::Server::builder()
         .accept_http1(true)
@@ -136,9 +123,9 @@ pub async fn serve(
         std::future::pending::<Infallible>().await
     };
     let sweeping = async {
-        let mut looks = tokio::time::interval(SWEEP_INTERVAL);
+        let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             connections.0.sweep(Instant::now());
         }
     };
@@ -150,9 +137,9 @@ pub async fn serve(
 }
 
 /// Connections are tasks of their own. They end with the server, also when it is dropped.
-struct Ending(Arc<Connections>);
+struct CloseOnDrop(Arc<Connections>);
 
-impl Drop for Ending {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.close();
     }

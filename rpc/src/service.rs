@@ -1,4 +1,5 @@
-//! The one entrance to a store's requests, between the sockets and what a request means.
+//! The store service: the one entrance to a store's requests, between
+//! the sockets and what a request means.
 //!
 //! Requests flow in as wire types, from a unary call, from a `BatchCommands` stream, or from a
 //! client in the same process. Replies flow out as wire types. An implementation promises that a
@@ -14,17 +15,17 @@ use tonic::{Code, Status};
 use crate::admission::responses::{ConnectionQuota, ResponsePermit};
 pub use crate::procedures::{Procedure, Reply, Request};
 
-/// The future of a store's answer. A `Status` is for three cases:
+/// The future of a store's response. A `Status` is for three cases:
 ///
 /// - a procedure that the store does not serve at all (`UNIMPLEMENTED`);
 /// - a store that stops (`UNAVAILABLE`), which also ends the stream that a batched command came by;
-/// - a refusal where the response has no place for a text that no client takes for data
+/// - a refusal where the response has no field for a text that no client takes for data
 ///   (`INVALID_ARGUMENT` and the like).
 ///
 /// Everything else about a region or a key is inside the reply.
 pub type ResponseFuture = BoxFuture<'static, Result<StoreResponse, Status>>;
 
-/// A reply, with the room that it takes until its client has it.
+/// A reply, with the permit that it holds until its client has it.
 #[derive(Debug)]
 pub struct StoreResponse {
     pub reply: Reply,
@@ -44,12 +45,12 @@ impl From<Reply> for StoreResponse {
 pub struct Caller {
     /// Always the default for a request that came in a batch.
     pub scans: ScanQuirk,
-    /// The connection by which the answer leaves; `None` for a client in the same process.
+    /// The connection by which the response leaves; `None` for a client in the same process.
     pub connection: Option<Arc<ConnectionQuota>>,
 }
 
-/// How a client treats the answer to one raw scan that is not batched, as far as the headers of its
-/// request show. Some published clients need other answers than the rest. `docs/clients.md` lists
+/// How a client treats the response to one raw scan that is not batched, as far as the headers of its
+/// request show. Some published clients need other responses than most. `docs/clients.md` lists
 /// them with the reasons.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ScanQuirk {
@@ -64,22 +65,22 @@ pub enum ScanQuirk {
     IgnoresRegionErrors,
 }
 
-/// A store that answers requests.
+/// A store that serves requests.
 ///
 /// A reply to a write with a `region_error` other than `UndeterminedResult` promises that the write
 /// has not been applied and never will be. Clients rely on that when they repeat the write.
 pub trait StoreService: Send + Sync + 'static {
-    /// The id of the store that answers.
+    /// The id of the store.
     fn store_id(&self) -> StoreId;
 
-    /// Whether the store's regions remember tagged writes (`kvrpcpb.WriteTag`), so that a write
+    /// Whether the store's regions deduplicate tagged writes (`kvrpcpb.WriteTag`), so that a write
     /// which is sent twice takes effect once. Clients in the same process call this, others send
     /// the command `Empty`.
     fn remembers_writes(&self) -> bool {
         false
     }
 
-    /// Answers a request. The reply has the name of the request.
+    /// Serves a request. The reply has the name of the request.
     fn handle(&self, request: Request, caller: Caller) -> ResponseFuture;
 }
 
@@ -92,7 +93,7 @@ pub fn is_refusal(status: &Status) -> bool {
     )
 }
 
-/// The answer of a store that does not serve a procedure.
+/// The response of a store that does not serve a procedure.
 pub fn unimplemented(procedure: &str) -> ResponseFuture {
     let status = Status::unimplemented(format!("{procedure} is not served by this store"));
     Box::pin(std::future::ready(Err(status)))

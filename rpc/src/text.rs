@@ -1,4 +1,4 @@
-//! Bytes as text that people can read, and that reads back as the same bytes.
+//! The printable form of bytes: readable text that reads back as the same bytes.
 //!
 //! Printable text stands for itself, in any language. Unprintable parts are `\xNN` for each of
 //! their bytes: control characters, characters that turn the direction of writing, joiners with
@@ -94,18 +94,21 @@ fn kind(character: char) -> Kind {
 
 /// A key as text, in the form of [`Printable`].
 pub fn display_key(key: &[u8]) -> String {
-    /// Longer keys are cut, because an error is one line.
-    const SHOWN: usize = 64;
+    /// Longer keys are truncated, because an error is one line.
+    const MAX_SHOWN_BYTES: usize = 64;
     if key.is_empty() {
         return "\"\"".into();
     }
-    if key.len() <= SHOWN {
+    if key.len() <= MAX_SHOWN_BYTES {
         return Printable(key).to_string();
     }
     // Not in the middle of a character, if the key is text there.
     let is_inside = |at: &usize| (0x80..0xC0).contains(&key[*at]);
-    let cut = (SHOWN - 3..=SHOWN).rev().find(|at| !is_inside(at)).unwrap_or(SHOWN);
-    format!("{}...", Printable(&key[..cut]))
+    let end = (MAX_SHOWN_BYTES - 3..=MAX_SHOWN_BYTES)
+        .rev()
+        .find(|at| !is_inside(at))
+        .unwrap_or(MAX_SHOWN_BYTES);
+    format!("{}...", Printable(&key[..end]))
 }
 
 #[cfg(test)]
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_would_see_is_escaped() {
+    fn invisible_characters_are_escaped() {
         for (bytes, text) in [
             (&b"\x00\n\t\x7F"[..], "\\x00\\x0A\\x09\\x7F"),
             (b"\\", "\\\\"),

@@ -36,7 +36,7 @@ pub use snapshot::{
     SnapshotPart, SnapshotSource,
 };
 
-/// Why a snapshot's data could not be read or taken over. The store defines the errors.
+/// Why a snapshot's data could not be read or ingested. The store defines the errors.
 pub type SnapshotError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Where stores listen. Called before every connection attempt, so that a store may move.
@@ -64,7 +64,7 @@ pub struct SentSnapshot {
     pub to_peer: u64,
 }
 
-/// Whether the receiver has taken over the whole snapshot.
+/// Whether the receiver has accepted the whole snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotOutcome {
     Delivered,
@@ -109,7 +109,7 @@ impl RaftTransport {
     }
 
     /// Queues messages for a store, in their order. Returns at once. A full queue means that the
-    /// store receives less than it is sent. The caller must then treat those that found no room as
+    /// store receives less than it is sent. The caller must then treat those that did not fit as
     /// lost on the way.
     pub fn send(&self, to_store: u64, messages: Vec<RaftMessage>) -> Result<(), Full> {
         if let Some(link) = self.links.read().get(&to_store) {

@@ -1,29 +1,29 @@
-//! Room for large requests, from before they are read until they are answered.
+//! Request admission: the memory quota of large requests, from before they are read until they are served.
 //!
 //! gRPC reads a message as a whole before anything else sees it. Two thousand clients that write a
-//! megabyte each would bring two gigabytes into memory, which no budget behind the socket knows of.
-//! So the body of each call is watched as it comes in. Where a message begins that is larger than
-//! [`SMALL_REQUEST_BYTES`], nothing more of the body is read until there is room for that message.
-//! HTTP/2 then makes the client wait. The room is free again when the requests in the message are
-//! answered.
+//! megabyte each would bring two gigabytes into memory, which no quota behind the socket knows of.
+//! So the body of each call is watched as it arrives. Where a message begins that is larger than
+//! [`SMALL_REQUEST_BYTES`], nothing more of the body is read until that message has a permit.
+//! HTTP/2 then applies backpressure to the client. The permit is released when the requests in the
+//! message have their responses.
 //!
-//! A unary call waits for at most [`UNARY_ADMISSION_TIMEOUT`], and for half of its deadline. Then its message is
-//! read without being kept, and the client is told that the store is busy, as clients of the protocol
-//! understand it. A batch cannot be answered so, because the ids of its requests are inside of it. It
-//! waits for [`BATCH_ADMISSION_TIMEOUT`], and then its stream ends. A write that came when its client has long
+//! A unary call waits for at most [`UNARY_ADMISSION_TIMEOUT`], and for half of its deadline. Then its
+//! message is read and discarded, and the client gets the protocol's `ServerIsBusy`. A batch cannot be
+//! refused so, because the ids of its requests are inside of it. It waits for
+//! [`BATCH_ADMISSION_TIMEOUT`], and then its stream ends. A write that came when its client has long
 //! sent it again could undo a later one. What the client had sent behind it has waited, too, and has so
 //! much less time.
 //!
 //! What a client sends and nobody reads lies in the buffers of its connection, and takes away from what
 //! its other calls may send. So few messages of one connection wait, and not too many of all.
 //!
-//! What is not answered within [`RESPONSE_TIMEOUT`], because its region has lost its majority, gives its
-//! room back, and its client is told that the outcome is not known. A client that does not read its
-//! answers holds up its stream, and with it the messages there: their room lasts for twice that time, and
-//! then the connection is closed.
+//! A request without a response within [`RESPONSE_TIMEOUT`], because its region has lost its majority,
+//! releases its permit, and its client learns that the outcome is unknown. A client that does not read its
+//! responses holds up its stream, and with it the messages there: their permits last for twice that time,
+//! and then the connection is closed.
 //!
-//! A message that is compressed with gzip is decompressed here, because gRPC would do so without room. It
-//! first gets room for its own length, and when it has arrived, for the length of its content.
+//! A message that is compressed with gzip is decompressed here, because gRPC would do so outside the
+//! quota. It first gets a permit for its own length, and when it has arrived, for that of its content.
 
 mod gzip;
 mod permits;
@@ -31,37 +31,33 @@ mod permits;
 mod tests;
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::http::{HeaderMap, Request, Response};
+use axum::http::{HeaderMap, Request};
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
-use tonic::server::NamedService;
-use tower::Service;
 
-use crate::server::connections::Connection;
-use crate::server::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
+use crate::limits::{MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
 
+use permits::{Acquisition, Waiting};
 pub use permits::{
     DEFAULT_REQUEST_QUOTA_BYTES, MAX_WAITING_PER_CONNECTION, MESSAGE_IDLE_TIMEOUT,
     MIN_REQUEST_QUOTA_BYTES, RESPONSE_TIMEOUT, RequestQuota,
 };
-use permits::{Place, Waiting};
-pub(crate) use permits::{RequestShare, Taken};
+pub(crate) use permits::{RequestPermit, RequestShare};
 
-/// A message up to this size takes no room.
+/// A message up to this size needs no permit.
 pub const SMALL_REQUEST_BYTES: usize = 8 << 10;
 
-/// How long a unary call waits for room before its client is told that the store is busy.
+/// How long a unary call waits for a permit before it is refused as busy.
 pub const UNARY_ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a batch waits. Clients wait for twice as long for what is in it.
@@ -70,8 +66,9 @@ pub const BATCH_ADMISSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// A larger message is decompressed on a blocking thread, so that it holds up no other calls.
 const MAX_INLINE_GZIP_BYTES: usize = 256 << 10;
 
-/// Why a request that found no room was not read.
-pub(crate) const NO_ROOM: &str = "the store has no room for more large requests";
+/// Why a request that got no permit was not read.
+pub(crate) const REQUEST_QUOTA_EXHAUSTED: &str =
+    "the store's memory quota for large requests is exhausted";
 
 /// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
 const HEAD_BYTES: usize = 5;
@@ -84,24 +81,25 @@ pub(crate) enum Admitted {
     /// It is small.
     #[default]
     Small,
-    /// It takes room, until the last clone of this is dropped.
-    Large(Arc<Taken>),
-    /// There was no room, and there is an empty message in its place.
+    /// It holds a permit, until the last clone of this is dropped.
+    Large(Arc<RequestPermit>),
+    /// It got no permit, and an empty message replaces it.
     Refused,
 }
 
 impl Admitted {
-    fn of(taken: Option<Taken>) -> Self {
-        taken.map_or(Admitted::Small, |taken| Admitted::Large(Arc::new(taken)))
+    fn of(permit: Option<RequestPermit>) -> Self {
+        permit.map_or(Admitted::Small, |permit| Admitted::Large(Arc::new(permit)))
     }
 }
 
-/// Tells the reader of a call what became of its last message. A large batch is here, and an empty one
-/// is in its place: the reader's own buffer would keep its memory for as long as the stream is open.
+/// The slot from which a call's reader learns what became of its last message. A large batch is here,
+/// and an empty one replaces it in the stream:
+/// the reader's own buffer would keep its memory for as long as the stream is open.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Intake(Arc<Mutex<(Admitted, Bytes)>>);
+pub(crate) struct AdmissionSlot(Arc<Mutex<(Admitted, Bytes)>>);
 
-impl Intake {
+impl AdmissionSlot {
     /// To be called after each message, and before the next is read.
     pub fn take(&self) -> (Admitted, Bytes) {
         std::mem::take(&mut self.0.lock())
@@ -110,36 +108,36 @@ impl Intake {
 
 /// What is known of a call before its body is read.
 struct Call {
-    room: RequestQuota,
+    quota: RequestQuota,
     connection: Arc<RequestShare>,
-    intake: Intake,
+    slot: AdmissionSlot,
     /// Whether the messages are batches, of which there may be any number.
     batched: bool,
     /// Whether messages that are flagged as compressed are gzip. Otherwise the reader refuses them.
     gzip: bool,
     /// How long a message may wait.
-    patience: Duration,
+    max_wait: Duration,
 }
 
 /// A large batch or a compressed message that comes in.
 struct Collected {
     /// `None` for a small one.
-    taken: Option<Taken>,
+    permit: Option<RequestPermit>,
     bytes: BytesMut,
     is_compressed: bool,
 }
 
-/// A decompressed message with its head, and its room if it is large.
-type Decompressed = Result<(Bytes, Option<Taken>), Status>;
+/// A decompressed message with its head, and its permit if it is large.
+type Decompressed = Result<(Bytes, Option<RequestPermit>), Status>;
 
-/// The body of a call, of which no large message is read without room.
-pub struct Watched<B> {
+/// The body of a call, of which no large message is read without a permit.
+pub struct AdmissionBody<B> {
     body: B,
     call: Call,
     /// Bytes that have come since the call began.
-    come: u64,
+    received: u64,
     /// Of these, what is not passed on yet.
-    ahead: Bytes,
+    buffered: Bytes,
     /// Bytes of the present message that are not passed on yet.
     missing: usize,
     /// Bytes of a refused message that are still to come.
@@ -150,21 +148,21 @@ pub struct Watched<B> {
     waited: VecDeque<(u64, Duration)>,
     collected: Option<Collected>,
     decompressing: Option<JoinHandle<Decompressed>>,
-    /// Runs out when nothing has come for too long, while a message has room.
+    /// Runs out when nothing has come for too long, while a message holds a permit.
     silence: Option<Pin<Box<Sleep>>>,
-    heard: Instant,
+    last_received: Instant,
     /// A large or compressed one, of a unary call.
     has_message: bool,
     ended: bool,
 }
 
-impl<B> Watched<B> {
+impl<B> AdmissionBody<B> {
     fn new(body: B, call: Call) -> Self {
-        Watched {
+        AdmissionBody {
             body,
             call,
-            come: 0,
-            ahead: Bytes::new(),
+            received: 0,
+            buffered: Bytes::new(),
             missing: 0,
             refused: 0,
             waiting: None,
@@ -172,88 +170,93 @@ impl<B> Watched<B> {
             collected: None,
             decompressing: None,
             silence: None,
-            heard: Instant::now(),
+            last_received: Instant::now(),
             has_message: false,
             ended: false,
         }
     }
 
-    /// How many of the bytes that came may be passed on without room for more.
-    fn free(&mut self) -> usize {
-        let mut free = 0;
+    /// Moves past the buffered bytes that need no further permit, and returns their number.
+    fn skip_admitted(&mut self) -> usize {
+        let mut admitted = 0;
         loop {
-            let come = self.missing.min(self.ahead.len() - free);
-            free += come;
-            self.missing -= come;
-            match self.next_length(free) {
-                Some(length) if self.missing == 0 && !needs_room(length) && !self.is_gzip(free) => {
-                    free += HEAD_BYTES;
+            let count = self.missing.min(self.buffered.len() - admitted);
+            admitted += count;
+            self.missing -= count;
+            match self.next_length(admitted) {
+                Some(length)
+                    if self.missing == 0 && !needs_permit(length) && !self.is_gzip(admitted) =>
+                {
+                    admitted += HEAD_BYTES;
                     self.missing = length;
                 }
-                _ => return free,
+                _ => return admitted,
             }
         }
     }
 
-    /// The length of the message that begins at this place, if its head has come.
+    /// The length of the message that begins at this offset, if its head has come.
     fn next_length(&self, at: usize) -> Option<usize> {
-        let [_, length @ ..] = self.ahead.get(at..)?.first_chunk::<HEAD_BYTES>()?;
+        let [_, length @ ..] = self.buffered.get(at..)?.first_chunk::<HEAD_BYTES>()?;
         Some(u32::from_be_bytes(*length) as usize)
     }
 
-    /// Whether a message begins at this place that is to be decompressed.
+    /// Whether a message begins at this offset that is to be decompressed.
     fn is_gzip(&self, at: usize) -> bool {
         self.call.gzip
             && self.next_length(at).is_some_and(|length| length <= MAX_MESSAGE_BYTES)
-            && self.ahead[at] == 1
+            && self.buffered[at] == 1
     }
 
-    /// Room for the present message, of which `collected` bytes are read; `None` where there is none in
-    /// time.
-    fn place(
+    /// A permit for the present message, of which `collected` bytes are read; `None` on a timeout.
+    fn poll_permit(
         &mut self,
         context: &mut Context<'_>,
         length: usize,
         collected: usize,
-    ) -> Poll<Option<Taken>> {
+    ) -> Poll<Option<RequestPermit>> {
         if self.waiting.is_none() {
-            let begins_at = self.come - (self.ahead.len() + collected) as u64;
+            let begins_at = self.received - (self.buffered.len() + collected) as u64;
             while self.waited.pop_front_if(|(sent, _)| *sent <= begins_at).is_some() {}
             let waited = self.waited.iter().map(|(_, waited)| *waited).sum();
             let is_compressed = collected == 0 && self.is_gzip(0);
-            let Call { room, connection, patience, .. } = &self.call;
-            match room.take(connection, length, is_compressed, patience.saturating_sub(waited)) {
-                Some(Place::Taken(taken)) => return Poll::Ready(Some(taken)),
-                Some(Place::Waiting(waiting)) => self.waiting = Some((Instant::now(), waiting)),
+            let Call { quota, connection, max_wait, .. } = &self.call;
+            match quota.acquire(connection, length, is_compressed, max_wait.saturating_sub(waited))
+            {
+                Some(Acquisition::Granted(permit)) => return Poll::Ready(Some(permit)),
+                Some(Acquisition::Waiting(waiting)) => {
+                    self.waiting = Some((Instant::now(), waiting))
+                }
                 None => return Poll::Ready(None),
             }
         }
         let Some((since, waiting)) = &mut self.waiting else { return Poll::Ready(None) };
-        let taken = ready!(Pin::new(&mut waiting.0).poll(context));
-        self.waited.push_back((self.come + u64::from(STREAM_WINDOW_BYTES), since.elapsed()));
+        let permit = ready!(Pin::new(&mut waiting.0).poll(context));
+        self.waited.push_back((self.received + u64::from(STREAM_WINDOW_BYTES), since.elapsed()));
         self.waiting = None;
-        Poll::Ready(taken.ok().flatten())
+        Poll::Ready(permit.ok().flatten())
     }
 
-    /// Lets the large or compressed message in that begins what came, if it has the room that it needs.
+    /// Lets the large or compressed message in that begins what came, if it has the permit that it needs.
     /// Returns what is to be passed on in place of its head.
-    fn admit(&mut self, length: usize, taken: Option<Taken>) -> Result<Bytes, Status> {
+    fn admit(&mut self, length: usize, permit: Option<RequestPermit>) -> Result<Bytes, Status> {
         let is_compressed = self.is_gzip(0);
-        let head = self.ahead.split_to(HEAD_BYTES);
+        let head = self.buffered.split_to(HEAD_BYTES);
         if !self.call.batched && std::mem::replace(&mut self.has_message, true) {
             return Err(Status::invalid_argument("a call that takes one request has several"));
         }
-        if needs_room(length) {
-            if taken.is_none() {
+        if needs_permit(length) {
+            if permit.is_none() {
                 self.refused = length;
                 return self.refuse();
             }
-            self.heard = Instant::now();
+            self.last_received = Instant::now();
             self.silence = Some(Box::pin(sleep(MESSAGE_IDLE_TIMEOUT)));
         }
+        debug_assert!(self.missing == 0 && self.collected.is_none(), "one message at a time");
         self.missing = length;
         if !self.call.batched && !is_compressed {
-            self.call.intake.0.lock().0 = Admitted::of(taken);
+            self.call.slot.0.lock().0 = Admitted::of(permit);
             return Ok(head);
         }
         // The reader never sees this head, so it cannot refuse the flag.
@@ -263,17 +266,17 @@ impl<B> Watched<B> {
             ));
         }
         let bytes = BytesMut::with_capacity(length);
-        self.collected = Some(Collected { taken, bytes, is_compressed });
+        self.collected = Some(Collected { permit, bytes, is_compressed });
         Ok(Bytes::new())
     }
 
-    /// Returns what is passed on in place of a message that found no room.
+    /// Returns what is passed on in place of a message that got no permit.
     fn refuse(&mut self) -> Result<Bytes, Status> {
         metrics::counter!("esker_store_busy_total").increment(1);
         if self.call.batched {
-            return Err(Status::unavailable(NO_ROOM));
+            return Err(Status::unavailable(REQUEST_QUOTA_EXHAUSTED));
         }
-        self.call.intake.0.lock().0 = Admitted::Refused;
+        self.call.slot.0.lock().0 = Admitted::Refused;
         Ok(EMPTY_MESSAGE.into())
     }
 
@@ -281,38 +284,39 @@ impl<B> Watched<B> {
     /// on in its place, which is nothing while it is being decompressed.
     fn collect(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let Some(collected) = &mut self.collected else { return Poll::Ready(Ok(None)) };
-        let come = self.missing.min(self.ahead.len());
-        collected.bytes.extend_from_slice(&self.ahead[..come]);
-        self.ahead.advance(come);
-        self.missing -= come;
+        let count = self.missing.min(self.buffered.len());
+        collected.bytes.extend_from_slice(&self.buffered[..count]);
+        self.buffered.advance(count);
+        self.missing -= count;
         if self.missing > 0 {
             return Poll::Ready(Ok(None));
         }
         self.silence = None;
         let arrived = collected.bytes.len();
-        let held = if collected.taken.is_some() { arrived } else { 0 };
+        let held = if collected.permit.is_some() { arrived } else { 0 };
         let length = if collected.is_compressed {
             gzip::declared_length(&collected.bytes)?
         } else {
             arrived
         };
-        let grows = needs_room(length) && length > held;
-        let growth = if grows { ready!(self.place(context, length - held, arrived)) } else { None };
-        let Collected { taken, bytes, is_compressed } =
+        let grows = needs_permit(length) && length > held;
+        let growth =
+            if grows { ready!(self.poll_permit(context, length - held, arrived)) } else { None };
+        let Collected { permit, bytes, is_compressed } =
             self.collected.take().expect("a message is collected");
         if !is_compressed {
-            *self.call.intake.0.lock() = (Admitted::of(taken), bytes.freeze());
+            *self.call.slot.0.lock() = (Admitted::of(permit), bytes.freeze());
             return Poll::Ready(Ok(Some(EMPTY_MESSAGE.into())));
         }
         if grows && growth.is_none() {
             return Poll::Ready(self.refuse().map(Some));
         }
-        let taken = match taken {
-            Some(taken) => Some(taken.grown(growth)),
+        let permit = match permit {
+            Some(permit) => Some(permit.grown(growth)),
             None => growth,
         };
-        // The room goes with the work, which goes on if the call is cancelled.
-        let decompress = move || -> Decompressed { Ok((gzip::decompress(&bytes)?, taken)) };
+        // The permit goes with the work, which goes on if the call is cancelled.
+        let decompress = move || -> Decompressed { Ok((gzip::decompress(&bytes)?, permit)) };
         if length.max(arrived) <= MAX_INLINE_GZIP_BYTES {
             return Poll::Ready(self.pass_on(decompress()).map(Some));
         }
@@ -322,35 +326,34 @@ impl<B> Watched<B> {
 
     /// Returns what is passed on for a decompressed message: the same as if it had come uncompressed.
     fn pass_on(&mut self, decompressed: Decompressed) -> Result<Bytes, Status> {
-        let (message, taken) = decompressed?;
-        if self.call.batched && taken.is_some() {
-            *self.call.intake.0.lock() = (Admitted::of(taken), message.slice(HEAD_BYTES..));
+        let (message, permit) = decompressed?;
+        if self.call.batched && permit.is_some() {
+            *self.call.slot.0.lock() = (Admitted::of(permit), message.slice(HEAD_BYTES..));
             return Ok(EMPTY_MESSAGE.into());
         }
-        self.call.intake.0.lock().0 = Admitted::of(taken);
+        self.call.slot.0.lock().0 = Admitted::of(permit);
         Ok(message)
     }
 
-    /// Something came.
-    fn hear(&mut self, data: Bytes) {
-        self.come += data.len() as u64;
+    /// Buffers bytes that have arrived.
+    fn receive(&mut self, data: Bytes) {
+        self.received += data.len() as u64;
         if self.silence.is_some() {
-            self.heard = Instant::now();
+            self.last_received = Instant::now();
         }
-        self.ahead = match self.ahead.is_empty() {
-            true => data,
+        self.buffered = if self.buffered.is_empty() {
+            data
+        } else {
             // After a head that came in parts.
-            false => {
-                let mut both = BytesMut::from(&self.ahead[..]);
-                both.extend_from_slice(&data);
-                both.freeze()
-            }
+            let mut both = BytesMut::from(&self.buffered[..]);
+            both.extend_from_slice(&data);
+            both.freeze()
         };
     }
 
-    /// Whether the client has sent nothing for too long, while it has room.
-    fn is_silent(&mut self, context: &mut Context<'_>) -> bool {
-        let until = self.heard + MESSAGE_IDLE_TIMEOUT;
+    /// Whether the client has sent nothing for too long, while it holds a permit.
+    fn poll_idle_timeout(&mut self, context: &mut Context<'_>) -> bool {
+        let until = self.last_received + MESSAGE_IDLE_TIMEOUT;
         let Some(silence) = &mut self.silence else { return false };
         while silence.as_mut().poll(context).is_ready() {
             if until <= Instant::now() {
@@ -363,13 +366,13 @@ impl<B> Watched<B> {
 }
 
 /// What is larger than any message may be is refused by whoever reads its head.
-fn needs_room(length: usize) -> bool {
+fn needs_permit(length: usize) -> bool {
     (SMALL_REQUEST_BYTES + 1..=MAX_MESSAGE_BYTES).contains(&length)
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-impl<B> HttpBody for Watched<B>
+impl<B> HttpBody for AdmissionBody<B>
 where
     B: HttpBody<Data = Bytes, Error: Into<Error>> + Unpin,
 {
@@ -396,22 +399,22 @@ where
                     None => {}
                 }
             } else {
-                let refused = this.refused.min(this.ahead.len());
-                this.ahead.advance(refused);
+                let refused = this.refused.min(this.buffered.len());
+                this.buffered.advance(refused);
                 this.refused -= refused;
-                let free = this.free();
-                if free > 0 {
-                    return data(this.ahead.split_to(free));
+                let admitted = this.skip_admitted();
+                if admitted > 0 {
+                    return data(this.buffered.split_to(admitted));
                 }
                 if this.missing == 0
                     && let Some(length) = this.next_length(0)
                 {
-                    let taken = if needs_room(length) {
-                        ready!(this.place(context, length, 0))
+                    let permit = if needs_permit(length) {
+                        ready!(this.poll_permit(context, length, 0))
                     } else {
                         None
                     };
-                    match this.admit(length, taken) {
+                    match this.admit(length, permit) {
                         Ok(head) if head.is_empty() => continue,
                         Ok(head) => return data(head),
                         Err(status) => return Poll::Ready(Some(Err(status.into()))),
@@ -419,18 +422,18 @@ where
                 }
             }
             if this.ended {
-                // A head that is cut off, for the reader to complain of.
-                let rest = std::mem::take(&mut this.ahead);
-                return Poll::Ready((!rest.is_empty()).then(|| Ok(Frame::data(rest))));
+                // A head that is truncated, for the reader to complain of.
+                let tail = std::mem::take(&mut this.buffered);
+                return Poll::Ready((!tail.is_empty()).then(|| Ok(Frame::data(tail))));
             }
             match Pin::new(&mut this.body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
-                    Ok(data) => this.hear(data),
+                    Ok(data) => this.receive(data),
                     Err(other) => return Poll::Ready(Some(Ok(other))),
                 },
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(Err(error.into()))),
                 Poll::Ready(None) => this.ended = true,
-                Poll::Pending if this.is_silent(context) => {
+                Poll::Pending if this.poll_idle_timeout(context) => {
                     let late = Status::deadline_exceeded("the rest of the request does not come");
                     return Poll::Ready(Some(Err(late.into())));
                 }
@@ -441,59 +444,31 @@ where
 
     fn is_end_stream(&self) -> bool {
         let is_held_back = self.collected.is_some() || self.decompressing.is_some();
-        !is_held_back && self.ahead.is_empty() && self.body.is_end_stream()
+        !is_held_back && self.buffered.is_empty() && self.body.is_end_stream()
     }
 }
 
-/// A service that reads no large message without room.
-#[derive(Clone, Debug)]
-pub struct Bounded<S> {
-    service: S,
-    room: RequestQuota,
-}
-
-impl<S> Bounded<S> {
-    pub(crate) fn new(service: S, room: RequestQuota) -> Self {
-        Bounded { service, room }
-    }
-}
-
-impl<S: NamedService> NamedService for Bounded<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S, B> Service<Request<B>> for Bounded<S>
-where
-    S: Service<Request<Watched<B>>, Response = Response<tonic::body::Body>, Error = Infallible>,
-{
-    type Response = S::Response;
-    type Error = Infallible;
-    type Future = S::Future;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.service.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let connection = request.extensions().get::<Arc<Connection>>();
-        let batched = request.uri().path() == BATCH_COMMANDS_PATH;
-        let call = Call {
-            room: self.room.clone(),
-            connection: connection
-                .map(|connection| Arc::clone(&connection.requests))
-                .unwrap_or_default(),
-            intake: Intake::default(),
-            batched,
-            gzip: request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip"),
-            patience: if batched { BATCH_ADMISSION_TIMEOUT } else { patience(request.headers()) },
-        };
-        request.extensions_mut().insert(call.intake.clone());
-        self.service.call(request.map(|body| Watched::new(body, call)))
-    }
+/// Puts the body of a call under the quota. Its reader finds the [`AdmissionSlot`] in the call's extensions.
+pub(crate) fn admit_call<B>(
+    mut request: Request<B>,
+    quota: RequestQuota,
+    connection: Arc<RequestShare>,
+    batched: bool,
+) -> Request<AdmissionBody<B>> {
+    let call = Call {
+        quota,
+        connection,
+        slot: AdmissionSlot::default(),
+        batched,
+        gzip: request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip"),
+        max_wait: if batched { BATCH_ADMISSION_TIMEOUT } else { unary_max_wait(request.headers()) },
+    };
+    request.extensions_mut().insert(call.slot.clone());
+    request.map(|body| AdmissionBody::new(body, call))
 }
 
 /// Half of the time that a client gives its call, so that the refusal comes in time.
-fn patience(headers: &HeaderMap) -> Duration {
+fn unary_max_wait(headers: &HeaderMap) -> Duration {
     let deadline = headers.get("grpc-timeout").and_then(|value| deadline(value.to_str().ok()?));
     deadline.map_or(UNARY_ADMISSION_TIMEOUT, |deadline| UNARY_ADMISSION_TIMEOUT.min(deadline / 2))
 }

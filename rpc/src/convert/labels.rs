@@ -1,4 +1,4 @@
-//! What rules for replicas ask of the labels of stores.
+//! Conversion of label constraints between the wire and the model.
 
 use esker_model::labels::{Constraint, Test};
 use esker_model::limits::MAX_LABEL_BYTES;
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_reads_back_as_it_was_written_and_what_no_release_wrote_is_refused() {
+    fn constraints_round_trip_and_unknown_forms_are_refused() {
         for constraint in Constraint::parse_all("zone=a,zone=b,zone!=c,disk").expect("conditions") {
             let message = wire::LabelConstraint::from(&constraint);
             assert_eq!(Constraint::try_from(message), Ok(constraint));

@@ -1,4 +1,4 @@
-//! What operators ask placement to change of a region's replicas.
+//! Conversion of replica kinds, counts and changes between the wire and the model.
 
 use esker_model::limits::MAX_PEERS;
 use esker_model::{NewReplica, ReplicaChanges, ReplicaCounts, ReplicaKind, StoreId};

@@ -1,4 +1,4 @@
-//! One `BatchCommands` stream: many requests at once, answered in the order in which they finish.
+//! One `BatchCommands` stream: many requests at once, with responses in the order in which they finish.
 //!
 //! The response stream owns the request stream and all unfinished work. The connection polls it.
 //! When the client hangs up, the connection drops it, and the work with it.
@@ -23,10 +23,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
-use super::chunked::{Message, PIECE_BYTES};
-use super::tikv::undecided;
+use super::chunked::{CHUNK_BYTES, Message};
+use super::tikv::undetermined;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
-use crate::admission::requests::{Admitted, Intake, RESPONSE_TIMEOUT, Taken};
+use crate::admission::requests::{AdmissionSlot, Admitted, RESPONSE_TIMEOUT, RequestPermit};
 use crate::admission::responses::{ConnectionQuota, ResponsePermit};
 use crate::procedures::{Batched, BatchedReply};
 use crate::proto::kvrpcpb::KvPair;
@@ -40,7 +40,7 @@ use crate::service::{Caller, Request, StoreResponse, StoreService, is_refusal};
 static BATCH_COMMANDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_rpc_batch_commands_size"));
 
-/// Requests of one stream that may be under way. At this limit the other requests of the last
+/// Requests of one stream that may be in flight. At this limit the other requests of the last
 /// message wait, and the stream is not read, so that the client has to wait.
 pub const MAX_IN_FLIGHT_PER_STREAM: usize = 4096;
 
@@ -58,8 +58,8 @@ pub const MAX_RESPONSES_PER_BATCH: usize = 256;
 /// A message is sent once its responses have reached this size.
 pub const MAX_RESPONSE_BATCH_BYTES: usize = 64 << 10;
 
-/// How long a stream that ends with an error goes on for the answers to what is under way.
-const LAST_ANSWERS: Duration = Duration::from_secs(2);
+/// How long a stream that ends with an error goes on for the responses to requests in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest delay that a client may ask for in an empty request.
 const MAX_EMPTY_DELAY: Duration = Duration::from_secs(60);
@@ -84,9 +84,9 @@ impl Done {
         }
     }
 
-    fn new(id: u64, answered: StoreResponse) -> Self {
-        let StoreResponse { mut reply, permit } = answered;
-        let pairs = if permit.bytes() > PIECE_BYTES { reply.take_pairs() } else { Vec::new() };
+    fn new(id: u64, served: StoreResponse) -> Self {
+        let StoreResponse { mut reply, permit } = served;
+        let pairs = if permit.bytes() > CHUNK_BYTES { reply.take_pairs() } else { Vec::new() };
         Done { id, response: Response { cmd: reply.into_batched() }, pairs, permit }
     }
 
@@ -106,11 +106,11 @@ type Commands = Zip<IntoIter<Command>, IntoIter<u64>>;
 pub(crate) struct Responses<S, I> {
     service: Arc<S>,
     connection: Option<Arc<ConnectionQuota>>,
-    intake: Intake,
-    /// The room of the last message, which is free when all its requests are answered.
+    slot: AdmissionSlot,
+    /// The permit of the last message, which is released when all its requests have responses.
     admitted: Admitted,
     incoming: I,
-    /// The incoming half has ended. Requests that were read are still answered.
+    /// The incoming half has ended. Requests that were read are still served.
     ended: bool,
     /// What is left of the last message because [`MAX_IN_FLIGHT_PER_STREAM`] requests are in flight.
     /// The next message is not read before.
@@ -134,13 +134,13 @@ where
     pub(crate) fn new(
         service: Arc<S>,
         connection: Option<Arc<ConnectionQuota>>,
-        intake: Intake,
+        slot: AdmissionSlot,
         incoming: I,
     ) -> Self {
         Responses {
             service,
             connection,
-            intake,
+            slot,
             admitted: Admitted::Small,
             incoming,
             ended: false,
@@ -162,22 +162,21 @@ where
         self.failed = Some(status);
     }
 
-    /// Takes nothing more, and ends with this error. What is under way has a little time left: a write
+    /// Takes nothing more, and ends with this error. Requests in flight have a little time left: a write
     /// may have happened, and its client should hear of it.
     fn end_soon(&mut self, status: Status) {
         self.ended = true;
         self.failed = Some(status);
-        self.until = Some(Box::pin(sleep(LAST_ANSWERS)));
+        self.until = Some(Box::pin(sleep(DRAIN_TIMEOUT)));
     }
 
     fn accept(&mut self, batch: Batch) {
-        let (admitted, large) = self.intake.take();
-        let batch = match large.is_empty() {
-            true => batch,
-            false => match decode_large(large) {
-                Ok(batch) => batch,
-                Err(status) => return self.end_soon(status),
-            },
+        debug_assert!(self.waiting.is_none(), "a message is read only after the last was begun");
+        let (admitted, large) = self.slot.take();
+        let decoded = if large.is_empty() { Ok(batch) } else { decode_large(large) };
+        let batch = match decoded {
+            Ok(batch) => batch,
+            Err(status) => return self.end_soon(status),
         };
         if batch.requests.len() != batch.request_ids.len() {
             self.failed = Some(Status::invalid_argument(format!(
@@ -203,7 +202,7 @@ where
         next
     }
 
-    /// Reads and begins requests while there is room for them.
+    /// Reads and begins requests up to [`MAX_IN_FLIGHT_PER_STREAM`].
     fn begin(&mut self, context: &mut Context<'_>) {
         while self.in_flight.len() + self.unserved.len() < MAX_IN_FLIGHT_PER_STREAM {
             if let Some((request, id)) = self.next_waiting() {
@@ -228,10 +227,9 @@ where
     fn start(&self, id: u64, command: Option<Batched>) -> Work {
         let request = match command {
             Some(Batched::Empty(request)) => {
-                let remembers = self.service.remembers_writes();
-                let answer = empty(request, remembers);
-                let done = move |answer| Done::small(id, Some(BatchedReply::Empty(answer)));
-                return answer.map(done).map(Ok).boxed();
+                let response = empty(request, self.service.remembers_writes());
+                let done = move |response| Done::small(id, Some(BatchedReply::Empty(response)));
+                return response.map(done).map(Ok).boxed();
             }
             command => command.and_then(Request::of_batched),
         };
@@ -243,24 +241,24 @@ where
         let long = may_take_long(&request);
         let (refusal, region_error) = (request.refusal(), request.region_error());
         let caller = Caller { connection: self.connection.clone(), ..Caller::default() };
-        let answer = self.service.handle(request, caller);
+        let response = self.service.handle(request, caller);
         let work = async move {
-            match answer.await {
-                Ok(answered) => Ok(Done::new(id, answered)),
+            match response.await {
+                Ok(served) => Ok(Done::new(id, served)),
                 Err(status) if is_refusal(&status) => {
                     tracing::debug!(%status, "a batched command was refused");
                     Ok(Done::small(id, refusal(status.message()).into_batched()))
                 }
                 // The status is about the store as a whole. The stream ends with it, so that the
-                // client turns to another store instead of giving up.
+                // client turns to another store instead of failing.
                 Err(status) => Err(status),
             }
         };
         let work = if long { Spawned(tokio::spawn(work)).into_work() } else { work.boxed() };
         match &self.admitted {
-            Admitted::Large(taken) => {
-                let undecided = move || Done::new(id, region_error(undecided()).into());
-                within_patience(taken.clone(), work, undecided).boxed()
+            Admitted::Large(permit) => {
+                let undetermined = move || Done::new(id, region_error(undetermined()).into());
+                with_response_timeout(permit.clone(), work, undetermined).boxed()
             }
             Admitted::Small | Admitted::Refused => work,
         }
@@ -289,38 +287,38 @@ fn decode_large(message: Bytes) -> Result<Batch, Status> {
     const REQUESTS: u32 = 1;
     const REQUEST_IDS: u32 = 2;
     let unreadable = |error: DecodeError| Status::internal(error.to_string());
-    let (mut rest, mut requests, mut ids) = (&message[..], 0, 0);
-    while !rest.is_empty() {
-        let (field, kind) = decode_key(&mut rest).map_err(unreadable)?;
-        let value = rest;
-        skip_field(kind, field, &mut rest, DecodeContext::default()).map_err(unreadable)?;
+    let (mut remaining, mut requests, mut ids) = (&message[..], 0, 0);
+    while !remaining.is_empty() {
+        let (field, kind) = decode_key(&mut remaining).map_err(unreadable)?;
+        let value = remaining;
+        skip_field(kind, field, &mut remaining, DecodeContext::default()).map_err(unreadable)?;
         match field {
             REQUESTS => requests += 1,
             // Each ends with a byte below 128. The length before them may count for one more.
             REQUEST_IDS => {
-                let value = &value[..value.len() - rest.len()];
+                let value = &value[..value.len() - remaining.len()];
                 ids += value.iter().filter(|byte| **byte < 0x80).count();
             }
             _ => {}
         }
     }
-    let most = MAX_REQUESTS_PER_MESSAGE.min(message.len() / MIN_AVERAGE_REQUEST_BYTES);
-    if requests > most || ids > 2 * most {
+    let max_requests = MAX_REQUESTS_PER_MESSAGE.min(message.len() / MIN_AVERAGE_REQUEST_BYTES);
+    if requests > max_requests || ids > 2 * max_requests {
         return Err(Status::invalid_argument(format!(
-            "a batch of {} bytes has {requests} requests, and may have {most}",
+            "a batch of {} bytes has {requests} requests, and may have {max_requests}",
             message.len()
         )));
     }
     Batch::decode(message).map_err(unreadable)
 }
 
-/// A request of a large message, which keeps its room until it is answered, and not for ever.
-async fn within_patience(
-    _room: Arc<Taken>,
+/// A request of a large message, which holds its permit until it has a response, and not for ever.
+async fn with_response_timeout(
+    _permit: Arc<RequestPermit>,
     work: Work,
-    undecided: impl FnOnce() -> Done,
+    undetermined: impl FnOnce() -> Done,
 ) -> Result<Done, Status> {
-    timeout(RESPONSE_TIMEOUT, work).await.unwrap_or_else(|_| Ok(undecided()))
+    timeout(RESPONSE_TIMEOUT, work).await.unwrap_or_else(|_| Ok(undetermined()))
 }
 
 async fn empty(
@@ -376,7 +374,7 @@ where
             return Poll::Ready(Some(Ok(Message::whole(&batch, batch.encoded_len(), Vec::new()))));
         }
         let mut batch = BatchCommandsResponse::default();
-        let (mut rooms, mut bytes) = (Vec::new(), 0);
+        let (mut permits, mut bytes) = (Vec::new(), 0);
         while this.large.is_none()
             && batch.responses.len() < MAX_RESPONSES_PER_BATCH
             && bytes < MAX_RESPONSE_BATCH_BYTES
@@ -387,7 +385,7 @@ where
                     batch.responses.push(done.response);
                     batch.request_ids.push(done.id);
                     if !done.permit.is_none() {
-                        rooms.push(done.permit);
+                        permits.push(done.permit);
                     }
                 }
                 Poll::Ready(Some(Ok(done))) => this.large = Some(done),
@@ -398,16 +396,16 @@ where
         if !batch.responses.is_empty() {
             // With their ids and lengths.
             let about = bytes + 16 * batch.responses.len();
-            return Poll::Ready(Some(Ok(Message::whole(&batch, about, rooms))));
+            return Poll::Ready(Some(Ok(Message::whole(&batch, about, permits))));
         }
         if let Some(done) = this.large.take() {
             return Poll::Ready(Some(Ok(done.alone())));
         }
-        let is_late = |until: &mut Pin<Box<Sleep>>| until.as_mut().poll(context).is_ready();
-        if this.until.as_mut().is_some_and(is_late) {
+        let poll_expired = |until: &mut Pin<Box<Sleep>>| until.as_mut().poll(context).is_ready();
+        if this.until.as_mut().is_some_and(poll_expired) {
             this.in_flight.clear();
         }
-        // Nothing waits while nothing is in flight, because there was room for it.
+        // Nothing waits while nothing is in flight, because it would have begun.
         if this.ended && this.in_flight.is_empty() {
             return Poll::Ready(this.failed.take().map(Err));
         }

@@ -1,4 +1,4 @@
-//! Which connections have calls open.
+//! Middleware that counts each connection's open calls, so that a connection in use is not evicted.
 
 use std::pin::Pin;
 use std::sync::Arc;

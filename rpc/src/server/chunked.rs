@@ -1,14 +1,13 @@
-//! Response bodies that are encoded piece by piece, as the client takes them.
+//! Chunked encoding: response bodies that are encoded chunk by chunk, as the client reads them.
 //!
-//! tonic encodes a message as a whole. A large answer would then exist twice for a moment, and the
-//! thread that encodes it would serve nobody for as long. Here the pairs of an answer become bytes a
-//! few at a time: [`Body`] encodes the next piece when the last one is on its way. The [`ResponsePermit`] of an
-//! answer leaves with the last piece, inside of its bytes, because the buffers of the connection hold
-//! pieces that the client has not taken.
+//! tonic encodes a message as a whole. A large response would then exist twice for a moment, and the
+//! thread that encodes it would serve nobody for as long. Here the pairs of a response become bytes a
+//! few at a time: [`Body`] encodes the next chunk when the last one is in flight. The [`ResponsePermit`]
+//! leaves with the last chunk, inside of its bytes, because the buffers of the connection hold chunks
+//! that the client has not read.
 //!
-//! The generated service can only return messages. So a call that answers in pieces returns an empty
-//! one, with the body in the response's extensions ([`respond`]), and [`Chunked`] puts that body in
-//! its place.
+//! The generated service can only return messages. So a call that responds in chunks returns an empty
+//! one, with the body in the response's extensions ([`respond`]), and [`Chunked`] substitutes that body.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -32,8 +31,8 @@ use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::BatchCommandsResponse;
 use crate::proto::tikvpb::batch_commands_response::Response as BatchedResponse;
 
-/// A piece is at most so large, unless a single pair is larger.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+/// A chunk is at most so large, unless a single pair is larger.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// What comes before a message of gRPC: whether it is compressed, and its length in four bytes.
 const MESSAGE_HEAD_BYTES: usize = 5;
@@ -50,10 +49,10 @@ pub(crate) struct Message {
     head: BytesMut,
     /// What follows them.
     pairs: IntoIter<KvPair>,
-    rooms: Vec<ResponsePermit>,
+    permits: Vec<ResponsePermit>,
 }
 
-/// Appends a message. A buffer that grows has room for every message.
+/// Appends a message. Every message fits in a buffer that grows.
 fn put(message: &impl Encode, buffer: &mut BytesMut) {
     message.encode(buffer).expect("a buffer that grows is never full");
 }
@@ -61,7 +60,7 @@ fn put(message: &impl Encode, buffer: &mut BytesMut) {
 /// What is before a message of this length, which is not compressed.
 fn put_head(length: usize, buffer: &mut impl BufMut) {
     buffer.put_u8(0);
-    buffer.put_u32(u32::try_from(length).expect("answers are smaller than a message may be"));
+    buffer.put_u32(u32::try_from(length).expect("responses are smaller than a message may be"));
 }
 
 fn put_length(length: usize, buffer: &mut BytesMut) {
@@ -78,42 +77,46 @@ fn encoded_len(pairs: &[KvPair]) -> usize {
 }
 
 impl Message {
-    /// Begins a message of so many bytes, of which at least so many belong to the first piece.
-    fn begin(length: usize, at_once: usize) -> BytesMut {
-        let first = length.min(PIECE_BYTES).max(at_once);
+    /// Begins a message of so many bytes, of which at least so many belong to the first chunk.
+    fn begin(length: usize, min_first_bytes: usize) -> BytesMut {
+        let first = length.min(CHUNK_BYTES).max(min_first_bytes);
         let mut head = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + first);
         put_head(length, &mut head);
         head
     }
 
     /// A message that is encoded as a whole, and has about so many bytes.
-    pub(crate) fn whole(message: &impl Encode, about: usize, rooms: Vec<ResponsePermit>) -> Self {
+    pub(crate) fn whole(message: &impl Encode, about: usize, permits: Vec<ResponsePermit>) -> Self {
         let mut bytes = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + about);
         put_head(0, &mut bytes);
         put(message, &mut bytes);
-        // To find the length before would be to look at every field once more.
+        // To find the length before would be to visit every field once more.
         let length = bytes.len() - MESSAGE_HEAD_BYTES;
         put_head(length, &mut &mut bytes[..MESSAGE_HEAD_BYTES]);
-        Message { head: bytes, pairs: Vec::new().into_iter(), rooms }
+        Message { head: bytes, pairs: Vec::new().into_iter(), permits }
     }
 
     /// The response to a unary call, of which the pairs were taken out.
-    pub(crate) fn unary(rest: &impl Encode, pairs: Vec<KvPair>, permit: ResponsePermit) -> Self {
-        let at_once = rest.encoded_len();
-        let mut head = Message::begin(at_once + encoded_len(&pairs), at_once);
-        put(rest, &mut head);
-        Message { head, pairs: pairs.into_iter(), rooms: vec![permit] }
+    pub(crate) fn unary(
+        remainder: &impl Encode,
+        pairs: Vec<KvPair>,
+        permit: ResponsePermit,
+    ) -> Self {
+        let min_first_bytes = remainder.encoded_len();
+        let mut head = Message::begin(min_first_bytes + encoded_len(&pairs), min_first_bytes);
+        put(remainder, &mut head);
+        Message { head, pairs: pairs.into_iter(), permits: vec![permit] }
     }
 
     /// A batch with one response, of which the pairs were taken out, so that it has no field left.
     pub(crate) fn batched(
         id: u64,
-        rest: &BatchedResponse,
+        remainder: &BatchedResponse,
         pairs: Vec<KvPair>,
         permit: ResponsePermit,
     ) -> Self {
         // The key of the command, and zero for the length of its reply.
-        let mut command = rest.encode_to_vec();
+        let mut command = remainder.encode_to_vec();
         assert_eq!(command.pop(), Some(0), "a reply without its pairs has no field");
         let pairs_len = encoded_len(&pairs);
         let response_len = command.len() + length_delimiter_len(pairs_len) + pairs_len;
@@ -125,45 +128,45 @@ impl Message {
         put_length(response_len, &mut head);
         head.put_slice(&command);
         put_length(pairs_len, &mut head);
-        Message { head, pairs: pairs.into_iter(), rooms: vec![permit] }
+        Message { head, pairs: pairs.into_iter(), permits: vec![permit] }
     }
 
     /// The next bytes to send; `None` after the last.
-    pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
-        let mut piece = std::mem::take(&mut self.head);
-        if piece.is_empty() && self.pairs.len() > 0 {
-            piece.reserve(PIECE_BYTES);
+    pub(crate) fn next_chunk(&mut self) -> Option<Bytes> {
+        let mut chunk = std::mem::take(&mut self.head);
+        if chunk.is_empty() && self.pairs.len() > 0 {
+            chunk.reserve(CHUNK_BYTES);
         }
         while let Some(next) = self.pairs.as_slice().first() {
             let length = next.encoded_len();
-            if !piece.is_empty() && piece.len() + field_bytes(length) > PIECE_BYTES {
+            if !chunk.is_empty() && chunk.len() + field_bytes(length) > CHUNK_BYTES {
                 break;
             }
-            piece.put_u8(PAIRS_KEY);
-            put_length(length, &mut piece);
-            put(next, &mut piece);
+            chunk.put_u8(PAIRS_KEY);
+            put_length(length, &mut chunk);
+            put(next, &mut chunk);
             self.pairs.next();
         }
-        if piece.is_empty() {
+        if chunk.is_empty() {
             return None;
         }
-        let piece = piece.freeze();
-        if self.pairs.len() > 0 || self.rooms.is_empty() {
-            return Some(piece);
+        let chunk = chunk.freeze();
+        if self.pairs.len() > 0 || self.permits.is_empty() {
+            return Some(chunk);
         }
-        Some(Bytes::from_owner(LastPiece { piece, _rooms: std::mem::take(&mut self.rooms) }))
+        Some(Bytes::from_owner(LastChunk { chunk, _permits: std::mem::take(&mut self.permits) }))
     }
 }
 
-/// Bytes that keep the room of their answer until nothing holds them any more.
-struct LastPiece {
-    piece: Bytes,
-    _rooms: Vec<ResponsePermit>,
+/// Bytes that keep the permits of their response until nothing holds them any more.
+struct LastChunk {
+    chunk: Bytes,
+    _permits: Vec<ResponsePermit>,
 }
 
-impl AsRef<[u8]> for LastPiece {
+impl AsRef<[u8]> for LastChunk {
     fn as_ref(&self) -> &[u8] {
-        &self.piece
+        &self.chunk
     }
 }
 
@@ -187,8 +190,8 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
         loop {
-            if let Some(piece) = this.present.as_mut().and_then(Message::next_piece) {
-                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            if let Some(chunk) = this.present.as_mut().and_then(Message::next_chunk) {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             this.present = None;
             if this.ended {
@@ -210,9 +213,9 @@ where
     }
 }
 
-/// The body that takes the place of an empty message.
+/// The body that replaces an empty message.
 #[derive(Clone)]
-struct Instead(Arc<Mutex<Option<tonic::body::Body>>>);
+struct Replacement(Arc<Mutex<Option<tonic::body::Body>>>);
 
 /// A response that consists of these messages. `empty` is what the generated service wants to see.
 pub(crate) fn respond<T>(
@@ -221,11 +224,11 @@ pub(crate) fn respond<T>(
 ) -> tonic::Response<T> {
     let body = tonic::body::Body::new(Body { messages, present: None, ended: false });
     let mut response = tonic::Response::new(empty);
-    response.extensions_mut().insert(Instead(Arc::new(Mutex::new(Some(body)))));
+    response.extensions_mut().insert(Replacement(Arc::new(Mutex::new(Some(body)))));
     response
 }
 
-/// A generated service whose calls may answer in pieces.
+/// A generated service whose calls may respond in chunks.
 #[derive(Clone, Debug)]
 pub struct Chunked<S>(pub(crate) S);
 
@@ -235,10 +238,10 @@ impl<S: NamedService> NamedService for Chunked<S> {
 
 type Outcome = Result<Response<tonic::body::Body>, Infallible>;
 
-fn put_in_place(outcome: Outcome) -> Outcome {
+fn replace_body(outcome: Outcome) -> Outcome {
     let Ok(mut response) = outcome;
-    let instead = response.extensions_mut().remove::<Instead>();
-    if let Some(body) = instead.and_then(|instead| instead.0.lock().take()) {
+    let replacement = response.extensions_mut().remove::<Replacement>();
+    if let Some(body) = replacement.and_then(|replacement| replacement.0.lock().take()) {
         *response.body_mut() = body;
     }
     Ok(response)
@@ -257,7 +260,7 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        self.0.call(request).map(put_in_place as fn(Outcome) -> Outcome)
+        self.0.call(request).map(replace_body as fn(Outcome) -> Outcome)
     }
 }
 
@@ -267,9 +270,9 @@ mod tests {
     use crate::procedures::Reply;
     use crate::proto::kvrpcpb::{RawBatchGetResponse, RawBatchScanResponse, RawScanResponse};
 
-    /// Pairs that make several pieces, the last of them one that is larger than a piece.
+    /// Pairs that make several chunks, the last of them one that is larger than a chunk.
     fn pairs() -> Vec<KvPair> {
-        let sizes = (0..5_000).map(|size| size % 300).chain([2 * PIECE_BYTES]);
+        let sizes = (0..5_000).map(|size| size % 300).chain([2 * CHUNK_BYTES]);
         let pair = |(at, size): (usize, usize)| KvPair {
             key: at.to_string().into(),
             value: vec![b'v'; size].into(),
@@ -278,39 +281,39 @@ mod tests {
         sizes.enumerate().map(pair).collect()
     }
 
-    /// The message in what is sent, and in how many pieces it is sent.
+    /// The message in what is sent, and in how many chunks it is sent.
     fn sent(mut message: Message) -> (Vec<u8>, usize) {
         let (mut bytes, mut count) = (Vec::new(), 0);
-        while let Some(piece) = message.next_piece() {
-            bytes.extend_from_slice(&piece);
+        while let Some(chunk) = message.next_chunk() {
+            bytes.extend_from_slice(&chunk);
             count += 1;
         }
-        let (head, rest) = bytes.split_at(MESSAGE_HEAD_BYTES);
-        assert_eq!(head, [&[0], &u32::to_be_bytes(rest.len() as u32)[..]].concat());
-        (rest.to_vec(), count)
+        let (head, remainder) = bytes.split_at(MESSAGE_HEAD_BYTES);
+        assert_eq!(head, [&[0], &u32::to_be_bytes(remainder.len() as u32)[..]].concat());
+        (remainder.to_vec(), count)
     }
 
     #[test]
-    fn an_answer_in_pieces_is_the_same_message() {
+    fn a_chunked_response_decodes_as_the_whole_message() {
         let replies = [
             Reply::RawScan(RawScanResponse { kvs: pairs(), ..Default::default() }),
             Reply::RawBatchScan(RawBatchScanResponse { kvs: pairs(), ..Default::default() }),
             Reply::RawBatchGet(RawBatchGetResponse { pairs: pairs(), ..Default::default() }),
         ];
         for reply in replies {
-            let mut rest = reply.clone();
-            let pairs = rest.take_pairs();
+            let mut remainder = reply.clone();
+            let pairs = remainder.take_pairs();
             let batched = |reply: Reply| BatchedResponse { cmd: reply.into_batched() };
-            let rest = batched(rest);
+            let remainder = batched(remainder);
             let (bytes, count) =
-                sent(Message::batched(7, &rest, pairs.clone(), ResponsePermit::default()));
+                sent(Message::batched(7, &remainder, pairs.clone(), ResponsePermit::default()));
             let whole = BatchCommandsResponse {
                 responses: vec![batched(reply)],
                 request_ids: vec![7],
                 ..Default::default()
             };
             assert_eq!(BatchCommandsResponse::decode(&bytes[..]), Ok(whole));
-            assert!(count > 3, "{count} pieces");
+            assert!(count > 3, "{count} chunks");
 
             let (bytes, _) =
                 sent(Message::unary(&RawScanResponse::default(), pairs, ResponsePermit::default()));
@@ -320,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_message_is_one_piece() {
+    fn a_small_message_is_one_chunk() {
         let message = BatchCommandsResponse { request_ids: vec![1, 2], ..Default::default() };
         let (bytes, count) = sent(Message::whole(&message, 0, Vec::new()));
         assert_eq!((BatchCommandsResponse::decode(&bytes[..]), count), (Ok(message), 1));

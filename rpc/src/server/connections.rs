@@ -1,9 +1,9 @@
-//! The connections of one port: how many there are, and which of them must go.
+//! The connection registry of one port, which enforces its connection limit and timeouts.
 //!
-//! A port holds at most [`ConnectionLimits::connections`]. When it is full, a new connection takes
-//! the place of the connection that has been idle for longest. So idle clients cannot lock out a
+//! A port holds at most [`ConnectionLimits::connections`]. When it is full, a new connection evicts
+//! the connection that has been idle for longest. So idle clients cannot lock out a
 //! client that works. A connection with an open call over HTTP/2 is never idle. When all
-//! connections are such, the new one is refused. Also, a connection that does not send its greeting
+//! connections are such, the new one is refused. Also, a connection that does not send its preface
 //! or its request in time is closed. All this is decided here, with the time as an argument, and
 //! carried out in `socket`.
 
@@ -23,31 +23,31 @@ use crate::admission::responses::ConnectionQuota;
 /// Connections of a port whose owner sets no other number.
 pub const DEFAULT_CONNECTIONS: usize = 4096;
 
-/// How long a connection may take for its greeting: an HTTP/2 preface with SETTINGS, or the whole
+/// How long a connection may take for its preface: HTTP/2's with SETTINGS, or the whole
 /// head of an HTTP/1 request. Longer than a busy server may take to read it.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an HTTP/1 connection may stay open between two requests. (An HTTP/2 connection may stay
-/// for as long as it answers pings, because clients keep theirs, and an unexpected end can fail a
+/// for as long as it responds to pings, because clients keep theirs, and an unexpected end can fail a
 /// call.)
 pub const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request over HTTP/1 may take, its body and its answer included. Only pages are served
-/// that way.
+/// How long a request over HTTP/1 may take, its body and its response included. Only HTTP endpoints are
+/// served that way.
 pub const HTTP1_CALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Connections that are severed, but still have their descriptor.
-pub const MAX_ENDING: usize = 256;
+pub const MAX_CLOSING_CONNECTIONS: usize = 256;
 
 /// How many connections one search for the longest idle ones finds, so that a burst of new
 /// connections does not cause a search through all for each of them.
-const FOUND_AT_ONCE: usize = 256;
+const MAX_EVICTION_CANDIDATES: usize = 256;
 
 /// The limits of a port.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
     pub connections: usize,
-    pub greeting: Duration,
+    pub preface: Duration,
     pub http1_idle: Duration,
     pub http1_call: Duration,
 }
@@ -56,7 +56,7 @@ impl Default for ConnectionLimits {
     fn default() -> Self {
         ConnectionLimits {
             connections: DEFAULT_CONNECTIONS,
-            greeting: PREFACE_TIMEOUT,
+            preface: PREFACE_TIMEOUT,
             http1_idle: HTTP1_IDLE_TIMEOUT,
             http1_call: HTTP1_CALL_TIMEOUT,
         }
@@ -66,7 +66,7 @@ impl Default for ConnectionLimits {
 /// The protocol that a connection has shown so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Protocol {
-    /// No greeting, or half of one.
+    /// No preface, or half of one.
     Unknown,
     Http1,
     Http2,
@@ -77,7 +77,7 @@ enum Protocol {
 struct Activity {
     protocol: Protocol,
     calls: u32,
-    /// When the connection was accepted or greeted, or when a call last began or ended. Not when
+    /// When the connection was accepted or sent its preface, or when a call last began or ended. Not when
     /// bytes came, because a byte now and then is no use of a connection.
     since: Instant,
 }
@@ -87,15 +87,15 @@ impl Activity {
     fn idle_since(&self) -> Option<Instant> {
         match self {
             Activity { protocol: Protocol::Http2, calls: 1.., .. } => None,
-            // A client asks for a page again.
+            // A client repeats an HTTP/1 request.
             _ => Some(self.since),
         }
     }
 
-    /// The reason why the connection must go even if there is room; `None` if it may stay.
+    /// The reason why the connection must go even below the limit; `None` if it may stay.
     fn overdue(&self, now: Instant, limits: &ConnectionLimits) -> Option<&'static str> {
         let (allowed, reason) = match (self.protocol, self.calls) {
-            (Protocol::Unknown, _) => (limits.greeting, "silent"),
+            (Protocol::Unknown, _) => (limits.preface, "silent"),
             (Protocol::Http1, 0) => (limits.http1_idle, "idle"),
             (Protocol::Http1, _) => (limits.http1_call, "idle"),
             (Protocol::Http2, _) => return None,
@@ -106,24 +106,24 @@ impl Activity {
 
 /// One accepted connection, as its socket and its calls see it.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(super) struct Connection {
     number: u64,
     activity: Mutex<Activity>,
     severed: AtomicBool,
     /// Reading and writing have a waker each, because different tasks may do them.
     reader: AtomicWaker,
     writer: AtomicWaker,
-    /// For the answers that leave by this connection.
+    /// For the responses that leave by this connection.
     pub(super) responses: Arc<ConnectionQuota>,
     /// For the requests that come by it.
-    pub(crate) requests: Arc<RequestShare>,
+    pub(super) requests: Arc<RequestShare>,
     /// For the lookups of regions that come by it.
     pub(super) lookups: Arc<crate::boundaries::LookupHistory>,
 }
 
 impl Connection {
-    /// Notes that HTTP/2 has begun: the client's greeting is complete.
-    pub(super) fn greeted(&self, now: Instant) {
+    /// Notes that HTTP/2 has begun: the client's preface is complete.
+    pub(super) fn on_preface(&self, now: Instant) {
         let mut activity = self.activity.lock();
         activity.protocol = Protocol::Http2;
         activity.since = now;
@@ -140,15 +140,15 @@ impl Connection {
         OpenCall(self)
     }
 
-    /// Whether the connection is severed. If not, the reader is woken when it is.
-    pub(super) fn is_severed_for_reader(&self, context: &Context<'_>) -> bool {
-        // Registered before the look, because a signal in between would be missed.
+    /// Returns whether the connection is severed. If not, the reader is woken when it is.
+    pub(super) fn poll_severed_read(&self, context: &Context<'_>) -> bool {
+        // Registered before the load, because a signal in between would be missed.
         self.reader.register(context.waker());
         self.severed.load(Ordering::Acquire)
     }
 
-    /// Whether the connection is severed. If not, the writer is woken when it is.
-    pub(super) fn is_severed_for_writer(&self, context: &Context<'_>) -> bool {
+    /// Returns whether the connection is severed. If not, the writer is woken when it is.
+    pub(super) fn poll_severed_write(&self, context: &Context<'_>) -> bool {
         self.writer.register(context.waker());
         self.severed.load(Ordering::Acquire)
     }
@@ -183,16 +183,16 @@ impl Drop for OpenCall {
 /// All connections of a port.
 pub(super) struct Connections {
     limits: ConnectionLimits,
-    register: Mutex<Register>,
+    registry: Mutex<Registry>,
     /// Notified when a connection's descriptor is free again. Keeps one permit.
     freed: Notify,
 }
 
 #[derive(Default)]
-struct Register {
+struct Registry {
     open: HashMap<u64, Arc<Connection>>,
     /// How many of the open connections are not severed.
-    staying: usize,
+    live: usize,
     next: u64,
     /// The longest idle connections of the last search. The one that was idle for longest is last.
     found: Vec<(u64, Instant)>,
@@ -200,13 +200,17 @@ struct Register {
     closed: bool,
 }
 
-impl Register {
+impl Registry {
     fn sever(&mut self, connection: &Connection, reason: Option<&'static str>) {
         if connection.is_severed() {
             return;
         }
         connection.sever();
-        self.staying -= 1;
+        self.live -= 1;
+        debug_assert!(
+            self.live < self.open.len(),
+            "a severed connection is open until it is dropped"
+        );
         if let Some(reason) = reason {
             metrics::counter!("esker_connections_dropped_total", "reason" => reason).increment(1);
         }
@@ -215,8 +219,8 @@ impl Register {
     /// Severs the connection that has been idle for longest. Returns false if none is idle.
     fn sever_longest_idle(&mut self) -> bool {
         // Connections found earlier come first, and then one search through all.
-        for look in [false, true] {
-            if look {
+        for search in [false, true] {
+            if search {
                 self.find_longest_idle();
             }
             while let Some((number, since)) = self.found.pop() {
@@ -239,9 +243,9 @@ impl Register {
             .filter(|connection| !connection.is_severed())
             .filter_map(|connection| Some((connection.number, connection.activity().idle_since()?)))
             .collect();
-        if idle.len() > FOUND_AT_ONCE {
-            idle.select_nth_unstable_by_key(FOUND_AT_ONCE, |(_, since)| *since);
-            idle.truncate(FOUND_AT_ONCE);
+        if idle.len() > MAX_EVICTION_CANDIDATES {
+            idle.select_nth_unstable_by_key(MAX_EVICTION_CANDIDATES, |(_, since)| *since);
+            idle.truncate(MAX_EVICTION_CANDIDATES);
         }
         idle.sort_unstable_by_key(|(_, since)| std::cmp::Reverse(*since));
         self.found = idle;
@@ -250,18 +254,18 @@ impl Register {
 
 impl Connections {
     pub(super) fn new(limits: ConnectionLimits) -> Arc<Self> {
-        Arc::new(Connections { limits, register: Mutex::default(), freed: Notify::new() })
+        Arc::new(Connections { limits, registry: Mutex::default(), freed: Notify::new() })
     }
 
-    /// Admits a connection, if necessary in the place of another one; `None` if there is no room.
-    pub(super) fn admit(self: &Arc<Self>, now: Instant) -> Option<Admission> {
-        let mut register = self.register.lock();
-        let full = register.staying >= self.limits.connections;
-        if register.closed || (full && !register.sever_longest_idle()) {
+    /// Admits a connection, if necessary by evicting another one; `None` if none is idle.
+    pub(super) fn admit(self: &Arc<Self>, now: Instant) -> Option<Registration> {
+        let mut registry = self.registry.lock();
+        let full = registry.live >= self.limits.connections;
+        if registry.closed || (full && !registry.sever_longest_idle()) {
             return None;
         }
-        let number = register.next;
-        register.next += 1;
+        let number = registry.next;
+        registry.next += 1;
         let connection = Arc::new(Connection {
             number,
             activity: Mutex::new(Activity { protocol: Protocol::Unknown, calls: 0, since: now }),
@@ -272,16 +276,17 @@ impl Connections {
             requests: Arc::default(),
             lookups: Arc::default(),
         });
-        register.open.insert(number, Arc::clone(&connection));
-        register.staying += 1;
+        registry.open.insert(number, Arc::clone(&connection));
+        registry.live += 1;
         metrics::gauge!("esker_connections_open").increment(1);
-        Some(Admission { connection, connections: Arc::clone(self) })
+        Some(Registration { connection, connections: Arc::clone(self) })
     }
 
     /// Waits until there is a descriptor for one more connection. Severed connections may still
     /// hold theirs.
     pub(super) async fn wait_for_descriptor(&self) {
-        while self.register.lock().open.len() >= self.limits.connections.saturating_add(MAX_ENDING)
+        while self.registry.lock().open.len()
+            >= self.limits.connections.saturating_add(MAX_CLOSING_CONNECTIONS)
         {
             self.freed.notified().await;
         }
@@ -290,14 +295,18 @@ impl Connections {
     /// Frees the descriptor of an idle connection, if there is one. Waits for that, but not longer
     /// than `within`.
     pub(super) async fn free_one(&self, within: Duration) {
-        self.register.lock().sever_longest_idle();
+        self.registry.lock().sever_longest_idle();
         let _ = tokio::time::timeout(within, self.freed.notified()).await;
     }
 
     /// Severs the connections that are overdue.
     pub(super) fn sweep(&self, now: Instant) {
-        let mut register = self.register.lock();
-        let overdue: Vec<_> = register
+        let mut registry = self.registry.lock();
+        debug_assert_eq!(
+            registry.live,
+            registry.open.values().filter(|it| !it.is_severed()).count()
+        );
+        let overdue: Vec<_> = registry
             .open
             .values()
             .filter(|connection| !connection.is_severed())
@@ -309,33 +318,33 @@ impl Connections {
             })
             .collect();
         for (connection, reason) in overdue {
-            register.sever(&connection, Some(reason));
+            registry.sever(&connection, Some(reason));
         }
     }
 
     /// Severs all connections, and admits no other.
     pub(super) fn close(&self) {
-        let mut register = self.register.lock();
-        register.closed = true;
-        for connection in register.open.values().cloned().collect::<Vec<_>>() {
-            register.sever(&connection, None);
+        let mut registry = self.registry.lock();
+        registry.closed = true;
+        for connection in registry.open.values().cloned().collect::<Vec<_>>() {
+            registry.sever(&connection, None);
         }
     }
 }
 
-/// A connection's place in the register. Dropping this frees the place.
-pub(super) struct Admission {
+/// A connection's entry in the registry. Dropping this removes it.
+pub(super) struct Registration {
     pub(super) connection: Arc<Connection>,
     connections: Arc<Connections>,
 }
 
-impl Drop for Admission {
+impl Drop for Registration {
     fn drop(&mut self) {
         {
-            let mut register = self.connections.register.lock();
-            register.open.remove(&self.connection.number);
+            let mut registry = self.connections.registry.lock();
+            registry.open.remove(&self.connection.number);
             if !self.connection.is_severed() {
-                register.staying -= 1;
+                registry.live -= 1;
             }
         }
         metrics::gauge!("esker_connections_open").decrement(1);
@@ -353,16 +362,17 @@ mod tests {
         Connections::new(ConnectionLimits { connections, ..ConnectionLimits::default() })
     }
 
-    fn severed(admissions: &[Admission]) -> Vec<usize> {
-        (0..admissions.len()).filter(|at| admissions[*at].connection.is_severed()).collect()
+    fn severed(registrations: &[Registration]) -> Vec<usize> {
+        (0..registrations.len()).filter(|at| registrations[*at].connection.is_severed()).collect()
     }
 
     #[test]
-    fn a_new_connection_takes_the_place_of_the_longest_idle_one_and_never_of_one_with_a_call() {
+    fn a_new_connection_evicts_the_longest_idle_one_and_never_one_with_a_call() {
         let port = port(3);
         let start = Instant::now();
         let admit = |second: u32| port.admit(start + SECOND * second);
-        let mut open: Vec<_> = (0..3).map(|second| admit(second).expect("there is room")).collect();
+        let mut open: Vec<_> =
+            (0..3).map(|second| admit(second).expect("the port is not full")).collect();
         // The connection that was opened first has a call open.
         let first = Arc::clone(&open[0].connection);
         let call = first.begin_call(true, start + SECOND * 3);
@@ -381,21 +391,22 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_is_never_done_gives_way() {
+    fn an_unfinished_http1_request_is_evicted() {
         let port = port(1);
         let start = Instant::now();
-        let page = port.admit(start).expect("there is room");
-        let _call = Arc::clone(&page.connection).begin_call(false, start);
-        let _next = port.admit(start + SECOND).expect("a page is asked for again");
-        assert!(page.connection.is_severed());
+        let http1 = port.admit(start).expect("the port is not full");
+        let _call = Arc::clone(&http1.connection).begin_call(false, start);
+        let _next = port.admit(start + SECOND).expect("an HTTP/1 request is repeated");
+        assert!(http1.connection.is_severed());
     }
 
     #[test]
-    fn who_says_nothing_in_time_or_half_a_greeting_is_dropped() {
+    fn silent_and_idle_connections_time_out() {
         let port = port(9);
         let start = Instant::now();
-        let open: Vec<_> = (0..5).map(|_| port.admit(start).expect("there is room")).collect();
-        open[1].connection.greeted(start);
+        let open: Vec<_> =
+            (0..5).map(|_| port.admit(start).expect("the port is not full")).collect();
+        open[1].connection.on_preface(start);
         let http1 = Arc::clone(&open[2].connection).begin_call(false, start);
         let ended = Arc::clone(&open[3].connection).begin_call(false, start);
         drop(ended);
@@ -405,28 +416,28 @@ mod tests {
         port.sweep(start + PREFACE_TIMEOUT);
         assert_eq!(severed(&open), [0], "it never said anything");
         port.sweep(start + HTTP1_IDLE_TIMEOUT + SECOND);
-        assert_eq!(severed(&open), [0, 3], "nothing came after its last page");
+        assert_eq!(severed(&open), [0, 3], "nothing came after its last request");
         port.sweep(start + HTTP1_CALL_TIMEOUT);
-        assert_eq!(severed(&open), [0, 2, 3], "its page is never done");
+        assert_eq!(severed(&open), [0, 2, 3], "its request is never done");
         drop(http1);
         port.sweep(start + HTTP1_CALL_TIMEOUT * 100);
-        assert_eq!(severed(&open), [0, 2, 3], "HTTP/2 answers pings");
+        assert_eq!(severed(&open), [0, 2, 3], "HTTP/2 responds to pings");
         port.close();
         assert_eq!(severed(&open), [0, 1, 2, 3, 4]);
         assert!(port.admit(start).is_none(), "the port is closed");
     }
 
     #[test]
-    fn places_are_given_back() {
+    fn dropped_connections_leave_the_registry() {
         let port = port(2);
         let now = Instant::now();
         for _ in 0..100 {
             let (one, other) = (port.admit(now), port.admit(now));
-            let third = port.admit(now).expect("in the place of one of them");
-            assert_eq!(port.register.lock().staying, 2);
+            let third = port.admit(now).expect("one of them is evicted");
+            assert_eq!(port.registry.lock().live, 2);
             drop((one, other, third));
-            let register = port.register.lock();
-            assert_eq!((register.staying, register.open.len()), (0, 0));
+            let registry = port.registry.lock();
+            assert_eq!((registry.live, registry.open.len()), (0, 0));
         }
     }
 }

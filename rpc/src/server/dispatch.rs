@@ -1,5 +1,5 @@
 //! Dispatch of the `Tikv` service's calls: `BatchCommands` and the methods that are not served are
-//! handled here, because their messages are not the generated ones. The generated server has the rest.
+//! handled here, because their messages are not the generated ones. The generated server has all others.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -16,12 +16,13 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::{Service, service_fn};
 
+use super::admit::AdmissionService;
 use super::batch::Responses;
-use super::chunked::respond;
-use super::tikv::{TikvService, room_of};
+use super::chunked::{Chunked, respond};
+use super::tikv::{TikvService, connection_quota};
 use super::unserved::{Batch, Refusal, Unserved};
 use super::{BATCH_COMMANDS_PATH, MAX_MESSAGE_BYTES};
-use crate::admission::requests::Intake;
+use crate::admission::requests::AdmissionSlot;
 use crate::proto::tikvpb::tikv_server::{SERVICE_NAME, TikvServer};
 use crate::service::StoreService;
 
@@ -35,9 +36,17 @@ pub struct Dispatch<S> {
     generated: TikvServer<TikvService<S>>,
 }
 
+impl<S: StoreService> TikvService<S> {
+    /// The service with the limits of this crate, ready for [`tonic::service::Routes`].
+    pub fn into_server(self) -> AdmissionService<Chunked<Dispatch<S>>> {
+        let (store, requests) = (Arc::clone(&self.service), self.requests.clone());
+        AdmissionService::new(Chunked(Dispatch::new(store, self)), requests)
+    }
+}
+
 impl<S> Dispatch<S> {
-    pub(super) fn new(store: Arc<S>, unary: TikvService<S>) -> Self {
-        // This only admits the header. `intake` decompresses, within the quota for requests.
+    fn new(store: Arc<S>, unary: TikvService<S>) -> Self {
+        // This only admits the header. Request admission decompresses, within the quota for requests.
         let generated = TikvServer::new(unary)
             .accept_compressed(Gzip)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -90,10 +99,10 @@ where
         if call.uri().path() == BATCH_COMMANDS_PATH {
             let store = Arc::clone(&self.store);
             let open = service_fn(move |request: Request<Streaming<Batch>>| {
-                let connection = room_of(request.extensions());
-                let intake = request.extensions().get::<Intake>().cloned().unwrap_or_default();
+                let connection = connection_quota(request.extensions());
+                let slot = request.extensions().get::<AdmissionSlot>().cloned().unwrap_or_default();
                 let responses =
-                    Responses::new(Arc::clone(&store), connection, intake, request.into_inner());
+                    Responses::new(Arc::clone(&store), connection, slot, request.into_inner());
                 ready(Ok::<_, Status>(respond(stream::empty::<Result<(), Status>>(), responses)))
             });
             return Box::pin(async move { Ok(grpc::<(), Batch>().streaming(open, call).await) });

@@ -34,18 +34,18 @@ impl JavaCall {
         })
     }
 
-    pub fn rewrite(self, answered: Result<StoreResponse, Status>) -> Result<StoreResponse, Status> {
+    pub fn rewrite(self, served: Result<StoreResponse, Status>) -> Result<StoreResponse, Status> {
         // The client retries a raw request after an error text and after any status, until its timeout.
         // It even starts with a get of the empty key.
-        let refusal = match &answered {
-            Ok(answered) => answered.reply.raw_error(),
+        let refusal = match &served {
+            Ok(served) => served.reply.raw_error(),
             Err(status) => is_refusal(status).then(|| status.message()),
         };
         if let Some(why) = refusal.filter(|_| self.is_raw) {
             return Ok((self.reply_with)(final_error(why)).into());
         }
-        let mut answered = answered?;
-        if let Some(error) = boundaries::region_error(&mut answered.reply) {
+        let mut served = served?;
+        if let Some(error) = boundaries::region_error(&mut served.reply) {
             // It throws on a region outside its keyspace. Without any regions it asks placement.
             if let Some(mismatch) = error.epoch_not_match.as_mut().filter(|_| self.has_keyspace) {
                 mismatch.current_regions.clear();
@@ -57,6 +57,6 @@ impl JavaCall {
                 error.not_leader = self.scan_target;
             }
         }
-        Ok(answered)
+        Ok(served)
     }
 }

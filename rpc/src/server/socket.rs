@@ -1,4 +1,4 @@
-//! Listening, accepting, and sockets that the server can cut.
+//! The listener, the accept loop, and sockets that the server can sever.
 //!
 //! HTTP/2's own graceful end waits for open streams, and a store's streams are open for as long as
 //! its peers live. So every socket also watches a signal that makes its reads and writes fail.
@@ -17,8 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::transport::server::Connected;
 
-use super::connections::{Admission, Connection, Connections};
-use super::preface::Greeting;
+use super::connections::{Connection, Connections, Registration};
+use super::preface::Preface;
 use crate::repeat::Repeated;
 
 /// Connections that the system completes before they are accepted. In a burst larger than this,
@@ -73,7 +73,7 @@ pub(super) fn incoming(
 struct Acceptor {
     listener: TcpListener,
     connections: Arc<Connections>,
-    /// A descriptor that is given up when no other is free, so that a waiting client can be
+    /// A descriptor that is closed when no other is free, so that a waiting client can be
     /// accepted and closed. Otherwise the client would wait in the queue until its own deadline.
     reserve: Option<File>,
     refused: Repeated,
@@ -84,7 +84,7 @@ impl Acceptor {
         File::open("/dev/null").ok()
     }
 
-    /// The next connection that there is room for.
+    /// The next connection that the connection limit admits.
     async fn accept(&mut self) -> Severable {
         loop {
             self.connections.wait_for_descriptor().await;
@@ -103,11 +103,11 @@ impl Acceptor {
             }
             let now = Instant::now();
             match self.connections.admit(now) {
-                Some(admission) => {
+                Some(registration) => {
                     if let Some(over) = self.refused.recovered(now) {
                         tracing::info!(refused = over.times, lasted = ?over.lasted, "connections are accepted again");
                     }
-                    return Severable { stream, admission, greeting: Greeting::default() };
+                    return Severable { stream, registration, preface: Preface::default() };
                 }
                 None => self.refuse("full", "as many as are allowed have calls open"),
             }
@@ -141,8 +141,8 @@ impl Acceptor {
                 let closed = matches!(self.listener.accept().now_or_never(), Some(Ok(_)));
                 self.reserve = Acceptor::reserve();
                 // Another task may have taken the descriptor first.
-                let patience = if closed { Duration::ZERO } else { ACCEPT_RETRY };
-                self.connections.free_one(patience).await;
+                let max_wait = if closed { Duration::ZERO } else { ACCEPT_RETRY };
+                self.connections.free_one(max_wait).await;
             }
             _ => {
                 self.refuse("error", &error.to_string());
@@ -155,8 +155,8 @@ impl Acceptor {
 /// A socket that fails once its connection is severed.
 pub(super) struct Severable {
     stream: TcpStream,
-    admission: Admission,
-    greeting: Greeting,
+    registration: Registration,
+    preface: Preface,
 }
 
 fn ended() -> io::Error {
@@ -168,7 +168,7 @@ impl Connected for Severable {
     type ConnectInfo = Arc<Connection>;
 
     fn connect_info(&self) -> Self::ConnectInfo {
-        Arc::clone(&self.admission.connection)
+        Arc::clone(&self.registration.connection)
     }
 }
 
@@ -178,13 +178,13 @@ impl AsyncRead for Severable {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.admission.connection.is_severed_for_reader(context) {
+        if self.registration.connection.poll_severed_read(context) {
             return Poll::Ready(Err(ended()));
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if self.greeting != Greeting::Over && self.greeting.hear(&buffer.filled()[before..]) {
-            self.admission.connection.greeted(Instant::now());
+        if self.preface != Preface::Over && self.preface.feed(&buffer.filled()[before..]) {
+            self.registration.connection.on_preface(Instant::now());
         }
         read
     }
@@ -196,7 +196,7 @@ impl AsyncWrite for Severable {
         context: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.admission.connection.is_severed_for_writer(context) {
+        if self.registration.connection.poll_severed_write(context) {
             return Poll::Ready(Err(ended()));
         }
         Pin::new(&mut self.stream).poll_write(context, buffer)
@@ -207,7 +207,7 @@ impl AsyncWrite for Severable {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.admission.connection.is_severed_for_writer(context) {
+        if self.registration.connection.poll_severed_write(context) {
             return Poll::Ready(Err(ended()));
         }
         Pin::new(&mut self.stream).poll_write_vectored(context, buffers)

@@ -7,12 +7,11 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Response, Status};
 
-use super::chunked::{Chunked, Message, respond};
+use super::chunked::{Message, respond};
 use super::connections::Connection;
-use super::dispatch::Dispatch;
 use super::java::JavaCall;
 use crate::admission::requests::{
-    Admitted, Bounded, Intake, NO_ROOM, RESPONSE_TIMEOUT, RequestQuota,
+    AdmissionSlot, Admitted, REQUEST_QUOTA_EXHAUSTED, RESPONSE_TIMEOUT, RequestQuota,
 };
 use crate::admission::responses::ConnectionQuota;
 use crate::procedures::with_procedures;
@@ -23,28 +22,28 @@ use crate::service::{self, Caller, Procedure, ScanQuirk, StoreResponse, StoreSer
 /// Serves the calls of the `Tikv` service from a store.
 #[derive(Debug)]
 pub struct TikvService<S> {
-    service: Arc<S>,
-    requests: RequestQuota,
+    pub(super) service: Arc<S>,
+    pub(super) requests: RequestQuota,
 }
 
 impl<S: StoreService> TikvService<S> {
-    /// Serves from this store, with the usual room for large requests.
+    /// Serves from this store, with the default quota for large requests.
     pub fn new(service: Arc<S>) -> Self {
         TikvService { service, requests: RequestQuota::default() }
     }
 
-    /// The same with other room for large requests.
+    /// Sets another quota for large requests.
     pub fn with_request_quota(self, requests: RequestQuota) -> Self {
         TikvService { requests, ..self }
     }
 
-    /// Answers a unary call.
-    async fn answer<P: Procedure>(
+    /// Serves a unary call.
+    async fn serve_unary<P: Procedure>(
         &self,
         request: Request<P>,
     ) -> Result<Response<P::Response>, Status> {
-        let connection = room_of(request.extensions());
-        let caller = Caller { scans: scan_habit(request.metadata()), connection };
+        let connection = connection_quota(request.extensions());
+        let caller = Caller { scans: scan_quirk(request.metadata()), connection };
         let admitted = admitted(request.extensions());
         let (headers, _, request) = request.into_parts();
         let request: service::Request = request.into();
@@ -53,38 +52,32 @@ impl<S: StoreService> TikvService<S> {
         let (name, region_error) = (request.name(), request.region_error());
         // Some clients take a region error for no data.
         let takes_errors = caller.scans != ScanQuirk::IgnoresRegionErrors;
-        let answered = match admitted {
+        let served = match admitted {
             Admitted::Refused if takes_errors => Ok(region_error(busy()).into()),
-            Admitted::Refused => Err(Status::unavailable(NO_ROOM)),
+            Admitted::Refused => Err(Status::unavailable(REQUEST_QUOTA_EXHAUSTED)),
             Admitted::Small => self.service.handle(request, caller).await,
             Admitted::Large(_) => {
-                let answer = self.service.handle(request, caller);
-                match timeout(RESPONSE_TIMEOUT, answer).await {
-                    Ok(answer) => answer,
-                    Err(_) if takes_errors => Ok(region_error(undecided()).into()),
-                    Err(_) => Err(Status::deadline_exceeded(undecided().message)),
+                let served = self.service.handle(request, caller);
+                match timeout(RESPONSE_TIMEOUT, served).await {
+                    Ok(served) => served,
+                    Err(_) if takes_errors => Ok(region_error(undetermined()).into()),
+                    Err(_) => Err(Status::deadline_exceeded(undetermined().message)),
                 }
             }
         };
         let StoreResponse { mut reply, permit } = match java {
-            Some(java) => java.rewrite(answered)?,
-            None => answered?,
+            Some(java) => java.rewrite(served)?,
+            None => served?,
         };
         let pairs = if permit.is_none() { Vec::new() } else { reply.take_pairs() };
         let response = P::response(reply).ok_or_else(|| {
-            Status::internal(format!("the store answered {name} with another reply"))
+            Status::internal(format!("the store returned another procedure's reply to {name}"))
         })?;
         if permit.is_none() {
             return Ok(Response::new(response));
         }
         let message = Message::unary(&response, pairs, permit);
         Ok(respond(P::Response::default(), stream::iter([Ok(message)])))
-    }
-
-    /// The service with the limits of this crate, ready for [`tonic::service::Routes`].
-    pub fn into_server(self) -> Bounded<Chunked<Dispatch<S>>> {
-        let (store, requests) = (Arc::clone(&self.service), self.requests.clone());
-        Bounded::new(Chunked(Dispatch::new(store, self)), requests)
     }
 }
 
@@ -95,12 +88,12 @@ fn header<'a>(headers: &'a MetadataMap, name: &str) -> &'a str {
 
 /// What became of the message of a unary call.
 fn admitted(call: &Extensions) -> Admitted {
-    call.get::<Intake>().map(Intake::take).unwrap_or_default().0
+    call.get::<AdmissionSlot>().map(AdmissionSlot::take).unwrap_or_default().0
 }
 
-/// The answer to a large request that the region could not answer in time. A write may have happened.
-pub(super) fn undecided() -> errorpb::Error {
-    let message = "the region could not answer in time; a write may have happened".to_owned();
+/// The error for a large request that the region could not serve in time. A write may have happened.
+pub(super) fn undetermined() -> errorpb::Error {
+    let message = "the region did not respond in time; a write may have happened".to_owned();
     errorpb::Error {
         message: message.clone(),
         undetermined_result: Some(errorpb::UndeterminedResult { message }),
@@ -108,9 +101,9 @@ pub(super) fn undecided() -> errorpb::Error {
     }
 }
 
-/// The answer to a request that found no room.
+/// The error for a request that got no permit.
 fn busy() -> errorpb::Error {
-    let reason = NO_ROOM.to_owned();
+    let reason = REQUEST_QUOTA_EXHAUSTED.to_owned();
     errorpb::Error {
         message: reason.clone(),
         server_is_busy: Some(errorpb::ServerIsBusy { reason, ..Default::default() }),
@@ -118,8 +111,8 @@ fn busy() -> errorpb::Error {
     }
 }
 
-/// The room of the connection that a call came by.
-pub(super) fn room_of(call: &Extensions) -> Option<Arc<ConnectionQuota>> {
+/// The response quota of the connection that a call came by.
+pub(super) fn connection_quota(call: &Extensions) -> Option<Arc<ConnectionQuota>> {
     call.get::<Arc<Connection>>().map(|connection| Arc::clone(&connection.responses))
 }
 
@@ -129,9 +122,9 @@ pub fn is_tikv_client(user_agent: &str) -> bool {
     user_agent.split(' ').any(|part| part.starts_with("tonic/0.10."))
 }
 
-/// Recognises two published clients with special habits by their headers. Only the later accepts
-/// compressed answers.
-fn scan_habit(headers: &MetadataMap) -> ScanQuirk {
+/// Recognises two published clients with quirks by their headers. Only the later accepts
+/// compressed responses.
+fn scan_quirk(headers: &MetadataMap) -> ScanQuirk {
     let of = |name| header(headers, name);
     let takes_gzip = of("grpc-accept-encoding").split(',').any(|kind| kind.trim() == "gzip");
     match (is_tikv_client(of("user-agent")), takes_gzip) {
@@ -154,7 +147,7 @@ macro_rules! tikv_service {
                     &self,
                     request: Request<kvrpcpb::$bq>,
                 ) -> Result<Response<kvrpcpb::$br>, Status> {
-                    self.answer(request).await
+                    self.serve_unary(request).await
                 }
             )*
             $(
@@ -162,7 +155,7 @@ macro_rules! tikv_service {
                     &self,
                     request: Request<kvrpcpb::$aq>,
                 ) -> Result<Response<kvrpcpb::$ar>, Status> {
-                    self.answer(request).await
+                    self.serve_unary(request).await
                 }
             )*
         }
@@ -176,20 +169,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_with_habits_of_their_own_are_known_by_their_headers() {
-        let habit = |agent: &'static str, accepts: Option<&'static str>| {
+    fn clients_with_quirks_are_recognized_by_their_headers() {
+        let quirk = |agent: &'static str, accepts: Option<&'static str>| {
             let mut headers = MetadataMap::new();
             headers.insert("user-agent", agent.parse().unwrap());
             if let Some(accepts) = accepts {
                 headers.insert("grpc-accept-encoding", accepts.parse().unwrap());
             }
-            scan_habit(&headers)
+            scan_quirk(&headers)
         };
-        assert_eq!(habit("tonic/0.10.2", Some("gzip,identity")), ScanQuirk::StopsOrWraps);
-        assert_eq!(habit("app/1 tonic/0.10.2", Some("gzip")), ScanQuirk::StopsOrWraps);
-        assert_eq!(habit("tonic/0.10.2", None), ScanQuirk::IgnoresRegionErrors);
-        assert_eq!(habit("tonic/0.14.9", Some("gzip")), ScanQuirk::Walks);
-        assert_eq!(habit("grpc-go/1.63.2", Some("gzip")), ScanQuirk::Walks);
-        assert_eq!(scan_habit(&MetadataMap::new()), ScanQuirk::Walks);
+        assert_eq!(quirk("tonic/0.10.2", Some("gzip,identity")), ScanQuirk::StopsOrWraps);
+        assert_eq!(quirk("app/1 tonic/0.10.2", Some("gzip")), ScanQuirk::StopsOrWraps);
+        assert_eq!(quirk("tonic/0.10.2", None), ScanQuirk::IgnoresRegionErrors);
+        assert_eq!(quirk("tonic/0.14.9", Some("gzip")), ScanQuirk::Walks);
+        assert_eq!(quirk("grpc-go/1.63.2", Some("gzip")), ScanQuirk::Walks);
+        assert_eq!(scan_quirk(&MetadataMap::new()), ScanQuirk::Walks);
     }
 }

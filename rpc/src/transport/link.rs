@@ -10,10 +10,10 @@ use super::Shared;
 use super::queue::{Full, Queue};
 use crate::backoff::Backoff;
 use crate::channel;
+use crate::limits::MAX_MESSAGE_BYTES;
 use crate::proto::esker::transport_client::TransportClient;
 use crate::proto::esker::{RaftBatch, RaftMessage};
 use crate::repeat::Repeated;
-use crate::server::MAX_MESSAGE_BYTES;
 
 static BATCH_MESSAGES: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_transport_batch_messages"));
@@ -25,17 +25,17 @@ pub const MAX_BATCH_MESSAGES: usize = 1024;
 pub const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// The first wait after a failure to reach a store.
-const FIRST_RETRY: Duration = Duration::from_millis(50);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The longest wait after such a failure. It ends sooner when the store opens a stream to this one.
-const LONGEST_RETRY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// If a stream that lived this long breaks, the reason is a new one. It is opened again without a
 /// wait.
-const STABLE: Duration = Duration::from_secs(5);
+const STABLE_STREAM_AGE: Duration = Duration::from_secs(5);
 
 /// A stream that lived this long shows that the store is back.
-const SETTLED: Duration = Duration::from_secs(1);
+const RECOVERED_STREAM_AGE: Duration = Duration::from_secs(1);
 
 /// The queue to one store. Dropping it ends the task that drains the queue.
 pub(super) struct Link {
@@ -51,7 +51,7 @@ impl Link {
     }
 
     pub(super) fn on_store_connected(&self) {
-        self.queue.on_store_connected.notify_one();
+        self.queue.store_connected.notify_one();
     }
 
     pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), Full> {
@@ -71,7 +71,7 @@ impl Drop for Link {
 }
 
 async fn run(store: u64, queue: Arc<Queue>, shared: Arc<Shared>) {
-    let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
+    let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     let mut breaks = Repeated::new();
     // Connects only when there is a message to send, because not every pair of stores shares a
     // region.
@@ -95,13 +95,13 @@ async fn run(store: u64, queue: Arc<Queue>, shared: Arc<Shared>) {
             .increment(dropped as u64);
         // Also if nothing was queued, because messages that the socket had taken may be lost.
         shared.events.unreachable(store);
-        if started.elapsed() >= STABLE {
+        if started.elapsed() >= STABLE_STREAM_AGE {
             backoff.reset();
             continue;
         }
         tokio::select! {
             () = tokio::time::sleep(backoff.step()) => {}
-            () = queue.on_store_connected.notified() => {}
+            () = queue.store_connected.notified() => {}
         }
         // Messages that came meanwhile are sent on the next connection, and dropped if that fails,
         // too.
@@ -109,12 +109,12 @@ async fn run(store: u64, queue: Arc<Queue>, shared: Arc<Shared>) {
 }
 
 /// Opens a stream and sends what is queued until the stream or the queue ends. Returns the reason.
-/// Calls `settled` once the stream has lived for a while.
+/// Calls `on_recovered` once the stream has lived for a while.
 async fn send_until_broken(
     store: u64,
     queue: &Arc<Queue>,
     shared: &Arc<Shared>,
-    settled: impl FnOnce(),
+    on_recovered: impl FnOnce(),
 ) -> String {
     let address = match shared.resolver.address(store).await {
         Ok(address) => address,
@@ -131,8 +131,8 @@ async fn send_until_broken(
     let mut call = std::pin::pin!(client.raft(batches));
     let ended = tokio::select! {
         ended = &mut call => ended,
-        () = tokio::time::sleep(SETTLED) => {
-            settled();
+        () = tokio::time::sleep(RECOVERED_STREAM_AGE) => {
+            on_recovered();
             call.await
         }
     };

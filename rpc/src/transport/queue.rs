@@ -15,7 +15,7 @@ pub const MAX_QUEUED_MESSAGES: usize = 16 * 1024;
 /// message could never be sent otherwise.
 pub const MAX_QUEUED_BYTES: usize = 64 << 20;
 
-/// The queue to a store has no room. The message was dropped.
+/// The queue to a store is full. The message was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the queue to store {store} is full: {messages} messages, {bytes} bytes")]
 pub struct Full {
@@ -28,10 +28,10 @@ pub struct Full {
 pub(super) struct Queue {
     store: u64,
     waiting: Mutex<Waiting>,
-    /// Keeps one permit, so that a push between a look and a wait is not missed.
+    /// Keeps one permit, so that a push between a check and a wait is not missed.
     pushed: Notify,
     /// The store has opened a stream to this one. Keeps one permit, too.
-    pub(super) on_store_connected: Notify,
+    pub(super) store_connected: Notify,
 }
 
 #[derive(Default)]
@@ -48,14 +48,14 @@ impl Queue {
             store,
             waiting: Mutex::default(),
             pushed: Notify::new(),
-            on_store_connected: Notify::new(),
+            store_connected: Notify::new(),
         }
     }
 
-    /// Takes the messages that find room, in their order. Returns how many did not, and the last
+    /// Takes the messages that fit, in their order. Returns how many did not, and the last
     /// reason.
     pub(super) fn push(&self, messages: Vec<RaftMessage>) -> Result<(), (usize, Full)> {
-        // Not under the lock: it looks at every field.
+        // Not under the lock: it visits every field.
         let sizes: Vec<usize> = messages.iter().map(Message::encoded_len).collect();
         let mut dropped = None;
         {
@@ -129,7 +129,7 @@ impl Queue {
 
 impl Waiting {
     /// # Errors
-    /// How much waits, where there is no room.
+    /// How much waits, where the queue is full.
     fn push(&mut self, size: usize, message: RaftMessage) -> Result<(), (usize, usize)> {
         let messages = self.messages.len();
         let too_many = messages >= MAX_QUEUED_MESSAGES;
@@ -157,6 +157,7 @@ impl Waiting {
             batch.push(message);
         }
         self.bytes -= bytes;
+        debug_assert!(!self.messages.is_empty() || self.bytes == 0, "an empty queue has no bytes");
         batch
     }
 }
@@ -187,13 +188,13 @@ mod tests {
         queue.push(vec![message(1, MAX_QUEUED_BYTES * 2)]).expect("an empty queue takes anything");
         assert!(queue.push(vec![message(2, 1)]).is_err());
         assert_eq!(queue.clear(), 1);
-        queue.push(vec![message(2, 1)]).expect("room again");
+        queue.push(vec![message(2, 1)]).expect("it is empty again");
     }
 
     #[tokio::test]
     async fn a_batch_keeps_the_order_and_stops_at_its_bounds() {
         let queue = Queue::new(3);
-        queue.push((1..=5).map(|region| message(region, 100)).collect()).expect("room");
+        queue.push((1..=5).map(|region| message(region, 100)).collect()).expect("they fit");
         let regions = |batch: Option<Vec<RaftMessage>>| -> Vec<u64> {
             batch.expect("open").iter().map(|message| message.region_id).collect()
         };

@@ -1,4 +1,4 @@
-//! The receiving side: checks what arrives and passes it to the region logic.
+//! The receiving side of the transport: it checks what arrives and passes it to the region logic.
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::SnapshotError;
+use crate::limits::MAX_MESSAGE_BYTES;
 use crate::proto::esker::snapshot_chunk::Part;
 use crate::proto::esker::transport_server::{Transport, TransportServer};
 use crate::proto::esker::{
     RaftBatch, RaftDone, RaftMessage, SnapshotBlock, SnapshotChunk, SnapshotDone, SnapshotHead,
     SnapshotTail,
 };
-use crate::server::MAX_MESSAGE_BYTES;
 
 /// Parts of a snapshot that are received ahead of the sink.
-const BLOCKS_AHEAD: usize = 4;
+const MAX_BUFFERED_BLOCKS: usize = 4;
 
 /// The region logic, as the network sees it.
 pub trait RaftHandler: Send + Sync + 'static {
@@ -26,11 +26,11 @@ pub trait RaftHandler: Send + Sync + 'static {
     /// Another store has opened a stream. Called before its first messages, and must not block.
     fn on_stream(&self, _from_store: u64, _to_store: u64) {}
 
-    /// Takes messages that came together. Must not block. A message that finds no room is dropped, as
+    /// Takes messages that came together. Must not block. A message that does not fit in its queue is dropped, as
     /// a network would drop it.
     fn on_raft(&self, from_store: u64, to_store: u64, messages: Vec<RaftMessage>);
 
-    /// Begins to take over a snapshot. An error refuses the snapshot, with a reason for the
+    /// Begins to receive a snapshot. An error refuses the snapshot, with a reason for the
     /// sender's log. Called on a thread that may block.
     fn begin_snapshot(&self, head: SnapshotHead) -> Result<Box<dyn SnapshotSink>, SnapshotError>;
 }
@@ -41,7 +41,7 @@ pub trait RaftHandler: Send + Sync + 'static {
 #[error("{0}")]
 pub struct SnapshotBusy(pub String);
 
-/// Takes over the data of one snapshot, on a thread that may block. Dropping the sink unfinished
+/// Receives the data of one snapshot, on a thread that may block. Dropping the sink unfinished
 /// means that the rest will not come. Then nothing of the snapshot may stay behind.
 pub trait SnapshotSink: Send {
     /// Takes the next pairs of a column family. Their checksum has been checked.
@@ -112,9 +112,9 @@ impl<H: RaftHandler> Transport for TransportService<H> {
             return Err(Status::invalid_argument("a snapshot begins with its head"));
         };
         self.check(head.cluster_id, head.to_store)?;
-        let (parts, received) = mpsc::channel(BLOCKS_AHEAD);
+        let (parts, received) = mpsc::channel(MAX_BUFFERED_BLOCKS);
         let handler = Arc::clone(&self.handler);
-        let taking = tokio::task::spawn_blocking(move || take_over(&*handler, head, received));
+        let receiving = tokio::task::spawn_blocking(move || feed_sink(&*handler, head, received));
         // On an error of the stream `parts` is dropped, and the unfinished sink with it.
         while let Some(chunk) = chunks.message().await? {
             let Some(part) = chunk.part else {
@@ -126,23 +126,25 @@ impl<H: RaftHandler> Transport for TransportService<H> {
             }
         }
         drop(parts);
-        taking.await.map_err(|error| Status::internal(error.to_string()))??;
+        receiving.await.map_err(|error| Status::internal(error.to_string()))??;
         Ok(Response::new(SnapshotDone {}))
     }
 }
 
 /// Passes the parts to a sink, on a thread that may block.
-fn take_over(
+fn feed_sink(
     handler: &impl RaftHandler,
     head: SnapshotHead,
     mut parts: mpsc::Receiver<Part>,
 ) -> Result<(), Status> {
-    let mut sink =
-        handler.begin_snapshot(head).map_err(|error| match error.is::<SnapshotBusy>() {
-            true => Status::resource_exhausted(error.to_string()),
-            false => Status::aborted(format!("the snapshot was refused: {error}")),
-        })?;
-    let failed = |error: SnapshotError| Status::internal(format!("taking it over: {error}"));
+    let mut sink = handler.begin_snapshot(head).map_err(|error| {
+        if error.is::<SnapshotBusy>() {
+            Status::resource_exhausted(error.to_string())
+        } else {
+            Status::aborted(format!("the snapshot was refused: {error}"))
+        }
+    })?;
+    let failed = |error: SnapshotError| Status::internal(format!("receiving it: {error}"));
     let mut sum = crc32fast::Hasher::new();
     let mut bytes = 0;
     while let Some(part) = parts.blocking_recv() {

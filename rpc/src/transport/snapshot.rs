@@ -1,9 +1,9 @@
-//! Sending snapshots: a few at a time, no faster than allowed, each on a connection of its own.
+//! The snapshot sender: a few snapshots at a time, rate-limited, each on a connection of its own.
 //!
-//! A thread that may block reads the data. A task paces it and passes it on to the connection. The
+//! A thread that may block reads the data. A task throttles it and passes it on to the connection. The
 //! task promises that a receiver which takes nothing more does not keep the thread, the data that it
-//! reads, or a place among the snapshots that are sent at once: see [`BLOCK_TIMEOUT`]. It also
-//! promises that snapshots for one store leave places for those of others.
+//! reads, or a permit among the snapshots that are sent at once: see [`BLOCK_TIMEOUT`]. It also
+//! promises that snapshots for one store leave permits for those of others.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use tonic::Code;
 
 use super::{SentSnapshot, Shared, SnapshotError, SnapshotOutcome};
 use crate::channel;
+use crate::limits::MAX_MESSAGE_BYTES;
 use crate::proto::esker::snapshot_chunk::Part;
 use crate::proto::esker::transport_client::TransportClient;
 use crate::proto::esker::{RaftMessage, SnapshotBlock, SnapshotChunk, SnapshotHead, SnapshotTail};
 use crate::repeat::Repeated;
-use crate::server::MAX_MESSAGE_BYTES;
 
 /// Snapshots sent at the same time.
 pub const MAX_CONCURRENT_SNAPSHOTS: usize = 4;
@@ -41,18 +41,18 @@ pub const MAX_WAITING_SNAPSHOTS_PER_STORE: usize = 32;
 pub const DEFAULT_SNAPSHOT_BYTES_PER_SECOND: u64 = 100 << 20;
 
 /// Blocks read ahead of the one that is passed on to the connection.
-const BLOCKS_AHEAD: usize = 4;
+const MAX_READ_AHEAD_BLOCKS: usize = 4;
 
 /// Blocks passed on that the connection has not taken yet.
-const BLOCKS_PASSED_ON: usize = 1;
+const MAX_FORWARDED_BLOCKS: usize = 1;
 
 /// How long finding the receiver's address may take, and how long the receiver may then take no
 /// block while one is ready for it. A block is about 512 KiB and at most [`MAX_MESSAGE_BYTES`], so a
 /// receiver with a slow disk or a slow network is faster than that, and one whose disk hangs is not.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the receiver may be silent after all data was sent, while it takes the data over.
-const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the receiver may be silent after all data was sent, while it ingests the data.
+const INGEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Pairs of one column family, as a source returns them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ impl Limits {
     }
 
     /// Waits until this many bytes may be sent.
-    async fn pace(&self, bytes: usize) {
+    async fn throttle(&self, bytes: usize) {
         let rate = self.bytes_per_second.load(Ordering::Relaxed) as f64;
         let turn = {
             let mut free_at = self.free_at.lock();
@@ -166,6 +166,10 @@ impl Admitted<'_> {
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
         let mut started = self.limits.started.lock();
+        debug_assert_eq!(
+            started.count,
+            started.to_stores.values().map(|it| it.count).sum::<usize>()
+        );
         started.count -= 1;
         if let Some(to_store) = started.to_stores.get_mut(&self.store) {
             to_store.count -= 1;
@@ -257,26 +261,26 @@ async fn send(
         to_store,
         message: Some(message),
     };
-    let (parts, read_parts) = mpsc::channel(BLOCKS_AHEAD);
+    let (parts, read_parts) = mpsc::channel(MAX_READ_AHEAD_BLOCKS);
     let reader = tokio::task::spawn_blocking(move || read(head, source, &parts));
-    let (chunks, outgoing) = mpsc::channel(BLOCKS_PASSED_ON);
+    let (chunks, outgoing) = mpsc::channel(MAX_FORWARDED_BLOCKS);
     // Both are dropped at the end of this block, whatever its result is. A cancelled call resets its
     // stream. The reader may be blocked because no one takes its parts. It ends when the other end
     // of their channel is gone.
     let response = {
         let mut call = std::pin::pin!(client.snapshot(ReceiverStream::new(outgoing)));
-        let passing_on = pass_on(&shared.snapshots, read_parts, chunks);
+        let forwarding = forward(&shared.snapshots, read_parts, chunks);
         tokio::select! {
             response = &mut call => Ok(response),
-            passed_on = passing_on => match passed_on {
+            forwarded = forwarding => match forwarded {
                 Err(Stuck) => Err(format!("{address}: took no block for {block_timeout:?}")),
-                Ok(()) => tokio::time::timeout(TAKE_OVER_TIMEOUT, call)
+                Ok(()) => tokio::time::timeout(INGEST_TIMEOUT, call)
                     .await
-                    .map_err(|_| format!("{address}: no answer within {TAKE_OVER_TIMEOUT:?}")),
+                    .map_err(|_| format!("{address}: no response within {INGEST_TIMEOUT:?}")),
             },
         }
     };
-    // The place of this snapshot is free only when its data is. A thread that reads cannot be
+    // The permit of this snapshot is released only when its data is. A thread that reads cannot be
     // stopped while it waits for this store's own disk.
     let read = reader.await.map_err(|error| error.to_string())?;
     match (read, response) {
@@ -289,7 +293,7 @@ async fn send(
         }
         (_, Ok(Err(status))) => Err(format!("{address}: {}", channel::describe(&status)).into()),
         (Err(ReadError::StreamEnded), Ok(Ok(_))) => {
-            Err(format!("{address}: took over a snapshot before its end").into())
+            Err(format!("{address}: accepted a snapshot before its end").into())
         }
     }
 }
@@ -299,16 +303,16 @@ async fn send(
 struct Stuck;
 
 /// Passes parts on to the connection at the allowed rate, until there are no more or the connection
-/// takes no more because the call has ended. There is no limit to how long reading and pacing take,
+/// takes no more because the call has ended. There is no limit to how long reading and throttling take,
 /// but to how long the connection leaves a part that is ready.
-async fn pass_on(
+async fn forward(
     limits: &Limits,
     mut parts: mpsc::Receiver<Part>,
     chunks: mpsc::Sender<SnapshotChunk>,
 ) -> Result<(), Stuck> {
     while let Some(part) = parts.recv().await {
         if let Part::Block(block) = &part {
-            limits.pace(block.pairs.len()).await;
+            limits.throttle(block.pairs.len()).await;
         }
         let sending = chunks.send(SnapshotChunk { part: Some(part) });
         match tokio::time::timeout(limits.block_timeout, sending).await {

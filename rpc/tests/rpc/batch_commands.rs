@@ -1,4 +1,4 @@
-//! The `Tikv` service over a store that answers when the test lets it.
+//! The `Tikv` service over a store that responds when the test lets it.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::support::{Server, soon};
 
-/// Answers a get with its own key: at once, or, for keys that begin with `slow`, when a permit
+/// Responds to a get with its own key: at once, or, for keys that begin with `slow`, when a permit
 /// comes.
 struct Gated {
     open: Arc<Semaphore>,
@@ -36,7 +36,7 @@ impl Gated {
     }
 }
 
-/// Counts one piece of work for as long as it exists.
+/// Counts one unit of work for as long as it exists.
 struct Working(watch::Sender<usize>);
 
 impl Working {
@@ -120,12 +120,12 @@ async fn read(stream: &mut Stream, count: usize) -> Vec<(u64, Option<BatchedRepl
 fn value(reply: &Option<BatchedReply>) -> &[u8] {
     match reply {
         Some(BatchedReply::RawGet(response)) => &response.value,
-        other => panic!("not the answer to a get: {other:?}"),
+        other => panic!("not the response to a get: {other:?}"),
     }
 }
 
 #[tokio::test]
-async fn responses_come_in_the_order_in_which_the_work_ends_and_name_what_they_answer() {
+async fn responses_come_in_completion_order_with_their_request_ids() {
     let store = Gated::new();
     let (server, mut client) = start(&store).await;
     let mut stream = open(&mut client).await;
@@ -154,7 +154,7 @@ async fn a_client_that_hangs_up_drops_the_work_of_its_stream() {
 }
 
 #[tokio::test]
-async fn a_client_that_gives_up_a_single_call_drops_its_work() {
+async fn a_client_that_cancels_a_single_call_drops_its_work() {
     let store = Gated::new();
     let (server, mut client) = start(&store).await;
     let mut working = store.working.subscribe();
@@ -167,7 +167,7 @@ async fn a_client_that_gives_up_a_single_call_drops_its_work() {
 }
 
 #[tokio::test]
-async fn work_that_is_unfinished_when_the_client_stops_sending_is_still_answered() {
+async fn work_that_is_unfinished_when_the_client_stops_sending_is_still_served() {
     let store = Gated::new();
     let (server, mut client) = start(&store).await;
     let mut working = store.working.subscribe();
@@ -203,19 +203,19 @@ async fn a_stream_with_too_much_unfinished_work_is_not_read() {
     // stream, if there were no bound.
     for _ in 0..100 {
         let request = RawGetRequest { key: "fast".into(), ..Default::default() };
-        soon("another call", client.raw_get(request)).await.expect("answered");
+        soon("another call", client.raw_get(request)).await.expect("a response");
         assert!(*working.borrow() < bound + BATCH, "{} are unfinished", *working.borrow());
     }
     store.open.add_permits(total);
     let mut ids: Vec<u64> = read(&mut stream, total).await.into_iter().map(|(id, _)| id).collect();
     ids.sort_unstable();
-    assert!(ids.into_iter().eq(0..total as u64), "every request is answered once");
+    assert!(ids.into_iter().eq(0..total as u64), "every request has one response");
     sending.await.expect("all was sent");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_message_of_more_requests_than_the_bound_is_begun_as_earlier_ones_are_answered() {
+async fn a_message_of_more_requests_than_the_bound_is_begun_as_earlier_ones_finish() {
     let store = Gated::new();
     let (server, mut client) = start(&store).await;
     let mut working = store.working.subscribe();
@@ -224,24 +224,24 @@ async fn a_message_of_more_requests_than_the_bound_is_begun_as_earlier_ones_are_
     let total = bound * 2 + 1;
     let all: Vec<_> = (0..total as u64).map(|id| (id, "slow")).collect();
     stream.0.send(gets(&all)).await.expect("open");
-    // The rest of the message is answered after the client has ended its half, too.
+    // The rest of the message is served after the client has ended its half, too.
     let (closed, _) = mpsc::channel(1);
     drop(std::mem::replace(&mut stream.0, closed));
     soon("the bound is reached", working.wait_for(|count| *count >= bound)).await.expect("alive");
     for _ in 0..100 {
         let request = RawGetRequest { key: "fast".into(), ..Default::default() };
-        soon("another call", client.raw_get(request)).await.expect("answered");
+        soon("another call", client.raw_get(request)).await.expect("a response");
         assert_eq!(*working.borrow(), bound);
     }
-    // One answer makes room for one request, and is not held up by those that wait.
+    // One response lets one more request begin, and is not held up by those that wait.
     store.open.add_permits(1);
     let mut responses = read(&mut stream, 1).await;
-    soon("the room is used", working.wait_for(|count| *count == bound)).await.expect("alive");
+    soon("another request begins", working.wait_for(|count| *count == bound)).await.expect("alive");
     store.open.add_permits(total - 1);
     responses.extend(read(&mut stream, total - 1).await);
     let mut ids: Vec<u64> = responses.into_iter().map(|(id, _)| id).collect();
     ids.sort_unstable();
-    assert!(ids.into_iter().eq(0..total as u64), "every request is answered once");
+    assert!(ids.into_iter().eq(0..total as u64), "every request has one response");
     assert!(soon("the end", stream.1.message()).await.expect("no error").is_none());
     server.stop().await;
 }
@@ -256,7 +256,7 @@ async fn when_a_stream_ends_with_an_error_the_requests_that_wait_are_not_begun()
     let mut batch = gets(&all);
     batch.requests[1].cmd = Some(Command::RawPut(RawPutRequest::default()));
     stream.0.send(batch).await.expect("open");
-    // The answer that was ready leaves first. The error comes after the next look at the work.
+    // The response that was ready leaves first. The error comes after the next poll of the work.
     assert_eq!(value(&read(&mut stream, 1).await[0].1), b"fast");
     let status = soon("an error", stream.1.message()).await.expect_err("the store stops");
     assert_eq!(status.code(), Code::Unavailable);
@@ -302,7 +302,7 @@ async fn a_batch_whose_ids_do_not_match_its_requests_ends_the_stream_with_the_re
 }
 
 #[tokio::test]
-async fn what_a_store_does_not_serve_is_unimplemented() {
+async fn an_unserved_procedure_is_unimplemented() {
     let store = Gated::new();
     let (server, mut client) = start(&store).await;
     let get = client.kv_get(GetRequest::default()).await.expect_err("not served");

@@ -23,57 +23,57 @@ async fn server(limits: ConnectionLimits) -> Server {
     Server::start_limited(listener, limits, echo(), http)
 }
 
-async fn says(server: &Server, bytes: &[u8]) -> TcpStream {
+async fn connect_and_send(server: &Server, bytes: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(server.address).await.expect("it listens");
     socket.write_all(bytes).await.expect("sent");
     socket
 }
 
 /// Reads until the server ends the connection.
-async fn is_dropped(what: &str, mut socket: TcpStream) {
-    let mut rest = Vec::new();
+async fn wait_until_dropped(what: &str, mut socket: TcpStream) {
+    let mut remainder = Vec::new();
     // A reset is as good as an end.
-    let _ = soon(what, socket.read_to_end(&mut rest)).await;
+    let _ = soon(what, socket.read_to_end(&mut remainder)).await;
 }
 
 #[tokio::test]
-async fn who_says_nothing_or_half_a_greeting_is_dropped_and_who_greets_stays() {
+async fn connections_without_a_full_preface_time_out() {
     let limits = ConnectionLimits {
-        greeting: Duration::from_millis(500),
+        preface: Duration::from_millis(500),
         http1_idle: Duration::from_millis(500),
         ..ConnectionLimits::default()
     };
     let server = server(limits).await;
-    let mut greeted = says(&server, &[PREFACE, EMPTY_SETTINGS].concat()).await;
+    let mut complete = connect_and_send(&server, &[PREFACE, EMPTY_SETTINGS].concat()).await;
     let neighbours = [
         ("silence", &b""[..]),
         ("half a preface", &PREFACE[..9]),
         ("no SETTINGS", PREFACE),
         ("half of SETTINGS", &[PREFACE, &EMPTY_SETTINGS[..4]].concat()),
         ("half a head", b"GET /status HTTP/1.1\r\nHost: x\r\n"),
-        ("an idle page", b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n"),
+        ("an idle HTTP/1 connection", b"GET /status HTTP/1.1\r\nHost: x\r\n\r\n"),
         (
             "a body that never comes",
             b"GET /status HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n",
         ),
     ];
     for (what, bytes) in neighbours {
-        is_dropped(what, says(&server, bytes).await).await;
+        wait_until_dropped(what, connect_and_send(&server, bytes).await).await;
     }
-    // An HTTP/2 connection outlives all of them, because it answers pings.
+    // An HTTP/2 connection outlives all of them, because it responds to pings.
     let ping = [&[0, 0, 8, 6, 0, 0, 0, 0, 0][..], b"are you?"].concat();
-    greeted.write_all(&ping).await.expect("it is open");
-    let mut heard = Vec::new();
-    while !heard.windows(8).any(|window| window == b"are you?") {
-        let more = soon("an answer to a ping", greeted.read_buf(&mut heard)).await;
+    complete.write_all(&ping).await.expect("it is open");
+    let mut received = Vec::new();
+    while !received.windows(8).any(|window| window == b"are you?") {
+        let more = soon("a response to a ping", complete.read_buf(&mut received)).await;
         assert!(more.expect("it is open") > 0, "the connection ended");
     }
-    drop(greeted);
+    drop(complete);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn neighbours_who_fill_the_port_lock_nobody_out() {
+async fn idle_connections_that_fill_the_port_lock_nobody_out() {
     let limits = ConnectionLimits { connections: 8, ..ConnectionLimits::default() };
     let server = server(limits).await;
     let mut working = TikvClient::connect(server.url()).await.expect("it listens");
@@ -82,14 +82,14 @@ async fn neighbours_who_fill_the_port_lock_nobody_out() {
         working.batch_commands(ReceiverStream::new(outgoing)).await.expect("a stream").into_inner();
     let mut neighbours = Vec::new();
     for _ in 0..50 {
-        neighbours.push(says(&server, &[PREFACE, EMPTY_SETTINGS].concat()).await);
+        neighbours.push(connect_and_send(&server, &[PREFACE, EMPTY_SETTINGS].concat()).await);
     }
     // A client that connects now is let in, too.
     let mut late = TikvClient::connect(server.url()).await.expect("it listens");
-    soon("an answer", late.raw_get(RawGetRequest::default())).await.expect("answered");
-    is_dropped("the first neighbour gives way", neighbours.remove(0)).await;
+    soon("a response", late.raw_get(RawGetRequest::default())).await.expect("served");
+    wait_until_dropped("the first neighbour is evicted", neighbours.remove(0)).await;
     // The client that has a stream open was never disturbed.
-    soon("an answer", working.raw_get(RawGetRequest::default())).await.expect("answered");
+    soon("a response", working.raw_get(RawGetRequest::default())).await.expect("served");
     let still_open = tokio::select! {
         biased;
         ended = stream.message() => format!("{ended:?}"),
@@ -111,11 +111,11 @@ async fn when_all_connections_have_calls_open_the_next_is_refused_at_once() {
         let stream = client.batch_commands(ReceiverStream::new(outgoing)).await.expect("a stream");
         open.push((requests, stream));
     }
-    is_dropped("the third is refused", says(&server, PREFACE).await).await;
-    // The streams end, and so there is room.
+    wait_until_dropped("the third is refused", connect_and_send(&server, PREFACE).await).await;
+    // The streams end, and so their connections may be evicted.
     open.clear();
     let mut late = TikvClient::connect(server.url()).await.expect("it listens");
-    soon("an answer", late.raw_get(RawGetRequest::default())).await.expect("answered");
+    soon("a response", late.raw_get(RawGetRequest::default())).await.expect("served");
     server.stop().await;
 }
 

@@ -17,9 +17,9 @@ async fn http_get(server: &Server, path: &str) -> String {
     let mut socket = TcpStream::connect(server.address).await.expect("it listens");
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.expect("sent");
-    let mut answer = String::new();
-    soon("an answer", socket.read_to_string(&mut answer)).await.expect("text");
-    answer
+    let mut response = String::new();
+    soon("a response", socket.read_to_string(&mut response)).await.expect("text");
+    response
 }
 
 #[tokio::test]
@@ -27,12 +27,15 @@ async fn grpc_and_plain_http_share_a_port() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let http = axum::Router::new().route("/status", get(|| async { "all is well" }));
     let server = Server::start_on(listener, echo(), http);
-    let answer = http_get(&server, "/status").await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("all is well"), "{answer}");
-    let answer = http_get(&server, "/nothing").await;
-    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    let response = http_get(&server, "/status").await;
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.ends_with("all is well"),
+        "{response}"
+    );
+    let response = http_get(&server, "/nothing").await;
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
     let mut client = TikvClient::connect(server.url()).await.expect("it listens");
-    client.raw_get(RawGetRequest::default()).await.expect("answered");
+    client.raw_get(RawGetRequest::default()).await.expect("served");
     server.stop().await;
 }
 
@@ -53,7 +56,7 @@ async fn a_server_stops_though_a_client_holds_a_stream_open() {
     let mut responses =
         client.batch_commands(ReceiverStream::new(outgoing)).await.expect("a stream").into_inner();
     let address = server.stop().await;
-    soon("the stream breaks", responses.message()).await.expect_err("cut");
+    soon("the stream breaks", responses.message()).await.expect_err("it is severed");
     drop(requests);
     TcpListener::bind(address).await.expect("the port is free again");
 }

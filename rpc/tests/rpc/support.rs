@@ -16,11 +16,11 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 /// Far longer than anything here takes. A test that waits so long has failed.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits for something that must happen.
 pub async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, event).await {
+    match tokio::time::timeout(TIMEOUT, event).await {
         Ok(value) => value,
         Err(_) => panic!("waited in vain: {what}"),
     }
@@ -76,7 +76,7 @@ impl Server {
     }
 }
 
-/// A store that answers a get with its own key, at once. The keys `refused` and `moved` get errors,
+/// A store that responds to a get with its own key, at once. The keys `refused` and `moved` get errors,
 /// and every scan of a transaction is for another store.
 struct Echo;
 

@@ -107,7 +107,7 @@ fn receiver(refuses: bool) -> (Routes, mpsc::UnboundedReceiver<Seen>) {
     (Routes::new(service.into_server()), sees)
 }
 
-/// Knows one address, or none, or never answers, or does so for one store alone.
+/// Knows one address, or none, or never responds, or does so for one store alone.
 enum Resolver {
     At(Mutex<SocketAddr>),
     Only(u64, SocketAddr),
@@ -155,12 +155,12 @@ fn sender(
     resolver: Resolver,
     cluster: u64,
 ) -> (RaftTransport, mpsc::UnboundedReceiver<Event>, Arc<Resolver>) {
-    let (events, told) = mpsc::unbounded_channel();
+    let (events, reported) = mpsc::unbounded_channel();
     let resolver = Arc::new(resolver);
     let resolving: Arc<dyn AddressResolver> = resolver.clone();
     let events = Arc::new(Events(events));
     let transport = RaftTransport::new(resolving, SENDER, cluster, Handle::current(), events);
-    (transport, told, resolver)
+    (transport, reported, resolver)
 }
 
 fn to(server: &Server) -> Resolver {
@@ -202,7 +202,7 @@ async fn messages_of_many_regions_arrive_in_the_order_in_which_they_were_sent() 
     let server = Server::start(routes).await;
     let (transport, _events, _) = sender(to(&server), CLUSTER);
     for region in 0..5_000 {
-        transport.send(RECEIVER, vec![message(region)]).expect("there is room");
+        transport.send(RECEIVER, vec![message(region)]).expect("the queue is not full");
     }
     for region in 0..5_000 {
         let seen = soon("a message", sees.recv()).await;
@@ -212,7 +212,7 @@ async fn messages_of_many_regions_arrive_in_the_order_in_which_they_were_sent() 
 }
 
 #[tokio::test]
-async fn a_peer_that_comes_back_is_reached_again_and_its_absence_is_told() {
+async fn a_peer_that_comes_back_is_reached_again_and_its_absence_is_reported() {
     let (routes, mut sees) = receiver(false);
     let server = Server::start(routes).await;
     let (transport, mut events, _) = sender(to(&server), CLUSTER);
@@ -245,7 +245,7 @@ async fn a_peer_that_moves_is_found_at_its_new_address() {
 async fn a_queue_that_nobody_drains_says_that_it_is_full_and_others_are_not_affected() {
     let (transport, _events, _) = sender(Resolver::Silent, CLUSTER);
     for region in 0..MAX_QUEUED_MESSAGES as u64 {
-        transport.send(RECEIVER, vec![message(region)]).expect("there is room");
+        transport.send(RECEIVER, vec![message(region)]).expect("the queue is not full");
     }
     let full = transport.send(RECEIVER, vec![message(0)]).expect_err("there is none");
     assert_eq!((full.store, full.messages), (RECEIVER, MAX_QUEUED_MESSAGES));
@@ -253,25 +253,25 @@ async fn a_queue_that_nobody_drains_says_that_it_is_full_and_others_are_not_affe
 }
 
 #[tokio::test]
-async fn what_waits_for_a_store_that_cannot_be_reached_is_dropped_and_told() {
+async fn messages_for_an_unreachable_store_are_dropped_and_reported() {
     let (transport, mut events, _) = sender(Resolver::Nowhere, CLUSTER);
     for region in 0..MAX_QUEUED_MESSAGES as u64 {
         // Some messages may be refused, because those before them were just dropped.
         let _ = transport.send(RECEIVER, vec![message(region)]);
     }
     assert_eq!(soon("an event", events.recv()).await, Some(Event::Unreachable(RECEIVER)));
-    transport.send(RECEIVER, vec![message(1)]).expect("there is room again");
+    transport.send(RECEIVER, vec![message(1)]).expect("the queue has drained");
 }
 
 #[tokio::test]
 async fn messages_of_another_cluster_or_for_another_store_are_refused() {
     let (routes, mut sees) = receiver(false);
     let server = Server::start(routes).await;
-    let (stranger, mut events, _) = sender(to(&server), CLUSTER + 1);
-    stranger.send(RECEIVER, vec![message(1)]).expect("there is room");
+    let (foreign, mut events, _) = sender(to(&server), CLUSTER + 1);
+    foreign.send(RECEIVER, vec![message(1)]).expect("the queue is not full");
     assert_eq!(soon("an event", events.recv()).await, Some(Event::Unreachable(RECEIVER)));
     let (lost, mut events, _) = sender(to(&server), CLUSTER);
-    lost.send(9, vec![message(2)]).expect("there is room");
+    lost.send(9, vec![message(2)]).expect("the queue is not full");
     assert_eq!(soon("an event", events.recv()).await, Some(Event::Unreachable(9)));
 
     let mut client = TransportClient::connect(server.url()).await.expect("it listens");
@@ -367,11 +367,11 @@ async fn many_snapshots_at_once_each_have_one_outcome() {
 }
 
 #[tokio::test]
-async fn snapshots_for_a_store_that_cannot_be_sent_to_leave_room_for_those_of_another() {
+async fn snapshots_for_a_stuck_store_do_not_block_those_for_another() {
     let (routes, _sees) = receiver(false);
     let server = Server::start(routes).await;
     let (transport, mut events, _) = sender(Resolver::Only(RECEIVER, server.address), CLUSTER);
-    // More than one store may have, and enough to take every place.
+    // More than one store may have, and enough to take every permit.
     for region in 0..(MAX_CONCURRENT_SNAPSHOTS + MAX_WAITING_SNAPSHOTS) as u64 {
         transport.send_snapshot(3, message(region), Source::new(1, false));
     }
@@ -420,7 +420,7 @@ async fn send_chunks(server: &Server, parts: Vec<Part>) -> Result<(), Status> {
     let mut client = TransportClient::connect(server.url()).await.expect("it listens");
     let chunks = parts.into_iter().map(|part| SnapshotChunk { part: Some(part) });
     let chunks = tokio_stream::iter(chunks.collect::<Vec<_>>());
-    soon("an answer", client.snapshot(chunks)).await.map(|_| ())
+    soon("a response", client.snapshot(chunks)).await.map(|_| ())
 }
 
 fn head(cluster_id: u64) -> Part {
@@ -433,22 +433,22 @@ fn block(pairs: &'static [u8], crc32: u32) -> Part {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_refused_and_nothing_of_it_stays() {
+async fn a_corrupt_snapshot_is_refused_and_nothing_of_it_stays() {
     let (routes, mut sees) = receiver(false);
     let server = Server::start(routes).await;
     let sum = crc32fast::hash(b"pairs");
     let tail = |bytes, crc32| Part::Tail(SnapshotTail { pairs: 1, bytes, crc32 });
-    let damaged = [
+    let corrupt = [
         ("a wrong sum of a block", vec![head(CLUSTER), block(b"pairs", sum ^ 1), tail(5, sum)]),
         ("a block that is missing", vec![head(CLUSTER), tail(5, sum)]),
         ("a wrong sum of the whole", vec![head(CLUSTER), block(b"pairs", sum), tail(5, sum ^ 1)]),
         ("no tail", vec![head(CLUSTER), block(b"pairs", sum)]),
     ];
-    for (damage, parts) in damaged {
-        let status = send_chunks(&server, parts).await.expect_err(damage);
-        assert_eq!(status.code(), Code::DataLoss, "{damage}: {status}");
-        assert_eq!(sees.recv().await, Some(Seen::Head { region: 5 }), "{damage}");
-        assert_eq!(sees.recv().await, Some(Seen::Aborted), "{damage}");
+    for (corruption, parts) in corrupt {
+        let status = send_chunks(&server, parts).await.expect_err(corruption);
+        assert_eq!(status.code(), Code::DataLoss, "{corruption}: {status}");
+        assert_eq!(sees.recv().await, Some(Seen::Head { region: 5 }), "{corruption}");
+        assert_eq!(sees.recv().await, Some(Seen::Aborted), "{corruption}");
     }
     let whole = vec![head(CLUSTER), block(b"pairs", sum), tail(5, sum)];
     send_chunks(&server, whole).await.expect("undamaged");
@@ -468,9 +468,9 @@ async fn a_snapshot_of_another_cluster_or_without_a_head_is_refused_before_it_be
 }
 
 /// Has other snapshots to receive first.
-struct Crowd;
+struct BusyReceiver;
 
-impl RaftHandler for Crowd {
+impl RaftHandler for BusyReceiver {
     fn cluster_id(&self, _: u64) -> Option<u64> {
         Some(CLUSTER)
     }
@@ -483,10 +483,10 @@ impl RaftHandler for Crowd {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_to_wait_is_told_apart_from_one_that_is_refused() {
+async fn a_busy_receiver_is_distinguished_from_a_refusal() {
     let (refusing, _sees) = receiver(true);
-    let crowded = Routes::new(TransportService::new(Arc::new(Crowd)).into_server());
-    for (routes, code) in [(refusing, Code::Aborted), (crowded, Code::ResourceExhausted)] {
+    let busy = Routes::new(TransportService::new(Arc::new(BusyReceiver)).into_server());
+    for (routes, code) in [(refusing, Code::Aborted), (busy, Code::ResourceExhausted)] {
         let server = Server::start(routes).await;
         let status = send_chunks(&server, vec![head(CLUSTER)]).await.expect_err("it is not taken");
         assert_eq!(status.code(), code, "{status}");

@@ -169,7 +169,7 @@ async fn a_refused_raw_request_of_the_java_client_gets_the_one_error_that_it_doe
 }
 
 #[tokio::test]
-async fn the_java_client_is_told_of_no_regions_that_may_lie_outside_its_keyspace() {
+async fn the_java_client_gets_no_regions_that_may_lie_outside_its_keyspace() {
     let server = Server::start(echo()).await;
     let mut java = as_java(&server).await;
     for (api, regions) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {

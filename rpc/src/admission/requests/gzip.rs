@@ -10,7 +10,7 @@ use flate2::bufread::GzDecoder;
 use tonic::Status;
 
 use super::HEAD_BYTES;
-use crate::server::MAX_MESSAGE_BYTES;
+use crate::limits::MAX_MESSAGE_BYTES;
 
 fn corrupt(why: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("a compressed request is not valid gzip: {why}"))

@@ -1,3 +1,6 @@
+//! Tests of request admission, over bodies that a test feeds part by part.
+
+use std::convert::Infallible;
 use std::io::Write;
 
 use axum::http::HeaderValue;
@@ -40,26 +43,26 @@ impl HttpBody for Sent {
 
 struct Client {
     sends: mpsc::UnboundedSender<Bytes>,
-    intake: Intake,
-    body: Watched<Sent>,
-    /// Messages with room that are not answered.
+    slot: AdmissionSlot,
+    body: AdmissionBody<Sent>,
+    /// Messages that hold a permit and have no response yet.
     admitted: Vec<Admitted>,
 }
 
 impl Client {
-    fn call(room: &RequestQuota, batched: bool) -> Client {
+    fn call(quota: &RequestQuota, batched: bool) -> Client {
         let (sends, sent) = mpsc::unbounded_channel();
-        let intake = Intake::default();
+        let slot = AdmissionSlot::default();
         let call = Call {
-            room: room.clone(),
+            quota: quota.clone(),
             connection: Arc::default(),
-            intake: intake.clone(),
+            slot: slot.clone(),
             batched,
             gzip: true,
-            patience: UNARY_ADMISSION_TIMEOUT,
+            max_wait: UNARY_ADMISSION_TIMEOUT,
         };
-        let body = Watched::new(Sent(sent), call);
-        Client { sends, intake, body, admitted: Vec::new() }
+        let body = AdmissionBody::new(Sent(sent), call);
+        Client { sends, slot, body, admitted: Vec::new() }
     }
 
     fn send(&self, bytes: impl Into<Bytes>) {
@@ -76,7 +79,7 @@ impl Client {
         let mut passed = Vec::new();
         while let Some(Some(part)) = unconstrained(self.next()).now_or_never() {
             let part = part.expect("no error");
-            let (admitted, batch) = self.intake.take();
+            let (admitted, batch) = self.slot.take();
             if batch.is_empty() {
                 passed.extend_from_slice(&part);
             } else {
@@ -101,26 +104,26 @@ fn message(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn messages_are_passed_on_as_they_are_however_they_are_cut() {
-    let room = RequestQuota::default();
+async fn messages_are_passed_on_unchanged_however_they_are_framed() {
+    let quota = RequestQuota::default();
     let lengths = [0, 3, SMALL_REQUEST_BYTES, SMALL_REQUEST_BYTES + 1, 0, 100_000, 1];
     let all: Vec<u8> = lengths.into_iter().flat_map(message).collect();
     for size in [1, 2, 3, 4, 5, 7, 1_000, 16 << 10, all.len()] {
-        let mut call = Client::call(&room, true);
+        let mut call = Client::call(&quota, true);
         let mut passed = Vec::new();
         for part in all.chunks(size) {
             call.send(part.to_vec());
             passed.extend(call.passed());
         }
-        assert!(passed == all, "cut into parts of {size} bytes");
+        assert!(passed == all, "in parts of {size} bytes");
     }
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES, "all was given back");
+    assert_eq!(quota.bytes.available(), DEFAULT_REQUEST_QUOTA_BYTES, "all was released");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_message_waits_for_room_and_keeps_it_until_it_is_answered() {
-    let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
-    let mut calls = [true, false, true].map(|batched| Client::call(&room, batched));
+async fn a_large_message_waits_for_a_permit_and_holds_it_until_its_response() {
+    let quota = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
+    let mut calls = [true, false, true].map(|batched| Client::call(&quota, batched));
     for call in &mut calls {
         call.send(message(LARGE));
     }
@@ -129,50 +132,50 @@ async fn a_large_message_waits_for_room_and_keeps_it_until_it_is_answered() {
     assert_eq!(second.passed().len(), HEAD_BYTES + LARGE);
     assert!(third.passed().is_empty());
     yield_now().await;
-    assert!(third.passed().is_empty(), "the others are not answered");
+    assert!(third.passed().is_empty(), "the others have no response yet");
     first.admitted.clear();
-    third.next().await.expect("a message").expect("there is room");
-    assert_eq!(third.intake.take().1.len(), LARGE);
+    third.next().await.expect("a message").expect("the quota suffices");
+    assert_eq!(third.slot.take().1.len(), LARGE);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_that_waits_in_vain_gets_an_empty_message_and_is_refused() {
-    let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
-    let mut holder = Client::call(&room, true);
+    let quota = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
+    let mut holder = Client::call(&quota, true);
     holder.send(message(MIN_REQUEST_QUOTA_BYTES));
     holder.passed();
-    let mut call = Client::call(&room, false);
+    let mut call = Client::call(&quota, false);
     let all = message(LARGE);
     call.send(all[..100].to_vec());
     let began = Instant::now();
     assert_eq!(call.next().await.unwrap().unwrap(), message(0));
     assert_eq!(began.elapsed(), UNARY_ADMISSION_TIMEOUT);
-    assert!(matches!(call.intake.take().0, Admitted::Refused));
+    assert!(matches!(call.slot.take().0, Admitted::Refused));
     call.send(all[100..].to_vec());
     call.send(message(3));
     assert_eq!(call.passed(), message(3), "nothing of the refused message is kept");
 
-    let mut batches = Client::call(&room, true);
+    let mut batches = Client::call(&quota, true);
     batches.send(message(LARGE));
-    let error = batches.next().await.expect("an error").expect_err("there is no room");
+    let error = batches.next().await.expect("an error").expect_err("the quota is exhausted");
     let status = error.downcast::<Status>().expect("a status");
     assert_eq!(status.code(), tonic::Code::Unavailable, "so that the client sends it again");
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_connection_leaves_room_to_others_and_few_of_its_messages_wait() {
-    let room = RequestQuota::new(2 * MIN_REQUEST_QUOTA_BYTES);
+async fn one_connection_leaves_quota_to_others_and_few_of_its_messages_wait() {
+    let quota = RequestQuota::new(2 * MIN_REQUEST_QUOTA_BYTES);
     let connection: Arc<RequestShare> = Arc::default();
-    let take = || room.take(&connection, LARGE, false, UNARY_ADMISSION_TIMEOUT);
-    let taken = [take(), take()];
-    assert!(taken.iter().all(|place| matches!(place, Some(Place::Taken(_)))));
+    let take = || quota.acquire(&connection, LARGE, false, UNARY_ADMISSION_TIMEOUT);
+    let held = [take(), take()];
+    assert!(held.iter().all(|it| matches!(it, Some(Acquisition::Granted(_)))));
     let mut waiting: Vec<_> = (0..MAX_WAITING_PER_CONNECTION).map(|_| take()).collect();
-    assert!(waiting.iter().all(|place| matches!(place, Some(Place::Waiting(_)))));
+    assert!(waiting.iter().all(|it| matches!(it, Some(Acquisition::Waiting(_)))));
     assert!(take().is_none(), "too many wait");
-    let other = room.take(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT);
-    assert!(matches!(other, Some(Place::Taken(_))), "others have room");
-    drop(taken);
-    let Some(Some(Place::Waiting(mut first))) = waiting.drain(..1).next() else { return };
+    let other = quota.acquire(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT);
+    assert!(matches!(other, Some(Acquisition::Granted(_))), "others have quota");
+    drop(held);
+    let Some(Some(Acquisition::Waiting(mut first))) = waiting.drain(..1).next() else { return };
     assert!((&mut first.0).await.expect("no panic").is_some());
 }
 
@@ -190,61 +193,65 @@ fn hex_digits(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn compressed_messages_are_passed_on_as_if_they_were_not_however_they_are_cut() {
-    let room = RequestQuota::default();
+async fn compressed_messages_are_decompressed_however_they_are_framed() {
+    let quota = RequestQuota::default();
     let contents = [0, 3, SMALL_REQUEST_BYTES + 1, 1, 50_000, 2].map(hex_digits);
     let plain = |content: &Vec<u8>| [head(content.len()), content.clone()].concat();
     let sent: Vec<u8> = contents.iter().flat_map(|it| [gzipped(it), plain(it)].concat()).collect();
     let all: Vec<u8> = contents.iter().flat_map(|it| plain(it).repeat(2)).collect();
     for size in [1, 3, 1_000, sent.len()] {
-        let mut call = Client::call(&room, true);
+        let mut call = Client::call(&quota, true);
         let mut passed = Vec::new();
         for part in sent.chunks(size) {
             call.send(part.to_vec());
             passed.extend(call.passed());
         }
-        assert!(passed == all, "cut into parts of {size} bytes");
+        assert!(passed == all, "in parts of {size} bytes");
     }
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES, "all was given back");
+    assert_eq!(quota.bytes.available(), DEFAULT_REQUEST_QUOTA_BYTES, "all was released");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_compressed_message_takes_room_for_its_content_and_is_refused_without_it() {
+async fn a_compressed_message_needs_a_permit_for_its_content_and_is_refused_without_it() {
     const CONTENT: usize = 100_000;
     for content in [vec![0; CONTENT], hex_digits(CONTENT)] {
-        let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
-        let mut call = Client::call(&room, false);
+        let quota = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
+        let mut call = Client::call(&quota, false);
         call.send(gzipped(&content));
         assert_eq!(call.passed().len(), HEAD_BYTES + CONTENT);
-        assert_eq!(room.free.available_permits(), MIN_REQUEST_QUOTA_BYTES - CONTENT);
+        assert_eq!(quota.bytes.available(), MIN_REQUEST_QUOTA_BYTES - CONTENT);
 
         // What is left is enough for the message as it comes, but not for its content.
-        let rest = MIN_REQUEST_QUOTA_BYTES - 2 * CONTENT + 1;
-        let _held = room.take(&Arc::default(), rest, false, UNARY_ADMISSION_TIMEOUT);
-        let mut refused = Client::call(&room, false);
+        let remainder = MIN_REQUEST_QUOTA_BYTES - 2 * CONTENT + 1;
+        let _held = quota.acquire(&Arc::default(), remainder, false, UNARY_ADMISSION_TIMEOUT);
+        let mut refused = Client::call(&quota, false);
         refused.send(gzipped(&content));
         assert_eq!(refused.next().await.unwrap().unwrap(), message(0));
-        assert!(matches!(refused.intake.take().0, Admitted::Refused));
-        assert_eq!(room.free.available_permits(), CONTENT - 1);
+        assert!(matches!(refused.slot.take().0, Admitted::Refused));
+        assert_eq!(quota.bytes.available(), CONTENT - 1);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_that_are_still_compressed_leave_room_to_decompress_them() {
-    let room = RequestQuota::default();
+async fn messages_that_are_still_compressed_leave_quota_to_decompress_them() {
+    let quota = RequestQuota::default();
     let take = |bytes, is_compressed| {
-        room.take(&Arc::default(), bytes, is_compressed, UNARY_ADMISSION_TIMEOUT)
+        quota.acquire(&Arc::default(), bytes, is_compressed, UNARY_ADMISSION_TIMEOUT)
     };
-    let Some(Place::Taken(first)) = take(LARGE, true) else { panic!("there is room") };
-    let Some(Place::Waiting(mut second)) = take(LARGE, true) else { panic!("it has to wait") };
-    let Some(Place::Taken(growth)) = take(LARGE, false) else { panic!("there is room") };
+    let Some(Acquisition::Granted(first)) = take(LARGE, true) else { panic!("the quota suffices") };
+    let Some(Acquisition::Waiting(mut second)) = take(LARGE, true) else {
+        panic!("it has to wait")
+    };
+    let Some(Acquisition::Granted(growth)) = take(LARGE, false) else {
+        panic!("the quota suffices")
+    };
     let _first = first.grown(Some(growth));
     assert!((&mut second.0).await.expect("no panic").is_some());
 }
 
 #[tokio::test]
 async fn gzip_that_is_corrupt_or_declares_a_wrong_length_is_refused() {
-    let room = RequestQuota::default();
+    let quota = RequestQuota::default();
     let good = gzipped(&[7; 100_000]);
     let declaring = |length: u32| [&good[..good.len() - 4], &length.to_le_bytes()].concat();
     let mut wrong_checksum = good.clone();
@@ -256,15 +263,15 @@ async fn gzip_that_is_corrupt_or_declares_a_wrong_length_is_refused() {
         (wrong_checksum, "not valid gzip"),
         (vec![1, 0, 0, 0, 0], "truncated"),
     ] {
-        let mut call = Client::call(&room, true);
+        let mut call = Client::call(&quota, true);
         call.send(sent);
         let error = call.next().await.expect("an error").expect_err(why);
         assert!(error.to_string().contains(why), "{error}");
-        assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES);
+        assert_eq!(quota.bytes.available(), DEFAULT_REQUEST_QUOTA_BYTES);
     }
 }
 
-/// A store whose regions do not answer.
+/// A store whose regions do not respond.
 struct Silent;
 
 impl StoreService for Silent {
@@ -278,78 +285,78 @@ impl StoreService for Silent {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_write_that_is_not_answered_gives_its_room_back_with_an_unknown_outcome() {
-    let (room, intake) = (RequestQuota::default(), Intake::default());
-    let Some(Place::Taken(taken)) =
-        room.take(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT)
+async fn a_large_write_that_times_out_releases_its_permit_with_an_unknown_outcome() {
+    let (quota, slot) = (RequestQuota::default(), AdmissionSlot::default());
+    let Some(Acquisition::Granted(permit)) =
+        quota.acquire(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT)
     else {
-        panic!("there is room");
+        panic!("the quota suffices");
     };
-    intake.0.lock().0 = Admitted::Large(Arc::new(taken));
+    slot.0.lock().0 = Admitted::Large(Arc::new(permit));
     let put = Command { cmd: Some(Batched::RawPut(RawPutRequest::default())) };
     let (requests, request_ids) = (vec![put], vec![7]);
     let batch = BatchCommandsRequest { requests, request_ids, ..Default::default() };
     let batch = Batch::decode(&batch.encode_to_vec()[..]).expect("a batch");
     let sent = stream::iter([Ok(batch)]).chain(stream::pending());
-    let mut responses = Responses::new(Arc::new(Silent), None, intake, sent);
+    let mut responses = Responses::new(Arc::new(Silent), None, slot, sent);
     let began = Instant::now();
-    let mut answer = responses.next().await.expect("an answer").expect("no error");
+    let mut response = responses.next().await.expect("a response").expect("no error");
     assert_eq!(began.elapsed(), RESPONSE_TIMEOUT);
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES);
-    let bytes = answer.next_piece().expect("a message").split_off(HEAD_BYTES);
+    assert_eq!(quota.bytes.available(), DEFAULT_REQUEST_QUOTA_BYTES);
+    let bytes = response.next_chunk().expect("a message").split_off(HEAD_BYTES);
     let batch = BatchCommandsResponse::decode(bytes).expect("a batch");
     let Some(BatchedReply::RawPut(put)) = &batch.responses[0].cmd else { panic!("{batch:?}") };
-    let error = put.region_error.as_ref().expect("it has no answer");
+    let error = put.region_error.as_ref().expect("it has no response");
     assert!(error.undetermined_result.is_some(), "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_large_unary_call_that_is_not_answered_is_no_empty_answer_to_any_client() {
+async fn a_large_unary_call_that_times_out_is_an_error_to_every_client() {
     let service = TikvService::new(Arc::new(Silent));
-    let room = RequestQuota::default();
+    let quota = RequestQuota::default();
     let scan = |client: &'static str| {
         let mut request = tonic::Request::new(RawScanRequest::default());
-        let Some(Place::Taken(taken)) =
-            room.take(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT)
+        let Some(Acquisition::Granted(permit)) =
+            quota.acquire(&Arc::default(), LARGE, false, UNARY_ADMISSION_TIMEOUT)
         else {
-            panic!("there is room");
+            panic!("the quota suffices");
         };
-        let intake = Intake::default();
-        intake.0.lock().0 = Admitted::Large(Arc::new(taken));
-        request.extensions_mut().insert(intake);
+        let slot = AdmissionSlot::default();
+        slot.0.lock().0 = Admitted::Large(Arc::new(permit));
+        request.extensions_mut().insert(slot);
         request.metadata_mut().insert("user-agent", client.parse().expect("a name"));
         service.raw_scan(request)
     };
-    let answer = scan("grpc-go/1.63.2").await.expect("an answer").into_inner();
-    let error = answer.region_error.expect("it is unknown");
+    let response = scan("grpc-go/1.63.2").await.expect("a response").into_inner();
+    let error = response.region_error.expect("it is unknown");
     assert!(error.undetermined_result.is_some(), "{error:?}");
     // The client in a published package takes region errors for an end of the data.
     let status = scan("tonic/0.10.2").await.expect_err("it is unknown");
     assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
-    assert_eq!(room.free.available_permits(), DEFAULT_REQUEST_QUOTA_BYTES);
+    assert_eq!(quota.bytes.available(), DEFAULT_REQUEST_QUOTA_BYTES);
 }
 
 #[tokio::test]
-async fn a_connection_with_a_large_message_that_keeps_its_room_is_stuck_whatever_the_others_do() {
-    let (room, connection) = (RequestQuota::default(), Arc::<RequestShare>::default());
-    let later = || Instant::now().into_std() + permits::time_with_room(LARGE);
+async fn one_permit_that_is_held_too_long_makes_its_connection_stuck() {
+    let (quota, connection) = (RequestQuota::default(), Arc::<RequestShare>::default());
+    let later = || Instant::now().into_std() + permits::max_hold_time(LARGE);
     assert!(!connection.is_stuck(later()), "it has none");
-    let taken = room.take(&connection, LARGE, false, UNARY_ADMISSION_TIMEOUT);
+    let permit = quota.acquire(&connection, LARGE, false, UNARY_ADMISSION_TIMEOUT);
     let until = later();
     assert!(!connection.is_stuck(until - RESPONSE_TIMEOUT));
-    drop(room.take(&connection, 1, false, UNARY_ADMISSION_TIMEOUT));
-    assert!(connection.is_stuck(until), "another that was answered does not matter");
-    drop(taken);
+    drop(quota.acquire(&connection, 1, false, UNARY_ADMISSION_TIMEOUT));
+    assert!(connection.is_stuck(until), "another that was served does not matter");
+    drop(permit);
     assert!(!connection.is_stuck(later()));
 }
 
-/// Two messages come one after the other, and each finds no room at first. How long the second is
-/// waited for, when the first has waited for three quarters of the patience.
-async fn patience_with_the_second(between: usize) -> Duration {
+/// Two messages come one after the other, and each gets no permit at first. How long the second is
+/// waited for, when the first has waited for three quarters of the timeout.
+async fn wait_of_second_message(between: usize) -> Duration {
     const PART: usize = 16 << 10;
-    let room = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
-    let mut call = Client::call(&room, true);
-    let mut holder = Client::call(&room, true);
+    let quota = RequestQuota::new(MIN_REQUEST_QUOTA_BYTES);
+    let mut call = Client::call(&quota, true);
+    let mut holder = Client::call(&quota, true);
     holder.send(message(MIN_REQUEST_QUOTA_BYTES));
     holder.passed();
     call.send(message(PART));
@@ -360,7 +367,7 @@ async fn patience_with_the_second(between: usize) -> Duration {
     assert!(call.passed().is_empty());
     sleep(UNARY_ADMISSION_TIMEOUT * 3 / 4).await;
     holder.admitted.clear();
-    call.next().await.expect("a message").expect("there is room");
+    call.next().await.expect("a message").expect("the quota suffices");
     holder.send(message(MIN_REQUEST_QUOTA_BYTES - PART));
     holder.passed();
     let began = Instant::now();
@@ -369,20 +376,20 @@ async fn patience_with_the_second(between: usize) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_sent_while_a_message_waited_is_as_old() {
-    assert_eq!(patience_with_the_second(0).await, UNARY_ADMISSION_TIMEOUT / 4);
+async fn messages_queued_behind_a_waiting_one_share_its_timeout() {
+    assert_eq!(wait_of_second_message(0).await, UNARY_ADMISSION_TIMEOUT / 4);
     let window = STREAM_WINDOW_BYTES as usize;
     assert_eq!(
-        patience_with_the_second(2 * window).await,
+        wait_of_second_message(2 * window).await,
         UNARY_ADMISSION_TIMEOUT,
         "it was sent later"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_sends_half_of_a_message_keeps_its_room_for_a_bounded_time() {
-    let room = RequestQuota::default();
-    let mut call = Client::call(&room, true);
+async fn a_client_that_sends_half_of_a_message_holds_its_permit_for_a_bounded_time() {
+    let quota = RequestQuota::default();
+    let mut call = Client::call(&quota, true);
     call.send(message(LARGE)[..LARGE].to_vec());
     let began = Instant::now();
     let error = call.next().await.expect("an error").expect_err("the rest does not come");
@@ -393,15 +400,15 @@ async fn a_client_that_sends_half_of_a_message_keeps_its_room_for_a_bounded_time
 
 #[test]
 fn a_call_waits_for_half_of_its_deadline() {
-    let patience = |deadline: &str| {
+    let wait_for = |deadline: &str| {
         let mut headers = HeaderMap::new();
         headers.insert("grpc-timeout", HeaderValue::from_str(deadline).unwrap());
-        patience(&headers)
+        unary_max_wait(&headers)
     };
-    assert_eq!(patience("2S"), Duration::from_secs(1));
-    assert_eq!(patience("2000000u"), Duration::from_secs(1));
-    assert_eq!(patience("99999999H"), UNARY_ADMISSION_TIMEOUT);
+    assert_eq!(wait_for("2S"), Duration::from_secs(1));
+    assert_eq!(wait_for("2000000u"), Duration::from_secs(1));
+    assert_eq!(wait_for("99999999H"), UNARY_ADMISSION_TIMEOUT);
     for unreadable in ["", "S", "2", "2X", "-1S"] {
-        assert_eq!(patience(unreadable), UNARY_ADMISSION_TIMEOUT, "{unreadable}");
+        assert_eq!(wait_for(unreadable), UNARY_ADMISSION_TIMEOUT, "{unreadable}");
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots to a receiver that takes nothing more, with a patience shorter than the real one. The
+//! Snapshots to a receiver that takes nothing more, with a timeout shorter than the real one. The
 //! other tests of snapshots are in `rpc/tests/rpc/transport.rs`.
 
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ const CLUSTER: u64 = 77;
 const RECEIVER: u64 = 2;
 
 /// Far longer than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A store whose disk hangs until the other end of its channel is dropped. Its runtime goes on.
 struct Stuck {
@@ -51,7 +51,7 @@ impl SnapshotSink for StuckSink {
     }
 }
 
-/// More data than any window holds. Tells when it is dropped, as an engine's snapshot is released.
+/// More data than any window holds. Signals when it is dropped, as an engine's snapshot is released.
 struct Endless(mpsc::UnboundedSender<()>);
 
 impl SnapshotSource for Endless {
@@ -85,7 +85,7 @@ impl TransportEvents for Outcomes {
 }
 
 async fn soon<T>(what: &str, event: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, event).await.unwrap_or_else(|_| panic!("waited in vain: {what}"))
+    tokio::time::timeout(TIMEOUT, event).await.unwrap_or_else(|_| panic!("waited in vain: {what}"))
 }
 
 fn limits(block_timeout: Duration) -> Limits {
@@ -93,7 +93,7 @@ fn limits(block_timeout: Duration) -> Limits {
 }
 
 #[tokio::test]
-async fn a_receiver_that_takes_no_more_blocks_keeps_neither_a_place_nor_the_data() {
+async fn a_receiver_that_takes_no_more_blocks_keeps_neither_a_permit_nor_the_data() {
     let (unstick, disk) = std_mpsc::channel();
     let handler = Arc::new(Stuck { disk: Mutex::new(Some(disk)) });
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -115,7 +115,7 @@ async fn a_receiver_that_takes_no_more_blocks_keeps_neither_a_place_nor_the_data
     let (dropped, mut drops) = mpsc::unbounded_channel();
     let message = RaftMessage { region_id: 5, ..Default::default() };
     start(Arc::clone(&shared), RECEIVER, message, Box::new(Endless(dropped)));
-    let outcome = soon("the sender gives up", outcome.recv()).await;
+    let outcome = soon("the sender times out", outcome.recv()).await;
     assert_eq!(outcome, Some(SnapshotOutcome::Failed));
     // The thread that read it ended before that.
     assert_eq!(drops.try_recv(), Ok(()));
@@ -133,7 +133,7 @@ async fn a_receiver_may_take_its_time_for_all_blocks_together() {
     let (parts, read_parts) = mpsc::channel(BLOCKS);
     let (chunks, mut taken) = mpsc::channel(BLOCKS_PASSED_ON);
     for _ in 0..BLOCKS {
-        parts.send(Part::Block(SnapshotBlock::default())).await.expect("there is room");
+        parts.send(Part::Block(SnapshotBlock::default())).await.expect("the channel is open");
     }
     drop(parts);
     let taking = async {
@@ -144,7 +144,7 @@ async fn a_receiver_may_take_its_time_for_all_blocks_together() {
         }
         count
     };
-    let (passed_on, count) = tokio::join!(pass_on(&limits, read_parts, chunks), taking);
+    let (passed_on, count) = tokio::join!(forward(&limits, read_parts, chunks), taking);
     passed_on.expect("each block is taken in time");
     assert_eq!(count, BLOCKS);
 }
@@ -154,7 +154,7 @@ fn admitted(limits: &Limits, store: u64) -> Vec<Admitted<'_>> {
 }
 
 #[test]
-fn one_store_leaves_room_for_others_among_the_snapshots_that_wait() {
+fn one_store_leaves_slots_for_others_among_the_snapshots_that_wait() {
     let limits = limits(BLOCK_TIMEOUT);
     let to_one = MAX_CONCURRENT_SNAPSHOTS_PER_STORE + MAX_WAITING_SNAPSHOTS_PER_STORE;
     let first = admitted(&limits, 1);
@@ -171,6 +171,6 @@ async fn the_snapshots_of_a_store_share_one_rate() {
     let limits = Limits::new(1_000);
     let began = Instant::now();
     // The first block goes at once.
-    tokio::join!(limits.pace(50), limits.pace(50), limits.pace(50));
+    tokio::join!(limits.throttle(50), limits.throttle(50), limits.throttle(50));
     assert!(began.elapsed() >= Duration::from_millis(100), "{:?}", began.elapsed());
 }
