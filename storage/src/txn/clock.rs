@@ -72,7 +72,7 @@ impl PlacementClock {
 
     /// One offset may be far too high: a new leader of placement jumps ahead, and a response may be slow. So the
     /// estimate goes by the lower offset of the last two timestamps with different milliseconds. It still runs ahead
-    /// while placement's time goes at half pace after such a jump. Then the commit wait makes up for it.
+    /// while placement's time goes at half speed after such a jump. Then the commit wait makes up for it.
     fn observe(&self, ts: Timestamp, asked_at_ms: i64) {
         let mut last = self.last_offset_ms.lock();
         if Timestamp(self.issued.fetch_max(ts.0, SeqCst)).physical() < ts.physical() {

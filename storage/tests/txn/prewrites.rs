@@ -256,7 +256,7 @@ fn a_new_leader_finds_the_records_of_the_one_before() {
     let between = c.transfer("a", 2);
     let loser = c.begin("a");
     c.put("a", "1");
-    // A store takes a timestamp that its clock says has come, although placement's has stood still.
+    // A store takes a timestamp that its clock says has come, although placement's has stalled.
     c.env.pass_ms(1);
     c.close(&[2]);
     c.env.clock.skip(std::time::Duration::from_secs(2));

@@ -63,7 +63,7 @@ fn raw_keys_that_extend_an_encoded_key_are_split_unless_that_key_has_records() {
 }
 
 /// Splits the only region at a raw key that is the encoded `orders` and then `tail`. Returns the left part.
-fn divide_orders(c: &Stores, whole: &Endpoint, tail: &[u8]) -> Endpoint {
+fn split_inside_orders(c: &Stores, whole: &Endpoint, tail: &[u8]) -> Endpoint {
     let key = Bytes::from([&memcomparable::encode(b"orders")[..], tail].concat());
     whole.ok(RawPutRequest { key: key.clone(), ..raw_put("", 0) });
     c.run(c.storage(1).split_at(whole.region.id, whole.region.epoch, vec![key])).unwrap();
@@ -92,7 +92,7 @@ fn raw_boundaries_get_guard_keys_until_the_cluster_version_allows_rounding() {
 #[test]
 fn a_transaction_ends_although_its_primary_straddles_a_raw_boundary() {
     let (c, s) = Stores::one();
-    let (left, t) = (divide_orders(&c, &s, b"2"), c.begin("orders"));
+    let (left, t) = (split_inside_orders(&c, &s, b"2"), c.begin("orders"));
     left.aborts(t.prewrite(&[put("orders", "1")]), "in the middle of key");
     assert_eq!(left.ok(t.status(c.ts())).action(), Action::LockNotExistRollback);
     assert!(left.idle(t.secondaries(&["orders"])).locks.is_empty());
@@ -111,7 +111,7 @@ fn a_rollback_on_a_straddling_key_refuses_a_prewrite_that_arrives_after_a_merge(
     for (tail, end) in [b"\0", b"\xff"].into_iter().flat_map(|tail| endings.map(|end| (tail, end)))
     {
         let (c, s) = Stores::one();
-        let left = divide_orders(&c, &s, tail);
+        let left = split_inside_orders(&c, &s, tail);
         let (older, t) = (c.begin("orders"), c.begin("orders"));
         end(&left, &t);
         end(&left, &older);

@@ -60,8 +60,9 @@ fn a_reader_pushes_a_commit_behind_itself() {
 fn a_primary_that_has_nothing_is_rolled_back_only_where_that_is_asked_for() {
     let (c, s) = Stores::one();
     let t = c.begin("p");
-    let long_ttl = CheckTxnStatusRequest { rollback_if_not_exist: false, ..t.status(c.ts()) };
-    let missing = s.fails(long_ttl, "txn_not_found").txn_not_found;
+    let without_rollback =
+        CheckTxnStatusRequest { rollback_if_not_exist: false, ..t.status(c.ts()) };
+    let missing = s.fails(without_rollback, "txn_not_found").txn_not_found;
     assert_eq!(missing, Some(TxnNotFound { start_ts: t.start, primary_key: bytes("p") }));
     assert_eq!(
         summary(s.idle(met_pessimistic(t.status(MAX)))),
