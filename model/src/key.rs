@@ -53,6 +53,7 @@ impl KeyRange {
 
     /// As [`new`](Self::new), for an end that is known to be above the start.
     fn between(start: Bytes, end: Option<Bytes>) -> KeyRange {
+        debug_assert!(end.as_ref().is_none_or(|end| *end > start), "a range is never empty");
         KeyRange(RegionFields::new(start, end.unwrap_or_default()))
     }
 

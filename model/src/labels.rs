@@ -5,7 +5,8 @@ use std::fmt;
 
 /// What one label of a store must be like.
 ///
-/// An operator writes several of them with commas between them. Values of the same label belong together:
+/// An operator writes several of them with commas between them. Values of the same label belong
+/// together:
 ///
 /// ```
 /// use esker_model::labels::Constraint;

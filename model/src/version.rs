@@ -134,7 +134,7 @@ impl FeatureGate {
         self.require(feature).is_ok()
     }
 
-    /// The same for a request that needs the feature.
+    /// Checks a request that needs the feature.
     ///
     /// # Errors
     /// The refusal to give to the caller.

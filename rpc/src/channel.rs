@@ -107,7 +107,7 @@ impl Dialer {
         self.connect_as(address, |endpoint| endpoint).await
     }
 
-    /// The same with other settings than [`endpoint`] gives.
+    /// Connects now, with other settings than [`endpoint`] gives.
     ///
     /// # Errors
     /// One line that names the address and says why there is no connection.

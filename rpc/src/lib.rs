@@ -17,7 +17,7 @@
 //! | [`repeat`] | failures of one kind | those that deserve a line in the log |
 //! | [`setting`] | settings as operators type them | whole numbers in their units, or an error with the range |
 //! | [`text`] | bytes | readable text that reads back as the same bytes |
-//! | [`version`] | a node's release of Esker | the version of TiKV that clients are told; the cluster version that a member supports |
+//! | [`version`] | a node's release of Esker | the version of TiKV that clients see; the cluster version that a member supports |
 //!
 //! The crate promises that no client or store can make it hold more than the bounds that its
 //! modules name, that every wait ends, and that work whose client has gone is dropped. It knows

@@ -41,7 +41,7 @@ impl MemberClient {
         })
     }
 
-    /// The same on a connection of its own, for when this one seems to be dead.
+    /// A client of the same member on a connection of its own, for when this one seems to be dead.
     pub fn reopened(&self) -> Self {
         MemberClient::new(&self.dialer, &self.address).unwrap_or_else(|_| self.clone())
     }
@@ -81,7 +81,7 @@ pub async fn transfer_leader(
 /// Asks the member that leads, at `address`, to remove the member of this name permanently.
 ///
 /// # Errors
-/// As above.
+/// One line about why there is no response.
 pub async fn remove(
     dialer: &Dialer,
     address: &str,

@@ -1,5 +1,5 @@
-//! The store service: the one entrance to a store's requests, between
-//! the sockets and what a request means.
+//! The store service: the one entrance to a store's requests, between the sockets and what a
+//! request means.
 //!
 //! Requests flow in as wire types, from a unary call, from a `BatchCommands` stream, or from a
 //! client in the same process. Replies flow out as wire types. An implementation promises that a

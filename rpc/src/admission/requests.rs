@@ -1,4 +1,5 @@
-//! Request admission: the memory quota of large requests, from before they are read until they are served.
+//! Request admission: the memory quota of large requests, from before they are read until they are
+//! served.
 //!
 //! gRPC reads a message as a whole before anything else sees it. Two thousand clients that write a
 //! megabyte each would bring two gigabytes into memory, which no quota behind the socket knows of.
@@ -17,10 +18,10 @@
 //! What a client sends and nobody reads lies in the buffers of its connection, and takes away from what
 //! its other calls may send. So few messages of one connection wait, and not too many of all.
 //!
-//! A request without a response within [`RESPONSE_TIMEOUT`], because its region has lost its majority,
-//! releases its permit, and its client learns that the outcome is unknown. A client that does not read its
-//! responses holds up its stream, and with it the messages there: their permits last for twice that time,
-//! and then the connection is closed.
+//! A request without a response within [`RESPONSE_TIMEOUT`], because its region has lost its
+//! majority, releases its permit, and its client learns that the outcome is unknown. A client that
+//! does not read its responses holds up its stream, and with it the messages there: their permits
+//! last for twice that time, and then the connection is closed.
 //!
 //! A message that is compressed with gzip is decompressed here, because gRPC would do so outside the
 //! quota. It first gets a permit for its own length, and when it has arrived, for that of its content.
@@ -93,9 +94,9 @@ impl Admitted {
     }
 }
 
-/// The slot from which a call's reader learns what became of its last message. A large batch is here,
-/// and an empty one replaces it in the stream:
-/// the reader's own buffer would keep its memory for as long as the stream is open.
+/// The slot from which a call's reader learns what became of its last message. A large batch is
+/// here, and an empty one replaces it in the stream: the reader's own buffer would keep its memory
+/// for as long as the stream is open.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AdmissionSlot(Arc<Mutex<(Admitted, Bytes)>>);
 
@@ -237,8 +238,8 @@ impl<B> AdmissionBody<B> {
         Poll::Ready(permit.ok().flatten())
     }
 
-    /// Lets the large or compressed message in that begins what came, if it has the permit that it needs.
-    /// Returns what is to be passed on in place of its head.
+    /// Lets the large or compressed message in that begins what came, if it has the permit that it
+    /// needs. Returns what is to be passed on in place of its head.
     fn admit(&mut self, length: usize, permit: Option<RequestPermit>) -> Result<Bytes, Status> {
         let is_compressed = self.is_gzip(0);
         let head = self.buffered.split_to(HEAD_BYTES);
@@ -448,7 +449,8 @@ where
     }
 }
 
-/// Puts the body of a call under the quota. Its reader finds the [`AdmissionSlot`] in the call's extensions.
+/// Puts the body of a call under the quota. Its reader finds the [`AdmissionSlot`] in the call's
+/// extensions.
 pub(crate) fn admit_call<B>(
     mut request: Request<B>,
     quota: RequestQuota,

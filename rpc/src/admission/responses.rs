@@ -13,9 +13,9 @@
 //! So a client that exhausts the pool for large responses costs other connections no short scan. A
 //! response with no more than one small value needs no permit: [`SMALL_VALUE_BYTES`].
 //!
-//! A response's size is known only once it is built. A [`Reservation`] grows with it, and never waits
-//! while it holds anything. When it cannot grow, the unfinished response is dropped, and the reservation
-//! waits in a fair queue. So responses that are being built do not wait for each other.
+//! A response's size is known only once it is built. A [`Reservation`] grows with it, and never
+//! waits while it holds anything. When it cannot grow, the unfinished response is dropped, and the
+//! reservation waits in a fair queue. So responses that are being built do not wait for each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,8 @@ pub const SMALL_VALUE_BYTES: usize = 8 << 10;
 /// More than a hundred pairs of a kilobyte take.
 pub const SHORT_RESPONSE_BYTES: usize = 256 << 10;
 
-/// How much of the pool for large responses one connection may hold. A larger response takes the whole share.
+/// How much of the pool for large responses one connection may hold. A larger response takes the
+/// whole share.
 pub const CONNECTION_SHARE_BYTES: usize = 64 << 20;
 
 /// A store's quota for all responses, unless an operator sets another.
@@ -108,8 +109,8 @@ impl ResponseQuota {
         let bytes = bytes.clamp(MIN_RESPONSE_QUOTA_BYTES, AsyncQuota::MAX_BYTES);
         let short = bytes / 4;
         let large = bytes - short;
-        // An eighth is out of the reach of a response that exceeds the share of its connection. So one client that
-        // does not read leaves quota for the large values of others.
+        // An eighth is out of the reach of a response that exceeds the share of its connection. So
+        // one client that does not read leaves quota for the large values of others.
         let max_bytes = (large - large / 8).max(share_of(large)).min(MAX_RESPONSE_BYTES);
         Arc::new(ResponseQuota {
             pools: Pools::new(short, large),
@@ -249,8 +250,8 @@ impl Reservation {
         self.permits = None;
     }
 
-    /// Releases everything, as above, and waits for `wanted` bytes. For a response that is short so far,
-    /// a short permit will do. `reached` is the size that could not be reserved.
+    /// Releases everything, as above, and waits for `wanted` bytes. For a response that is short so
+    /// far, a short permit will do. `reached` is the size that could not be reserved.
     ///
     /// # Errors
     /// When too many wait, or this request has waited for too long in all.

@@ -162,8 +162,8 @@ where
         self.failed = Some(status);
     }
 
-    /// Takes nothing more, and ends with this error. Requests in flight have a little time left: a write
-    /// may have happened, and its client should hear of it.
+    /// Takes nothing more, and ends with this error. Requests in flight have a little time left: a
+    /// write may have happened, and its client should hear of it.
     fn end_soon(&mut self, status: Status) {
         self.ended = true;
         self.failed = Some(status);

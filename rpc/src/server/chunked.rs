@@ -1,13 +1,14 @@
 //! Chunked encoding: response bodies that are encoded chunk by chunk, as the client reads them.
 //!
-//! tonic encodes a message as a whole. A large response would then exist twice for a moment, and the
-//! thread that encodes it would serve nobody for as long. Here the pairs of a response become bytes a
-//! few at a time: [`Body`] encodes the next chunk when the last one is in flight. The [`ResponsePermit`]
-//! leaves with the last chunk, inside of its bytes, because the buffers of the connection hold chunks
-//! that the client has not read.
+//! tonic encodes a message as a whole. A large response would then exist twice for a moment, and
+//! the thread that encodes it would serve nobody for as long. Here the pairs of a response become
+//! bytes a few at a time: [`Body`] encodes the next chunk when the last one is in flight. The
+//! [`ResponsePermit`] leaves with the last chunk, inside of its bytes, because the buffers of the
+//! connection hold chunks that the client has not read.
 //!
-//! The generated service can only return messages. So a call that responds in chunks returns an empty
-//! one, with the body in the response's extensions ([`respond`]), and [`Chunked`] substitutes that body.
+//! The generated service can only return messages. So a call that responds in chunks returns an
+//! empty one, with the body in the response's extensions ([`respond`]), and [`Chunked`] substitutes
+//! that body.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -40,7 +41,7 @@ const MESSAGE_HEAD_BYTES: usize = 5;
 /// The wire's key of the field that holds the pairs, in all replies that have many: field 2, with a
 /// length.
 const PAIRS_KEY: u8 = 2 << 3 | 2;
-/// The same of the responses in a batch: field 1.
+/// The key of the responses in a batch: field 1.
 const RESPONSES_KEY: u8 = 1 << 3 | 2;
 
 /// One message of a response.

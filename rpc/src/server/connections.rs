@@ -77,8 +77,8 @@ enum Protocol {
 struct Activity {
     protocol: Protocol,
     calls: u32,
-    /// When the connection was accepted or sent its preface, or when a call last began or ended. Not when
-    /// bytes came, because a byte now and then is no use of a connection.
+    /// When the connection was accepted or sent its preface, or when a call last began or ended.
+    /// Not when bytes came, because a byte now and then is no use of a connection.
     since: Instant,
 }
 

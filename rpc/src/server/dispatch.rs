@@ -1,5 +1,6 @@
 //! Dispatch of the `Tikv` service's calls: `BatchCommands` and the methods that are not served are
-//! handled here, because their messages are not the generated ones. The generated server has all others.
+//! handled here, because their messages are not the generated ones. The generated server has all
+//! others.
 
 use std::convert::Infallible;
 use std::future::ready;

@@ -26,8 +26,8 @@ pub trait RaftHandler: Send + Sync + 'static {
     /// Another store has opened a stream. Called before its first messages, and must not block.
     fn on_stream(&self, _from_store: u64, _to_store: u64) {}
 
-    /// Takes messages that came together. Must not block. A message that does not fit in its queue is dropped, as
-    /// a network would drop it.
+    /// Takes messages that came together. Must not block. A message that does not fit in its queue
+    /// is dropped, as a network would drop it.
     fn on_raft(&self, from_store: u64, to_store: u64, messages: Vec<RaftMessage>);
 
     /// Begins to receive a snapshot. An error refuses the snapshot, with a reason for the

@@ -1,5 +1,5 @@
-//! Requests that their client compresses. The tests of `admission::requests`
-//! cover the quota and corrupt input.
+//! Requests that their client compresses. The tests of `admission::requests` cover the quota and
+//! corrupt input.
 
 use bytes::Bytes;
 use esker_rpc::procedures::{Batched, BatchedReply};

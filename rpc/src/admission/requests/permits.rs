@@ -38,8 +38,8 @@ pub const MAX_WAITING_PER_CONNECTION: usize =
 /// For so many bytes of a store's quota one message may wait.
 const QUOTA_BYTES_PER_WAITER: usize = 64 << 10;
 
-/// Compressed messages may hold the quota divided by this. They need more once their length is known, so
-/// the remainder must be held by messages that release it without waiting for any.
+/// Compressed messages may hold the quota divided by this. They need more once their length is
+/// known, so the remainder must be held by messages that release it without waiting for any.
 const COMPRESSED_DIVISOR: usize = 4;
 
 /// A store's memory quota for large requests.
@@ -177,8 +177,8 @@ impl RequestQuota {
         }
         let of_connection = Arc::clone(&connection.waiting).try_acquire_owned().ok()?;
         let of_store = Arc::clone(&self.waiting).try_acquire_owned().ok()?;
-        // A task of its own: a waiter must take its turn, and time out, even where nobody polls the call
-        // because the client does not read.
+        // A task of its own: a waiter must take its turn, and time out, even where nobody polls the
+        // call because the client does not read.
         let waiting = tokio::spawn(async move {
             let _slots = (of_connection, of_store);
             let acquire = async {
