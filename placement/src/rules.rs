@@ -258,13 +258,13 @@ impl Rules {
 pub fn assign(parts: &[&Part], stores: &[&[Label]]) -> Vec<usize> {
     let mut assigned = vec![Vec::new(); parts.len()];
     for store in 0..stores.len() {
-        assign(store, parts, stores, &mut assigned, &mut vec![false; parts.len()]);
+        assign_store(store, parts, stores, &mut assigned, &mut vec![false; parts.len()]);
     }
     assigned.iter().map(Vec::len).collect()
 }
 
 /// Finds a place for one more store. Others may have to change to another part for that.
-fn assign(
+fn assign_store(
     store: usize,
     parts: &[&Part],
     stores: &[&[Label]],
@@ -281,7 +281,7 @@ fn assign(
             return true;
         }
         for place in 0..assigned[at].len() {
-            if assign(assigned[at][place], parts, stores, assigned, tried) {
+            if assign_store(assigned[at][place], parts, stores, assigned, tried) {
                 assigned[at][place] = store;
                 return true;
             }

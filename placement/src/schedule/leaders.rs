@@ -13,7 +13,7 @@ use esker_model::RegionId;
 
 use super::View;
 use super::round::{Round, Transfer};
-use super::shares::{Goal, Measure, ROUNDING, Shares};
+use super::shares::{Goal, Measure, ROUNDING_EPSILON, Shares};
 use crate::map::Flows;
 use crate::operator::{Operator, OperatorKind};
 
@@ -103,8 +103,8 @@ impl Spent {
                 least = if *got { least } else { (level, Some(at)) };
             }
         }
-        let gives = most.1.filter(|_| most.0 - bottom > gap + ROUNDING).map(End::Gives);
-        let gets = least.1.filter(|_| top - least.0 > gap + ROUNDING).map(End::Gets);
+        let gives = most.1.filter(|_| most.0 - bottom > gap + ROUNDING_EPSILON).map(End::Gives);
+        let gets = least.1.filter(|_| top - least.0 > gap + ROUNDING_EPSILON).map(End::Gets);
         if (least.0 - middle).abs() > (most.0 - middle).abs() {
             gets.or(gives)
         } else {

@@ -89,11 +89,11 @@ pub fn stored(
 
 fn layer_message(layer: &Layer) -> wire::RuleLayer {
     let duty = match layer.duty {
-        LayerRole::Voter => wire::LayerRole::Voter,
-        LayerRole::Leader => wire::LayerRole::Leader,
-        LayerRole::Follower => wire::LayerRole::Follower,
-        LayerRole::Learner => wire::LayerRole::Learner,
-        LayerRole::Witness => wire::LayerRole::Witness,
+        LayerRole::Voter => wire::Duty::Voter,
+        LayerRole::Leader => wire::Duty::Leader,
+        LayerRole::Follower => wire::Duty::Follower,
+        LayerRole::Learner => wire::Duty::Learner,
+        LayerRole::Witness => wire::Duty::Witness,
     };
     let (start_key, end_key) = (layer.range.start().clone(), end_key(&layer.range));
     wire::RuleLayer {
@@ -112,7 +112,7 @@ fn layer_message(layer: &Layer) -> wire::RuleLayer {
 }
 
 fn layer(message: wire::RuleLayer) -> Result<Layer, Malformed> {
-    let duty = wire::LayerRole::try_from(message.duty).map_err(|_| {
+    let duty = wire::Duty::try_from(message.duty).map_err(|_| {
         let value = message.duty.unsigned_abs().into();
         Malformed::Impossible { what: "duty of replicas", value }
     })?;
@@ -124,11 +124,11 @@ fn layer(message: wire::RuleLayer) -> Result<Layer, Malformed> {
         overrides: message.overrides,
         range: key_range(keys.start_key, keys.end_key)?,
         duty: match duty {
-            wire::LayerRole::Voter => LayerRole::Voter,
-            wire::LayerRole::Leader => LayerRole::Leader,
-            wire::LayerRole::Follower => LayerRole::Follower,
-            wire::LayerRole::Learner => LayerRole::Learner,
-            wire::LayerRole::Witness => LayerRole::Witness,
+            wire::Duty::Voter => LayerRole::Voter,
+            wire::Duty::Leader => LayerRole::Leader,
+            wire::Duty::Follower => LayerRole::Follower,
+            wire::Duty::Learner => LayerRole::Learner,
+            wire::Duty::Witness => LayerRole::Witness,
         },
         count: message.count as usize,
         on: constraints(message.on)?,
