@@ -1,4 +1,4 @@
-//! The byte forms that the driver stores and the transport carries without looking inside.
+//! The codec: the byte forms that the driver stores and the transport carries as opaque data.
 //!
 //! Every form begins with its version. Numbers are LEB128, because most are small. A byte string
 //! has its length before it and is decoded as a slice of the input. Only the entries of an append
@@ -11,9 +11,10 @@ use thiserror::Error;
 use crate::configuration::{Configuration, MAX_PEERS};
 use crate::entries::Entries;
 use crate::message::{AppendOutcome, CommitPoint, Message, MessageBody, Stamp};
+use crate::snapshot::SnapshotMeta;
 use crate::types::{
-    ChangeStep, ConfChange, Entry, GroupId, HardState, LeaveJoint, LogIndex, Payload, PeerId,
-    SnapshotMeta, Term, Time,
+    ChangeStep, ConfChange, Entry, GroupId, HardState, LeaveJoint, LogIndex, Payload, PeerId, Term,
+    Time,
 };
 
 /// The version of everything that is stored.

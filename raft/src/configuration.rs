@@ -1,4 +1,4 @@
-//! The members of a group, and how they change.
+//! Configurations: the members of a group, and how they change.
 //!
 //! A change of at most one voter takes effect in one step, because any majority
 //! of the members before meets any majority after. Everything else goes through

@@ -41,7 +41,8 @@ use crate::message::{Message, MessageBody};
 use crate::progress::{Progress, ProgressState};
 use crate::random::Random;
 use crate::ready::{ReadyNumber, RoleChange, RoleKind};
-use crate::types::{HardState, Identity, LogIndex, PeerId, SnapshotMeta, Term, Time};
+use crate::snapshot::SnapshotMeta;
+use crate::types::{HardState, Identity, LogIndex, PeerId, Term, Time};
 
 /// What the driver found on its disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -95,7 +95,8 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let me = Identity { group: GroupId(1), peer: PeerId(1) };
-//! let restored = Restored { configuration: Configuration::of_voters([me.peer]), ..Restored::default() };
+//! let configuration = Configuration::of_voters([me.peer]);
+//! let restored = Restored { configuration, ..Restored::default() };
 //! let mut now = Time(0);
 //! let mut group = Group::create(me, Arc::new(Config::default()), NoLog, restored, now)?;
 //! let (mut log, mut machine) = (Vec::new(), Vec::new());
@@ -129,7 +130,7 @@
 //! # }
 //! ```
 //!
-//! # What it promises
+//! # What it guarantees
 //!
 //! - The same inputs and the same seed give the same outputs.
 //! - Votes and acknowledgements are sent only when what they promise is durable. A leader
@@ -174,7 +175,7 @@ pub mod quorum;
 mod random;
 mod read;
 mod ready;
-
+mod snapshot;
 mod types;
 
 pub use codec::DecodeError;
@@ -195,8 +196,8 @@ pub use peer_set::PeerSet;
 pub use progress::{Progress, ProgressState};
 pub use read::{MAX_PENDING_READS, MAX_READ_ROUNDS, ReadError};
 pub use ready::{Ready, ReadyNumber, RoleChange, RoleKind};
-
+pub use snapshot::SnapshotMeta;
 pub use types::{
     ChangeStep, ConfChange, Entry, GroupId, HardState, Identity, LeaveJoint, LogIndex,
-    MAX_INDEX_JUMP, MAX_TERM_JUMP, Payload, PeerId, SnapshotMeta, Term, Time,
+    MAX_INDEX_JUMP, MAX_TERM_JUMP, Payload, PeerId, Term, Time,
 };

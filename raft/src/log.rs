@@ -7,7 +7,7 @@
 //!   gone    reader      with the driver    …        being written
 //! ```
 //!
-//! Promises: A committed entry is never replaced. An entry is emitted for application once, and
+//! Guarantees: A committed entry is never replaced. An entry is emitted for application once, and
 //! only when it is committed and durable on this peer. A report that entries became durable never
 //! counts for entries that replaced them. Once a peer runs, only entries for a follower that lags,
 //! or for a state machine that does, are read back: the terms of all entries are known.

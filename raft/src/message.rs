@@ -6,9 +6,8 @@
 use bytes::Bytes;
 
 use crate::entries::Entries;
-use crate::types::{
-    GroupId, LogIndex, MAX_INDEX_JUMP, MAX_TERM_JUMP, PeerId, SnapshotMeta, Term, Time,
-};
+use crate::snapshot::SnapshotMeta;
+use crate::types::{GroupId, LogIndex, MAX_INDEX_JUMP, MAX_TERM_JUMP, PeerId, Term, Time};
 
 /// One message between two peers of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]

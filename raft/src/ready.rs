@@ -5,7 +5,8 @@ use bytes::Bytes;
 use crate::entries::Entries;
 use crate::log::LogReadError;
 use crate::message::Message;
-use crate::types::{HardState, LogIndex, PeerId, SnapshotMeta, Term};
+use crate::snapshot::SnapshotMeta;
+use crate::types::{HardState, LogIndex, PeerId, Term};
 
 /// Readies are numbered from 1, without gaps, for as long as the group lives.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::configuration::Configuration;
-
 /// One Raft group. Every message names its group, so that a message which went astray between
 /// groups, or between clusters with different ids, is refused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -244,15 +242,4 @@ pub struct HardState {
     pub vote: Option<PeerId>,
     /// The highest index that this peer knows to be committed.
     pub commit: LogIndex,
-}
-
-/// The point in the log that a snapshot stands for.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotMeta {
-    /// The last index whose effect the snapshot contains.
-    pub index: LogIndex,
-    /// The term of the entry at that index.
-    pub term: Term,
-    /// The members as of that index.
-    pub configuration: Configuration,
 }

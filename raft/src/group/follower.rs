@@ -9,7 +9,8 @@ use super::{Group, Installing, StepError};
 use crate::entries::Entries;
 use crate::log::LogReader;
 use crate::message::{AppendOutcome, CommitPoint, MessageBody, Stamp};
-use crate::types::{LogIndex, Payload, PeerId, SnapshotMeta, Term, Time};
+use crate::snapshot::SnapshotMeta;
+use crate::types::{LogIndex, Payload, PeerId, Term, Time};
 
 impl<R: LogReader> Group<R> {
     /// Follows `from`, which sent a message as leader of the current term.

@@ -4,7 +4,8 @@ use super::Group;
 use crate::log::{LogReadError, LogReader};
 use crate::message::{AppendOutcome, Message, MessageBody, Stamp};
 use crate::ready::{Ready, ReadyNumber, RoleChange};
-use crate::types::{LogIndex, PeerId, SnapshotMeta};
+use crate::snapshot::SnapshotMeta;
+use crate::types::{LogIndex, PeerId};
 
 /// Outputs since the last Ready. Boxed, because an idle group has none.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use esker_mutants::bug;
 
 use super::Group;
-use super::role::Role;
+use super::role::{QuiesceRound, Role};
 use crate::liveness::{SharedLiveness, Support, SupportStatus};
 use crate::log::LogReader;
 use crate::message::{Message, MessageBody, Stamp};
@@ -29,23 +29,6 @@ pub(super) struct SupportedLeader {
     support: Support,
     /// When the leader asked, by its own clock. What it sent later, it sent awake.
     since: Time,
-}
-
-/// A leader's request to quiesce, and the replies so far.
-#[derive(Debug)]
-pub(super) struct QuiesceRound {
-    /// When the request was sent.
-    at: Time,
-    /// The followers that agreed, with the support of their nodes.
-    supports: Vec<(PeerId, Support)>,
-    /// Enough have agreed, so the leader is quiescent.
-    pub is_complete: bool,
-}
-
-impl QuiesceRound {
-    pub fn support(&self, peer: PeerId) -> Option<Support> {
-        self.supports.iter().find(|(other, _)| *other == peer).map(|(_, support)| *support)
-    }
 }
 
 /// The lease of a quiescent leader, which store liveness renews.

@@ -1,6 +1,6 @@
 //! The roles of a peer, each with the state that only a peer in that role has.
 
-use super::quiesce::QuiesceRound;
+use crate::liveness::Support;
 use crate::progress::Tracker;
 use crate::read::{ForwardedReads, ReadRounds};
 use crate::ready::RoleKind;
@@ -77,6 +77,23 @@ pub(super) struct Transfer {
     pub deadline: Time,
     /// Whether the TimeoutNow was sent to the target.
     pub timeout_now_sent: bool,
+}
+
+/// A leader's request to quiesce, and the replies so far.
+#[derive(Debug)]
+pub(super) struct QuiesceRound {
+    /// When the request was sent.
+    pub at: Time,
+    /// The followers that agreed, with the support of their nodes.
+    pub supports: Vec<(PeerId, Support)>,
+    /// Enough have agreed, so the leader is quiescent.
+    pub is_complete: bool,
+}
+
+impl QuiesceRound {
+    pub fn support(&self, peer: PeerId) -> Option<Support> {
+        self.supports.iter().find(|(other, _)| *other == peer).map(|(_, support)| *support)
+    }
 }
 
 impl Role {

@@ -1,6 +1,6 @@
-//! Messages that no correct peer sends, and calls that no sensible caller makes. They are refused
-//! with an error that says what was wrong, or ignored as the protocol requires, and never cause a
-//! panic.
+//! Bad input: messages that no correct peer sends, and calls that no sensible caller makes. They
+//! are refused with an error that says what was wrong, or ignored as the protocol requires, and
+//! never cause a panic.
 
 use std::sync::Arc;
 use std::time::Duration;

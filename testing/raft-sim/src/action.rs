@@ -4,6 +4,16 @@
 use bytes::Bytes;
 use esker_raft::{ConfChange, LogIndex, PeerId};
 
+/// The character that pads a command to its size.
+pub const PADDING: char = '.';
+
+/// A command of `size` bytes, or as long as its text if that is longer.
+pub fn padded(text: &str, size: usize) -> Bytes {
+    let mut command = text.as_bytes().to_vec();
+    command.resize(size.max(command.len()), PADDING as u8);
+    Bytes::from(command)
+}
+
 /// One thing that happens. An action that no longer applies, because the peer is down or the
 /// message is gone, does nothing. So any part of a list is a list that can be run.
 #[derive(Clone, PartialEq, Debug)]

@@ -17,10 +17,10 @@ use esker_raft::{
 
 pub use members::is_majority;
 
+use super::clock::Clocks;
 use super::driver::{Event, Node};
 use super::summary::Summary;
 use super::violation::{Checked, Property, ensure};
-use super::world::Clocks;
 
 /// The record of everything that was ever seen.
 pub struct Checks {

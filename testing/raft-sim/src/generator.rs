@@ -15,9 +15,9 @@ use esker_raft::{Configuration, LogIndex, PeerId};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::action::{Action, LivenessStep};
+use super::action::{Action, LivenessStep, padded};
 use super::setup::{Setup, TRUE_RATE};
-use super::trace::padded;
+
 use super::world::{Kind, Posted, World};
 
 use profile::{MICROSECOND, Profile};
@@ -26,12 +26,12 @@ pub use profile::{MILLISECOND, Theme};
 /// An entry of the agenda.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Due {
-    /// A message's fate.
+    /// A message's delivery.
     Arrive {
         from: usize,
         to: usize,
         serial: u64,
-        fate: Fate,
+        delivery: Delivery,
     },
     /// A disk, a machine or an installation makes progress. The number is the node's incarnation,
     /// so that a crash cancels the work.
@@ -79,7 +79,7 @@ struct Deposed {
 
 /// What becomes of a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Fate {
+enum Delivery {
     Arrives { twice: bool, from_leader: bool },
     Lost,
 }
@@ -220,9 +220,9 @@ impl Generator {
         for from in 0..nodes {
             for to in 0..nodes {
                 for packet in world.queue(from, to) {
-                    let fate = Fate::Arrives { twice: false, from_leader: false };
+                    let delivery = Delivery::Arrives { twice: false, from_leader: false };
                     let due = calm.soon(world, MILLISECOND);
-                    calm.enter(due, Due::Arrive { from, to, serial: packet.serial, fate });
+                    calm.enter(due, Due::Arrive { from, to, serial: packet.serial, delivery });
                 }
             }
             if !world.nodes[from].is_up() {
@@ -442,12 +442,12 @@ impl Generator {
         } else {
             self.among(self.profile.delay)
         };
-        let fate = if self.chance(self.profile.loss) {
-            Fate::Lost
+        let delivery = if self.chance(self.profile.loss) {
+            Delivery::Lost
         } else {
             let from_leader =
                 matches!(posted.kind, Kind::Append | Kind::Heartbeat | Kind::Snapshot);
-            Fate::Arrives { twice: self.chance(self.profile.doubled), from_leader }
+            Delivery::Arrives { twice: self.chance(self.profile.doubled), from_leader }
         };
         let mut due = world.now() + delay;
         if posted.kind == Kind::Append {
@@ -456,7 +456,7 @@ impl Generator {
                 due = late_until + delay;
             }
         }
-        self.enter(due, Due::Arrive { from, to, serial: posted.serial, fate });
+        self.enter(due, Due::Arrive { from, to, serial: posted.serial, delivery });
         if self.crash_sender == Some(posted.kind) {
             self.crash_sender = None;
             self.enter(world.now(), Due::CrashEmpty(from));
@@ -474,7 +474,9 @@ impl Generator {
 
     fn happens(&mut self, world: &World, due: Due) {
         match due {
-            Due::Arrive { from, to, serial, fate } => self.arrive(world, from, to, serial, fate),
+            Due::Arrive { from, to, serial, delivery } => {
+                self.arrive(world, from, to, serial, delivery)
+            }
             Due::Disk(at, incarnation)
                 if incarnation == self.work[at].incarnation
                     && world.now() < self.work[at].disk_stalled =>
@@ -556,12 +558,12 @@ impl Generator {
         if all == 0 { 0 } else { self.random.random_range(1..=all) }
     }
 
-    fn arrive(&mut self, world: &World, from: usize, to: usize, serial: u64, fate: Fate) {
+    fn arrive(&mut self, world: &World, from: usize, to: usize, serial: u64, delivery: Delivery) {
         let queue = world.queue(from, to);
         let Ok(at) = queue.binary_search_by_key(&serial, |packet| packet.serial) else { return };
         let (from_id, to_id) = (self.id(from), self.id(to));
         let lost = Action::Drop { from: from_id, to: to_id, at };
-        let Fate::Arrives { twice, from_leader } = fate else {
+        let Delivery::Arrives { twice, from_leader } = delivery else {
             self.immediate.push_back(lost);
             return;
         };
@@ -572,7 +574,7 @@ impl Generator {
                 // order.
                 let wait = self.random.random_range(1..20_000) * MICROSECOND;
                 let due = self.heals_at.max(world.now()) + wait;
-                self.enter(due, Due::Arrive { from, to, serial, fate });
+                self.enter(due, Due::Arrive { from, to, serial, delivery });
             } else {
                 self.immediate.push_back(lost);
             }

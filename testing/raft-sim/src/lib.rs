@@ -31,7 +31,7 @@
 //! group must work again in bounded virtual time. The core checks its own invariants after every
 //! step, too. A panic of the core is a violation like any other.
 //!
-//! # What it promises
+//! # What it guarantees
 //!
 //! - The same seed and the same sources give the same run, on any machine. A world has no
 //!   randomness. A generator has one source of randomness, and decides nothing by the order of a
@@ -42,6 +42,7 @@
 
 mod action;
 mod checks;
+mod clock;
 pub mod driver;
 mod generator;
 mod recovery;

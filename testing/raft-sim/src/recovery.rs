@@ -5,11 +5,11 @@ use esker_raft::{ConfChange, LogIndex, Payload, PeerId, RoleKind, Term};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::action::Action;
+use super::action::{Action, padded};
 use super::checks::is_majority;
 use super::generator::{Generator, MILLISECOND};
-use super::setup::Setup;
-use super::trace::{members, padded};
+use super::setup::{Setup, format_members};
+
 use super::violation::{Checked, Property, Violation};
 use super::world::{Effect, World};
 
@@ -198,7 +198,7 @@ fn describe(node: &super::driver::Node) -> String {
     format!(
         "{} ({}) is in term {}{leads}, has {}..{}, committed {}, applied {}",
         node.id,
-        members(group.configuration()),
+        format_members(group.configuration()),
         group.term(),
         group.first_index(),
         group.last_index(),

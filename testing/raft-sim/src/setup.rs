@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_raft::{Config, Configuration, HardState, LogIndex, PeerId, Term};
+use esker_raft::{Config, Configuration, HardState, LogIndex, PeerId, PeerSet, Term};
 
 use super::driver::{Disk, EntryLog, Machine, Settings};
 
@@ -100,4 +100,25 @@ impl Setup {
             quiesce: self.quiesce,
         }
     }
+}
+
+fn format_peers(peers: &PeerSet) -> String {
+    let peers: Vec<_> = peers.iter().map(PeerId::to_string).collect();
+    peers.join(" ")
+}
+
+/// The members of a configuration, as text.
+pub fn format_members(members: &Configuration) -> String {
+    let mut text = format!("voters {}", format_peers(&members.voters));
+    let more = [
+        (" and ", format_peers(&members.voters_outgoing)),
+        (", learners ", format_peers(&members.learners)),
+        (", learners next ", format_peers(&members.learners_next)),
+        (", witnesses ", format_peers(&members.witnesses)),
+    ];
+    for (label, peers) in more.into_iter().filter(|(_, peers)| !peers.is_empty()) {
+        text += label;
+        text += &peers;
+    }
+    text
 }

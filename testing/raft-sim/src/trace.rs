@@ -11,16 +11,15 @@ use std::time::Duration;
 use esker_raft::{LogIndex, Message, PeerId};
 use goldenscript::{Block, Command, Context, Runner};
 
-use super::action::Action;
+use super::action::{Action, padded};
 use super::driver::Node;
 use super::recovery;
-use super::setup::Setup;
+use super::setup::{Setup, format_members};
 use super::violation::Violation;
 use super::world::{Effect, World};
 
-pub use format::members;
 use script::{duration, peer};
-pub use script::{format_action, format_setup, padded};
+pub use script::{format_action, format_setup};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -216,7 +215,7 @@ impl Trace {
             "members" => {
                 let id = peer(word()?)?;
                 let group = self.running(id)?.group.as_ref();
-                let members = group.map(|group| format::members(group.configuration()));
+                let members = group.map(|group| format_members(group.configuration()));
                 self.print(format!("{id}: {}", members.unwrap_or_default()));
             }
             name => {

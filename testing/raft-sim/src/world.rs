@@ -11,8 +11,9 @@ use esker_raft::{
 
 use super::action::{Action, LivenessStep};
 use super::checks::Checks;
+use super::clock::Clocks;
 use super::driver::{Event, Node};
-use super::setup::{EPOCH, Setup, TRUE_RATE};
+use super::setup::{PeerSetup, Setup};
 use super::violation::{Checked, Property, Violation, ensure};
 
 /// One in this many messages is encoded and decoded on its way. That tests the codec as well as all
@@ -26,7 +27,7 @@ pub struct Packet {
     pub message: Message,
 }
 
-/// A message that was just sent, for the generator, which decides its fate.
+/// A message that was just sent, for the generator, which decides whether and when it arrives.
 pub struct Posted {
     pub from: PeerId,
     pub to: PeerId,
@@ -61,34 +62,6 @@ impl Kind {
             MessageBody::TimeoutNow => Kind::TimeoutNow,
             _ => Kind::Other,
         }
-    }
-}
-
-/// A clock that runs a little fast or slow and began at another time.
-struct Clock {
-    start: u64,
-    rate: u64,
-}
-
-/// The world's time, and how each node sees it.
-pub struct Clocks {
-    /// Nanoseconds since the beginning.
-    now: u64,
-    clocks: Vec<Clock>,
-}
-
-impl Clocks {
-    /// What a node's clock shows.
-    pub fn local(&self, at: usize) -> Time {
-        let Clock { start, rate } = self.clocks[at];
-        Time(start + self.now / TRUE_RATE * rate + self.now % TRUE_RATE * rate / TRUE_RATE)
-    }
-
-    /// The first moment of the world at which a node's clock shows `local`.
-    fn world_time(&self, at: usize, local: Time) -> u64 {
-        let Clock { start, rate } = self.clocks[at];
-        let passed = local.0.saturating_sub(start);
-        (passed / rate).saturating_mul(TRUE_RATE) + (passed % rate * TRUE_RATE).div_ceil(rate)
     }
 }
 
@@ -146,16 +119,14 @@ pub struct World {
 
 impl World {
     pub fn new(setup: &Setup) -> World {
-        let clock =
-            |peer: &super::setup::PeerSetup| Clock { start: EPOCH + peer.ahead, rate: peer.rate };
-        let clocks: Vec<_> = setup.peers.iter().map(clock).collect();
-        let create = |(peer, clock): (&super::setup::PeerSetup, &Clock)| {
-            Node::create(peer.id, setup.settings(peer), setup.disk(peer.id), Time(clock.start))
+        let time = Clocks::new(&setup.peers);
+        let create = |(at, peer): (usize, &PeerSetup)| {
+            Node::create(peer.id, setup.settings(peer), setup.disk(peer.id), time.local(at))
         };
-        let nodes: Vec<_> = setup.peers.iter().zip(&clocks).map(create).collect();
+        let nodes: Vec<_> = setup.peers.iter().enumerate().map(create).collect();
         let count = nodes.len();
         World {
-            time: Clocks { now: 0, clocks },
+            time,
             checks: Checks::new(&nodes, &setup.members),
             nodes,
             held: vec![None; count],

@@ -1,5 +1,5 @@
-//! Each deliberate bug of the core is planted in turn. A few simulated groups must find it, or the
-//! table says why they cannot and what does.
+//! Mutation tests: each deliberate bug of the core is planted in turn. A few simulated groups must
+//! find it, or the table says why they cannot and what does.
 
 use esker_mutants::{Bug, plant};
 

@@ -424,7 +424,7 @@ impl Generator {
         let change = ConfChange { steps, ..ConfChange::default() };
         let Ok(next) = members.changed(&change) else { return };
         let left = next.changed(&ConfChange::default()).unwrap_or_else(|_| next.clone());
-        if !self.is_wanted(&next, &left) {
+        if !self.choose_to_request(&next, &left) {
             return;
         }
         self.schemes += 1;
@@ -524,9 +524,9 @@ impl Generator {
         self.enter(world.now() + next * MILLISECOND, Due::DeposedTrap(scheme, 1));
     }
 
-    /// Whether a change that leads to these members may be asked for. Of those that must be
+    /// Draws whether a change that leads to these members is requested. Of those that must be
     /// refused, only the share [`ILL_FORMED`] is.
-    fn is_wanted(&mut self, next: &Configuration, left: &Configuration) -> bool {
+    fn choose_to_request(&mut self, next: &Configuration, left: &Configuration) -> bool {
         may_form(next) && may_form(left) || self.random.random_bool(ILL_FORMED)
     }
 
@@ -598,7 +598,7 @@ impl Generator {
         }
         let Ok(next) = members.changed(&change) else { return };
         let left = next.changed(&ConfChange::default()).unwrap_or_else(|_| next.clone());
-        if !self.is_wanted(&next, &left) {
+        if !self.choose_to_request(&next, &left) {
             return;
         }
         for (whom, peer) in self.setup.peers.iter().enumerate() {

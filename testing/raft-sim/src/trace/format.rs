@@ -1,14 +1,13 @@
 //! The output format of traces: `3@2` is the entry at index 3 of term 2.
 
 use esker_raft::{
-    AppendOutcome, ChangeStep, Configuration, Entry, Group, LogReader, Message, MessageBody,
-    Payload, PeerId, PeerSet, Progress, RoleKind,
+    AppendOutcome, ChangeStep, Entry, Group, LogReader, Message, MessageBody, Payload, PeerId,
+    Progress, RoleKind,
 };
 
-use super::super::action::Action;
+use super::super::action::{Action, PADDING};
 use super::super::driver::Event;
 use super::super::world::Effect;
-use super::script::PADDING;
 
 pub fn entry(entry: &Entry) -> String {
     format!("{}@{}:{}", entry.index, entry.term, payload(&entry.payload))
@@ -38,26 +37,6 @@ fn step(step: &ChangeStep) -> String {
         ChangeStep::AddWitness(peer) => format!("?{peer}"),
         ChangeStep::Remove(peer) => format!("-{peer}"),
     }
-}
-
-fn set(peers: &PeerSet) -> String {
-    let peers: Vec<_> = peers.iter().map(PeerId::to_string).collect();
-    peers.join(" ")
-}
-
-pub fn members(members: &Configuration) -> String {
-    let mut text = format!("voters {}", set(&members.voters));
-    let more = [
-        (" and ", set(&members.voters_outgoing)),
-        (", learners ", set(&members.learners)),
-        (", learners next ", set(&members.learners_next)),
-        (", witnesses ", set(&members.witnesses)),
-    ];
-    for (label, peers) in more.into_iter().filter(|(_, peers)| !peers.is_empty()) {
-        text += label;
-        text += &peers;
-    }
-    text
 }
 
 pub fn status<R: LogReader>(group: &Group<R>) -> String {

@@ -4,16 +4,12 @@ use std::error::Error;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use bytes::Bytes;
 use esker_raft::{ChangeStep, ConfChange, Config, LeaveJoint, PeerId};
 use goldenscript::Command;
 
 use super::super::action::{Action, LivenessStep};
 use super::super::setup::{PeerSetup, Setup, TRUE_RATE};
 use super::format;
-
-/// The character that pads a command to its size.
-pub const PADDING: char = '.';
 
 type Parsed<T> = Result<T, Box<dyn Error>>;
 
@@ -234,13 +230,6 @@ fn format_change(peer: PeerId, change: &ConfChange) -> String {
         line += " leave=explicit";
     }
     line
-}
-
-/// A command of `size` bytes, or as long as its text if that is longer.
-pub fn padded(text: &str, size: usize) -> Bytes {
-    let mut command = text.as_bytes().to_vec();
-    command.resize(size.max(command.len()), PADDING as u8);
-    Bytes::from(command)
 }
 
 /// The line that makes this action happen in a cluster of manual peers.
