@@ -72,7 +72,7 @@ async fn a_replica_that_lost_a_pair_is_named_by_the_command_and_replaced() {
     })
     .await;
     let checked = check().await;
-    assert!(checked.errors.contains("is damaged on"), "{checked:?}");
+    assert!(checked.errors.contains("is corrupt on"), "{checked:?}");
     assert_eq!(checked.status.code(), Some(1), "{checked:?}");
     assert!(checked.errors.contains(&format!("store {victim}:")), "{checked:?}");
     for (store, found) in findings(&checked) {

@@ -50,7 +50,7 @@ async fn replicas_come_go_and_move_by_command_while_clients_write_and_nothing_is
     assert!(voters.contains(&left) && !voters.contains(&leader), "{moved}");
     assert_eq!((voters.len(), stores(&moved, "learner")), (REPLICAS, vec![one]), "{moved}");
     let shown = cluster.nodes.run(&words(format!("region show {id}"))).await;
-    let wanted = "wanted:  3 voters, 1 learner, as somebody has chosen";
+    let wanted = "wanted:  3 voters, 1 learner, set manually";
     assert!(shown.output.lines().any(|line| line == wanted), "{shown:?}");
 
     // Two at once, the leader's among them.

@@ -7,22 +7,24 @@ use crate::manual::{assert_none, files, read};
 
 /// Words, and runs of words, that no identifier or file name contains, in any case style.
 const DIALECT: &str = "
-    absorb absorbed absorbs answer answered answering answers at_rest beat beating beats bond book
-    buried bury crowd crowded cutter door doors farewell fate fleet for_good founder founders
-    founding gave_way give_way gives_way giving_way greet greeting greets habit halve hand_over
-    handed_over hands_over heir intake late_store leap leaps look_at loyal manner newcomer office
-    onward ordeal patience patient patiently people person piecewise recall reign reigns remembered
-    rest_ms rested resting rests retire retired roll_call room seat seats see_to spared stand_still
-    stands_by stands_still stood_still story strain stranger strangers stray strays survey surveyor
-    to_rest trial unanswered under_way upkeep vital
+    absorb absorbed absorbs adoption answer answered answering answers ask_again at_rest audience
+    beat beating beats bond book briefly buried bury crowd crowded cutter door doors farewell fate
+    fleet for_good founder founders founding gave_way give_way gives_way giving_way greet greeting
+    greets habit halve hand_over handed_over hands_over heir intake keep_telling late_member
+    late_store leap leaps look_again look_at lose_sight loyal loyalty manner memory_locks newcomer
+    office onward ordeal parcel patience patient patiently people person piecewise recall reign
+    reigns remembered rest_ms rested resting rests retire retired roll_call room say_again seat
+    seated seats see_to spared stand_still stands_by stands_still stood_still story strain stranger
+    strangers stray strays surroundings survey surveyor to_be_cut to_rest trial unanswered under_way
+    upkeep vital
 ";
 
-/// Names that a release made public, or that are on the wire. They stay.
+/// Names that a release made public, that are on the wire, or that another crate defines. They stay.
 const RELEASED: &str = "
-    absorbed ConnectionRoom esker_absorbed esker_rests founders Founding founding_client founding_server
-    FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest NoAnswer
-    PlacementAnswer resting_count rests retire_store RetireStoreRequest RetireStoreResponse stands_by
-    unread_answers_mib
+    absorbed ConnectionRoom esker_absorbed esker_rests founders Founding founding_client
+    founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
+    NoAnswer PlacementAnswer RESTING_CLAIM_MS resting_count rests retire_store RetireStoreRequest
+    RetireStoreResponse run_upkeep Seat stands_by unread_answers_mib
 ";
 
 /// Every Rust source with its text, except the tests of the released interface.
