@@ -131,7 +131,7 @@ async fn a_receiver_may_take_its_time_for_all_blocks_together() {
     let block_timeout = Duration::from_secs(1);
     let limits = limits(block_timeout);
     let (parts, read_parts) = mpsc::channel(BLOCKS);
-    let (chunks, mut taken) = mpsc::channel(BLOCKS_PASSED_ON);
+    let (chunks, mut taken) = mpsc::channel(MAX_FORWARDED_BLOCKS);
     for _ in 0..BLOCKS {
         parts.send(Part::Block(SnapshotBlock::default())).await.expect("the channel is open");
     }
@@ -144,8 +144,8 @@ async fn a_receiver_may_take_its_time_for_all_blocks_together() {
         }
         count
     };
-    let (passed_on, count) = tokio::join!(forward(&limits, read_parts, chunks), taking);
-    passed_on.expect("each block is taken in time");
+    let (forwarded, count) = tokio::join!(forward(&limits, read_parts, chunks), taking);
+    forwarded.expect("each block is taken in time");
     assert_eq!(count, BLOCKS);
 }
 
