@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use esker_engine::{Cf, DataDir, EngineOptions, Engines, Ident, Kind, Mark};
+use esker_engine::{Cf, DataDir, EngineOptions, Engines, Ident, Kind, Stamp};
 use esker_model::{
     ClusterVersion, Epoch, FeatureGate, KeyRange, Peer, PeerId, Region, Role, StoreId, Term,
 };
@@ -292,7 +292,7 @@ async fn log_when_removed(
     }
 }
 
-fn durable_state(group: u64, stamp: &Mark, log_sequence: u64) -> MemberMemory {
+fn durable_state(group: u64, stamp: &Stamp, log_sequence: u64) -> MemberMemory {
     MemberMemory {
         group,
         member: member_of(StoreId(stamp.owner.store_id)).0,
