@@ -241,7 +241,7 @@ impl<R: LogReader> Group<R> {
     /// [`MAX_PRIORITY_DELAY_TIMEOUTS`], so that others go first. Without [`Config::pre_vote`] a
     /// peer with a shorter timeout that cannot win may keep raising the term of one that could.
     ///
-    /// [`MAX_PRIORITY_DELAY_TIMEOUTS`]: crate::MAX_PRIORITY_WAIT
+    /// [`MAX_PRIORITY_DELAY_TIMEOUTS`]: crate::MAX_PRIORITY_DELAY_TIMEOUTS
     pub fn set_priority(&mut self, priority: i32) {
         if priority == self.priority {
             return;
