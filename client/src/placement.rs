@@ -222,7 +222,8 @@ impl Shared {
                     response
                 }
                 Err(_) => {
-                    Err(AttemptError::Again(format!("{}: no response within {within:?}", current.address)))
+                    let reason = format!("{}: no response within {within:?}", current.address);
+                    Err(AttemptError::Again(reason))
                 }
             },
             () = self.leader.probe_until_changed(current) => {

@@ -132,8 +132,8 @@ async fn recover(cluster: &ClusterArguments, lost: &[String], yes: bool) -> Resu
         print(&format!("{name} {goes} on without {names}"))?;
     }
     note(&if yes {
-        "Never start the lost members with their old directories. With an empty one, `esker placement \
- replace NAME` lets each join again. Now check `esker region recover`."
+        "Never start the lost members with their old directories. With an empty one, `esker \
+         placement replace NAME` lets each join again. Now run `esker region recover`."
             .to_owned()
     } else {
         format!(

@@ -72,7 +72,7 @@ pub fn run_node(options: NodeOptions) -> Result<(), Error> {
                     return Ok(());
                 }
                 () = wait_for_free_space(&options.data_dir), if is_disk_full => {
-                    tracing::warn!("the disk has free space again: restarting the node with its store");
+                    tracing::warn!("the disk has free space again: restarting with the store");
                     node.stop().await;
                 }
             }

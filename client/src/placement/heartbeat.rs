@@ -83,7 +83,11 @@ async fn run(
                 *last_response.lock() = Instant::now();
                 backoff.reset();
                 if let Some(over) = breaks.recovered(Instant::now()) {
-                    tracing::info!(breaks = over.times, after = ?over.lasted, "the region heartbeat stream has recovered");
+                    tracing::info!(
+                        breaks = over.times,
+                        after = ?over.lasted,
+                        "the region heartbeat stream has recovered"
+                    );
                 }
             }
             // The error concerns one region, not the stream.
@@ -110,7 +114,12 @@ async fn run(
             End::Broken(_) if steps.is_closed() || outgoing.is_closed() => return,
             End::Broken(reason) => {
                 if let Some(times) = breaks.failed(Instant::now()) {
-                    tracing::info!(leader = %current.address, times, reason, "the region heartbeat stream broke");
+                    tracing::info!(
+                        leader = %current.address,
+                        times,
+                        reason,
+                        "the region heartbeat stream broke"
+                    );
                 }
                 tokio::time::sleep(backoff.step()).await;
                 shared.leader.refresh(current.generation).await;
