@@ -485,7 +485,7 @@ pub(crate) enum Advance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{ReportBuilder, obey, peer_id, report};
+    use crate::testing::{ReportBuilder, execute_command, peer_id, report};
 
     fn location(store: u64) -> PeerLocation {
         PeerLocation { peer: peer_id(1, store), store: StoreId(store) }
@@ -539,7 +539,7 @@ mod tests {
         for _ in 0..4 {
             let next = operator.advance(&now, Time(0));
             let Advance::Send(action) = next else { panic!("{next:?}: {operator}") };
-            obey(&mut now, &action);
+            execute_command(&mut now, &action);
         }
         assert_eq!(operator.advance(&now, Time(0)), Advance::Ended(Status::Success));
         let stores: Vec<_> = now.region.peers.iter().map(|peer| peer.store.0).collect();

@@ -196,7 +196,7 @@ pub fn rule(
 }
 
 /// Does what a region's leader does with a command.
-pub fn obey(report: &mut RegionReport, action: &Action) {
+pub fn execute_command(report: &mut RegionReport, action: &Action) {
     let region = &mut report.region;
     let changes = match action {
         Action::TransferLeader(to) => {

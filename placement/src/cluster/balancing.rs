@@ -147,7 +147,7 @@ mod tests {
     use crate::map::{StoreDescriptor, StoreState};
     use crate::operator::{OperatorLimits, Status, StoreLimits};
     use crate::schedule::ScheduleConfig;
-    use crate::testing::{labelled, obey, report, stores};
+    use crate::testing::{execute_command, labelled, report, stores};
 
     const NOW: Time = Time::from_millis(1_000);
 
@@ -203,7 +203,7 @@ mod tests {
         let (kind, why) = (OperatorKind::Region, "for the test".to_owned());
         let operator = Operator::plan(&region, kind, why, plan.unwrap().steps, NOW);
         let command = cluster.start(operator, NOW).expect("a new replica");
-        obey(&mut region, &command.action);
+        execute_command(&mut region, &command.action);
         let next = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
         assert!(next.is_some(), "it is filled, and could vote");
 
@@ -217,7 +217,7 @@ mod tests {
         // The new replica takes the place of the lost one, and store 2 keeps its own.
         let mut command = Some(command);
         while let Some(SchedulingCommand { action, .. }) = command {
-            obey(&mut region, &action);
+            execute_command(&mut region, &action);
             command = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
         }
         let mut at: Vec<_> = region.region.peers.iter().map(|peer| peer.store.0).collect();

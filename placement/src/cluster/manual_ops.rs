@@ -124,7 +124,7 @@ mod tests {
     use crate::cluster::REMOVAL_GRACE_MS;
     use crate::operator::{OperatorLimits, Step};
     use crate::schedule::ScheduleConfig;
-    use crate::testing::{obey, report, stores};
+    use crate::testing::{execute_command, report, stores};
 
     fn cluster(count: u64) -> Cluster {
         let stores = stores(count, Time::from_millis(0));
@@ -161,7 +161,7 @@ mod tests {
         let first = command.as_ref().map(|command| &command.action);
         assert_eq!(first, Some(&Action::ChangePeers(vec![PeerChange::AddLearner(learner)])));
         while let Some(SchedulingCommand { action, .. }) = command {
-            obey(&mut region, &action);
+            execute_command(&mut region, &action);
             command = cluster.heartbeat(region.clone(), now, &mut fresh).unwrap();
         }
         let (_, status) = cluster.asked_for(RegionId(1), 77).unwrap();
@@ -199,7 +199,7 @@ mod tests {
         let (mut cluster, mut region, request) = asked();
         let now = Time::from_millis(1);
         let begun = cluster.change_replicas(&request, now, &mut || Some(PeerId(901))).unwrap();
-        obey(&mut region, &begun.command.unwrap().action);
+        execute_command(&mut region, &begun.command.unwrap().action);
         region.pending.push(PeerId(901));
         let later = now.plus_millis(cluster.config.stores.disconnected_after_ms);
         for store in 1..=3 {

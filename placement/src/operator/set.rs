@@ -288,7 +288,7 @@ mod tests {
     use esker_model::{PeerChange, PeerLocation};
 
     use super::*;
-    use crate::operator::{Exchange, MERGE_WITHIN_MS, Progress, Step, StoreLimits};
+    use crate::operator::{Exchange, MERGE_TIMEOUT_MS, Progress, Step, StoreLimits};
     use crate::testing::{peer_id, report};
     use esker_model::Role;
 
@@ -454,7 +454,7 @@ mod tests {
         assert_eq!(set.on_report(&split, soon), None);
         abandoned(&set, "the range changed");
         let mut set = begun();
-        assert_eq!(set.on_report(&at(2), Time::from_millis(MERGE_WITHIN_MS)), None);
+        assert_eq!(set.on_report(&at(2), Time::from_millis(MERGE_TIMEOUT_MS)), None);
         assert_eq!(ended(&set), Status::Timeout);
     }
 

@@ -380,7 +380,7 @@ impl fmt::Display for Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{ReportBuilder, obey, peer_id, report};
+    use crate::testing::{ReportBuilder, execute_command, peer_id, report};
 
     fn location(store: u64) -> PeerLocation {
         PeerLocation { peer: peer_id(1, store), store: StoreId(store) }
@@ -410,7 +410,7 @@ mod tests {
         assert_eq!(step.progress(&region), command);
         region.leader = *region.region.peer(peer_id(1, 3)).unwrap();
         let Progress::Send(action) = step.progress(&region) else { panic!("all is ready") };
-        obey(&mut region, &action);
+        execute_command(&mut region, &action);
         assert_eq!(step.progress(&region), Progress::Done, "{region:?}");
         let votes = |peer: &&Peer| matches!(peer.role, Role::Voter | Role::IncomingVoter);
         let voters = region.region.peers.iter().filter(votes).map(|peer| peer.store.0);

@@ -288,9 +288,9 @@ impl Layers {
             return Err(LayerError::Name);
         }
         if rank == Rank::default() {
-            drop(self.groups.remove(group))
+            self.groups.remove(group);
         } else {
-            drop(self.groups.insert(group.to_owned(), rank))
+            self.groups.insert(group.to_owned(), rank);
         }
         if self.groups.len() > MAX_LAYERS { Err(LayerError::TooMany) } else { Ok(()) }
     }

@@ -217,10 +217,10 @@ mod tests {
         fn balance_and_obey(&mut self) -> usize {
             self.operators.expire(self.now);
             let evicted = evict::leaders(&self.view(), &Flows::default());
-            self.obey(evicted) + self.obey(self.balance())
+            self.execute_command(evicted) + self.execute_command(self.balance())
         }
 
-        fn obey(&mut self, proposed: Vec<Operator>) -> usize {
+        fn execute_command(&mut self, proposed: Vec<Operator>) -> usize {
             let count = proposed.len();
             for operator in proposed {
                 let mut report = (**self.regions.get(operator.region).unwrap()).clone();
@@ -281,7 +281,7 @@ mod tests {
         }
         // Two rounds a second, for a minute.
         for _ in 0..120 {
-            scene.obey(scene.balance());
+            scene.execute_command(scene.balance());
             scene.now = scene.now.plus_millis(500);
             scene.stores = stores(STORES, scene.now);
         }

@@ -302,7 +302,7 @@ mod tests {
     use crate::map::{RegionMap, StoreMap};
     use crate::operator::{OperatorLimits, OperatorSet};
     use crate::schedule::ScheduleConfig;
-    use crate::testing::{ReportBuilder, obey, report, rule, stores};
+    use crate::testing::{ReportBuilder, execute_command, report, rule, stores};
     use esker_model::limits::KEYS_TOP;
     use esker_model::{Action, KeyRange, ReplicaCounts, ReplicaKind, Role, Time};
 
@@ -523,7 +523,7 @@ mod tests {
             if action == Action::Merge(RegionId(2)) {
                 return region;
             }
-            obey(&mut region, &action);
+            execute_command(&mut region, &action);
             let votes = |peer: &&Peer| matches!(peer.role, Role::Voter | Role::IncomingVoter);
             assert_eq!(region.region.peers.iter().filter(votes).count(), 3, "{described}");
             let leader = region.region.peer(region.leader.id).expect("the leader stays");

@@ -121,7 +121,7 @@ mod tests {
     use crate::operator::{OperatorLimits, OperatorSet};
     use crate::schedule::ScheduleConfig;
     use crate::schedule::replicas::audit::{Verdict, verdict};
-    use crate::testing::{constraints, labelled, obey, report, rule};
+    use crate::testing::{constraints, execute_command, labelled, report, rule};
     use esker_model::{KeyRange, RegionId, ReplicaKind, Role, Time};
 
     const BEGIN: Time = Time::from_millis(10_000_000);
@@ -177,7 +177,7 @@ mod tests {
             let mut region = (**self.regions.get(RegionId(1)).unwrap()).clone();
             self.operators.admit(operator).unwrap();
             while let Some(command) = self.operators.on_report(&region, self.now) {
-                obey(&mut region, &command.action);
+                execute_command(&mut region, &command.action);
                 let votes = |role| matches!(role, Role::Voter | Role::IncomingVoter);
                 let voters = region.region.peers.iter().filter(|peer| votes(peer.role)).count();
                 assert!(voters >= 3, "{region:?}");

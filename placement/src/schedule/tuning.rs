@@ -78,9 +78,9 @@ impl Tuning {
     /// Remembers what is wanted of a store.
     pub fn decide(&mut self, store: StoreId, policy: StorePolicy) {
         if policy == StorePolicy::default() {
-            drop(self.stores.remove(&store))
+            self.stores.remove(&store);
         } else {
-            drop(self.stores.insert(store, policy))
+            self.stores.insert(store, policy);
         }
     }
 

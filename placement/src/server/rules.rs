@@ -234,8 +234,8 @@ impl Wanted {
         Ok(Vec::new())
     }
 
-    /// Has the rules be as tools have set them. Before that they were `seen`. Returns the keys for which there is another
-    /// rule then.
+    /// Has the rules be as tools have set them. Before that they were `seen`. Returns the keys for which there is
+    /// another rule then.
     fn follow_layers(
         &mut self,
         view: &View<'_>,

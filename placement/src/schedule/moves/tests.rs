@@ -7,7 +7,9 @@ use super::*;
 use crate::map::{RegionMap, StoreDescriptor, StoreMap, StoreState, StoreStats};
 use crate::operator::{Operator, OperatorKind, OperatorLimits, OperatorSet, Status};
 use crate::schedule::{ScheduleConfig, replicas};
-use crate::testing::{ReportBuilder, constraints, labelled, obey, peer_id, report, rule, stores};
+use crate::testing::{
+    ReportBuilder, constraints, execute_command, labelled, peer_id, report, rule, stores,
+};
 use esker_model::{KeyRange, Role, Time};
 
 const NOW: Time = Time::from_millis(10_000_000);
@@ -76,7 +78,7 @@ impl Scene {
         let described = operator.to_string();
         self.operators.admit(operator).unwrap();
         while let Some(command) = self.operators.on_report(&region, NOW) {
-            obey(&mut region, &command.action);
+            execute_command(&mut region, &command.action);
             watch(&region, &described);
         }
         let ended = self.operators.last_finished(REGION).expect(&described);

@@ -6,7 +6,7 @@ use crate::map::{RegionMap, StoreDescriptor, StoreMap, StoreState, StoreStats};
 use crate::operator::{OperatorLimits, OperatorSet};
 use crate::rules::Rule;
 use crate::schedule::ScheduleConfig;
-use crate::testing::{ReportBuilder, constraints, labelled, obey, report, rule, stores};
+use crate::testing::{ReportBuilder, constraints, execute_command, labelled, report, rule, stores};
 use esker_model::labels::Constraint;
 use esker_model::{DownPeer, Time};
 use proptest::prelude::*;
@@ -244,7 +244,7 @@ fn repair_reaches_three_voters_and_never_has_fewer_live_ones_on_the_way() {
             }
         }
         if let Some(command) = operators.on_report(&region, now) {
-            obey(&mut region, &command.action);
+            execute_command(&mut region, &command.action);
         }
         let live = region
             .region
@@ -428,7 +428,7 @@ fn converged(
         let least = votes(&region).min(config.wanted(&region.region.range).votes());
         operators.admit(operator).unwrap();
         while let Some(command) = operators.on_report(&region, NOW) {
-            obey(&mut region, &command.action);
+            execute_command(&mut region, &command.action);
             if votes(&region) < least {
                 return Err(format!("{} of {least} live voters: {described:#?}", votes(&region)));
             }

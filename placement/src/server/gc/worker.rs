@@ -1,6 +1,6 @@
 //! The GC worker of placement's leader: the only code that moves the safe point on which stores act.
 //!
-//! Flows in: the safe point that clients have requested, and the goal of [`AutoGc`]. Flows out: the
+//! Flows in: the safe point that clients have requested, and the goal of [`gc::AutoGc`]. Flows out: the
 //! published safe point. A round resolves the locks up to its target in all regions, whatever their
 //! keyspace, and then publishes. It guarantees that **no transaction that commits at or before the
 //! published point has a lock left**, so no lock depends on a commit record that stores may remove.
