@@ -387,7 +387,7 @@ impl Machine {
         let RegisteredStore { ident, engines, durable_state } = introduced;
         self.replaces = false;
         let (reports, waiting) = mpsc::channel(MAX_WAITING_REPORTS);
-        let audience = ReportSink::Placement(reports, KnownStores::of(placement.clone()));
+        let report_sink = ReportSink::Placement(reports, KnownStores::of(placement.clone()));
         let id = StoreId(ident.store_id);
         let config = StoreConfig {
             features: versions.gate(),
@@ -413,7 +413,7 @@ impl Machine {
             dedup_cache_capacity: self.limits.dedup_capacity.min(8),
             ..StoreConfig::default()
         };
-        let on = self.open_parts(env, id, data, engines, audience, config)?;
+        let on = self.open_parts(env, id, data, engines, report_sink, config)?;
         self.tasks.spawn(versions.run());
         let handle = on.store.handle.clone();
         let link = Arc::new(ClusterLink::new(placement.clone()));
@@ -442,7 +442,7 @@ impl Machine {
         id: StoreId,
         data: DataDir,
         engines: Engines,
-        audience: ReportSink,
+        report_sink: ReportSink,
         config: StoreConfig,
     ) -> Result<Box<On>, StoreError> {
         // What happens after the power has gone has not happened.
@@ -460,7 +460,7 @@ impl Machine {
             host: self.host,
             life: self.life,
             store: id,
-            audience,
+            report_sink,
             wire: env.wire.clone(),
             network: env.network.clone(),
             hosts: env.hosts.clone(),

@@ -96,7 +96,7 @@ pub struct SimulatedOutbox {
     pub host: Host,
     pub life: u64,
     pub store: StoreId,
-    pub audience: ReportSink,
+    pub report_sink: ReportSink,
     pub wire: Arc<Mutex<Wire>>,
     pub network: Network,
     /// Where each store is.
@@ -200,16 +200,16 @@ impl Outbox for SimulatedOutbox {
     }
 
     fn report_region(&self, report: RegionReport) {
-        self.audience.report_region(report);
+        self.report_sink.report_region(report);
     }
 
     fn report_split(&self, regions: Vec<Region>) {
-        self.audience.report_split(regions);
+        self.report_sink.report_split(regions);
     }
 
     fn region_oversized(&self, region: RegionId) {
         self.journal.count("regions outgrown");
-        self.audience.region_oversized(region);
+        self.report_sink.region_oversized(region);
     }
 
     fn region_hot(&self, hot: HotRegion) {
@@ -218,12 +218,12 @@ impl Outbox for SimulatedOutbox {
             let what = format!("{}: {hot:?}", self.host);
             self.journal.violated("load that cannot be split is left alone", what);
         }
-        self.audience.region_hot(hot);
+        self.report_sink.region_hot(hot);
     }
 
     fn replica_may_be_stale(&self, region: RegionId) {
         self.journal.count("stale peers");
-        self.audience.replica_may_be_stale(region);
+        self.report_sink.replica_may_be_stale(region);
     }
 
     fn leadership(&self, region: RegionId, term: Term, leader: Option<Peer>, here: bool) {
@@ -231,10 +231,10 @@ impl Outbox for SimulatedOutbox {
             self.journal.trace(self.host, format_args!("leads region {region} in term {term}"));
         }
         self.leaders.lock().heard(region, term, self.host, here);
-        self.audience.leadership(RegionLeader { term, leader, here });
+        self.report_sink.leadership(RegionLeader { term, leader, here });
     }
 
     fn knows_store(&self, store: StoreId) -> bool {
-        self.audience.knows_store(store)
+        self.report_sink.knows_store(store)
     }
 }

@@ -27,9 +27,9 @@ pub(super) type Joining = oneshot::Receiver<Result<Box<Joined>, String>>;
 
 pub(super) struct Joined {
     data: DataDir,
-    adoption: MemberIdentity,
+    identity: MemberIdentity,
     members: Members,
-    late: Arc<MemberSlot>,
+    member_slot: Arc<MemberSlot>,
 }
 
 fn said(error: &dyn Display) -> String {
@@ -46,9 +46,9 @@ impl Machine {
         let data = DataDir::open(&self.disk.path(), Kind::Member).map_err(|error| said(&error))?;
         let members = self.members(env, number);
         let dialer = Dialer::new(env.network.from(self.host));
-        let late = Arc::new(MemberSlot::new(members.clone(), dialer.clone()));
-        self.serve_member(env, &late, dialer.clone());
-        let adoption = match (data.ident(), number) {
+        let member_slot = Arc::new(MemberSlot::new(members.clone(), dialer.clone()));
+        self.serve_member(env, &member_slot, dialer.clone());
+        let identity = match (data.ident(), number) {
             (Some(ident), _) => {
                 let record = GroupRecord::read(&data).map_err(|error| said(&error))?;
                 let record = record.ok_or("it does not know its group")?;
@@ -62,9 +62,9 @@ impl Machine {
                     record: parts::initial_group(&members, &nonces),
                 }
             }
-            (None, _) => return self.await_join(data, members, late, dialer),
+            (None, _) => return self.await_join(data, members, member_slot, dialer),
         };
-        self.open_member(env, Joined { data, adoption, members, late })
+        self.open_member(env, Joined { data, identity, members, member_slot })
     }
 
     fn members(&self, env: &Environment, number: Option<u64>) -> Members {
@@ -82,21 +82,21 @@ impl Machine {
         Members { me, all, tag: 1, may_move: false }
     }
 
-    fn serve_member(&mut self, env: &Environment, late: &Arc<MemberSlot>, dialer: Dialer) {
-        let mut config = PlacementConfig::new(late.name());
+    fn serve_member(&mut self, env: &Environment, member_slot: &Arc<MemberSlot>, dialer: Dialer) {
+        let mut config = PlacementConfig::new(member_slot.name());
         config.dialer = dialer.clone();
         config.schedule.gc_life_time_ms = crate::safe_points::LIFE_TIME.as_millis() as u64;
-        config.schedule.leader_rest_ms = 2_000;
+        config.schedule.leader_cooldown_ms = 2_000;
         config.schedule.stores.disconnected_after_ms = 4_000;
         config.schedule.stores.down_after_ms = 6_000;
-        let state: Arc<dyn ReplicatedState> = late.clone();
+        let state: Arc<dyn ReplicatedState> = member_slot.clone();
         let server = PlacementServer::new(config, state, self.clock.clone());
         let routes = Routes::new(server.pd_service())
             .add_service(server.members_service())
             .add_service(server.upgrade_service())
             .add_service(server.keyspace_service())
             .add_service(server.admin_service())
-            .add_service(FoundingServer::new(MembershipService(Some(late.clone()))));
+            .add_service(FoundingServer::new(MembershipService(Some(member_slot.clone()))));
         self.serve(env, routes);
         self.tasks.spawn(server.collect_garbage(ClientResolver::new(dialer)));
         let (running, journal, host) = (server.run(), env.journal.clone(), self.host);
@@ -112,11 +112,11 @@ impl Machine {
         &mut self,
         data: DataDir,
         members: Members,
-        late: Arc<MemberSlot>,
+        member_slot: Arc<MemberSlot>,
         dialer: Dialer,
     ) -> Result<(), String> {
         let (nonce, _) = parts::nonce(&data).map_err(|error| said(&error))?;
-        late.announce(nonce);
+        member_slot.announce(nonce);
         let (sender, joined) = oneshot::channel();
         self.tasks.spawn(async move {
             let directory = data.path().to_owned();
@@ -129,8 +129,9 @@ impl Machine {
             };
             let settled = candidate.resolve(|| None).await;
             let joined = settled.map_err(|error| said(&error));
-            let _ = sender
-                .send(joined.map(|adoption| Box::new(Joined { data, adoption, members, late })));
+            let _ = sender.send(
+                joined.map(|identity| Box::new(Joined { data, identity, members, member_slot })),
+            );
         });
         self.node = Node::Joining(joined);
         Ok(())
@@ -147,7 +148,8 @@ impl Machine {
     }
 
     fn open_member(&mut self, env: &Environment, joined: Joined) -> Result<(), String> {
-        let Joined { mut data, adoption: MemberIdentity { me, record }, members, late } = joined;
+        let Joined { mut data, identity: MemberIdentity { me, record }, members, member_slot } =
+            joined;
         let store = parts::store_of(me);
         let engines = data.open_engines(&options()).map_err(|error| said(&error))?;
         if data.ident().is_none() {
@@ -168,13 +170,13 @@ impl Machine {
             flush_files_after: Duration::from_secs(2),
             ..parts::store_config()
         };
-        let audience = ReportSink::Member(leaders);
+        let report_sink = ReportSink::Member(leaders);
         let on = self
-            .open_parts(env, store, data, engines, audience, config)
+            .open_parts(env, store, data, engines, report_sink, config)
             .map_err(|error| said(&error))?;
         registry.open(on.store.handle.clone());
         let state = MemberState::new(on.store.handle.clone(), registry, leader).on_one_thread();
-        late.open(Arc::new(state));
+        member_slot.open(Arc::new(state));
         self.replaces = false;
         env.journal.trace(self.host, format_args!("is placement member {me}"));
         self.node = Node::On(on);
