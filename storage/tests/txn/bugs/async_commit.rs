@@ -84,7 +84,7 @@ fn tikv_8669_a_read_on_a_follower_is_known_to_the_leader() {
 }
 
 #[test]
-fn tikv_8926_9721_a_follower_read_meets_the_leaders_memory_locks() {
+fn tikv_8926_9721_a_follower_read_is_blocked_by_the_leaders_lock_table() {
     let (c, s) = Stores::three();
     let t = c.begin("k");
     c.env.hold(1);
