@@ -10,7 +10,7 @@ use esker_placement::map::{StoreState, StoreStats};
 use esker_placement::operator::{OperatorKind, OperatorLimits};
 use esker_placement::schedule::ScheduleConfig;
 
-use crate::testing::{ReportBuilder, labelled, obey, report};
+use crate::testing::{ReportBuilder, execute_command, labelled, report};
 
 /// The time of one round.
 const ROUND_MS: u64 = 5_000;
@@ -118,7 +118,7 @@ impl InstantCluster {
                 let wanted = self.cluster.config.wanted(&self.regions[&region].region.range);
                 self.floors.insert(region, self.live_voters(region).min(wanted.votes()));
             }
-            obey(self.regions.get_mut(&region).unwrap(), &action);
+            execute_command(self.regions.get_mut(&region).unwrap(), &action);
             let floor = self.floors.get(&region).copied().unwrap_or(0);
             assert!(self.live_voters(region) >= floor, "{action:?} after{}", self.history());
             let Some(next) = self.heartbeat(region) else { return };
