@@ -194,8 +194,8 @@ pub enum PutStoreError {
     OnlyStore { address: String, holder: StoreId },
     #[error(
         "the data directory of store {id} is an older copy (start {}, change {}) than what the \
-         cluster last saw of it (start {}, change {}); put the newest back; if it is lost for \
-         good, empty the directory and start with --replace",
+         cluster last saw of it (start {}, change {}); put the newest back; if it is permanently \
+         lost, empty the directory and start with --replace",
         now.generation, now.log_sequence, last.generation, last.log_sequence
     )]
     OlderCopy { id: StoreId, now: StoreStamp, last: StoreStamp },
