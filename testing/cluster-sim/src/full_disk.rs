@@ -2,7 +2,7 @@
 //!
 //! How much is free is what the world says. Then the store knows, and there is space for what it writes
 //! all the same: as on a disk of which a reserve is left. A disk that is full to the last byte makes the
-//! engines' writes wait on their thread. Here all stores share one, so that `tests/full_disk.rs` alone
+//! engines' writes wait on their thread. Here all stores share one, so that `tests/system/full_disk.rs` alone
 //! can show what comes of it.
 
 use std::collections::BTreeMap;

@@ -61,7 +61,11 @@ pub struct Leaders(BTreeMap<RegionId, BTreeMap<Host, Term>>);
 impl Leaders {
     fn heard(&mut self, region: RegionId, term: Term, host: Host, leads: bool) {
         let leaders = self.0.entry(region).or_default();
-        if leads { drop(leaders.insert(host, term)) } else { drop(leaders.remove(&host)) }
+        if leads {
+            leaders.insert(host, term);
+        } else {
+            leaders.remove(&host);
+        }
     }
 
     /// A host has ended.

@@ -166,9 +166,9 @@ impl World {
             let responds = self.env.network.suspended_until(host).is_none();
             let mut store_slots = self.env.store_slots.lock();
             if machine.is_store() && responds {
-                drop(store_slots.insert(host, machine.store_slot.clone()))
+                store_slots.insert(host, machine.store_slot.clone());
             } else {
-                drop(store_slots.remove(&host))
+                store_slots.remove(&host);
             }
         }
     }

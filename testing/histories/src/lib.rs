@@ -1,6 +1,6 @@
 //! Workloads of transactions, what their clients saw, and whether snapshot isolation allows it.
 //!
-//! For tests alone. The simulator of whole clusters and `tests/histories.rs` bring a cluster and its
+//! For tests alone. The simulator of whole clusters and `tests/system/histories.rs` bring a cluster and its
 //! faults. This crate brings the rest:
 //!
 //! | module | what it is |

@@ -22,8 +22,9 @@ use esker_raftstore::envelope::{Address, Consensus, Content};
 use esker_raftstore::raw_value::RawValue;
 use esker_raftstore::state::{Applied, applied, bootstrap_region};
 use esker_raftstore::{
-    Admin, Answer, CompareAndSwap, Envelope, Mutation, Outbox, Parts, ReadDelegate, ReadDelegates,
-    RegionSnapshotSource, RequestContext, Store, StoreConfig, StoreError, Swap, WriteResult,
+    Admin, CompareAndSwap, Envelope, Mutation, Outbox, Parts, ReadDelegate, ReadDelegates,
+    RegionSnapshotSource, RequestContext, ResponseReceiver, Store, StoreConfig, StoreError, Swap,
+    WriteResult,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -149,7 +150,7 @@ impl Bench {
         panic!("the store does not converge");
     }
 
-    fn write(&self, mutation: Mutation) -> Answer<WriteResult> {
+    fn write(&self, mutation: Mutation) -> ResponseReceiver<WriteResult> {
         let context = RequestContext { epoch: self.region.epoch, ..RequestContext::default() };
         let writing = self.store.handle.write(self.region.id, context, vec![mutation]);
         writing.start().expect("the request is admitted")
