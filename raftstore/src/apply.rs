@@ -15,7 +15,7 @@ mod writes;
 pub use inline::SharedApplier;
 
 pub use dedup::records as dedup_records;
-pub(crate) use dedup::{bounds as remembered_bounds, decode_snapshot, empty_snapshot};
+pub(crate) use dedup::{bounds as dedup_bounds, decode_snapshot, empty_snapshot};
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -23,7 +23,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
-use dedup::Remembered;
+use dedup::DedupTable;
 use esker_engine::{KvBatch, KvEngine, LogEngine};
 use esker_model::{Region, RegionId, StoreId};
 use esker_mutants::bug;
@@ -33,11 +33,11 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::command::{Body, Command, CommandError};
-use crate::config::{APPLY_BATCH_BYTES, APPLY_TURN, StoreConfig};
+use crate::config::{APPLY_BATCH_BYTES, MAX_APPLY_TASKS_PER_TURN, StoreConfig};
 use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
 use crate::message::{
-    AdminResult, AppliedNotice, ApplyTask, Effect, Notice, Proposal, Reply, Waiters, WriteResult,
+    AdminResult, ApplyResult, ApplyTask, Effect, Event, Proposal, Reply, Waiters, WriteResult,
 };
 use crate::read::ReadDelegates;
 use crate::region::configuration;
@@ -45,11 +45,11 @@ use crate::snapshot::RegionSnapshotSource;
 use crate::snapshot::installer::Job;
 use crate::snapshot::limiter::TransferState;
 use crate::state::{self, Applied, bounds};
-use crate::store::journal::{Journal, Note};
+use crate::store::journal::{Journal, JournalRecord};
 use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
-use crate::worker::range_index::Ranges;
-use crate::worker::routing::Places;
+use crate::worker::range_index::RangeIndex;
+use crate::worker::routing::WorkerRouting;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_apply_write_seconds"));
@@ -59,17 +59,17 @@ pub(crate) struct Progress {
     pub(crate) region: Region,
     pub(crate) generation: u64,
     pub(crate) applied: Applied,
-    /// The region is as of this entry at least: see [`state::put_shaped`].
-    pub(crate) shaped: LogIndex,
+    /// The region is as of this entry at least: see [`state::put_descriptor_index`].
+    pub(crate) descriptor_index: LogIndex,
     /// The applied index is behind what the batch holds.
     pub(crate) dirty: bool,
     /// The tagged commands that were applied; read when the next one comes. Boxed, because most regions
     /// have had none lately.
-    pub(crate) remembered: Option<Box<Remembered>>,
+    pub(crate) dedup: Option<Box<DedupTable>>,
     /// The turn in which that was last needed.
-    pub(crate) remembered_in: u64,
+    pub(crate) dedup_used_in: u64,
     /// The place of the region's notice among those of a turn.
-    pub(crate) notice: Option<(u64, usize)>,
+    pub(crate) outcome: Option<(u64, usize)>,
 }
 
 /// Answers that wait for the batch to be written.
@@ -84,11 +84,11 @@ pub struct Applier {
     pub(crate) number: usize,
     pub(crate) kv: KvEngine,
     pub(crate) log: LogEngine,
-    pub(crate) ranges: Arc<Ranges>,
-    pub(crate) places: Arc<Places>,
+    pub(crate) ranges: Arc<RangeIndex>,
+    pub(crate) routing: Arc<WorkerRouting>,
     pub(crate) delegates: Arc<ReadDelegates>,
     pub(crate) tasks: Receiver<Vec<ApplyTask>>,
-    pub(crate) notices: Vec<Sender<Notice>>,
+    pub(crate) events: Vec<Sender<Event>>,
     /// What is in `tasks`, and what was taken and is not written yet.
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) taken: usize,
@@ -105,13 +105,13 @@ pub struct Applier {
     pub(crate) merges: Arc<Mutex<()>>,
     /// What the journal is told before the answers and notices leave. It is in the engine, or in
     /// the batch.
-    pub(crate) notes: Vec<Note>,
-    pub(crate) answers: Vec<PendingResponse>,
+    pub(crate) records: Vec<JournalRecord>,
+    pub(crate) responses: Vec<PendingResponse>,
     /// Regions with entries in the batch whose workers have not been told.
-    pub(crate) touched: Vec<AppliedNotice>,
-    /// See [`crate::config::MAX_REMEMBERED_WRITES`].
+    pub(crate) touched: Vec<ApplyResult>,
+    /// See [`crate::config::MAX_DEDUP_WRITES`].
     pub(crate) dedup_capacity: usize,
-    /// See [`crate::config::MAX_REMEMBERED_IN_MEMORY`].
+    /// See [`crate::config::MAX_DEDUP_CACHED_WRITES`].
     pub(crate) dedup_cache_capacity: usize,
     /// Tagged commands that all regions together hold in memory.
     pub(crate) in_memory: usize,
@@ -132,10 +132,10 @@ impl Applier {
             kv: shared.kv.clone(),
             log: shared.log.clone(),
             ranges: shared.ranges.clone(),
-            places: shared.places.clone(),
+            routing: shared.routing.clone(),
             delegates: shared.delegates.clone(),
             tasks,
-            notices: shared.notices.clone(),
+            events: shared.events.clone(),
             backlog,
             taken: 0,
             regions: HashMap::new(),
@@ -145,8 +145,8 @@ impl Applier {
             checksums: shared.checksums.clone(),
             journal: shared.journal.clone(),
             merges: shared.merges.clone(),
-            notes: Vec::new(),
-            answers: Vec::new(),
+            records: Vec::new(),
+            responses: Vec::new(),
             touched: Vec::new(),
             dedup_capacity,
             dedup_cache_capacity,
@@ -174,11 +174,11 @@ impl Applier {
             for task in tasks {
                 self.take(task)?;
                 taken += 1;
-                if taken.is_multiple_of(APPLY_TURN) {
+                if taken.is_multiple_of(MAX_APPLY_TASKS_PER_TURN) {
                     self.flush()?;
                 }
             }
-            next = if taken < APPLY_TURN { self.tasks.try_recv().ok() } else { None };
+            next = if taken < MAX_APPLY_TASKS_PER_TURN { self.tasks.try_recv().ok() } else { None };
         }
         self.flush()
     }
@@ -190,8 +190,8 @@ impl Applier {
         applied: Applied,
     ) -> Result<(), StoreError> {
         let id = region.id;
-        let shaped = if region.has_witness_on(self.store) {
-            state::shaped(&self.kv, id)?
+        let descriptor_index = if region.has_witness_on(self.store) {
+            state::descriptor_index(&self.kv, id)?
         } else {
             LogIndex(0)
         };
@@ -199,13 +199,13 @@ impl Applier {
             region,
             generation,
             applied,
-            shaped,
+            descriptor_index,
             dirty: false,
-            remembered: None,
-            remembered_in: 0,
-            notice: None,
+            dedup: None,
+            dedup_used_in: 0,
+            outcome: None,
         };
-        let former = self.regions.insert(id, progress).and_then(|p| p.remembered);
+        let former = self.regions.insert(id, progress).and_then(|p| p.dedup);
         self.in_memory -= former.map_or(0, |known| known.len());
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Applier {
                 let is_its = |progress: &Progress| progress.generation == generation;
                 if self.regions.get(&region).is_some_and(is_its) {
                     // All that was applied is written: its worker has heard so.
-                    let former = self.regions.remove(&region).and_then(|p| p.remembered);
+                    let former = self.regions.remove(&region).and_then(|p| p.dedup);
                     self.in_memory -= former.map_or(0, |known| known.len());
                 }
             }
@@ -237,10 +237,10 @@ impl Applier {
                 self.flush()?;
                 self.take_snapshot(region, generation, to, transfer)?;
             }
-            ApplyTask::Install { generation, meta, descriptor, remembered, files, .. } => {
+            ApplyTask::Install { generation, meta, descriptor, dedup, files, .. } => {
                 // What is in the batch would be written over the snapshot.
                 self.flush()?;
-                self.begin_installing(generation, meta, descriptor, remembered, files);
+                self.begin_installing(generation, meta, descriptor, dedup, files);
             }
             // The parent's worker has seen the split, and its readers do not look for this data any more.
             // After a crash before it is gone it stays, unseen, until a region is installed in its place.
@@ -248,12 +248,12 @@ impl Applier {
                 self.flush()?;
                 self.give(Job::Clear { region, range });
             }
-            ApplyTask::LookAtMerge { region, generation } => {
-                self.look_at_merge(region, generation)?;
+            ApplyTask::CheckMerge { region, generation } => {
+                self.check_merge_outcome(region, generation)?;
             }
-            ApplyTask::EndAbsorbed { region, generation } => {
+            ApplyTask::DestroyMerged { region, generation } => {
                 self.flush()?;
-                self.end_absorbed(region, generation)?;
+                self.destroy_merged(region, generation)?;
             }
             ApplyTask::Destroy { region, generation, peer, tombstone_conf_ver } => {
                 self.flush()?;
@@ -264,18 +264,18 @@ impl Applier {
         Ok(())
     }
 
-    pub(crate) fn tell(&self, region: RegionId, notice: Notice) {
+    pub(crate) fn notify(&self, region: RegionId, outcome: Event) {
         // A worker that is gone is stopping, and so is this one.
-        let _ = self.notices[self.places.of(region)].send(notice);
+        let _ = self.events[self.routing.of(region)].send(outcome);
     }
 
     /// Writes the batch, and the journal where regions changed; then answers, and tells the
     /// workers.
     fn flush(&mut self) -> Result<(), StoreError> {
         self.write_batch()?;
-        if !self.notes.is_empty() {
-            let notes = std::mem::take(&mut self.notes);
-            self.journal.write(&notes)?;
+        if !self.records.is_empty() {
+            let records = std::mem::take(&mut self.records);
+            self.journal.write(&records)?;
         }
         self.finish();
         if self.in_memory > self.dedup_cache_capacity {
@@ -287,7 +287,7 @@ impl Applier {
     /// The same where there are no notes, and without waiting for the engine. Returns whether that was
     /// possible. If not, a flush is due.
     fn flush_quickly(&mut self) -> bool {
-        self.note_applied();
+        self.record_applied();
         if !self.batch.is_empty() {
             let began = Instant::now();
             // What fails here fails there, too, and is reported there.
@@ -304,9 +304,9 @@ impl Applier {
     /// What follows when all is written.
     fn finish(&mut self) {
         assert!(self.batch.is_empty(), "a response must not precede its write");
-        for answer in self.answers.drain(..) {
+        for response in self.responses.drain(..) {
             // A caller who has gone needs no answer.
-            match answer {
+            match response {
                 PendingResponse::Write(reply, result) => {
                     let _ = reply.send(result);
                 }
@@ -315,18 +315,18 @@ impl Applier {
                 }
             }
         }
-        let notices = &self.notices;
-        let mut applied: Vec<Vec<AppliedNotice>> = notices.iter().map(|_| Vec::new()).collect();
-        for notice in self.touched.drain(..) {
-            applied[self.places.of(notice.region)].push(notice);
+        let events = &self.events;
+        let mut applied: Vec<Vec<ApplyResult>> = events.iter().map(|_| Vec::new()).collect();
+        for outcome in self.touched.drain(..) {
+            applied[self.routing.of(outcome.region)].push(outcome);
         }
-        for (worker, applied) in notices.iter().zip(applied) {
+        for (worker, applied) in events.iter().zip(applied) {
             if !applied.is_empty() {
-                let _ = worker.send(Notice::Applied(applied));
+                let _ = worker.send(Event::Applied(applied));
             }
         }
         self.backlog.done(std::mem::take(&mut self.taken), |worker| {
-            let _ = notices[worker].send(Notice::Room);
+            let _ = events[worker].send(Event::Wake);
         });
         self.turns += 1;
     }
@@ -335,50 +335,50 @@ impl Applier {
     /// in the engine: the batch was just written.
     fn unload(&mut self) {
         let mut loaded: Vec<&mut Progress> =
-            self.regions.values_mut().filter(|progress| progress.remembered.is_some()).collect();
-        loaded.sort_unstable_by_key(|progress| progress.remembered_in);
+            self.regions.values_mut().filter(|progress| progress.dedup.is_some()).collect();
+        loaded.sort_unstable_by_key(|progress| progress.dedup_used_in);
         for progress in loaded {
             // Some more than needed, so that the next turns need not do the same.
             if self.in_memory <= self.dedup_cache_capacity / 4 * 3 {
                 break;
             }
-            self.in_memory -= progress.remembered.take().map_or(0, |known| known.len());
+            self.in_memory -= progress.dedup.take().map_or(0, |known| known.len());
         }
     }
 
     /// What a region remembers, to be put back; from the engine where it is not in memory.
-    fn take_remembered(&mut self, progress: &mut Progress) -> Result<Box<Remembered>, StoreError> {
-        progress.remembered_in = self.turns;
-        let known = match progress.remembered.take() {
+    fn take_dedup(&mut self, progress: &mut Progress) -> Result<Box<DedupTable>, StoreError> {
+        progress.dedup_used_in = self.turns;
+        let known = match progress.dedup.take() {
             Some(known) => {
                 self.in_memory -= known.len();
                 known
             }
             None if bug!(ForgetDedupOnRestart) => Box::default(),
-            None => Box::new(Remembered::load(&self.kv.snapshot(), progress.region.id)?),
+            None => Box::new(DedupTable::load(&self.kv.snapshot(), progress.region.id)?),
         };
         Ok(known)
     }
 
-    fn put_remembered(&mut self, progress: &mut Progress, known: Box<Remembered>) {
+    fn put_dedup(&mut self, progress: &mut Progress, known: Box<DedupTable>) {
         self.in_memory += known.len();
-        progress.remembered = Some(known);
+        progress.dedup = Some(known);
     }
 
     /// Puts how far the touched regions are into the batch.
-    fn note_applied(&mut self) {
-        for notice in &self.touched {
-            if let Some(progress) = self.regions.get_mut(&notice.region)
+    fn record_applied(&mut self) {
+        for outcome in &self.touched {
+            if let Some(progress) = self.regions.get_mut(&outcome.region)
                 && progress.dirty
             {
-                state::put_applied(&mut self.batch, notice.region, progress.applied);
+                state::put_applied(&mut self.batch, outcome.region, progress.applied);
                 progress.dirty = false;
             }
         }
     }
 
     fn write_batch(&mut self) -> Result<(), StoreError> {
-        self.note_applied();
+        self.record_applied();
         if !self.batch.is_empty() {
             let began = Instant::now();
             self.kv.write(&self.batch)?;
@@ -401,7 +401,7 @@ impl Applier {
             return Ok(());
         }
         let Some(mut progress) = self.regions.remove(&region) else { return Ok(()) };
-        let mut notice = AppliedNotice {
+        let mut outcome = ApplyResult {
             region,
             generation,
             applied: progress.applied,
@@ -425,10 +425,10 @@ impl Applier {
             let at = Applied { index: entry.index, term: entry.term };
             match &entry.payload {
                 Payload::Noop => {}
-                _ if entry.index <= progress.shaped => {}
+                _ if entry.index <= progress.descriptor_index => {}
                 Payload::Command(command) => {
                     let command = decode(region, at, command.clone())?;
-                    self.apply_command(&mut progress, at, command, waiters, &mut notice)?;
+                    self.apply_command(&mut progress, at, command, waiters, &mut outcome)?;
                 }
                 Payload::Change(change) => {
                     self.apply_change(
@@ -436,28 +436,28 @@ impl Applier {
                         at,
                         ConfChange::clone(change),
                         waiters,
-                        &mut notice,
+                        &mut outcome,
                     )?;
                 }
             }
             progress.applied = at;
             progress.dirty = true;
-            notice.applied = at;
+            outcome.applied = at;
             if self.batch.bytes() >= APPLY_BATCH_BYTES {
                 self.write_batch_with(&mut progress)?;
             }
         }
-        let earlier = progress.notice.filter(|(turn, _)| *turn == self.turns).map(|(_, at)| at);
-        progress.notice = Some((self.turns, earlier.unwrap_or(self.touched.len())));
+        let earlier = progress.outcome.filter(|(turn, _)| *turn == self.turns).map(|(_, at)| at);
+        progress.outcome = Some((self.turns, earlier.unwrap_or(self.touched.len())));
         self.regions.insert(region, progress);
         match earlier.and_then(|at| self.touched.get_mut(at)) {
             Some(earlier) => {
-                earlier.applied = notice.applied;
-                earlier.effects.append(&mut notice.effects);
-                earlier.written_bytes += notice.written_bytes;
-                earlier.written_keys += notice.written_keys;
+                earlier.applied = outcome.applied;
+                earlier.effects.append(&mut outcome.effects);
+                earlier.written_bytes += outcome.written_bytes;
+                earlier.written_keys += outcome.written_keys;
             }
-            None => self.touched.push(notice),
+            None => self.touched.push(outcome),
         }
         Ok(())
     }
@@ -468,15 +468,15 @@ impl Applier {
         at: Applied,
         command: Command,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         let Command { epoch, body } = command;
         let is_witness = progress.region.has_witness_on(self.store);
         match body {
             // It keeps the log, and leaves the data and all that belongs to it to others.
             Body::Write(_) | Body::Checksum if is_witness => Ok(()),
-            Body::Write(write) => self.apply_write(progress, at, epoch, &write, waiters, notice),
-            admin => self.apply_admin(progress, at, epoch, admin, waiters, notice),
+            Body::Write(write) => self.apply_write(progress, at, epoch, &write, waiters, outcome),
+            admin => self.apply_admin(progress, at, epoch, admin, waiters, outcome),
         }
     }
 
@@ -501,8 +501,8 @@ impl Applier {
         self.take(ApplyTask::Register { region: region.clone(), generation: 0, applied })?;
         self.apply_entries(id, 0, entries, Vec::new())?;
         self.write_batch()?;
-        self.notes.clear();
-        Ok(self.touched.drain(..).flat_map(|notice| notice.effects).collect())
+        self.records.clear();
+        Ok(self.touched.drain(..).flat_map(|outcome| outcome.effects).collect())
     }
 
     fn take_snapshot(
@@ -518,10 +518,10 @@ impl Applier {
         };
         let view = self.kv.snapshot();
         let is_bare = progress.region.peer(to).is_some_and(|peer| peer.witness);
-        let data = match &progress.remembered {
+        let data = match &progress.dedup {
             _ if is_bare => dedup::witness_snapshot(&progress.region, progress.applied.index),
             Some(known) => known.snapshot_data(&progress.region),
-            None => Remembered::load(&view, region)?.snapshot_data(&progress.region),
+            None => DedupTable::load(&view, region)?.snapshot_data(&progress.region),
         };
         let meta = SnapshotMeta {
             index: progress.applied.index,
@@ -538,7 +538,10 @@ impl Applier {
         if is_bare {
             taken.leave_out_pairs();
         }
-        self.tell(region, Notice::SnapshotTaken { region, generation, to, taken: Box::new(taken) });
+        self.notify(
+            region,
+            Event::SnapshotTaken { region, generation, to, taken: Box::new(taken) },
+        );
         Ok(())
     }
 }

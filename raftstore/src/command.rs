@@ -209,7 +209,7 @@ pub enum MergeStep {
     /// The region is to be merged into this neighbour, which is at this epoch.
     Prepare { into: RegionId, epoch: Epoch },
     /// The region takes over the range of this neighbour.
-    Absorb(Region),
+    Commit(Region),
     /// The region will take nothing over.
     Refuse,
     /// The region that was to be merged stays.
@@ -362,7 +362,7 @@ impl From<MergeStep> for wire::MergeStep {
                 into_region: into.0,
                 into_epoch: Some(epoch.into()),
             }),
-            MergeStep::Absorb(source) => merge_step::Step::Absorb((&source).into()),
+            MergeStep::Commit(source) => merge_step::Step::Absorb((&source).into()),
             MergeStep::Refuse => merge_step::Step::Refuse(wire::RefuseMerge {}),
             MergeStep::RollBack => merge_step::Step::RollBack(wire::RollBackMerge {}),
         };
@@ -381,7 +381,7 @@ impl TryFrom<wire::MergeStep> for MergeStep {
                 into: RegionId(prepare.into_region),
                 epoch: convert::epoch(prepare.into_epoch)?,
             },
-            merge_step::Step::Absorb(source) => MergeStep::Absorb(source.try_into()?),
+            merge_step::Step::Absorb(source) => MergeStep::Commit(source.try_into()?),
             merge_step::Step::Refuse(_) => MergeStep::Refuse,
             merge_step::Step::RollBack(_) => MergeStep::RollBack,
         })
@@ -567,7 +567,7 @@ mod tests {
             ]),
             Body::ChangePeers(vec![PeerChange::AddWitness(location), PeerChange::Remove(location)]),
             Body::Merge(MergeStep::Prepare { into: RegionId(9), epoch: Epoch::FIRST }),
-            Body::Merge(MergeStep::Absorb(Region {
+            Body::Merge(MergeStep::Commit(Region {
                 peers: vec![location.with(Role::Voter)],
                 ..Region::uninitialized(RegionId(9))
             })),

@@ -22,7 +22,7 @@ mod peer;
 use esker_model::{Peer, Region, Role};
 use esker_raft::{LogIndex, PeerId, Time};
 
-use crate::config::{CHECK_LOOK, CHECK_WITHIN};
+use crate::config::{CHECK_POLL_INTERVAL, CHECK_TIMEOUT};
 use crate::error::RequestError;
 use crate::message::Reply;
 use crate::split::size_scan::RegionChecksum;
@@ -95,7 +95,7 @@ pub(crate) struct Check {
     /// When it is over, whatever is missing. Until then this replica can repeat what it has said.
     pub until: Time,
     /// When this replica looks at it again.
-    pub look_at: Time,
+    pub check_at: Time,
 }
 
 impl Check {
@@ -105,9 +105,17 @@ impl Check {
         region: &Region,
         reply: Option<Reply<RegionCheck>>,
     ) -> Check {
-        let (until, look_at) = (now + CHECK_WITHIN, now + CHECK_LOOK);
+        let (until, check_at) = (now + CHECK_TIMEOUT, now + CHECK_POLL_INTERVAL);
         let replicas = region.peers.iter().filter(|peer| !peer.witness).copied().collect();
-        Check { index, replicas, found: Vec::new(), passed_over: Vec::new(), reply, until, look_at }
+        Check {
+            index,
+            replicas,
+            found: Vec::new(),
+            passed_over: Vec::new(),
+            reply,
+            until,
+            check_at,
+        }
     }
 
     /// Whether the result is waited for here.
@@ -117,7 +125,7 @@ impl Check {
 
     /// Whether the result is waited for, or shows that a replica is damaged.
     pub fn is_open(&self) -> bool {
-        self.is_awaited() || !self.damaged().is_empty()
+        self.is_awaited() || !self.corrupt().is_empty()
     }
 
     /// The checksum of this replica.
@@ -127,12 +135,12 @@ impl Check {
 
     /// Takes the checksum of a replica. Returns the replicas that it shows to be damaged.
     pub fn add(&mut self, of: PeerId, sum: RegionChecksum) -> Vec<Peer> {
-        let known = self.damaged();
+        let known = self.corrupt();
         self.found.retain(|(peer, _)| *peer != of);
         self.found.push((of, sum));
-        let mut damaged = self.damaged();
-        damaged.retain(|peer| !known.contains(peer));
-        damaged
+        let mut corrupt = self.corrupt();
+        corrupt.retain(|peer| !known.contains(peer));
+        corrupt
     }
 
     /// A replica gets a snapshot that has everything up to this entry.
@@ -161,7 +169,7 @@ impl Check {
     }
 
     /// The replicas that differ from a majority.
-    pub fn damaged(&self) -> Vec<Peer> {
+    pub fn corrupt(&self) -> Vec<Peer> {
         let Some(right) = self.right() else { return Vec::new() };
         let differs = |peer: &&Peer| self.of(peer.id).is_some_and(|sum| sum != right);
         self.replicas.iter().filter(differs).copied().collect()
@@ -222,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_majority_of_the_voters_has_is_right_and_without_one_nobody_is_called_damaged() {
+    fn only_a_majority_of_voters_declares_a_replica_corrupt() {
         use Finding::{Corrupt, Differs, Missing, Same};
         assert_eq!(found("aaa", ""), [Same, Same, Same]);
         assert_eq!(found("aba", ""), [Same, Corrupt, Same]);
@@ -254,15 +262,15 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_is_found_damaged_once() {
+    fn a_replica_is_found_corrupt_once() {
         let peers = [1, 2, 3].map(|id| Peer::voter(PeerId(id), StoreId(id))).to_vec();
         let region = Region { peers, ..Region::uninitialized(RegionId(7)) };
         let mut check = Check::new(Time(0), LogIndex(9), &region, None);
         let sum = |crc32| RegionChecksum { crc32, ..RegionChecksum::default() };
         assert_eq!(check.add(PeerId(1), sum(1)), []);
         assert_eq!(check.add(PeerId(2), sum(2)), []);
-        let damaged = check.add(PeerId(3), sum(1));
-        assert_eq!(damaged, [Peer::voter(PeerId(2), StoreId(2))]);
+        let corrupt = check.add(PeerId(3), sum(1));
+        assert_eq!(corrupt, [Peer::voter(PeerId(2), StoreId(2))]);
         assert_eq!(check.add(PeerId(3), sum(1)), []);
     }
 }

@@ -70,7 +70,7 @@ pub enum RequestError {
 
 /// A reason to refuse a request that is over soon, as a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Passing {
+pub(crate) enum Transient {
     Busy,
     Leaderless,
 }
@@ -83,11 +83,11 @@ impl RequestError {
 
     /// Why the same request may well be carried out here, or be sent to a leader, within a
     /// moment, if so. It has had no effect.
-    pub(crate) fn passing(&self) -> Option<Passing> {
+    pub(crate) fn transient(&self) -> Option<Transient> {
         match self {
-            RequestError::ServerIsBusy { .. } => Some(Passing::Busy),
+            RequestError::ServerIsBusy { .. } => Some(Transient::Busy),
             RequestError::NotLeader { leader: None, .. } | RequestError::ReadIndexNotReady(_) => {
-                Some(Passing::Leaderless)
+                Some(Transient::Leaderless)
             }
             _ => None,
         }

@@ -9,29 +9,29 @@ pub(crate) mod stalls;
 
 use std::sync::Arc;
 
-use self::disk_full::Space;
+use self::disk_full::DiskFullTracker;
 use self::leader_count::LeaderCount;
-use self::slow_disk::DiskWatch;
+use self::slow_disk::SlowDiskDetector;
 
 /// The health of one store, which all its workers share.
 pub(crate) struct StoreHealth {
-    disk: Arc<DiskWatch>,
-    space: Arc<Space>,
+    disk: Arc<SlowDiskDetector>,
+    space: Arc<DiskFullTracker>,
     leaders: Arc<LeaderCount>,
 }
 
 impl StoreHealth {
-    pub fn new(disk: Arc<DiskWatch>, space: Arc<Space>) -> Self {
+    pub fn new(disk: Arc<SlowDiskDetector>, space: Arc<DiskFullTracker>) -> Self {
         StoreHealth { disk, space, leaders: Arc::default() }
     }
 
     /// Whether the store is slow, and sheds its leaders.
-    pub fn disk(&self) -> &Arc<DiskWatch> {
+    pub fn disk(&self) -> &Arc<SlowDiskDetector> {
         &self.disk
     }
 
     /// Which stores have a full disk.
-    pub fn space(&self) -> &Arc<Space> {
+    pub fn space(&self) -> &Arc<DiskFullTracker> {
         &self.space
     }
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use crossbeam_channel::Sender;
 
 use self::fetcher::FetchTask;
-use self::flusher::Points;
-use self::quota::LogSpace;
+use self::flusher::Watermarks;
+use self::quota::LogQuota;
 use crate::config::StoreConfig;
 use crate::message::LogTask;
 use crate::worker::backlog::Backlog;
@@ -24,9 +24,9 @@ pub(crate) struct RaftLogs {
     tasks: Sender<LogTask>,
     fetches: Sender<FetchTask>,
     backlog: Arc<Backlog>,
-    points: Arc<Points>,
-    disk_quota: Arc<LogSpace>,
-    cache_quota: Arc<LogSpace>,
+    watermarks: Arc<Watermarks>,
+    disk_quota: Arc<LogQuota>,
+    cache_quota: Arc<LogQuota>,
 }
 
 impl RaftLogs {
@@ -35,11 +35,11 @@ impl RaftLogs {
         tasks: Sender<LogTask>,
         fetches: Sender<FetchTask>,
         backlog: Arc<Backlog>,
-        points: Arc<Points>,
+        watermarks: Arc<Watermarks>,
     ) -> Self {
-        let disk_quota = LogSpace::new(config.log_bytes);
-        let cache_quota = LogSpace::new(config.log_cache as u64);
-        RaftLogs { tasks, fetches, backlog, points, disk_quota, cache_quota }
+        let disk_quota = LogQuota::new(config.log_bytes);
+        let cache_quota = LogQuota::new(config.log_cache as u64);
+        RaftLogs { tasks, fetches, backlog, watermarks, disk_quota, cache_quota }
     }
 
     /// Queues one turn's appends for the log writer.
@@ -61,17 +61,17 @@ impl RaftLogs {
     }
 
     /// How much of the key-value engine is durable.
-    pub fn points(&self) -> &Arc<Points> {
-        &self.points
+    pub fn watermarks(&self) -> &Arc<Watermarks> {
+        &self.watermarks
     }
 
     /// The size of all logs on disk.
-    pub fn disk_quota(&self) -> &Arc<LogSpace> {
+    pub fn disk_quota(&self) -> &Arc<LogQuota> {
         &self.disk_quota
     }
 
     /// The size of all cached entries.
-    pub fn cache_quota(&self) -> &Arc<LogSpace> {
+    pub fn cache_quota(&self) -> &Arc<LogQuota> {
         &self.cache_quota
     }
 }

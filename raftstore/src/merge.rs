@@ -10,12 +10,12 @@
 //!    the source takes no requests, and its leader has no lease.
 //! 2. Every replica tells the leader when it has applied the entry. It keeps what led there.
 //! 3. When all have, the source's leader has the target's leader, which is on the same store, propose
-//!    [`MergeStep::Absorb`] for the epoch of step 1. Where the target has another epoch by the time this
+//!    [`MergeStep::Commit`] for the epoch of step 1. Where the target has another epoch by the time this
 //!    is applied, it has no effect.
 //! 4. Each store applies that entry when it is there. Its replica of the source has everything by then,
 //!    and ends.
 //!
-//! If a replica does not answer, the source's leader gives up after [`MERGE_PATIENCE`]. It has the target
+//! If a replica does not answer, the source's leader gives up after [`MERGE_TIMEOUT`]. It has the target
 //! propose [`MergeStep::Refuse`], which changes the target's epoch and nothing else. When the leader of the
 //! source finds that another change has decided, it proposes [`MergeStep::RollBack`], and the source takes
 //! requests again.
@@ -32,10 +32,10 @@
 //! anyway.
 //!
 //! [`MergeStep::Prepare`]: crate::command::MergeStep::Prepare
-//! [`MergeStep::Absorb`]: crate::command::MergeStep::Absorb
+//! [`MergeStep::Commit`]: crate::command::MergeStep::Commit
 //! [`MergeStep::Refuse`]: crate::command::MergeStep::Refuse
 //! [`MergeStep::RollBack`]: crate::command::MergeStep::RollBack
-//! [`MERGE_PATIENCE`]: crate::config::MERGE_PATIENCE
+//! [`MERGE_TIMEOUT`]: crate::config::MERGE_TIMEOUT
 
 pub(crate) mod apply;
 pub(crate) mod cleanup;

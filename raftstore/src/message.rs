@@ -1,7 +1,7 @@
 //! What the parts of a store say to each other.
 //!
 //! [`Input`]s come from outside (clients, the network, placement) through a bounded
-//! inbox that refuses when full. [`Notice`]s come from the store's own log writer
+//! inbox that refuses when full. [`Event`]s come from the store's own log writer
 //! and apply workers; there is at most one for each task that a worker handed out.
 //! What one part has for another leaves together, so that a thread is woken once for
 //! all regions of a turn.
@@ -31,8 +31,8 @@ use crate::merge::Merge;
 use crate::peer::Peer as RegionPeer;
 use crate::raw_value::RawValue;
 use crate::read::RegionSnapshot;
-use crate::router::Kept;
-use crate::router::validation::Arrived;
+use crate::router::RetainedWrite;
+use crate::router::validation::ValidatedMessage;
 use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::limiter::{SnapshotProgress, TransferState};
 use crate::split::size_scan::RegionChecksum;
@@ -92,7 +92,7 @@ pub(crate) type Guard = Arc<dyn Any + Send + Sync>;
 pub struct Reply<T> {
     to: oneshot::Sender<Result<T, RequestError>>,
     /// What the caller keeps of a write to send it again, for as long as there is a caller.
-    kept: Weak<Kept>,
+    kept: Weak<RetainedWrite>,
     _guard: Option<Guard>,
 }
 
@@ -102,7 +102,7 @@ pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, RequestError>>;
 impl<T> Reply<T> {
     pub(crate) fn new(
         to: oneshot::Sender<Result<T, RequestError>>,
-        kept: Option<&Arc<Kept>>,
+        kept: Option<&Arc<RetainedWrite>>,
         guard: Option<Guard>,
     ) -> Reply<T> {
         Reply { to, kept: kept.map_or_else(Weak::new, Arc::downgrade), _guard: guard }
@@ -113,11 +113,11 @@ impl<T> Reply<T> {
     ///
     /// # Errors
     /// The answer, when the caller has gone.
-    pub fn send(self, answer: Result<T, RequestError>) -> Result<(), Result<T, RequestError>> {
+    pub fn send(self, response: Result<T, RequestError>) -> Result<(), Result<T, RequestError>> {
         if let Some(kept) = self.kept.upgrade() {
-            kept.answered(answer.as_ref().err());
+            kept.on_response(response.as_ref().err());
         }
-        self.to.send(answer)
+        self.to.send(response)
     }
 }
 
@@ -241,9 +241,9 @@ pub enum Input {
     Read(ReadRequest),
     Admin(AdminRequest),
     /// With what the message has of the store's budget until the worker has taken it.
-    Raft(Box<Arrived>, Permit),
+    Raft(Box<ValidatedMessage>, Permit),
     /// A snapshot whose blocks are all here.
-    Snapshot(Box<Arrived>, ReceivedSnapshot),
+    Snapshot(Box<ValidatedMessage>, ReceivedSnapshot),
     /// A store did not answer.
     Unreachable(StoreId),
     Status {
@@ -273,11 +273,11 @@ impl Input {
 
 /// What the store's own parts tell a worker.
 #[derive(Debug)]
-pub enum Notice {
+pub enum Event {
     /// Of one write of the log.
     Persisted(Vec<Durable>),
     /// Of one write of the key-value engine.
-    Applied(Vec<AppliedNotice>),
+    Applied(Vec<ApplyResult>),
     /// Entries that the region's group wanted to have again.
     Fetched {
         region: RegionId,
@@ -304,16 +304,16 @@ pub enum Notice {
         descriptor: Region,
         meta: SnapshotMeta,
         /// Regions that this one has taken over, and whose replicas here end.
-        overtaken: Vec<RegionId>,
+        merged_sources: Vec<RegionId>,
     },
     /// Whether this store knows that the region's merge was refused.
-    MergeLooked {
+    MergeChecked {
         region: RegionId,
         generation: u64,
         is_refused: bool,
     },
     /// A neighbour has taken this region over.
-    Absorbed {
+    MergeCommitted {
         region: RegionId,
     },
     Destroyed {
@@ -336,13 +336,13 @@ pub enum Notice {
         campaign: bool,
     },
     /// The log writer or an apply worker has room again.
-    Room,
+    Wake,
     /// Placement knows nothing yet, and is to hear of all regions that are led here.
     ReportAll,
     /// A beat on its way through all workers, from when it began.
-    Beat(Time),
-    /// A promise of or to that store was broken, or it is back: see `beats.rs`.
-    Changed(StoreId),
+    LivenessHeartbeat(Time),
+    /// A promise of or to that store was broken, or it is back: see `liveness.rs`.
+    SupportChanged(StoreId),
     /// This region had no requests for long, and has some again.
     Used {
         region: RegionId,
@@ -350,38 +350,38 @@ pub enum Notice {
     /// Another worker hands a region over.
     Adopt(Adopted),
     /// This region has a part of the range of another, which is to come.
-    InTheWay {
+    RangeConflict {
         region: RegionId,
     },
     /// These peers may know whether the one here still is a member.
-    AskStrangers {
+    AskPeers {
         region: RegionId,
-        strangers: Vec<esker_model::Peer>,
+        others: Vec<esker_model::Peer>,
     },
     /// What came to another worker for a region that this one has by now.
     PassedOn(Box<Input>),
     /// The store's data was found damaged: its regions are handed over, and it serves no
     /// more.
-    Retire,
+    Corruption,
     Stop,
 }
 
-impl Notice {
+impl Event {
     /// The region of a notice that is about one alone.
     pub(crate) fn region(&self) -> Option<RegionId> {
         match self {
-            Notice::Fetched { region, .. }
-            | Notice::Checksum { region, .. }
-            | Notice::SnapshotTaken { region, .. }
-            | Notice::Installed { region, .. }
-            | Notice::Destroyed { region, .. }
-            | Notice::InTheWay { region }
-            | Notice::AskStrangers { region, .. }
-            | Notice::MergeLooked { region, .. }
-            | Notice::Absorbed { region }
-            | Notice::Used { region }
-            | Notice::SnapshotSent { region, .. } => Some(*region),
-            Notice::Create { descriptor, .. } => Some(descriptor.id),
+            Event::Fetched { region, .. }
+            | Event::Checksum { region, .. }
+            | Event::SnapshotTaken { region, .. }
+            | Event::Installed { region, .. }
+            | Event::Destroyed { region, .. }
+            | Event::RangeConflict { region }
+            | Event::AskPeers { region, .. }
+            | Event::MergeChecked { region, .. }
+            | Event::MergeCommitted { region }
+            | Event::Used { region }
+            | Event::SnapshotSent { region, .. } => Some(*region),
+            Event::Create { descriptor, .. } => Some(descriptor.id),
             _ => None,
         }
     }
@@ -397,7 +397,7 @@ impl std::fmt::Debug for Adopted {
 }
 
 #[derive(Debug)]
-pub struct AppliedNotice {
+pub struct ApplyResult {
     pub region: RegionId,
     pub generation: u64,
     pub applied: Applied,
@@ -437,12 +437,12 @@ pub enum Effect {
         merge: Merge,
     },
     /// The region has taken over a neighbour.
-    Absorbed {
+    MergeCommitted {
         descriptor: Region,
         source: RegionId,
     },
     /// The region's epoch has changed, and nothing else: a merge was refused.
-    Renewed {
+    MergeRefused {
         descriptor: Region,
     },
     /// A split that took no effect.
@@ -553,16 +553,16 @@ pub enum ApplyTask {
         meta: SnapshotMeta,
         descriptor: Region,
         /// The tagged commands that the region remembers.
-        remembered: Box<SnapshotData>,
+        dedup: Box<SnapshotData>,
         files: ReceivedSnapshot,
     },
     /// Does this store know that the region's merge was refused?
-    LookAtMerge {
+    CheckMerge {
         region: RegionId,
         generation: u64,
     },
     /// A neighbour has taken over the region with its data.
-    EndAbsorbed {
+    DestroyMerged {
         region: RegionId,
         generation: u64,
     },
@@ -590,8 +590,8 @@ impl ApplyTask {
             | ApplyTask::Entries { region, .. }
             | ApplyTask::TakeSnapshot { region, .. }
             | ApplyTask::Install { region, .. }
-            | ApplyTask::LookAtMerge { region, .. }
-            | ApplyTask::EndAbsorbed { region, .. }
+            | ApplyTask::CheckMerge { region, .. }
+            | ApplyTask::DestroyMerged { region, .. }
             | ApplyTask::Clear { region, .. }
             | ApplyTask::Destroy { region, .. } => *region,
             ApplyTask::Return(returned) => returned.region(),
@@ -608,8 +608,8 @@ pub enum Returned {
         generation: u64,
         descriptor: Region,
         meta: SnapshotMeta,
-        /// See [`Notice::Installed`].
-        overtaken: Vec<RegionId>,
+        /// See [`Event::Installed`].
+        merged_sources: Vec<RegionId>,
     },
     /// Its peer has left the store.
     Destroyed { region: RegionId, generation: u64 },

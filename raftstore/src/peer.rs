@@ -6,8 +6,8 @@
 //! of a log line reads the clock. Log entries that the group no longer holds in memory are read by
 //! the store's fetcher (`log_reader.rs`).
 //!
-//! What a peer holds is kept in rooms: [`Writes`], [`Reads`], the [`StoredLog`], [`Snapshots`],
-//! [`Recipients`], [`Reports`] and [`Members`]. A room does not know the peer. It states
+//! What a peer holds is kept in rooms: [`Writes`], [`Reads`], the [`StoredLog`], [`IncomingSnapshot`],
+//! [`SnapshotTargets`], [`Reports`] and [`Members`]. A room does not know the peer. It states
 //! beside its fields what is always true of them, and changes them. What happens, and in which
 //! order, is decided here, in the parts of the `impl Peer`:
 //!
@@ -47,18 +47,18 @@ use self::writes::Writes;
 use crate::consistency::Check;
 use crate::error::{RequestError, StoreError};
 use crate::health::peer::PeerHealth;
-use crate::log::quota::LogPart;
+use crate::log::quota::LogUsage;
 use crate::log::reader::GroupLog;
 use crate::log::stored_log::StoredLog;
 use crate::merge::Merge;
 use crate::merge::leader::Merging;
 use crate::message::{ApplyTask, PeerProgress, RegionStatus, ReplicaRole};
-use crate::quiesce::count::Resting;
+use crate::quiesce::count::QuiescentGuard;
 use crate::read::ReadDelegate;
 use crate::read::read_index::Reads;
 use crate::region::configuration;
-use crate::snapshot::incoming::Snapshots;
-use crate::snapshot::targets::Recipients;
+use crate::snapshot::incoming::IncomingSnapshot;
+use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState};
 use crate::store::shared::Shared;
 use crate::worker::Tombstone;
@@ -82,21 +82,21 @@ pub struct PeerSeed {
 }
 
 /// Below every peer that is sound.
-const RETIRED_PRIORITY: i32 = i32::MIN;
+const CORRUPT_PRIORITY: i32 = i32::MIN;
 /// What a peer is here for. It only moves on in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Life {
+pub(crate) enum Lifecycle {
     /// It serves as its role allows.
     Serving,
     /// It serves nobody, because what it reads may be damaged, and takes part in its group so that
-    /// others can: see [`Peer::retire`].
-    Retired,
+    /// others can: see [`Peer::mark_corrupt`].
+    Corrupt,
     /// Its data is being removed: see [`Peer::begin_destroy`]. Its group is not driven any more,
     /// and to all who ask the region is not here. The worker drops it when the data is gone. The
     /// tombstone refuses messages of this membership and all before it.
     Destroying { tombstone_conf_ver: u64 },
     /// The same, but the data stays: a neighbour has taken the region over.
-    Absorbed,
+    MergeCommitted,
 }
 
 pub struct Peer {
@@ -116,7 +116,7 @@ pub struct Peer {
     /// that found one and whatever ends the lease, which withdraws it before any message leaves.
     pub(crate) delegate: Arc<ReadDelegate>,
 
-    pub(crate) life: Life,
+    pub(crate) lifecycle: Lifecycle,
 
     pub(crate) health: PeerHealth,
     pub(crate) witness: WitnessState,
@@ -124,8 +124,8 @@ pub struct Peer {
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
     pub(crate) log: StoredLog,
-    pub(crate) snapshots: Snapshots,
-    pub(crate) recipients: Recipients,
+    pub(crate) snapshots: IncomingSnapshot,
+    pub(crate) snapshot_targets: SnapshotTargets,
     pub(crate) reports: Reports,
     pub(crate) members: Members,
     /// The newest check of the region's replicas, until it is over. Boxed, because it is rare.
@@ -133,7 +133,7 @@ pub struct Peer {
     /// While the region waits to be merged.
     pub(crate) merging: Option<Box<Merging>>,
     /// While this peer rests, as of the end of its last turn.
-    pub(crate) resting: Option<Resting>,
+    pub(crate) quiescent: Option<QuiescentGuard>,
 }
 
 impl Peer {
@@ -163,15 +163,15 @@ impl Peer {
         // Only what is found at the start of a store has entries.
         let has_entries = raft_state.last > raft_state.truncated.0;
         let bytes = if has_entries { shared.log.size_of(id.0)? } else { 0 };
-        let part = LogPart::new(shared.logs.disk_quota().clone(), bytes);
-        let cached = LogPart::new(shared.logs.cache_quota().clone(), 0);
+        let part = LogUsage::new(shared.logs.disk_quota().clone(), bytes);
+        let cached = LogUsage::new(shared.logs.cache_quota().clone(), 0);
         let descriptor = Arc::new(descriptor);
         let delegate = Arc::new(ReadDelegate::new(descriptor.clone(), me.id));
 
         let mut reports = Reports::new(id, now);
         if merge.is_some() {
             // See `on_merge_prepared`.
-            reports.absorbed(now, id);
+            reports.record_merge(now, id);
         }
         let mut peer = Peer {
             id,
@@ -182,20 +182,20 @@ impl Peer {
             group,
             applied,
             delegate,
-            life: Life::Serving,
+            lifecycle: Lifecycle::Serving,
             health: PeerHealth::default(),
             witness: WitnessState::new(fresh, raft_state.last),
             load: PeerLoad::default(),
             writes: Writes::new(id),
             reads: Reads::new(),
             log: StoredLog::new(id, raft_state, part, cached, now + shared.config.log_gc_interval),
-            snapshots: Snapshots::new(id),
-            recipients: Recipients::default(),
+            snapshots: IncomingSnapshot::new(id),
+            snapshot_targets: SnapshotTargets::default(),
             reports,
             members: Members::new(id, now),
             check: None,
             merging: merge.map(|merge| Box::new(Merging::new(merge, now))),
-            resting: None,
+            quiescent: None,
         };
         peer.count_log();
         peer.publish_applied();
@@ -240,7 +240,7 @@ impl Peer {
     }
 
     pub fn is_destroying(&self) -> bool {
-        matches!(self.life, Life::Destroying { .. } | Life::Absorbed)
+        matches!(self.lifecycle, Lifecycle::Destroying { .. } | Lifecycle::MergeCommitted)
     }
 
     /// What an apply worker has to know before tasks of this peer come.
@@ -274,7 +274,7 @@ impl Peer {
     }
 
     /// The term in which this peer leads, if it does.
-    pub fn reign(&self) -> Option<Term> {
+    pub fn leader_term(&self) -> Option<Term> {
         self.health.is_counted_as_leader().then(|| self.term())
     }
 
@@ -316,12 +316,12 @@ impl Peer {
                 if !is_splitting
                     && self.merging.is_none()
                     && !self.is_installing()
-                    && self.life == Life::Serving
+                    && self.lifecycle == Lifecycle::Serving
                     && sees_commits =>
             {
                 debug_assert!(self.is_leader(), "only a leader holds a lease");
                 self.delegate.publish_lease(self.applied.term, until);
-                self.delegate.rest(self.group.quiescent_lease());
+                self.delegate.set_quiescent_lease(self.group.quiescent_lease());
             }
             _ => self.delegate.withdraw_lease(),
         }
@@ -329,18 +329,18 @@ impl Peer {
 
     /// Lets readers on other threads know how far the data is, where it may be read at all.
     fn publish_applied(&self) {
-        if self.life == Life::Serving && !self.me.witness && !self.is_installing() {
+        if self.lifecycle == Lifecycle::Serving && !self.me.witness && !self.is_installing() {
             self.delegate.position().set_applied(self.applied.index);
         }
     }
 
     /// From now on this peer serves nobody: what it reads may be damaged. It hands its
     /// leadership over where it has one, and does not seek another.
-    pub fn retire(&mut self, now: Time) {
-        self.life = self.life.max(Life::Retired);
+    pub fn mark_corrupt(&mut self, now: Time) {
+        self.lifecycle = self.lifecycle.max(Lifecycle::Corrupt);
         self.delegate.withdraw_lease();
         self.delegate.position().withdraw();
-        self.group.set_priority(RETIRED_PRIORITY);
+        self.group.set_priority(CORRUPT_PRIORITY);
         // Their clients ask another replica.
         let error = self.not_leader();
         self.reads.fail_all(&error);
@@ -352,16 +352,16 @@ impl Peer {
 
     /// Ends everything that waits for this peer, whose region leaves the store.
     pub fn begin_destroy(&mut self, tombstone_conf_ver: u64) {
-        self.end(Life::Destroying { tombstone_conf_ver });
+        self.end(Lifecycle::Destroying { tombstone_conf_ver });
     }
 
     /// The same for a peer whose region was taken over by a neighbour.
-    pub fn begin_absorbed(&mut self) {
-        self.end(Life::Absorbed);
+    pub fn begin_destroy_merged(&mut self) {
+        self.end(Lifecycle::MergeCommitted);
     }
 
-    fn end(&mut self, life: Life) {
-        self.life = life;
+    fn end(&mut self, lifecycle: Lifecycle) {
+        self.lifecycle = lifecycle;
         self.delegate.withdraw_lease();
         self.delegate.position().withdraw();
         // Readers that hold the delegate must see that the range is no longer here
@@ -371,14 +371,14 @@ impl Peer {
     }
 
     /// Whether a neighbour has taken over the region of this peer, which ends.
-    pub fn is_absorbed(&self) -> bool {
-        self.life == Life::Absorbed
+    pub fn is_merged(&self) -> bool {
+        self.lifecycle == Lifecycle::MergeCommitted
     }
 
     /// What is left of this peer when its data is gone. The apply worker has written the same.
     pub fn tombstone(&self) -> Tombstone {
         let mut tombstone = Tombstone::new(&self.descriptor, self.me.id, self.applied);
-        if let Life::Destroying { tombstone_conf_ver } = self.life {
+        if let Lifecycle::Destroying { tombstone_conf_ver } = self.lifecycle {
             let members = tombstone.members.iter().copied();
             // The region goes on without it.
             tombstone.members = members.filter(|member| *member != self.me.id).collect();
@@ -422,7 +422,7 @@ impl Peer {
                     state: progress.state,
                     recently_active: progress.recently_active,
                     snapshot: (progress.state == ProgressState::Snapshot)
-                        .then(|| self.recipients.progress(peer))
+                        .then(|| self.snapshot_targets.progress(peer))
                         .flatten(),
                 })
                 .collect()

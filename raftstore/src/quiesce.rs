@@ -12,23 +12,23 @@ use std::sync::Arc;
 use esker_raft::SharedLiveness;
 
 use self::count::QuiesceCounts;
-use self::liveness::Beats;
+use self::liveness::StoreLiveness;
 
 /// What the quiescent regions of one store share.
 pub(crate) struct Quiescence {
-    liveness: Arc<Beats>,
+    liveness: Arc<StoreLiveness>,
     raft_liveness: SharedLiveness,
     counts: Arc<QuiesceCounts>,
 }
 
 impl Quiescence {
-    pub fn new(liveness: Arc<Beats>) -> Self {
+    pub fn new(liveness: Arc<StoreLiveness>) -> Self {
         let raft_liveness: SharedLiveness = Arc::new(Box::new(liveness.clone()));
         Quiescence { liveness, raft_liveness, counts: Arc::default() }
     }
 
     /// The store's heartbeats.
-    pub fn liveness(&self) -> &Arc<Beats> {
+    pub fn liveness(&self) -> &Arc<StoreLiveness> {
         &self.liveness
     }
 

@@ -6,7 +6,7 @@ mod position;
 pub(crate) mod read_index;
 mod watch;
 
-pub use self::delegates::{Led, ReadDelegates};
+pub use self::delegates::{ReadDelegates, StoreLeaders};
 pub use self::lease::{ReadDelegate, RegionIter, RegionSnapshot, ScanMode};
 pub use self::position::Position;
 pub use self::watch::{LeaderPosition, LeaderWatch};

@@ -68,7 +68,7 @@ pub enum ChangeError {
     #[error(
         "region {region} could not decide before the new witness on store {store} answers: wait until more of its other voters do"
     )]
-    NeedsNewcomer { region: RegionId, store: StoreId },
+    NeedsNewWitness { region: RegionId, store: StoreId },
     #[error(
         "region {0} would have several witnesses, and may have one: add a replica with data instead"
     )]
@@ -189,7 +189,7 @@ pub fn renewed(region: &Region) -> Region {
 }
 
 /// The region with the range of its neighbour `source`; `None` if they are no neighbours.
-pub fn absorbing(region: &Region, source: &Region) -> Option<Region> {
+pub fn merged_with(region: &Region, source: &Region) -> Option<Region> {
     if !are_neighbours(region, source) {
         return None;
     }
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_leave_too_little_data_or_change_the_kind_of_a_replica_is_refused() {
+    fn changes_that_leave_too_little_data_or_convert_a_witness_are_refused() {
         use PeerChange::{AddLearner, AddVoter, AddWitness, Remove};
         let region = with_witness();
         for (changes, expected) in [

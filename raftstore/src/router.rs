@@ -25,24 +25,26 @@ use prost::Message as _;
 use tokio::sync::SetOnce;
 
 use self::request::{Administer, Check, LEASE_READS, Read, Status, Write};
-use self::retry::HeldRoom;
+use self::retry::RetryPools;
 use crate::command::Mutation;
 use crate::config::{MAX_RECEIVED_SNAPSHOTS, RegionSizes, SMALL_MESSAGE_BYTES};
 use crate::envelope::{Content, Envelope};
 use crate::error::RequestError;
-use crate::health::disk_full::{Change, DiskSpace, Space};
-use crate::health::slow_disk::DiskWatch;
-use crate::message::{Admin, Input, Notice, RequestContext};
+use crate::health::disk_full::{Change, DiskFullTracker, DiskSpace};
+use crate::health::slow_disk::SlowDiskDetector;
+use crate::message::{Admin, Event, Input, RequestContext};
 use crate::quiesce::count::QuiesceCounts;
-use crate::quiesce::liveness::{Beat, Beats};
+use crate::quiesce::liveness::{LivenessMessage, StoreLiveness};
 use crate::read::ReadDelegates;
-use crate::router::validation::{Arrived, Checked, Claimed, Reach, ValidationError, complain};
+use crate::router::validation::{
+    Checked, Claimed, KeySpan, ValidatedMessage, ValidationError, log_refusal,
+};
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
-use crate::worker::range_index::Ranges;
-use crate::worker::routing::Places;
+use crate::worker::range_index::RangeIndex;
+use crate::worker::routing::WorkerRouting;
 
 pub use request::{Call, Request};
-pub(crate) use retry::Kept;
+pub(crate) use retry::RetainedWrite;
 
 /// A store, as the rest of the node sees it. Cheap to clone.
 #[derive(Clone)]
@@ -52,26 +54,26 @@ pub struct StoreHandle {
     pub(crate) inboxes: Arc<[Sender<Input>]>,
     /// Where other stores' messages go: a flood of requests costs no heartbeat.
     pub(crate) raft_inboxes: Arc<[Sender<Input>]>,
-    pub(crate) notices: Arc<[Sender<Notice>]>,
-    pub(crate) ranges: Arc<Ranges>,
-    pub(crate) places: Arc<Places>,
+    pub(crate) events: Arc<[Sender<Event>]>,
+    pub(crate) ranges: Arc<RangeIndex>,
+    pub(crate) routing: Arc<WorkerRouting>,
     pub(crate) delegates: Arc<ReadDelegates>,
     pub(crate) kv: KvEngine,
     pub(crate) log: LogEngine,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) stopped: Arc<AtomicBool>,
     /// What was found damaged.
-    pub(crate) damage: Arc<SetOnce<String>>,
-    pub(crate) held: Arc<HeldRoom>,
+    pub(crate) corruption: Arc<SetOnce<String>>,
+    pub(crate) held: Arc<RetryPools>,
     /// Bytes of writes that are not answered, and of messages that no worker has taken.
     pub(crate) writes: Arc<Quota>,
     pub(crate) messages: Arc<Quota>,
     /// The places of the snapshots that are received.
     pub(crate) receiving: Arc<Quota>,
-    pub(crate) disk: Arc<DiskWatch>,
-    pub(crate) space: Arc<Space>,
-    pub(crate) beats: Arc<Beats>,
-    pub(crate) rests: Arc<QuiesceCounts>,
+    pub(crate) disk: Arc<SlowDiskDetector>,
+    pub(crate) space: Arc<DiskFullTracker>,
+    pub(crate) liveness: Arc<StoreLiveness>,
+    pub(crate) quiesce_counts: Arc<QuiesceCounts>,
     pub(crate) region_sizes: RegionSizes,
     pub(crate) features: FeatureGate,
 }
@@ -104,22 +106,22 @@ impl StoreHandle {
     /// What of the store's data was found damaged, by file or entry. Such a store hands its
     /// regions over and serves nobody; whoever runs it stops it soon.
     pub fn corruption(&self) -> Option<&str> {
-        self.damage.get().map(String::as_str)
+        self.corruption.get().map(String::as_str)
     }
 
     /// Completes when something is found damaged. Whoever waits does not keep the store's directory in use.
     pub fn wait_for_corruption(&self) -> impl Future<Output = String> + Send + use<> {
-        let damage = self.damage.clone();
-        async move { damage.wait().await.clone() }
+        let corruption = self.corruption.clone();
+        async move { corruption.wait().await.clone() }
     }
 
     /// Whether this store hands its regions over and seeks to lead none, because the disk of its log is
     /// slower than those of other stores, or because it is about to stop.
-    pub fn gives_way(&self) -> bool {
-        self.disk.gives_way()
+    pub fn is_shedding_leaders(&self) -> bool {
+        self.disk.is_shedding_leaders()
     }
 
-    /// Whether this store is to be given no regions to lead, because it [gives way](Self::gives_way), or
+    /// Whether this store is to be given no regions to lead, because it [gives way](Self::is_shedding_leaders), or
     /// because it stood still and may be about to.
     pub fn wants_no_leaders(&self) -> bool {
         self.disk.wants_no_leaders()
@@ -136,7 +138,7 @@ impl StoreHandle {
     pub fn request_load_split(&self, region: RegionId, epoch: Epoch) {
         let known = self.delegates.get(region);
         if let Some(known) = known.filter(|known| known.descriptor().epoch == epoch) {
-            known.load().ask_to_divide();
+            known.load().request_split();
         }
     }
 
@@ -144,27 +146,27 @@ impl StoreHandle {
     /// nothing left that another store would take and all writes are answered, or after two seconds.
     pub async fn prepare_shutdown(&self) {
         /// How long that may take at most, and how long without any progress: a disk may be slow.
-        const WITHIN: Duration = Duration::from_secs(2);
-        const WITHOUT_PROGRESS: Duration = Duration::from_secs(1);
-        const LOOK: Duration = Duration::from_millis(2);
-        self.disk.leave();
-        for worker in &*self.notices {
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+        const POLL_INTERVAL: Duration = Duration::from_millis(2);
+        self.disk.begin_shutdown();
+        for worker in &*self.events {
             // It looks at the disk in every turn.
-            let _ = worker.send(Notice::Room);
+            let _ = worker.send(Event::Wake);
         }
         let began = Instant::now();
         let (mut least, mut since) = (usize::MAX, began);
         loop {
-            let led = self.delegates.led_for_others();
+            let led = self.delegates.transferable_leaders();
             if led < least {
                 (least, since) = (led, Instant::now());
             }
             // The outcome of a write comes here from the next leader.
             let is_done = led == 0 && self.writes.used() == 0;
-            if is_done || since.elapsed() > WITHOUT_PROGRESS || began.elapsed() > WITHIN {
+            if is_done || since.elapsed() > PROGRESS_TIMEOUT || began.elapsed() > TIMEOUT {
                 return;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -184,28 +186,28 @@ impl StoreHandle {
                  more data; free some space, enlarge the disk, or delete data",
                 reserve >> 20
             ),
-            Some(Change::Room) => tracing::warn!(
+            Some(Change::Recovered) => tracing::warn!(
                 %store, "the disk has room again, {left} MiB: this store takes data"
             ),
             None => {}
         }
-        if self.space.must_say_so(self.clock.now()) {
-            self.tell_others(Beat::Full);
+        if self.space.take_announcement(self.clock.now()) {
+            self.broadcast(LivenessMessage::Full);
         }
     }
 
     /// Asks the other stores for their beats, when this one has started and can be reached. So they know at once
     /// that it is back. They may have ceased to try it often, and the next store that stops needs it for a majority.
     pub fn announce_start(&self) {
-        self.tell_others(Beat::Missed);
+        self.broadcast(LivenessMessage::Missed);
     }
 
     /// Says something to each store with which this one shares a region.
-    fn tell_others(&self, beat: Beat) {
+    fn broadcast(&self, heartbeat: LivenessMessage) {
         let regions = self.delegates.descriptors();
         let stores = regions.iter().flat_map(|region| region.peers.iter().map(|peer| peer.store));
         for other in stores.filter(|other| *other != self.store).collect::<BTreeSet<_>>() {
-            self.beats.send(other, beat);
+            self.liveness.send(other, heartbeat);
         }
     }
 
@@ -227,12 +229,12 @@ impl StoreHandle {
 
     /// The worker that has the region, of as many as the store has.
     pub fn worker_of(&self, region: RegionId) -> usize {
-        self.places.of(region)
+        self.routing.of(region)
     }
 
     /// How many of the store's regions rest, with which nobody does anything.
     pub fn quiesce_counts(&self) -> &QuiesceCounts {
-        &self.rests
+        &self.quiesce_counts
     }
 
     pub fn delegates(&self) -> &ReadDelegates {
@@ -274,7 +276,7 @@ impl StoreHandle {
         region: RegionId,
         input: Input,
     ) -> Result<(), RequestError> {
-        let worker = self.places.of(region);
+        let worker = self.routing.of(region);
         inboxes[worker].try_send(input).map_err(|refused| match refused {
             TrySendError::Full(_) => self.is_busy(),
             TrySendError::Disconnected(_) => self.stopped(region),
@@ -376,19 +378,19 @@ impl StoreHandle {
                 Content::Question => (Checked::Question, 0),
                 Content::MergePrepared(index) => (Checked::MergePrepared(index), 0),
                 Content::Checksum(sum) => (Checked::Checksum(sum), 0),
-                Content::Beat(beat) => {
-                    self.beats.take(address.from.store, beat);
+                Content::Liveness(heartbeat) => {
+                    self.liveness.take(address.from.store, heartbeat);
                     continue;
                 }
                 Content::Consensus(consensus) => {
                     // Another process would refuse it.
-                    debug_assert_eq!(Arrived::reach(&consensus).err(), None, "{address:?}");
+                    debug_assert_eq!(ValidatedMessage::span(&consensus).err(), None, "{address:?}");
                     let bytes = consensus.appended_bytes();
-                    (Checked::Raft(consensus, Reach::default()), bytes)
+                    (Checked::Raft(consensus, KeySpan::default()), bytes)
                 }
             };
-            let arrived = Arrived { address, content };
-            let delivered = self.room_for(bytes).is_some_and(|taken| {
+            let arrived = ValidatedMessage { address, content };
+            let delivered = self.acquire_message_permit(bytes).is_some_and(|taken| {
                 let input = Input::Raft(Box::new(arrived), taken);
                 self.deliver_to(&self.raft_inboxes, address.region, input).is_ok()
             });
@@ -400,7 +402,7 @@ impl StoreHandle {
 
     /// Heartbeats and votes are bounded by the inbox alone: entries that find no room must not cost
     /// leases.
-    fn room_for(&self, bytes: usize) -> Option<Permit> {
+    fn acquire_message_permit(&self, bytes: usize) -> Option<Permit> {
         if bytes <= SMALL_MESSAGE_BYTES {
             Some(Permit::default())
         } else {
@@ -412,7 +414,7 @@ impl StoreHandle {
     fn check(&self, from: StoreId, message: RaftMessage) -> Option<(RegionId, Input)> {
         let said = StoreId(message.from.map_or(0, |from| from.store_id));
         if said != from {
-            complain(
+            log_refusal(
                 self.store,
                 Claimed::of(&message),
                 &ValidationError::OtherSender { said, from },
@@ -420,18 +422,18 @@ impl StoreHandle {
             return None;
         }
         let (sender, bytes) = (Claimed::of(&message), message.encoded_len());
-        let arrived = match Arrived::check(self.store, message) {
+        let arrived = match ValidatedMessage::check(self.store, message) {
             Ok(arrived) => arrived,
             Err(fault) => {
-                complain(self.store, sender, &fault);
+                log_refusal(self.store, sender, &fault);
                 return None;
             }
         };
-        if let Checked::Beat(beat) = arrived.content {
-            self.beats.take(from, beat);
+        if let Checked::Liveness(heartbeat) = arrived.content {
+            self.liveness.take(from, heartbeat);
             return None;
         }
-        let Some(taken) = self.room_for(bytes) else {
+        let Some(taken) = self.acquire_message_permit(bytes) else {
             metrics::counter!("esker_raft_messages_dropped_total").increment(1);
             return None;
         };
@@ -454,17 +456,17 @@ impl StoreHandle {
         if said != from {
             return Err(ValidationError::OtherSender { said, from });
         }
-        let arrived = Arrived::check_snapshot(self.store, message.clone())?;
+        let arrived = ValidatedMessage::check_snapshot(self.store, message.clone())?;
         let Checked::Snapshot(_, region) = arrived.content else {
             return Err(ValidationError::Missing("snapshot"));
         };
         let (store, limit) = (self.store, MAX_RECEIVED_SNAPSHOTS);
-        let place = self
+        let permit = self
             .receiving
             .try_acquire(1)
             .ok_or(ValidationError::TooManySnapshots { store, limit })?;
         let receiver = SnapshotReceiver::new(self.kv.clone(), directory, stem);
-        Ok(receiver.within(region.range).holding(place))
+        Ok(receiver.within(region.range).holding(permit))
     }
 
     /// A snapshot that has been received whole. Refused when the worker is too busy.
@@ -474,7 +476,7 @@ impl StoreHandle {
         files: ReceivedSnapshot,
     ) -> Result<(), RequestError> {
         let region = RegionId(message.region_id);
-        let arrived = Arrived::check_snapshot(self.store, message)
+        let arrived = ValidatedMessage::check_snapshot(self.store, message)
             .map_err(|fault| RequestError::Malformed { region, reason: fault.to_string() })?;
         if let Checked::Snapshot(_, descriptor) = &arrived.content
             && descriptor.has_witness_on(self.store)
@@ -496,8 +498,8 @@ impl StoreHandle {
     pub fn snapshot_sent(&self, region: RegionId, to: PeerId, delivered: bool) {
         // Not through the inbox, which may be full: a leader that does not hear
         // of it would wait for ever.
-        let worker = self.places.of(region);
-        let _ = self.notices[worker].send(Notice::SnapshotSent { region, to, delivered });
+        let worker = self.routing.of(region);
+        let _ = self.events[worker].send(Event::SnapshotSent { region, to, delivered });
     }
 
     /// Another store did not answer: its followers are asked more gently.
@@ -509,17 +511,16 @@ impl StoreHandle {
 
     /// Has the replica of a region ask these peers whether it still is a member: the answer to
     /// [`Outbox::replica_may_be_stale`](crate::Outbox::replica_may_be_stale). Any peers will do no harm.
-    pub fn ask_for_membership(&self, region: RegionId, strangers: Vec<Peer>) {
-        let _ =
-            self.notices[self.places.of(region)].send(Notice::AskStrangers { region, strangers });
+    pub fn ask_for_membership(&self, region: RegionId, others: Vec<Peer>) {
+        let _ = self.events[self.routing.of(region)].send(Event::AskPeers { region, others });
     }
 
     /// Placement knows nothing (it is new, or has a new leader): leaders report soon.
     pub fn report_all(&self) {
-        for worker in &*self.notices {
+        for worker in &*self.events {
             // Not dropped like a message when there are many: regions that rest report by themselves only
             // after minutes.
-            let _ = worker.send(Notice::ReportAll);
+            let _ = worker.send(Event::ReportAll);
         }
     }
 }

@@ -16,12 +16,12 @@ use std::sync::Arc;
 use crossbeam_channel::Sender;
 
 use self::installer::Job;
-use self::limiter::Sending;
+use self::limiter::SnapshotLimiter;
 
 /// The workers' handle on incoming and outgoing snapshots.
 pub(crate) struct StoreSnapshots {
     installs: Sender<Job>,
-    limiter: Arc<Sending>,
+    limiter: Arc<SnapshotLimiter>,
 }
 
 impl StoreSnapshots {
@@ -35,7 +35,7 @@ impl StoreSnapshots {
     }
 
     /// The limit on outgoing snapshots.
-    pub fn limiter(&self) -> &Arc<Sending> {
+    pub fn limiter(&self) -> &Arc<SnapshotLimiter> {
         &self.limiter
     }
 }

@@ -27,21 +27,22 @@ use tokio::sync::SetOnce;
 use crate::apply::ApplyQueues;
 use crate::apply::{Applier, SharedApplier};
 use crate::config::{
-    MAX_INBOX_MESSAGES, MAX_RECEIVED_SNAPSHOTS, MAX_SURVEYS, MAX_WAITING_CHECKSUMS, StoreConfig,
+    MAX_INBOX_MESSAGES, MAX_PENDING_SIZE_SCANS, MAX_RECEIVED_SNAPSHOTS, MAX_WAITING_CHECKSUMS,
+    StoreConfig,
 };
 use crate::consistency::Checker;
 use crate::error::StoreError;
 use crate::health::StoreHealth;
-use crate::health::disk_full::Space;
-use crate::health::slow_disk::DiskWatch;
+use crate::health::disk_full::DiskFullTracker;
+use crate::health::slow_disk::SlowDiskDetector;
 use crate::log::RaftLogs;
 use crate::log::fetcher::Fetcher;
-use crate::log::flusher::{Flusher, Points};
+use crate::log::flusher::{Flusher, Watermarks};
 use crate::log::reclaimer::Reclaimer;
 use crate::log::writer::LogWriter;
-use crate::message::{ApplyTask, Input, Notice};
+use crate::message::{ApplyTask, Event, Input};
 use crate::quiesce::Quiescence;
-use crate::quiesce::liveness::Beats;
+use crate::quiesce::liveness::StoreLiveness;
 use crate::read::ReadDelegates;
 use crate::router::StoreHandle;
 use crate::router::outbox::Outbox;
@@ -55,8 +56,8 @@ use crate::store::shared::Shared;
 use crate::store::threads::RunningStore;
 use crate::store::usage::UsageChecker;
 use crate::worker::backlog::Backlog;
-use crate::worker::routing::Places;
-use crate::worker::{Queues, Worker, recall};
+use crate::worker::routing::WorkerRouting;
+use crate::worker::{Queues, Worker, load_tombstones};
 
 /// What a store is made of, before it runs.
 pub struct Parts {
@@ -103,45 +104,46 @@ impl Store {
         bug!(ShareInboxWithClients, raft_senders = inbox_senders.clone());
         bug!(ShareInboxWithClients, raft_inboxes = inboxes.clone());
         // At most one for each task: see `message`.
-        let (notice_senders, notices): (Vec<_>, Vec<_>) =
-            (0..workers).map(|_| unbounded::<Notice>()).unzip();
+        let (event_senders, events): (Vec<_>, Vec<_>) =
+            (0..workers).map(|_| unbounded::<Event>()).unzip();
         // Not bounded in number: see `backlog`.
         let (log_tasks, log_queue) = unbounded();
         let (apply_tasks, apply_queues): (Vec<_>, Vec<_>) =
             (0..config.apply_workers.max(1)).map(|_| unbounded::<Vec<ApplyTask>>()).unzip();
-        let (surveys, asked) = bounded(MAX_SURVEYS);
+        let (size_scans, asked) = bounded(MAX_PENDING_SIZE_SCANS);
         // A few for each region, and each is small.
         let (fetches, wanted) = unbounded();
         let (checksums, views) = bounded(MAX_WAITING_CHECKSUMS);
         // At most one for each region, and one for each split that left something to nobody.
         let (installs, jobs) = unbounded();
-        let places = Arc::new(Places::new(workers, apply_tasks.len()));
+        let routing = Arc::new(WorkerRouting::new(workers, apply_tasks.len()));
         let log_backlog = Backlog::new(config.log_backlog, workers);
         // Else writes that are held here would take all room from entries that are sent once.
         let log_backlog = Arc::new(log_backlog.with_reserve(config.log_backlog / 4));
         let apply = ApplyQueues::new(apply_tasks, config.apply_backlog, workers);
-        let (journal, notes_left) = Journal::open(log.clone())?;
+        let (journal, records_left) = Journal::open(log.clone())?;
         let journal = Arc::new(journal);
-        let points = Arc::new(Points::open(&kv)?);
+        let watermarks = Arc::new(Watermarks::open(&kv)?);
         let delegates = Arc::new(ReadDelegates::default());
-        let disk = Arc::new(DiskWatch::new(config.slow_disk, config.stalled_disk));
+        let disk = Arc::new(SlowDiskDetector::new(config.slow_disk, config.stalled_disk));
         // A store without a mark, as tests make it, is told apart by the time of its start.
-        let start = log.stamp()?.map_or(clock.now().0, |mark| mark.generation);
+        let start = log.stamp()?.map_or(clock.now().0, |stamp| stamp.generation);
         let timeout = config.election_timeout;
-        let space = Arc::new(Space::new(config.reserve_space));
-        let beats = Beats::new(store, start, timeout, clock.clone(), &outbox, space.clone());
-        let beats = Arc::new(beats);
+        let space = Arc::new(DiskFullTracker::new(config.reserve_space));
+        let liveness =
+            StoreLiveness::new(store, start, timeout, clock.clone(), &outbox, space.clone());
+        let liveness = Arc::new(liveness);
         let log_writer = LogWriter {
             log: log.clone(),
             tasks: log_queue,
-            notices: notice_senders.clone(),
+            events: event_senders.clone(),
             outbox: outbox.clone(),
-            places: places.clone(),
+            routing: routing.clone(),
             backlog: log_backlog.clone(),
             disk: disk.clone(),
             clock: clock.clone(),
         };
-        let logs = RaftLogs::new(&config, log_tasks, fetches, log_backlog, points.clone());
+        let logs = RaftLogs::new(&config, log_tasks, fetches, log_backlog, watermarks.clone());
         let shared = Arc::new(Shared {
             store,
             raft: Arc::new(config.raft()),
@@ -151,17 +153,17 @@ impl Store {
             outbox,
             delegates: delegates.clone(),
             ranges: Arc::default(),
-            places,
-            surveys,
+            routing,
+            size_scans,
             checksums,
-            notices: notice_senders,
+            events: event_senders,
             journal: journal.clone(),
             merges: Arc::default(),
             logs,
             apply,
             snapshots: StoreSnapshots::new(installs),
             health: StoreHealth::new(disk.clone(), space.clone()),
-            quiescence: Quiescence::new(beats.clone()),
+            quiescence: Quiescence::new(liveness.clone()),
         });
         let appliers: Arc<[SharedApplier]> = apply_queues
             .into_iter()
@@ -173,15 +175,15 @@ impl Store {
         let mut workers: Vec<Worker> = inboxes
             .into_iter()
             .zip(raft_inboxes)
-            .zip(notices)
+            .zip(events)
             .enumerate()
-            .map(|(number, ((requests, raft), notices))| {
-                let queues = Queues { requests, raft, notices };
+            .map(|(number, ((requests, raft), events))| {
+                let queues = Queues { requests, raft, events };
                 Worker::new(shared.clone(), appliers.clone(), number, queues)
             })
             .collect();
         let now = clock.now();
-        for seed in restore(&shared, notes_left, &snapshots)? {
+        for seed in restore(&shared, records_left, &snapshots)? {
             let id = seed.descriptor.id;
             if let Err(other) = shared.ranges.claim(id, &seed.descriptor.range) {
                 return Err(StoreError::Corrupt {
@@ -190,44 +192,44 @@ impl Store {
                 });
             }
             shared.ranges.merges(id, seed.merge.map(|merge| merge.into));
-            let owner = shared.places.of(id);
+            let owner = shared.routing.of(id);
             workers[owner].add_peer(now, seed)?;
         }
-        recall(&shared, &mut workers)?;
+        load_tombstones(&shared, &mut workers)?;
         let ranges = shared.ranges.clone();
         shared.kv.partition_files_at(move |after, to| ranges.starts(after, to));
         let handle = StoreHandle {
             store,
             inboxes: inbox_senders.into(),
             raft_inboxes: raft_senders.into(),
-            notices: shared.notices.clone().into(),
+            events: shared.events.clone().into(),
             ranges: shared.ranges.clone(),
-            places: shared.places.clone(),
+            routing: shared.routing.clone(),
             delegates,
             kv: kv.clone(),
             log: log.clone(),
             clock: clock.clone(),
             stopped: Arc::new(AtomicBool::new(false)),
-            damage: Arc::new(SetOnce::new()),
+            corruption: Arc::new(SetOnce::new()),
             held: Default::default(),
             writes: Quota::new(shared.config.write_quota),
             messages: Quota::new(shared.config.message_quota),
             receiving: Quota::new(MAX_RECEIVED_SNAPSHOTS),
             disk,
             space: space.clone(),
-            beats,
-            rests: shared.quiescence.counts().clone(),
+            liveness,
+            quiesce_counts: shared.quiescence.counts().clone(),
             region_sizes: shared.config.region_sizes,
             features: shared.config.features.clone(),
         };
-        for damage in [kv.corruption_latch(), log.corruption_latch()] {
-            let (workers, found) = (shared.notices.clone(), handle.damage.clone());
-            damage.on_found(move |what| {
+        for corruption in [kv.corruption_latch(), log.corruption_latch()] {
+            let (workers, found) = (shared.events.clone(), handle.corruption.clone());
+            corruption.on_found(move |what| {
                 if found.set(what.to_owned()).is_ok() {
                     tracing::error!(store = %store, "this store stops serving, its data is damaged: {what}");
                     metrics::gauge!("esker_store_damaged").set(1.0);
                     for worker in &workers {
-                        let _ = worker.send(Notice::Retire);
+                        let _ = worker.send(Event::Corruption);
                     }
                 }
             });
@@ -239,15 +241,15 @@ impl Store {
             sizes: shared.config.region_sizes,
             loads: LoadWatch::new(shared.delegates.clone(), shared.config.load_limits),
             clock: clock.clone(),
-            places: shared.places.clone(),
-            notices: shared.notices.clone(),
+            routing: shared.routing.clone(),
+            events: shared.events.clone(),
         };
-        let Shared { places, notices, .. } = &*shared;
-        let fetcher = Fetcher::new(log.clone(), places.clone(), notices.clone(), wanted);
+        let Shared { routing, events, .. } = &*shared;
+        let fetcher = Fetcher::new(log.clone(), routing.clone(), events.clone(), wanted);
         let checker = Checker::new(handle.clone(), views, shared.config.check_round);
         let installer = Installer::new(&shared, jobs);
         let reclaimer = Reclaimer::new(store, log.clone(), shared.logs.disk_quota().clone());
-        let flusher = Flusher::new(kv, log, journal, points, space, &shared.config);
+        let flusher = Flusher::new(kv, log, journal, watermarks, space, &shared.config);
         let usage_checker = UsageChecker::new(handle.clone());
         Ok(Store {
             handle,

@@ -2,7 +2,7 @@
 //!
 //! Such a group decides nothing any more, not even that the lost peers are no longer its members.
 //! Only an operator can know that they never come back, so nothing here runs by itself. One of the
-//! survivors is told what a leader would tell it, in the name of a lost peer ([`last_words`]): that
+//! survivors is told what a leader would tell it, in the name of a lost peer ([`recovery_message`]): that
 //! its whole log is committed, and then, in further entries, that the lost peers are removed.
 //!
 //! Everything else is what happens in every region. The entries are synced before they are applied.
@@ -50,16 +50,16 @@ use crate::state::{decode_entry, raft_state};
 use crate::store::recovery::term_at;
 
 /// How long one region may take. Most take milliseconds.
-const WITHIN: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 /// How often the region is looked at meanwhile.
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How much higher each message's term is than the last that the survivor knows. No lost peer has
 /// been in such a term. So none of its entries is taken for one of these, and should a single one
 /// come back after all, it gets no vote.
 const TERM_GAP: u64 = 1 << 16;
 /// A region is recovered by one caller at a time: two could tell it different things in one term.
 /// Regions whose ids are equal modulo the length share a lock.
-static ONE_AT_A_TIME: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
+static REGION_LOCKS: [Mutex<()>; 64] = [const { Mutex::const_new(()) }; 64];
 
 /// Where a replica's log ends. The replica with the greatest end has the most complete log, as in
 /// an election (Raft §5.4.1).
@@ -77,7 +77,7 @@ pub enum RecoverError {
     #[error(
         "region {0} has come no further within {within} s; look at the log of its store, and try \
          again",
-        within = WITHIN.as_secs()
+        within = TIMEOUT.as_secs()
     )]
     Late(RegionId),
     #[error("a region of store {store} has some of the keys of region {region}")]
@@ -99,7 +99,7 @@ pub enum RecoverError {
 ///
 /// # Errors
 /// When the region's members contradict themselves.
-fn last_words(
+fn recovery_message(
     status: &RegionStatus,
     end: LogEnd,
     survivors: &[StoreId],
@@ -115,7 +115,7 @@ fn last_words(
     let payloads = if end.index > status.commit {
         Vec::new()
     } else {
-        farewell(region, me.id, &lost, writes)?
+        removal_entries(region, me.id, &lost, writes)?
     };
     let entries: Vec<Entry> = (end.index.next().0..)
         .zip(payloads)
@@ -141,7 +141,7 @@ fn next_term(status: &RegionStatus) -> Term {
 /// The entries after which `lost` are no members any more, and `me` is a voter. If that is a witness, there
 /// is one with data beside it, to which it gives its log. Each entry changes one member, so that none needs a
 /// joint configuration.
-fn farewell(
+fn removal_entries(
     region: &Region,
     me: PeerId,
     lost: &[Peer],
@@ -242,15 +242,15 @@ impl StoreHandle {
         living: &[StoreId],
         writes: &[Mutation],
     ) -> Result<Region, RecoverError> {
-        let _alone = ONE_AT_A_TIME[id.0 as usize % ONE_AT_A_TIME.len()].lock().await;
+        let _alone = REGION_LOCKS[id.0 as usize % REGION_LOCKS.len()].lock().await;
         let began = Instant::now();
         let mut told = Term(0);
-        while began.elapsed() < WITHIN {
+        while began.elapsed() < TIMEOUT {
             let status = self.status(id).await?;
             // Nothing is said twice. The same entries at another index would contradict the first.
             if status.term >= told && status.applied >= status.commit {
                 let end = self.log_end(&status)?;
-                let Some(message) = last_words(&status, end, survivors, writes)? else {
+                let Some(message) = recovery_message(&status, end, survivors, writes)? else {
                     return Ok(status.region);
                 };
                 if let Some(store) = living_leader(&status, living) {
@@ -264,7 +264,7 @@ impl StoreHandle {
                 told = next_term(&status);
                 self.local_raft_messages(vec![message]);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(RecoverError::Late(id))
     }
@@ -300,10 +300,10 @@ impl StoreHandle {
         self.snapshot_received(message, files)?;
         let began = Instant::now();
         while self.delegates().get(id).is_none() {
-            if began.elapsed() >= WITHIN {
+            if began.elapsed() >= TIMEOUT {
                 return Err(RecoverError::Late(id));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -332,10 +332,10 @@ impl StoreHandle {
         let began = Instant::now();
         for id in removed {
             while self.ranges.has(id) {
-                if began.elapsed() >= WITHIN {
+                if began.elapsed() >= TIMEOUT {
                     return Err(RecoverError::Late(id));
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())

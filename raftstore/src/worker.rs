@@ -28,8 +28,8 @@ use esker_raft::Time;
 use crate::apply::SharedApplier;
 use crate::error::{RequestError, StoreError};
 use crate::health::{shed_leaders, stalls};
-use crate::merge::cleanup::AbsorbedLogs;
-use crate::message::{Adopted, AppliedNotice, ApplyTask, Durable, Effect, Input, Notice};
+use crate::merge::cleanup::MergedLogs;
+use crate::message::{Adopted, ApplyResult, ApplyTask, Durable, Effect, Event, Input};
 use crate::peer::{Outputs, Peer};
 use crate::quiesce::elections;
 use crate::quiesce::worker::LivenessTimer;
@@ -42,8 +42,8 @@ use self::inbox::Inbox;
 pub(crate) use self::inbox::Queues;
 use self::peers::Peers;
 use self::removal_notices::RemovalNotices;
-use self::tombstones::Departed;
-pub(crate) use self::tombstones::{Tombstone, recall};
+use self::tombstones::Tombstones;
+pub(crate) use self::tombstones::{Tombstone, load_tombstones};
 
 pub struct Worker {
     pub(crate) shared: Arc<Shared>,
@@ -52,23 +52,23 @@ pub struct Worker {
     inbox: Inbox,
     pub(crate) peers: Peers,
     /// What is known of regions that are not among them.
-    departed: Departed,
+    tombstones: Tombstones,
     pub(crate) deadlines: Deadlines,
     backpressure: Backpressure,
     balancer: Balancer,
     pub(crate) liveness_timer: LivenessTimer,
-    pub(crate) absorbed_logs: AbsorbedLogs,
+    pub(crate) merged_logs: MergedLogs,
     pub(crate) stalls: stalls::Stalls,
-    pub(crate) campaigns: elections::Campaigns,
+    pub(crate) elections: elections::ElectionPacer,
     removal_notices: RemovalNotices,
     /// Regions that something happened to in this turn.
     pub(crate) touched: BTreeSet<RegionId>,
     pub(crate) out: Outputs,
     stopping: bool,
     /// The store's data is damaged: no peer of this worker serves any more.
-    retired: bool,
+    is_corrupt: bool,
     /// While the store gives way to others, because its disk is slow.
-    pub(crate) giving_way: Option<shed_leaders::GivingWay>,
+    pub(crate) shedding: Option<shed_leaders::LeaderShedding>,
 }
 
 impl Worker {
@@ -85,19 +85,19 @@ impl Worker {
             number,
             inbox: Inbox::new(queues),
             peers: Peers::new(number),
-            departed: Departed::default(),
+            tombstones: Tombstones::default(),
             deadlines: Deadlines::default(),
             backpressure: Backpressure::default(),
             balancer: Balancer::default(),
             liveness_timer: LivenessTimer::default(),
-            absorbed_logs: AbsorbedLogs::default(),
+            merged_logs: MergedLogs::default(),
             stalls: stalls::Stalls::default(),
-            campaigns: elections::Campaigns::default(),
+            elections: elections::ElectionPacer::default(),
             touched: BTreeSet::new(),
             out: Outputs::default(),
             stopping: false,
-            retired: false,
-            giving_way: None,
+            is_corrupt: false,
+            shedding: None,
         }
     }
 
@@ -112,10 +112,10 @@ impl Worker {
     /// When the next turn is due even if nothing comes in.
     pub fn next_deadline(&self) -> Option<Time> {
         let regions = self.deadlines.first();
-        let giving_way = self.giving_way.as_ref().map(shed_leaders::GivingWay::deadline);
-        let beat = self.begins_beats().then_some(self.liveness_timer.deadline());
-        let (campaigns, notices) = (self.campaigns.deadline(), self.removal_notices.deadline());
-        [regions, giving_way, beat, campaigns, notices].into_iter().flatten().min()
+        let shedding = self.shedding.as_ref().map(shed_leaders::LeaderShedding::deadline);
+        let heartbeat = self.begins_heartbeats().then_some(self.liveness_timer.deadline());
+        let (elections, events) = (self.elections.deadline(), self.removal_notices.deadline());
+        [regions, shedding, heartbeat, elections, events].into_iter().flatten().min()
     }
 
     /// Takes what waits, and lets go of what follows; tells whether there was anything.
@@ -123,29 +123,29 @@ impl Worker {
     /// # Errors
     /// When the disk fails or holds what cannot be: the store must stop.
     pub fn turn(&mut self, clock: &dyn Clock) -> Result<bool, StoreError> {
-        let (mut inputs, mut notices) = self.inbox.take();
-        let mut taken = notices.len() + inputs.len();
+        let (mut inputs, mut events) = self.inbox.take();
+        let mut taken = events.len() + inputs.len();
         // The time is taken when the messages are here. A follower promises its
         // leader not to vote for another for a while from when it heard of it; were
         // that counted from before the message was received, and this thread held
         // up in between, the leader's lease could outlive the promise.
         let now = clock.now();
         // Before anything shows what has happened meanwhile.
-        self.notice_stall(now);
-        for notice in notices.drain(..) {
-            self.on_notice(now, notice)?;
+        self.detect_stall(now);
+        for event in events.drain(..) {
+            self.on_event(now, event)?;
         }
         for input in inputs.drain(..) {
             self.on_input(now, input)?;
         }
-        self.inbox.recycle(inputs, notices);
+        self.inbox.recycle(inputs, events);
         while let Some(region) = self.deadlines.pop_due(now) {
             if let Some(peer) = self.peers.get_mut(&region) {
                 if let Some(later) = peer.next_deadline().filter(|later| *later > now) {
                     self.deadlines.schedule(region, Some(later));
                     continue;
                 }
-                peer.look_after(now, self.shared.quiescence.liveness());
+                peer.tick_unless_quiescent(now, self.shared.quiescence.liveness());
                 if let Some(report) = peer.housekeep(now, &self.shared, &mut self.out) {
                     self.shared.outbox.report_region(report);
                 }
@@ -154,14 +154,14 @@ impl Worker {
             taken += 1;
         }
         self.watch_disk(now);
-        self.beat(now);
-        self.pace_campaigns(now);
+        self.tick_liveness(now);
+        self.step_elections(now);
         self.removal_notices.send_due(now, &mut self.out.messages);
-        self.drop_absorbed_logs();
+        self.drop_merged_logs();
         self.collect(now)?;
         self.balance(now);
         // Something is to be done at once if there is room by now for what was held.
-        Ok(taken > 0 || self.wait_for_room())
+        Ok(taken > 0 || self.wait_for_capacity())
     }
 
     fn collect(&mut self, now: Time) -> Result<(), StoreError> {
@@ -171,9 +171,9 @@ impl Worker {
         let first = self.backpressure.begin_round(&touched);
         for &region in touched.range(first..).chain(touched.range(..first)) {
             let Some(peer) = self.peers.get_mut(&region) else { continue };
-            if self.campaigns.are_waiting() {
+            if self.elections.are_waiting() {
                 // A region that somebody asks for goes first.
-                peer.look_at_bond(now);
+                peer.check_support(now);
             }
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             self.balancer.count_turn(region, &mut peer.load);
@@ -192,9 +192,9 @@ impl Worker {
     fn hand_over(&mut self, now: Time) -> Result<(), StoreError> {
         self.backpressure.end_turn();
         for request in self.out.admin.drain(..) {
-            let owner = self.shared.places.of(request.region);
+            let owner = self.shared.routing.of(request.region);
             let input = Box::new(Input::Admin(request));
-            let _ = self.shared.notices[owner].send(Notice::PassedOn(input));
+            let _ = self.shared.events[owner].send(Event::PassedOn(input));
         }
         // Messages first: followers write while this store does.
         if !self.out.messages.is_empty() {
@@ -203,7 +203,7 @@ impl Worker {
         if !self.out.log.batch.is_empty() || !self.out.log.persisted.is_empty() {
             let task = std::mem::take(&mut self.out.log);
             if !task.batch.is_empty() {
-                self.shared.health.disk().handed(now);
+                self.shared.health.disk().on_write_queued(now);
             }
             self.shared.logs.append(task);
         }
@@ -213,7 +213,7 @@ impl Worker {
         let queues = self.shared.apply.senders();
         let mut tasks: Vec<Vec<ApplyTask>> = queues.iter().map(|_| Vec::new()).collect();
         for (region, task) in self.out.apply.drain(..) {
-            tasks[self.shared.places.applier_beside(self.number, region)].push(task);
+            tasks[self.shared.routing.applier_of(self.number, region)].push(task);
         }
         let limit = self.shared.config.inline_apply;
         for ((applier, queue), tasks) in self.appliers.iter().zip(queues).zip(tasks) {
@@ -226,66 +226,66 @@ impl Worker {
         Ok(())
     }
 
-    fn on_notice(&mut self, now: Time, notice: Notice) -> Result<(), StoreError> {
-        let Some(notice) = self.pass_on(notice) else { return Ok(()) };
-        match notice {
-            Notice::Persisted(durable) => {
+    fn on_event(&mut self, now: Time, event: Event) -> Result<(), StoreError> {
+        let Some(event) = self.pass_on(event) else { return Ok(()) };
+        match event {
+            Event::Persisted(durable) => {
                 for done @ Durable { region, generation, number } in durable {
                     if let Some(peer) = self.current(region, generation) {
-                        let rested = peer.rests();
+                        let was_quiescent = peer.is_quiescent();
                         peer.on_persisted(now, number);
-                        if peer.wants_turn() || rested && !peer.rests() {
+                        if peer.wants_turn() || was_quiescent && !peer.is_quiescent() {
                             self.touched.insert(region);
                         }
                     } else if let Some(worker) = self.elsewhere(region) {
-                        let _ = self.shared.notices[worker].send(Notice::Persisted(vec![done]));
+                        let _ = self.shared.events[worker].send(Event::Persisted(vec![done]));
                     }
                 }
             }
-            Notice::Adopt(Adopted(peer)) => self.adopt(now, peer),
-            Notice::PassedOn(input) => self.on_input(now, *input)?,
-            Notice::Applied(applied) => {
+            Event::Adopt(Adopted(peer)) => self.adopt(now, peer),
+            Event::PassedOn(input) => self.on_input(now, *input)?,
+            Event::Applied(applied) => {
                 for applied in applied {
                     self.on_applied(now, applied)?;
                 }
             }
-            Notice::Fetched { region, generation, fetch, entries, slot: _slot } => {
+            Event::Fetched { region, generation, fetch, entries, slot: _slot } => {
                 if let Some(peer) = self.current(region, generation) {
                     peer.on_fetched(&fetch, entries)?;
                     self.touched.insert(region);
                 }
             }
-            Notice::Checksum { region, generation, sum } => {
+            Event::Checksum { region, generation, sum } => {
                 let is_current = |peer: &&mut Peer| peer.generation() == generation;
                 if let Some(peer) = self.peers.get_mut(&region).filter(is_current) {
                     peer.on_checksum(now, sum, &mut self.out);
                     self.touched.insert(region);
                 }
             }
-            Notice::SnapshotTaken { region, generation, to, mut taken } => {
+            Event::SnapshotTaken { region, generation, to, mut taken } => {
                 if let Some(peer) = self.current(region, generation)
                     && let Some(message) = peer.snapshot_message(now, to, &mut taken)
                 {
                     self.shared.outbox.send_snapshot(message, *taken);
                 }
             }
-            Notice::Installed { region, generation, descriptor, meta, overtaken } => {
+            Event::Installed { region, generation, descriptor, meta, merged_sources } => {
                 if self.current(region, generation).is_some() {
-                    for source in &overtaken {
+                    for source in &merged_sources {
                         self.shared.ranges.release(*source);
                     }
                     self.on_installed(now, region, descriptor, &meta);
                 }
-                self.tell_absorbed(&overtaken);
+                self.notify_merged(&merged_sources);
             }
-            Notice::MergeLooked { region, generation, is_refused } => {
+            Event::MergeChecked { region, generation, is_refused } => {
                 if let Some(peer) = self.current(region, generation) {
-                    peer.on_merge_looked(now, is_refused);
+                    peer.on_merge_checked(now, is_refused);
                     self.touched.insert(region);
                 }
             }
-            Notice::Absorbed { region } => self.end_absorbed(region),
-            Notice::Destroyed { region, generation } => {
+            Event::MergeCommitted { region } => self.destroy_merged(region),
+            Event::Destroyed { region, generation } => {
                 if self.current(region, generation).is_some() {
                     self.forget(region);
                     self.shared.ranges.release(region);
@@ -294,43 +294,43 @@ impl Worker {
                     tracing::info!(%region, store = %self.shared.store, "region removed");
                 }
             }
-            Notice::InTheWay { region } => {
+            Event::RangeConflict { region } => {
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.is_in_the_way(now, &*self.shared.outbox, &mut self.out);
+                    peer.on_range_conflict(now, &*self.shared.outbox, &mut self.out);
                 }
             }
-            Notice::AskStrangers { region, strangers } => {
+            Event::AskPeers { region, others } => {
                 if let Some(peer) = self.peers.get(&region) {
-                    peer.ask_strangers_for_membership(&strangers, &mut self.out);
+                    peer.ask_peers_for_membership(&others, &mut self.out);
                 }
             }
-            Notice::Cleared { range } => self.shared.ranges.cleared(&range),
-            Notice::SnapshotSent { region, to, delivered } => {
+            Event::Cleared { range } => self.shared.ranges.cleared(&range),
+            Event::SnapshotSent { region, to, delivered } => {
                 if let Some(peer) = self.peers.get_mut(&region) {
                     peer.snapshot_sent(now, to, delivered);
                     self.touched.insert(region);
                 }
             }
-            Notice::Create { descriptor, campaign } => self.create(now, descriptor, campaign)?,
-            Notice::Used { region } => {
+            Event::Create { descriptor, campaign } => self.create(now, descriptor, campaign)?,
+            Event::Used { region } => {
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    peer.is_used(now);
+                    peer.on_activity(now);
                     let deadline = peer.next_deadline();
                     self.deadlines.schedule(region, deadline);
                 }
             }
-            Notice::ReportAll => self.report_all(now),
-            Notice::Room => {}
-            Notice::Beat(began) => self.pass_beat(began),
-            Notice::Changed(store) => self.look_at_rest(now, store),
-            Notice::Retire => {
-                self.retired = true;
+            Event::ReportAll => self.report_all(now),
+            Event::Wake => {}
+            Event::LivenessHeartbeat(began) => self.pass_heartbeat(began),
+            Event::SupportChanged(store) => self.on_support_changed(now, store),
+            Event::Corruption => {
+                self.is_corrupt = true;
                 for (region, peer) in self.peers.iter_mut() {
-                    peer.retire(now);
+                    peer.mark_corrupt(now);
                     self.touched.insert(*region);
                 }
             }
-            Notice::Stop => {
+            Event::Stop => {
                 self.stopping = true;
                 let store = self.shared.store;
                 for (region, peer) in self.peers.iter_mut() {
@@ -345,25 +345,25 @@ impl Worker {
         self.peers.get_mut(&region).filter(|peer| peer.generation() == generation)
     }
 
-    fn on_applied(&mut self, now: Time, notice: AppliedNotice) -> Result<(), StoreError> {
-        let region = notice.region;
+    fn on_applied(&mut self, now: Time, event: ApplyResult) -> Result<(), StoreError> {
+        let region = event.region;
         let Some(peer) =
-            self.peers.get_mut(&region).filter(|peer| peer.generation() == notice.generation)
+            self.peers.get_mut(&region).filter(|peer| peer.generation() == event.generation)
         else {
             if let Some(worker) = self.elsewhere(region) {
-                let _ = self.shared.notices[worker].send(Notice::Applied(vec![notice]));
+                let _ = self.shared.events[worker].send(Event::Applied(vec![event]));
             }
             return Ok(());
         };
         let (mut created, mut absorbed) = (Vec::new(), Vec::new());
         let mut removed = false;
-        for effect in &notice.effects {
+        for effect in &event.effects {
             match effect {
                 Effect::Split { index, parent, children, left } => {
                     let range = |region: &Region| (region.id, region.range.clone());
                     let parts = children.iter().chain([parent]).map(range);
-                    let nobodys = left.iter().map(|region| region.range.clone());
-                    self.shared.ranges.replace(region, parts, nobodys);
+                    let unowned = left.iter().map(|region| region.range.clone());
+                    self.shared.ranges.replace(region, parts, unowned);
                     peer.on_split(*index, parent.clone(), children);
                     for region in left {
                         tracing::info!(
@@ -382,7 +382,7 @@ impl Worker {
                     created.extend(children.iter().map(|child| (child.clone(), peer.leads())));
                 }
                 Effect::Changed { change, descriptor } => {
-                    peer.say_farewell(descriptor, notice.applied.index, &mut self.out);
+                    peer.notify_removed(descriptor, event.applied.index, &mut self.out);
                     if self.shared.config.quiesce_idle_regions {
                         self.removal_notices.schedule(
                             now,
@@ -398,19 +398,19 @@ impl Worker {
                     self.shared.ranges.merges(region, Some(merge.into));
                     peer.on_merge_prepared(now, descriptor.clone(), *merge);
                 }
-                Effect::Absorbed { descriptor, source } => {
-                    self.shared.ranges.absorb(region, &descriptor.range, *source);
-                    peer.on_absorbed(now, descriptor.clone(), *source);
+                Effect::MergeCommitted { descriptor, source } => {
+                    self.shared.ranges.commit_merge(region, &descriptor.range, *source);
+                    peer.on_merge_committed(now, descriptor.clone(), *source);
                     absorbed.push(*source);
                 }
-                Effect::Renewed { descriptor } => {
+                Effect::MergeRefused { descriptor } => {
                     self.shared.ranges.merges(region, None);
-                    peer.on_renewed(now, descriptor.clone());
+                    peer.on_merge_refused(now, descriptor.clone());
                 }
                 Effect::MayTruncate { .. } | Effect::SplitRefused { .. } => {}
             }
         }
-        peer.on_applied(&notice);
+        peer.on_applied(&event);
         peer.watch_growth(&self.shared);
         if removed {
             let conf_ver = peer.descriptor().epoch.conf_ver;
@@ -418,16 +418,16 @@ impl Worker {
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             self.destroy(region, conf_ver);
         }
-        if !notice.effects.is_empty() || self.peers.get(&region).is_some_and(Peer::wants_turn) {
+        if !event.effects.is_empty() || self.peers.get(&region).is_some_and(Peer::wants_turn) {
             self.touched.insert(region);
         }
-        self.tell_absorbed(&absorbed);
+        self.notify_merged(&absorbed);
         for (descriptor, campaign) in created {
-            let owner = self.shared.places.of(descriptor.id);
+            let owner = self.shared.routing.of(descriptor.id);
             if owner == self.number {
                 self.create(now, descriptor, campaign)?;
             } else {
-                let _ = self.shared.notices[owner].send(Notice::Create { descriptor, campaign });
+                let _ = self.shared.events[owner].send(Event::Create { descriptor, campaign });
             }
         }
         Ok(())

@@ -155,7 +155,7 @@ fn growth(happens: impl FnOnce()) -> usize {
 }
 
 #[test]
-fn what_stays_of_a_message_does_not_hold_the_batch_that_it_came_in() {
+fn a_retained_message_does_not_pin_its_batch() {
     let mut follower = Follower::new();
     let entries = growth(|| {
         for n in 0..BATCHES {

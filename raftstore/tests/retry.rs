@@ -84,7 +84,7 @@ fn ask(store: &Store) -> impl Future<Output = Result<(), RequestError>> + Send +
 }
 
 #[tokio::test]
-async fn a_request_that_finds_no_room_is_held_until_there_is() {
+async fn a_request_to_a_busy_store_is_retried_until_it_fits() {
     let store = full();
     let refused = store.handle.write(REGION, RequestContext::default(), Vec::new()).start();
     assert!(matches!(refused, Err(RequestError::ServerIsBusy { .. })), "there is room");
@@ -100,11 +100,11 @@ async fn a_request_that_finds_no_room_is_held_until_there_is() {
 async fn a_request_is_not_held_for_ever() {
     let store = full();
     let began = Instant::now();
-    let answer = ask(&store).await;
-    assert!(matches!(answer, Err(RequestError::ServerIsBusy { .. })), "{answer:?}");
+    let response = ask(&store).await;
+    assert!(matches!(response, Err(RequestError::ServerIsBusy { .. })), "{response:?}");
     let waited = began.elapsed();
     assert!(waited > RETRY_TIMEOUT / 2, "it was told after {waited:?}");
-    let error = answer.expect_err("checked").to_proto();
+    let error = response.expect_err("checked").to_proto();
     assert!(error.server_is_busy.is_some(), "{error:?}");
 }
 
@@ -133,7 +133,7 @@ impl AsRef<[u8]> for Memory {
 }
 
 #[tokio::test]
-async fn a_write_is_let_go_when_it_is_answered_although_nobody_looks_at_the_answer() {
+async fn a_completed_write_is_released_although_its_response_is_unread() {
     let running = store(1).start().expect("threads");
     let handle = running.handle();
     assert!(put(handle, Bytes::new()).await.is_ok(), "the region has a leader");
@@ -147,7 +147,7 @@ async fn a_write_is_let_go_when_it_is_answered_although_nobody_looks_at_the_answ
 }
 
 #[tokio::test]
-async fn large_writes_wait_for_room_within_a_bound_and_the_others_are_told_at_once() {
+async fn large_writes_are_retried_within_a_quota_and_others_fail_at_once() {
     const VALUE: usize = 7 << 20;
     let limits = StoreConfig { write_quota: 4 * (VALUE + 100), ..StoreConfig::default() };
     let store = store_with(1, limits);

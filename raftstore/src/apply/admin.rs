@@ -10,21 +10,21 @@ use super::{Applier, PendingResponse, Progress};
 use crate::command::{Body, Command};
 use crate::consistency::ChecksumTask;
 use crate::error::{RequestError, StoreError};
-use crate::message::{AdminResult, AppliedNotice, Effect, Notice, Returned, Waiters};
+use crate::message::{AdminResult, ApplyResult, Effect, Event, Returned, Waiters};
 use crate::region;
 use crate::snapshot::ReceivedSnapshot;
 use crate::snapshot::installer::{Destroy, Install, Job};
 use crate::state::{self, Applied, RegionState};
-use crate::store::journal::Note;
+use crate::store::journal::JournalRecord;
 
 impl Applier {
-    pub(crate) fn answer_admin(
+    pub(crate) fn respond_admin(
         &mut self,
         waiters: Option<Waiters>,
         result: Result<AdminResult, RequestError>,
     ) {
         if let Some(Waiters::Admin(reply)) = waiters {
-            self.answers.push(PendingResponse::Admin(reply, result));
+            self.responses.push(PendingResponse::Admin(reply, result));
         }
     }
 
@@ -35,17 +35,17 @@ impl Applier {
         epoch: Epoch,
         admin: Body,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         let id = progress.region.id;
         match admin {
-            Body::Split(split) => self.apply_split(progress, at, epoch, &split, waiters, notice),
+            Body::Split(split) => self.apply_split(progress, at, epoch, &split, waiters, outcome),
             Body::Compact { index, term } => {
-                notice.effects.push(Effect::MayTruncate { index, term });
+                outcome.effects.push(Effect::MayTruncate { index, term });
                 Ok(())
             }
             Body::Checksum => self.ask_for_checksum(progress, at),
-            Body::Merge(step) => self.apply_merge(progress, at, epoch, step, waiters, notice),
+            Body::Merge(step) => self.apply_merge(progress, at, epoch, step, waiters, outcome),
             Body::ChangePeers(_) | Body::Write(_) => Err(StoreError::Corrupt {
                 what: format!("entry {} of region {id}", at.index),
                 why: "it holds no command that an entry of its kind may hold".into(),
@@ -74,7 +74,7 @@ impl Applier {
         at: Applied,
         change: ConfChange,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         let is_over = self.is_over(progress)?;
         let next = if change.steps.is_empty() {
@@ -91,21 +91,21 @@ impl Applier {
         };
         let Some(next) = next.filter(|_| !is_over) else {
             let error = RequestError::epoch_not_match(&progress.region);
-            self.answer_admin(waiters, Err(error));
-            notice.effects.push(Effect::ChangeRefused { change });
+            self.respond_admin(waiters, Err(error));
+            outcome.effects.push(Effect::ChangeRefused { change });
             return Ok(());
         };
         state::put_region(&mut self.batch, next.id, &RegionState::Normal(next.clone()));
-        self.note_at(progress, at)?;
+        self.journal_entry(progress, at)?;
         progress.region = next.clone();
-        self.answer_admin(waiters, Ok(AdminResult { regions: vec![next.clone()] }));
-        notice.effects.push(Effect::Changed { change, descriptor: next });
+        self.respond_admin(waiters, Ok(AdminResult { regions: vec![next.clone()] }));
+        outcome.effects.push(Effect::Changed { change, descriptor: next });
         Ok(())
     }
 
     /// Writes the batch with this entry's applied index. Before anybody hears of the entry, the
     /// journal has it.
-    pub(crate) fn note_at(
+    pub(crate) fn journal_entry(
         &mut self,
         progress: &mut Progress,
         at: Applied,
@@ -113,7 +113,7 @@ impl Applier {
         progress.applied = at;
         progress.dirty = true;
         self.write_batch_with(progress)?;
-        self.notes.push(Note::Committed { region: progress.region.id, index: at.index });
+        self.records.push(JournalRecord::Committed { region: progress.region.id, index: at.index });
         Ok(())
     }
 
@@ -124,7 +124,7 @@ impl Applier {
         generation: u64,
         meta: SnapshotMeta,
         descriptor: Region,
-        remembered: Box<SnapshotData>,
+        dedup: Box<SnapshotData>,
         files: ReceivedSnapshot,
     ) {
         let region = descriptor.id;
@@ -135,7 +135,7 @@ impl Applier {
         }
         let Some(before) = self.hand_over(region) else { return };
         let (applier, before) = (self.number, before.region);
-        let install = Install { applier, generation, before, meta, descriptor, remembered, files };
+        let install = Install { applier, generation, before, meta, descriptor, dedup, files };
         self.give(Job::Install(Box::new(install)));
     }
 
@@ -161,7 +161,7 @@ impl Applier {
     /// From now on what comes for the region waits.
     fn hand_over(&mut self, region: RegionId) -> Option<Progress> {
         let mut progress = self.regions.remove(&region)?;
-        self.in_memory -= progress.remembered.take().map_or(0, |known| known.len());
+        self.in_memory -= progress.dedup.take().map_or(0, |known| known.len());
         self.away.insert(region, Vec::new());
         Some(progress)
     }
@@ -176,14 +176,15 @@ impl Applier {
         let region = returned.region();
         let waiting = self.away.remove(&region).unwrap_or_default();
         match returned {
-            Returned::Installed { generation, descriptor, meta, overtaken } => {
+            Returned::Installed { generation, descriptor, meta, merged_sources } => {
                 let applied = Applied { index: meta.index, term: meta.term };
                 self.register(descriptor.clone(), generation, applied)?;
-                let notice = Notice::Installed { region, generation, descriptor, meta, overtaken };
-                self.tell(region, notice);
+                let outcome =
+                    Event::Installed { region, generation, descriptor, meta, merged_sources };
+                self.notify(region, outcome);
             }
             Returned::Destroyed { region, generation } => {
-                self.tell(region, Notice::Destroyed { region, generation });
+                self.notify(region, Event::Destroyed { region, generation });
             }
         }
         for task in waiting {

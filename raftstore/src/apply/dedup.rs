@@ -41,7 +41,7 @@ use esker_rpc::proto::esker::command::{RegionSnapshot as SnapshotData, Remembere
 use prost::Message as _;
 
 use crate::command::TaggedCommand;
-use crate::config::REMEMBERED_SECONDS;
+use crate::config::DEDUP_TTL_SECONDS;
 use crate::error::StoreError;
 
 const PREFIX: u8 = b'd';
@@ -76,7 +76,7 @@ struct Entry {
 
 /// A region's memory of tagged commands as of its applied index.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Remembered {
+pub(crate) struct DedupTable {
     /// Commands applied at this index or before it may be forgotten; those after it are known.
     forgotten: LogIndex,
     /// In the order of the log.
@@ -130,19 +130,19 @@ fn decode(mut stored: &[u8]) -> Option<Vec<CommandId>> {
     Some(commands)
 }
 
-impl Remembered {
+impl DedupTable {
     /// What the region remembers as of this view of the engine.
     pub(crate) fn load(kv: &KvSnapshot, region: RegionId) -> Result<Self, StoreError> {
-        let mut remembered = Remembered::default();
+        let mut dedup = DedupTable::default();
         if let Some(stored) = kv.get(Cf::Meta, &key(region, LogIndex(0)))? {
             let mut stored = &stored[..];
             let format = stored.try_get_u8().map_err(|e| corrupt(region, e))?;
             check_format(region, format)?;
             let index = stored.try_get_u64().map_err(|e| corrupt(region, e))?;
-            remembered.forgotten = LogIndex(index);
+            dedup.forgotten = LogIndex(index);
         }
         // Behind the deletions of what was forgotten, not across them.
-        let first = key(region, remembered.forgotten.next());
+        let first = key(region, dedup.forgotten.next());
         let mut iter = kv.iter(Cf::Meta, &first, Some(&end(region)));
         iter.seek_to_first();
         while iter.valid()? {
@@ -155,10 +155,10 @@ impl Remembered {
             let commands =
                 decode(stored).ok_or_else(|| corrupt(region, "a record of it is cut short"))?;
             let index = LogIndex(u64::from_be_bytes(index));
-            remembered.push(Entry { index, at_s, commands });
+            dedup.push(Entry { index, at_s, commands });
             iter.next();
         }
-        Ok(remembered)
+        Ok(dedup)
     }
 
     fn push(&mut self, entry: Entry) {
@@ -214,7 +214,7 @@ impl Remembered {
         stored.put_u64(last.at_s);
         encode(&last.commands, &mut stored);
         batch.put(Cf::Meta, &key(region, index), &stored);
-        let oldest = last.at_s.saturating_sub(REMEMBERED_SECONDS);
+        let oldest = last.at_s.saturating_sub(DEDUP_TTL_SECONDS);
         let before = self.forgotten;
         while let Some(first) = self.entries.front()
             && (first.at_s < oldest || self.known.len() > limit)
@@ -231,17 +231,17 @@ impl Remembered {
         }
     }
 
-    /// Whether the next entry has [`Remembered::finish`] forget no more than a few.
+    /// Whether the next entry has [`DedupTable::finish`] forget no more than a few.
     pub(crate) fn forgets_little(&self, at_s: u64, limit: usize) -> bool {
-        const FEW: usize = 8;
-        let oldest = at_s.saturating_sub(REMEMBERED_SECONDS);
+        const MAX_INLINE_EVICTIONS: usize = 8;
+        let oldest = at_s.saturating_sub(DEDUP_TTL_SECONDS);
         let is_recent = |entry: &Entry| entry.at_s >= oldest;
-        self.known.len() <= limit && self.entries.get(FEW).is_none_or(is_recent)
+        self.known.len() <= limit && self.entries.get(MAX_INLINE_EVICTIONS).is_none_or(is_recent)
     }
 
     /// What goes with a snapshot of the region as it is now.
     pub(crate) fn snapshot_data(&self, region: &Region) -> SnapshotData {
-        let remembered = self.entries.iter().map(|entry| {
+        let dedup = self.entries.iter().map(|entry| {
             let mut commands = Vec::with_capacity(entry.commands.len() * COMMAND_BYTES);
             encode(&entry.commands, &mut commands);
             RememberedEntry { index: entry.index.0, at_s: entry.at_s, commands: commands.into() }
@@ -250,7 +250,7 @@ impl Remembered {
             format: SNAPSHOT_FORMAT,
             region: Some(region.into()),
             forgotten: self.forgotten.0,
-            remembered: remembered.collect(),
+            remembered: dedup.collect(),
             shaped: 0,
         }
     }
@@ -295,7 +295,7 @@ pub(crate) fn delete_if_any(
 
 /// What the message of a snapshot carries whose region holds nothing.
 pub(crate) fn empty_snapshot(region: &Region) -> SnapshotData {
-    Remembered::default().snapshot_data(region)
+    DedupTable::default().snapshot_data(region)
 }
 
 /// What the message of a snapshot for a witness carries: the region as of this entry. A witness applies no
@@ -379,24 +379,24 @@ mod tests {
     }
 
     /// One command in an entry of its own.
-    fn apply(of: &mut Remembered, kv: &KvEngine, index: u64, at_s: u64, limit: usize) {
+    fn apply(of: &mut DedupTable, kv: &KvEngine, index: u64, at_s: u64, limit: usize) {
         let mut batch = KvBatch::new();
         of.add(LogIndex(index), at_s, &tagged(index, 0));
         of.finish(&mut batch, REGION, LogIndex(index), limit);
         kv.write(&batch).unwrap();
     }
 
-    fn same(a: &Remembered, b: &Remembered) -> bool {
+    fn same(a: &DedupTable, b: &DedupTable) -> bool {
         (a.forgotten, &a.entries, &a.known) == (b.forgotten, &b.entries, &b.known)
     }
 
     #[test]
-    fn what_is_too_much_is_forgotten_and_nothing_behind_the_horizon_is_taken_for_new() {
-        let (kv, mut remembered) = (engine(), Remembered::default());
+    fn a_full_table_evicts_and_takes_no_write_behind_the_horizon_for_new() {
+        let (kv, mut dedup) = (engine(), DedupTable::default());
         for index in 6..10 {
-            apply(&mut remembered, &kv, index, 100, 3);
+            apply(&mut dedup, &kv, index, 100, 3);
         }
-        let judged = |sequence, horizon| remembered.judge(LogIndex(10), &tagged(sequence, horizon));
+        let judged = |sequence, horizon| dedup.judge(LogIndex(10), &tagged(sequence, horizon));
         assert_eq!(judged(9, 0), Verdict::Duplicate);
         assert_eq!(judged(7, 0), Verdict::Duplicate);
         assert_eq!(judged(6, 5), Verdict::Forgotten, "it was applied at 6");
@@ -407,41 +407,41 @@ mod tests {
             Verdict::Forgotten,
             "its horizon is that of a log that was lost"
         );
-        assert!(same(&Remembered::load(&kv.snapshot(), REGION).unwrap(), &remembered));
+        assert!(same(&DedupTable::load(&kv.snapshot(), REGION).unwrap(), &dedup));
         assert_eq!(records(&kv, REGION).unwrap().len(), 4, "three entries, and what is forgotten");
     }
 
     #[test]
-    fn what_is_too_old_is_forgotten_by_the_clock_in_the_entries_which_only_goes_forward() {
-        let (kv, mut remembered) = (engine(), Remembered::default());
-        apply(&mut remembered, &kv, 6, 100, 99);
-        apply(&mut remembered, &kv, 7, 50, 99);
-        apply(&mut remembered, &kv, 8, 100 + REMEMBERED_SECONDS, 99);
-        assert_eq!(remembered.len(), 3, "50 counts as 100: it came after it");
-        apply(&mut remembered, &kv, 9, 101 + REMEMBERED_SECONDS, 99);
-        assert_eq!(remembered.len(), 2);
-        assert_eq!(remembered.judge(LogIndex(10), &tagged(7, 6)), Verdict::Forgotten);
-        assert!(same(&Remembered::load(&kv.snapshot(), REGION).unwrap(), &remembered));
+    fn writes_expire_by_the_monotonic_clock_in_the_entries() {
+        let (kv, mut dedup) = (engine(), DedupTable::default());
+        apply(&mut dedup, &kv, 6, 100, 99);
+        apply(&mut dedup, &kv, 7, 50, 99);
+        apply(&mut dedup, &kv, 8, 100 + DEDUP_TTL_SECONDS, 99);
+        assert_eq!(dedup.len(), 3, "50 counts as 100: it came after it");
+        apply(&mut dedup, &kv, 9, 101 + DEDUP_TTL_SECONDS, 99);
+        assert_eq!(dedup.len(), 2);
+        assert_eq!(dedup.judge(LogIndex(10), &tagged(7, 6)), Verdict::Forgotten);
+        assert!(same(&DedupTable::load(&kv.snapshot(), REGION).unwrap(), &dedup));
     }
 
     #[test]
     fn a_snapshot_carries_all_of_it_and_replaces_what_was_there() {
-        let (kv, mut remembered) = (engine(), Remembered::default());
+        let (kv, mut dedup) = (engine(), DedupTable::default());
         for index in 6..10 {
-            apply(&mut remembered, &kv, index, 100, 3);
+            apply(&mut dedup, &kv, index, 100, 3);
         }
         let region = Region::uninitialized(REGION);
-        let data = remembered.snapshot_data(&region).encode_to_vec();
+        let data = dedup.snapshot_data(&region).encode_to_vec();
         let (found, data) = decode_snapshot(data.into()).unwrap();
         assert_eq!(found, region);
-        let (other, mut stale) = (engine(), Remembered::default());
+        let (other, mut stale) = (engine(), DedupTable::default());
         for index in 2..5 {
             apply(&mut stale, &other, index, 100, 99);
         }
         let mut batch = KvBatch::new();
         replace(&other, &mut batch, REGION, &data).unwrap();
         other.write(&batch).unwrap();
-        assert!(same(&Remembered::load(&other.snapshot(), REGION).unwrap(), &remembered));
+        assert!(same(&DedupTable::load(&other.snapshot(), REGION).unwrap(), &dedup));
         let mut batch = KvBatch::new();
         delete(&mut batch, REGION);
         other.write(&batch).unwrap();

@@ -116,7 +116,7 @@ impl Applier {
             let Ok(Command { body: Body::Write(write), .. }) = command else { return false };
             let is_known = write.tagged.is_empty()
                 || progress
-                    .remembered
+                    .dedup
                     .as_ref()
                     .is_some_and(|known| known.forgets_little(write.now_s, self.dedup_capacity));
             let is_plain = |mutation: &Mutation| {

@@ -78,9 +78,9 @@ impl<'a> StoredValue<'a> {
     pub fn read(stored: &'a [u8]) -> Result<Self, MalformedRawValue> {
         match stored.split_first() {
             Some((&0, value)) => Ok(StoredValue { value, expires_at: None }),
-            Some((&HAS_EXPIRY, rest)) => {
+            Some((&HAS_EXPIRY, tail)) => {
                 let (at, value) =
-                    rest.split_first_chunk::<EXPIRY_BYTES>().ok_or(MalformedRawValue)?;
+                    tail.split_first_chunk::<EXPIRY_BYTES>().ok_or(MalformedRawValue)?;
                 Ok(StoredValue { value, expires_at: Some(u64::from_be_bytes(*at)) })
             }
             _ => Err(MalformedRawValue),
@@ -104,7 +104,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_encoded_decodes_to_itself(value: Vec<u8>, expires_at: Option<u64>) {
+        fn encoding_round_trips(value: Vec<u8>, expires_at: Option<u64>) {
             let raw = RawValue::new(value.into(), expires_at);
             prop_assert_eq!(RawValue::decode(raw.encode()), Ok(raw));
         }

@@ -8,7 +8,7 @@ use super::dedup::Verdict;
 use super::{Applier, PendingResponse, Progress};
 use crate::command::{CompareAndSwap, Mutation, Swap, TaggedCommand, Write};
 use crate::error::{RequestError, StoreError};
-use crate::message::{AppliedNotice, SwapResult, Waiter, Waiters, WriteResult};
+use crate::message::{ApplyResult, SwapResult, Waiter, Waiters, WriteResult};
 use crate::raw_value::RawValue;
 use crate::state::{Applied, bounds};
 
@@ -21,20 +21,20 @@ impl Applier {
         epoch: Epoch,
         write: &Write,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         if !epoch.is_same_range(progress.region.epoch) {
             // The region was split between proposal and commit: on every replica alike.
             let error = RequestError::epoch_not_match(&progress.region);
-            self.answer_writes(waiters, &mut |_| Err(error.clone()));
+            self.respond_writes(waiters, &mut |_| Err(error.clone()));
             return Ok(());
         }
         if !write.tagged.is_empty() {
-            return self.apply_tagged(progress, at, write, waiters, notice);
+            return self.apply_tagged(progress, at, write, waiters, outcome);
         }
-        let swap = self.apply_mutations(progress, &write.mutations, notice)?;
+        let swap = self.apply_mutations(progress, &write.mutations, outcome)?;
         let index = at.index;
-        self.answer_writes(waiters, &mut |_| Ok(WriteResult { swap: swap.clone(), index }));
+        self.respond_writes(waiters, &mut |_| Ok(WriteResult { swap: swap.clone(), index }));
         Ok(())
     }
 
@@ -46,32 +46,32 @@ impl Applier {
         at: Applied,
         command: &Write,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         let id = progress.region.id;
-        let mut known = self.take_remembered(progress)?;
+        let mut known = self.take_dedup(progress)?;
         let mut swap = None;
         let mut verdicts = Vec::with_capacity(command.tagged.len());
         let mut next = 0;
         for tagged in &command.tagged {
             let first = tagged.first as usize;
-            self.apply_mutations(progress, &command.mutations[next..first], notice)?;
+            self.apply_mutations(progress, &command.mutations[next..first], outcome)?;
             next = first + tagged.count as usize;
             let verdict = known.judge(at.index, tagged);
             if verdict == Verdict::New {
                 let mutations = &command.mutations[first..next];
-                swap = self.apply_mutations(progress, mutations, notice)?;
+                swap = self.apply_mutations(progress, mutations, outcome)?;
                 known.add(at.index, command.now_s, tagged);
             }
             count_verdict(verdict);
             verdicts.push(verdict);
         }
-        self.apply_mutations(progress, &command.mutations[next..], notice)?;
+        self.apply_mutations(progress, &command.mutations[next..], outcome)?;
         known.finish(&mut self.batch, id, at.index, self.dedup_capacity);
-        self.put_remembered(progress, known);
+        self.put_dedup(progress, known);
         let is_swap = |tagged: &TaggedCommand| command.mutations[tagged.first as usize].is_swap();
         let index = at.index;
-        self.answer_writes(waiters, &mut |waiter| {
+        self.respond_writes(waiters, &mut |waiter| {
             let verdict = waiter.tagged.map(|number| (verdicts[number], &command.tagged[number]));
             match verdict {
                 Some((Verdict::Forgotten, _)) => {
@@ -87,13 +87,13 @@ impl Applier {
         Ok(())
     }
 
-    fn answer_writes(
+    fn respond_writes(
         &mut self,
         waiters: Option<Waiters>,
         result: &mut dyn FnMut(&Waiter) -> Result<WriteResult, RequestError>,
     ) {
         let Some(Waiters::Write(waiters)) = waiters else { return };
-        self.answers.extend(waiters.into_iter().map(|waiter| {
+        self.responses.extend(waiters.into_iter().map(|waiter| {
             let result = result(&waiter);
             PendingResponse::Write(waiter.reply, result)
         }));
@@ -105,16 +105,16 @@ impl Applier {
         &mut self,
         progress: &mut Progress,
         mutations: &[Mutation],
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<Option<SwapResult>, StoreError> {
         for mutation in mutations {
             match mutation {
                 Mutation::Put { cf, key, value } => {
-                    notice.written_bytes += (key.len() + value.len()) as u64;
+                    outcome.written_bytes += (key.len() + value.len()) as u64;
                     self.batch.put(*cf, key, value);
                 }
                 Mutation::Delete { cf, key } => {
-                    notice.written_bytes += key.len() as u64;
+                    outcome.written_bytes += key.len() as u64;
                     self.batch.delete(*cf, key);
                 }
                 Mutation::DeleteRange { cf, range } => {
@@ -127,10 +127,10 @@ impl Applier {
                     continue;
                 }
                 Mutation::CompareAndSwap(swap) => {
-                    return self.compare_and_swap(progress, swap, notice).map(Some);
+                    return self.compare_and_swap(progress, swap, outcome).map(Some);
                 }
             }
-            notice.written_keys += 1;
+            outcome.written_keys += 1;
         }
         Ok(None)
     }
@@ -145,7 +145,7 @@ impl Applier {
         &mut self,
         progress: &mut Progress,
         swap: &CompareAndSwap,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<SwapResult, StoreError> {
         self.write_batch_with(progress)?;
         let CompareAndSwap { cf, key, expected, then, now_s } = swap;
@@ -164,8 +164,8 @@ impl Applier {
             Swap::Delete if swapped => self.batch.delete(*cf, key),
             Swap::Put { value, expires_at } if swapped => {
                 self.batch.put(*cf, key, &RawValue::new(value.clone(), *expires_at).encode());
-                notice.written_bytes += (key.len() + value.len()) as u64;
-                notice.written_keys += 1;
+                outcome.written_bytes += (key.len() + value.len()) as u64;
+                outcome.written_keys += 1;
             }
             Swap::Delete | Swap::Put { .. } => {}
         }

@@ -15,12 +15,12 @@ use prost::Message as _;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::RegionCheck;
-use crate::apply::remembered_bounds;
-use crate::config::{CHECK_LOOK, CHECKED_BYTES_PER_SECOND, ROUND_LOOK};
+use crate::apply::dedup_bounds;
+use crate::config::{CHECK_POLL_INTERVAL, CHECK_SCHEDULE_INTERVAL, CHECKED_BYTES_PER_SECOND};
 use crate::error::StoreError;
-use crate::message::{Notice, ResponseReceiver};
+use crate::message::{Event, ResponseReceiver};
 use crate::router::StoreHandle;
-use crate::split::size_scan::{RegionChecksum, Summing};
+use crate::split::size_scan::{ChecksumBuilder, RegionChecksum};
 use crate::state::bounds;
 use crate::worker::routing::mixed;
 
@@ -76,9 +76,9 @@ impl Checker {
         if let Some(sum) = reading.read_on(SLICE_BYTES)? {
             let (region, generation) = (reading.region, reading.generation);
             self.reading = None;
-            let worker = &self.store.notices[self.store.places.of(region)];
+            let worker = &self.store.events[self.store.routing.of(region)];
             // A worker that is gone is stopping, and so is this part.
-            let _ = worker.send(Notice::Checksum { region, generation, sum });
+            let _ = worker.send(Event::Checksum { region, generation, sum });
         }
         Ok(true)
     }
@@ -89,7 +89,7 @@ impl Checker {
             std::thread::sleep(self.read_at - self.store.clock.now());
             return true;
         }
-        match self.asked.recv_timeout(CHECK_LOOK) {
+        match self.asked.recv_timeout(CHECK_POLL_INTERVAL) {
             Ok(task) => self.reading = Some(Reading::new(task)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return false,
@@ -105,7 +105,7 @@ struct Reading {
     index: LogIndex,
     /// What is left of it. The last is read first.
     parts: Vec<(Cf, KvIter)>,
-    sum: Summing,
+    sum: ChecksumBuilder,
 }
 
 impl Reading {
@@ -121,9 +121,9 @@ impl Reading {
         };
         let (start, end) = bounds(&region.range);
         let mut parts = Vec::from(Cf::DATA.map(|cf| part(cf, start, end)));
-        let (first, last) = remembered_bounds(region.id);
+        let (first, last) = dedup_bounds(region.id);
         parts.push(part(Cf::Meta, &first[..], Some(&last[..])));
-        let mut sum = Summing::default();
+        let mut sum = ChecksumBuilder::default();
         sum.add_part(&metapb::Region::from(&region).encode_to_vec());
         Reading { region: region.id, generation, index, parts, sum }
     }
@@ -166,29 +166,29 @@ struct Rounds {
     find_at: Time,
     due: VecDeque<RegionId>,
     /// The check that was begun last.
-    under_way: Option<ResponseReceiver<RegionCheck>>,
+    in_flight: Option<ResponseReceiver<RegionCheck>>,
 }
 
 impl Rounds {
     fn new(length: Duration, now_ms: u64) -> Rounds {
         let length = u32::try_from(length.as_millis()).unwrap_or(u32::MAX).into();
         let due = VecDeque::new();
-        Rounds { length, found_until: now_ms, find_at: Time(0), due, under_way: None }
+        Rounds { length, found_until: now_ms, find_at: Time(0), due, in_flight: None }
     }
 
     fn go_on(&mut self, now: Time, store: &StoreHandle) {
         if self.length == 0 {
             return;
         }
-        if let Some(check) = &mut self.under_way
+        if let Some(check) = &mut self.in_flight
             && matches!(check.try_recv(), Err(TryRecvError::Empty))
         {
             return;
         }
         // What it found is said by the region's leader.
-        self.under_way = None;
+        self.in_flight = None;
         if self.due.is_empty() && now >= self.find_at {
-            self.find_at = now + ROUND_LOOK;
+            self.find_at = now + CHECK_SCHEDULE_INTERVAL;
             let until = store.clock.wall_ms();
             let since = std::mem::replace(&mut self.found_until, until);
             let length = self.length;
@@ -199,7 +199,7 @@ impl Rounds {
         while let Some(region) = self.due.pop_front() {
             let delegate = store.delegates.get(region);
             if delegate.is_some_and(|here| here.leads() && is_settled(&here.descriptor())) {
-                self.under_way = store.check_region(region).start().ok();
+                self.in_flight = store.check_region(region).start().ok();
                 return;
             }
         }
@@ -208,8 +208,8 @@ impl Rounds {
 
 /// Whether the region's moment in a round of so many milliseconds lies between two times of day.
 fn is_due(region: RegionId, round: u64, since: u64, until: u64) -> bool {
-    let moment = (u64::from(mixed(region)) * round) >> 32;
-    let rounds = |time: u64| (time + moment) / round;
+    let slot = (u64::from(mixed(region)) * round) >> 32;
+    let rounds = |time: u64| (time + slot) / round;
     rounds(until) > rounds(since)
 }
 
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_region_is_due_once_in_each_round_however_often_it_is_looked() {
+    fn each_region_is_due_once_per_round_at_any_polling_rate() {
         const ROUND: u64 = 604_800_000;
         const START: u64 = 1_700_000_000_000;
         for steps in [7, 100, 1_001] {

@@ -7,12 +7,12 @@ use esker_raft::{PeerId, Time};
 use tokio::sync::oneshot;
 
 use crate::command::Body;
-use crate::config::CHECK_LOOK;
+use crate::config::CHECK_POLL_INTERVAL;
 use crate::consistency::{Check, Finding, RegionCheck};
 use crate::envelope::Content;
 use crate::error::RequestError;
 use crate::message::Reply;
-use crate::peer::{Life, Outputs, Peer, writes};
+use crate::peer::{Lifecycle, Outputs, Peer, writes};
 use crate::split::size_scan::RegionChecksum;
 
 impl Peer {
@@ -37,7 +37,7 @@ impl Peer {
 
     fn may_check(&self) -> Result<(), RequestError> {
         self.check_here()?;
-        if !self.leads() || self.life == Life::Retired {
+        if !self.leads() || self.lifecycle == Lifecycle::Corrupt {
             return Err(self.not_leader());
         }
         let why = if self.check.as_ref().is_some_and(|check| check.is_awaited()) {
@@ -64,7 +64,7 @@ impl Peer {
     /// The checksum of this replica is here. The others get it, too.
     pub fn on_checksum(&mut self, now: Time, sum: RegionChecksum, out: &mut Outputs) {
         if self.check_here().is_ok() {
-            self.tell_others(&Content::Checksum(sum), out);
+            self.broadcast(&Content::Checksum(sum), out);
             self.compare(now, self.me.id, sum);
         }
     }
@@ -85,7 +85,7 @@ impl Peer {
         if let Some(own) = known.and_then(|check| check.of(self.me.id))
             && self.group.leader() == Some(peer)
         {
-            self.tell_others(&Content::Checksum(own), out);
+            self.broadcast(&Content::Checksum(own), out);
         }
         self.compare(now, peer, sum);
     }
@@ -100,8 +100,8 @@ impl Peer {
             }
             _ => Box::new(Check::new(now, sum.applied, &self.descriptor, None)),
         };
-        for damaged in check.add(of, sum) {
-            let PeerMeta { id: peer, store, .. } = damaged;
+        for corrupt in check.add(of, sum) {
+            let PeerMeta { id: peer, store, .. } = corrupt;
             metrics::counter!(
                 "esker_region_replicas_damaged_total",
                 "region" => self.id.to_string(),
@@ -115,48 +115,48 @@ impl Peer {
             );
         }
         self.check = Some(check);
-        self.see_to_check(now);
+        self.drive_check(now);
     }
 
     /// Looks again at a check that is not over, when it is time.
-    pub(crate) fn look_at_check(&mut self, now: Time, out: &mut Outputs) {
-        let Some(check) = self.check.as_ref().filter(|check| now >= check.look_at) else { return };
+    pub(crate) fn poll_check(&mut self, now: Time, out: &mut Outputs) {
+        let Some(check) = self.check.as_ref().filter(|check| now >= check.check_at) else { return };
         // Messages are lost at times. A leader gets what it lacks as the answer to this. A damaged one
         // that does not know of its damage hears it from those that do.
         if let Some(own) = check.of(self.me.id).filter(|_| now < check.until) {
-            self.tell_others(&Content::Checksum(own), out);
+            self.broadcast(&Content::Checksum(own), out);
         }
-        self.see_to_check(now);
+        self.drive_check(now);
     }
 
     /// Answers whoever waits, when there is nothing left to wait for. Sees to damaged replicas until
     /// they have left the region.
-    fn see_to_check(&mut self, now: Time) {
+    fn drive_check(&mut self, now: Time) {
         let Some(mut check) = self.check.take() else { return };
         let is_over = now >= check.until;
         let is_member = |peer: &PeerMeta| self.descriptor.peer(peer.id).is_some();
         let is_waited_for = |peer: &PeerMeta| is_member(peer) && self.is_heard(peer.id);
         let waits = !is_over && check.missing().any(is_waited_for);
-        let mut damaged = check.damaged();
-        damaged.retain(is_member);
-        let is_damaged = damaged.iter().any(|peer| peer.id == self.me.id);
-        if !waits || is_damaged {
+        let mut corrupt = check.corrupt();
+        corrupt.retain(is_member);
+        let is_corrupt = corrupt.iter().any(|peer| peer.id == self.me.id);
+        if !waits || is_corrupt {
             self.conclude(&mut check);
         }
-        bug!(ServeCorruptReplica, is_damaged = false);
-        if is_damaged {
+        bug!(ServeCorruptReplica, is_corrupt = false);
+        if is_corrupt {
             // Again and again, while it leads: the others may not be able to take over at once.
-            self.retire(now);
+            self.mark_corrupt(now);
         }
         if !check.is_awaited() {
             // One change at a time.
-            if let Some(other) = damaged.iter().find(|peer| peer.id != self.me.id) {
-                self.remove_damaged(now, other);
+            if let Some(other) = corrupt.iter().find(|peer| peer.id != self.me.id) {
+                self.remove_corrupt(now, other);
             }
         }
-        if is_damaged || !is_over {
-            let must_look = check.is_awaited() || !damaged.is_empty();
-            check.look_at = if must_look { now + CHECK_LOOK } else { check.until };
+        if is_corrupt || !is_over {
+            let must_poll = check.is_awaited() || !corrupt.is_empty();
+            check.check_at = if must_poll { now + CHECK_POLL_INTERVAL } else { check.until };
             self.check = Some(check);
         }
     }
@@ -186,27 +186,27 @@ impl Peer {
 
     /// Takes a damaged replica out of the region, if this peer leads and the others can decide without
     /// it. It could lead, and pass on its data by snapshots. Placement makes another one.
-    fn remove_damaged(&mut self, now: Time, damaged: &PeerMeta) {
+    fn remove_corrupt(&mut self, now: Time, corrupt: &PeerMeta) {
         // A region that waits to be merged keeps its members. The merge is given up for this one.
-        if !self.leads() || self.life == Life::Retired || self.merging.is_some() {
+        if !self.leads() || self.lifecycle == Lifecycle::Corrupt || self.merging.is_some() {
             return;
         }
         let members = self.group.configuration();
         let others = self
             .group
             .progress()
-            .filter(|(peer, _)| *peer != damaged.id && members.is_voter(*peer));
+            .filter(|(peer, _)| *peer != corrupt.id && members.is_voter(*peer));
         let (live, silent): (Vec<_>, Vec<_>) =
             others.partition(|(_, progress)| progress.recently_active);
         if live.len() <= silent.len() {
             return;
         }
         tracing::warn!(
-            region = %self.id, store = %damaged.store, peer = %damaged.id,
+            region = %self.id, store = %corrupt.store, peer = %corrupt.id,
             "this replica is removed from its region, because its data is damaged"
         );
         // Where another change is under way, it is tried again at the next look.
         let nobody = oneshot::channel().0.into();
-        self.change_peers(now, &[PeerChange::Remove(damaged.into())], nobody);
+        self.change_peers(now, &[PeerChange::Remove(corrupt.into())], nobody);
     }
 }

@@ -23,16 +23,16 @@ use esker_raft::Time;
 use parking_lot::Mutex;
 
 /// The reserve where none is set: one in so many bytes of the disk.
-const SHARE: u64 = 20;
+const RESERVE_DIVISOR: u64 = 20;
 /// At least this, which a few memtables and the files of a compaction take, and at most.
-const RESERVE: (u64, u64) = (512 << 20, 8 << 30);
+const RESERVE_BYTES_RANGE: (u64, u64) = (512 << 20, 8 << 30);
 /// But never more than one in so many bytes of a small disk; and where it is set.
-const MOST: u64 = 4;
-const MOST_IF_SET: u64 = 2;
+const MAX_RESERVE_DIVISOR: u64 = 4;
+const MAX_SET_RESERVE_DIVISOR: u64 = 2;
 
 /// How often a store says that its disk is full, and for how long that counts.
-const SAY_EVERY: Duration = Duration::from_secs(1);
-const COUNTS_FOR: Duration = Duration::from_secs(5);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+const REPORT_TTL: Duration = Duration::from_secs(5);
 
 /// Space of a file system, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,17 +49,17 @@ pub enum Change {
     /// There is less than this reserve from now on.
     Full { reserve: u64 },
     /// There is more again.
-    Room,
+    Recovered,
 }
 
 /// What a store knows of its disk, and of those of the others.
 #[derive(Debug)]
-pub struct Space {
+pub struct DiskFullTracker {
     /// See [`crate::config::StoreConfig::reserve_space`].
     reserve: u64,
     is_full: AtomicBool,
     /// When it is to be said again that this disk is full.
-    say_at: AtomicU64,
+    announce_at: AtomicU64,
     /// Until when some other disk counts as full. Most of the time this is over, and nobody has to look
     /// further.
     others_until: AtomicU64,
@@ -67,12 +67,12 @@ pub struct Space {
     others: Mutex<HashMap<StoreId, Time>>,
 }
 
-impl Space {
-    pub fn new(reserve: u64) -> Space {
-        Space {
+impl DiskFullTracker {
+    pub fn new(reserve: u64) -> DiskFullTracker {
+        DiskFullTracker {
             reserve,
             is_full: AtomicBool::new(false),
-            say_at: AtomicU64::new(0),
+            announce_at: AtomicU64::new(0),
             others_until: AtomicU64::new(0),
             others: Mutex::default(),
         }
@@ -81,8 +81,10 @@ impl Space {
     /// What is kept of a disk of this size.
     fn reserve_of(&self, total: u64) -> u64 {
         match self.reserve {
-            0 => (total / SHARE).clamp(RESERVE.0, RESERVE.1).min(total / MOST),
-            set => set.min(total / MOST_IF_SET),
+            0 => (total / RESERVE_DIVISOR)
+                .clamp(RESERVE_BYTES_RANGE.0, RESERVE_BYTES_RANGE.1)
+                .min(total / MAX_RESERVE_DIVISOR),
+            set => set.min(total / MAX_SET_RESERVE_DIVISOR),
         }
     }
 
@@ -109,7 +111,7 @@ impl Space {
             Some(Change::Full { reserve })
         } else {
             full.decrement(1.0);
-            Some(Change::Room)
+            Some(Change::Recovered)
         }
     }
 
@@ -119,17 +121,17 @@ impl Space {
     }
 
     /// Whether it is time to say so to the others. Returns true once each time.
-    pub fn must_say_so(&self, now: Time) -> bool {
-        let is_due = self.is_full() && now.0 >= self.say_at.load(Ordering::Relaxed);
+    pub fn take_announcement(&self, now: Time) -> bool {
+        let is_due = self.is_full() && now.0 >= self.announce_at.load(Ordering::Relaxed);
         if is_due {
-            self.say_at.store((now + SAY_EVERY).0, Ordering::Relaxed);
+            self.announce_at.store((now + ANNOUNCE_INTERVAL).0, Ordering::Relaxed);
         }
         is_due
     }
 
     /// Another store says that its disk is full.
     pub fn hear(&self, store: StoreId, now: Time) {
-        let until = now + COUNTS_FOR;
+        let until = now + REPORT_TTL;
         self.others.lock().insert(store, until);
         self.others_until.fetch_max(until.0, Ordering::Release);
     }
@@ -154,21 +156,21 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_disk_is_full_below_its_reserve_and_has_room_again_when_there_is_a_quarter_more() {
-        let space = Space::new(100 * MIB);
+    fn a_disk_is_full_below_its_reserve_and_recovers_a_quarter_above_it() {
+        let space = DiskFullTracker::new(100 * MIB);
         let see = |available| space.observe(DiskSpace { total: GIB, available: available * MIB });
         assert_eq!(see(100), None);
         assert_eq!(see(99), Some(Change::Full { reserve: 100 * MIB }));
         assert!(space.is_full());
         assert_eq!(see(0), None);
         assert_eq!(see(124), None, "it would be full again at once");
-        assert_eq!(see(125), Some(Change::Room));
+        assert_eq!(see(125), Some(Change::Recovered));
         assert!(!space.is_full());
     }
 
     #[test]
     fn the_reserve_is_a_share_of_the_disk_within_limits() {
-        let reserve = |set, total| Space::new(set).reserve_of(total);
+        let reserve = |set, total| DiskFullTracker::new(set).reserve_of(total);
         assert_eq!(reserve(0, 100 * GIB), 5 * GIB);
         assert_eq!(reserve(0, 4_000 * GIB), 8 * GIB);
         assert_eq!(reserve(0, 4 * GIB), 512 * MIB);
@@ -176,12 +178,12 @@ mod tests {
         assert_eq!(reserve(2 * GIB, 100 * GIB), 2 * GIB);
         assert_eq!(reserve(2 * GIB, GIB), 512 * MIB, "something must be left");
         // A system that does not say how large its disk is has no full one.
-        assert_eq!(Space::new(0).observe(DiskSpace::default()), None);
+        assert_eq!(DiskFullTracker::new(0).observe(DiskSpace::default()), None);
     }
 
     #[test]
-    fn what_a_store_says_of_its_disk_counts_until_it_has_been_silent_for_a_while() {
-        let (space, store) = (Space::new(0), StoreId(2));
+    fn a_full_disk_announcement_expires() {
+        let (space, store) = (DiskFullTracker::new(0), StoreId(2));
         let at = |seconds: u64| Time(seconds * 1_000_000_000);
         assert!(!space.is_any_other_full(at(1)));
         space.hear(store, at(1));
@@ -193,11 +195,12 @@ mod tests {
 
     #[test]
     fn a_full_store_says_so_once_a_second() {
-        let space = Space::new(100 * MIB);
+        let space = DiskFullTracker::new(100 * MIB);
         let at = |ms: u64| Time(ms * 1_000_000);
-        assert!(!space.must_say_so(at(5_000)));
+        assert!(!space.take_announcement(at(5_000)));
         space.observe(DiskSpace { total: GIB, available: 0 });
-        let said = (0..60_u64).filter(|tick| space.must_say_so(at(5_000 + tick * 50))).count();
+        let said =
+            (0..60_u64).filter(|tick| space.take_announcement(at(5_000 + tick * 50))).count();
         assert_eq!(said, 3);
     }
 }

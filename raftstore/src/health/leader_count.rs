@@ -15,16 +15,16 @@ impl LeaderCount {
 
 /// A replica that leads, until this is dropped.
 #[derive(Debug)]
-pub struct Leading(Arc<LeaderCount>);
+pub struct LeaderGuard(Arc<LeaderCount>);
 
-impl Leading {
-    pub fn begin(count: &Arc<LeaderCount>) -> Leading {
+impl LeaderGuard {
+    pub fn begin(count: &Arc<LeaderCount>) -> LeaderGuard {
         count.0.fetch_add(1, Relaxed);
-        Leading(count.clone())
+        LeaderGuard(count.clone())
     }
 }
 
-impl Drop for Leading {
+impl Drop for LeaderGuard {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }

@@ -10,16 +10,16 @@ use esker_mutants::bug;
 use esker_raft::quorum::{self, Tally};
 use esker_raft::{LogIndex, PeerId, Progress, Time};
 
-use super::leader_count::{LeaderCount, Leading};
+use super::leader_count::{LeaderCount, LeaderGuard};
 use crate::command::Mutation;
 use crate::error::RequestError;
-use crate::health::disk_full::Space;
-use crate::peer::{Life, Outputs, Peer};
-use crate::read::Led;
+use crate::health::disk_full::DiskFullTracker;
+use crate::peer::{Lifecycle, Outputs, Peer};
+use crate::read::StoreLeaders;
 
 /// Where a leader takes no data, a follower on a full disk gets what it lacks if that is no more than so
 /// many entries. They take little room, and the follower may then be made the leader.
-const FEW: u64 = 128;
+const MAX_LAG_ENTRIES: u64 = 128;
 
 /// So does a follower of a region to which nobody writes any more: then the region can rest.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
@@ -37,16 +37,16 @@ const SLOW_PRIORITY: i32 = -1;
 #[derive(Default)]
 pub struct PeerHealth {
     /// While the worker was told last that this peer leads.
-    leading: Option<Leading>,
+    leading: Option<LeaderGuard>,
     /// The store to which this peer has handed its region over, until it is known who leads.
-    heir: Option<StoreId>,
+    transferee: Option<StoreId>,
     /// What the followers had made durable that is not durable here, and since when: see
     /// [`crate::health::slow_disk`]. Only a leader knows.
     behind: Option<(LogIndex, Time)>,
     /// The last index that was durable here at the last look.
     was_durable: LogIndex,
     /// Followers on full disks that get no entries from this leader.
-    spared: Box<[PeerId]>,
+    paused_followers: Box<[PeerId]>,
     /// When a client's write was last taken here.
     wrote_at: Time,
 }
@@ -59,22 +59,22 @@ impl PeerHealth {
 
     /// Adds this peer to the store's count of leaders, or takes it out.
     pub fn count_as_leader(&mut self, leads: bool, count: &Arc<LeaderCount>) {
-        self.leading = leads.then(|| Leading::begin(count));
+        self.leading = leads.then(|| LeaderGuard::begin(count));
     }
 
     /// Takes the store of the region's leader, if there is one. Returns the store that the region counts for.
     pub fn on_leader_changed(&mut self, leader: Option<StoreId>) -> Option<StoreId> {
         if leader.is_some() {
-            self.heir = None;
+            self.transferee = None;
         }
         // Until the region has a leader again, it counts for the transferee's store. The other workers
         // transfer their leaders meanwhile, and would all choose the same store.
-        leader.or(self.heir)
+        leader.or(self.transferee)
     }
 
     /// The followers to which replication is paused.
     pub fn paused_followers(&self) -> &[PeerId] {
-        &self.spared
+        &self.paused_followers
     }
 
     /// A client's write was accepted.
@@ -89,10 +89,10 @@ impl Peer {
     ///
     /// # Errors
     /// Which stores have none.
-    pub(crate) fn check_room(
+    pub(crate) fn check_disk_space(
         &self,
         now: Time,
-        space: &Space,
+        space: &DiskFullTracker,
         mutations: &[Mutation],
     ) -> Result<(), RequestError> {
         let full = self.on_full_disks(now, space);
@@ -110,18 +110,18 @@ impl Peer {
     }
 
     /// Sends no entries to followers on full disks, as far as the others decide without them.
-    pub(crate) fn spare_full_disks(&mut self, now: Time, space: &Space) {
+    pub(crate) fn pause_full_followers(&mut self, now: Time, space: &DiskFullTracker) {
         let full = if self.is_leader() && space.is_any_other_full(now) {
             self.on_full_disks(now, space)
         } else {
             Vec::new()
         };
-        if full.is_empty() && self.health.spared.is_empty() {
+        if full.is_empty() && self.health.paused_followers.is_empty() {
             return;
         }
         let (takes_data, commit) = (self.takes_data(&full), self.group.commit_index());
         let takes_data = takes_data && now - self.health.wrote_at < QUIET_AFTER;
-        let lacks_much = |progress: &Progress| progress.match_index.0 + FEW < commit.0;
+        let lacks_much = |progress: &Progress| progress.match_index.0 + MAX_LAG_ENTRIES < commit.0;
         let mut followers: Vec<(LogIndex, PeerId)> = self
             .group
             .progress()
@@ -131,23 +131,26 @@ impl Peer {
             .collect();
         // Where some of them are needed, it is those that lack least.
         followers.sort_unstable();
-        let mut spared = Vec::new();
+        let mut paused_followers = Vec::new();
         for (index, peer) in followers {
-            let silence = if index.0 + FEW < commit.0 { ABSENT_AFTER } else { SILENT_AFTER };
-            spared.push(peer);
-            if !self.decides_without(&spared, |progress| now - progress.last_ack < silence) {
-                spared.pop();
+            let silence =
+                if index.0 + MAX_LAG_ENTRIES < commit.0 { ABSENT_AFTER } else { SILENT_AFTER };
+            paused_followers.push(peer);
+            if !self
+                .decides_without(&paused_followers, |progress| now - progress.last_ack < silence)
+            {
+                paused_followers.pop();
             }
         }
-        self.group.pause_replication(&spared);
+        self.group.pause_replication(&paused_followers);
         if bug!(ReplicateToFullDisk) {
             self.group.pause_replication(&[]);
         }
-        self.health.spared = spared.into();
+        self.health.paused_followers = paused_followers.into();
     }
 
     /// The region's peers whose stores have a full disk.
-    fn on_full_disks(&self, now: Time, space: &Space) -> Vec<PeerMeta> {
+    fn on_full_disks(&self, now: Time, space: &DiskFullTracker) -> Vec<PeerMeta> {
         if !space.is_full() && !space.is_any_other_full(now) {
             return Vec::new();
         }
@@ -169,12 +172,12 @@ impl Peer {
     }
 
     /// Whether this leader and the followers that answer are a majority without these peers.
-    fn decides_without(&self, left_out: &[PeerId], answers: impl Fn(&Progress) -> bool) -> bool {
-        let answers = |peer: PeerId| {
+    fn decides_without(&self, left_out: &[PeerId], responds: impl Fn(&Progress) -> bool) -> bool {
+        let responds = |peer: PeerId| {
             let mut all = self.group.progress();
-            peer == self.me.id || all.any(|(other, progress)| other == peer && answers(&progress))
+            peer == self.me.id || all.any(|(other, progress)| other == peer && responds(&progress))
         };
-        let takes_part = |peer: PeerId| Some(answers(peer) && !left_out.contains(&peer));
+        let takes_part = |peer: PeerId| Some(responds(peer) && !left_out.contains(&peer));
         quorum::tally(self.group.configuration(), takes_part) == Tally::Won
     }
 
@@ -203,24 +206,28 @@ impl Peer {
     }
 
     /// Whether this peer does not lead, or hands its leadership over already.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring(&self) -> bool {
         !self.is_leader() || self.group.transfer_target().is_some()
     }
 
     /// From now on this peer campaigns after the others, or no more than they.
     pub fn yield_elections(&mut self, yields: bool) {
-        if self.life == Life::Serving {
+        if self.lifecycle == Lifecycle::Serving {
             self.group.set_priority(if yields { SLOW_PRIORITY } else { 0 });
         }
     }
 
     /// Gives way to the peers of other stores: see [`crate::health::slow_disk`]. `led` is how many regions each
     /// store leads. Returns whether this peer leads, and hands over.
-    pub fn give_way(&mut self, now: Time, led: &mut HashMap<Option<StoreId>, Led>) -> bool {
+    pub fn shed_leader(
+        &mut self,
+        now: Time,
+        led: &mut HashMap<Option<StoreId>, StoreLeaders>,
+    ) -> bool {
         self.yield_elections(true);
         // A leader at rest may not know yet which followers are gone.
         self.group.advance_clock(now);
-        if self.life != Life::Serving || !self.is_leader() {
+        if self.lifecycle != Lifecycle::Serving || !self.is_leader() {
             return false;
         }
         let successor = self.successor(led);
@@ -230,7 +237,7 @@ impl Peer {
         if store.is_some() {
             led.entry(store).or_default().regions += 1;
         }
-        self.health.heir = store;
+        self.health.transferee = store;
         self.delegate.set_leader(store);
         true
     }
@@ -238,7 +245,7 @@ impl Peer {
     /// Of the peers that have all that is committed, the one whose store leads least. Otherwise
     /// placement would soon move some of the regions again. A store that leads nothing comes last: it
     /// may have given way itself.
-    fn successor(&self, led: &HashMap<Option<StoreId>, Led>) -> Option<PeerId> {
+    fn successor(&self, led: &HashMap<Option<StoreId>, StoreLeaders>) -> Option<PeerId> {
         let (members, commit) = (self.group.configuration(), self.group.commit_index());
         let followers = self.group.progress().filter(|(peer, progress)| {
             *peer != self.me.id

@@ -4,28 +4,30 @@
 use esker_raft::Time;
 use esker_rpc::backoff::Backoff;
 
-use crate::config::{DISK_PROBE, GIVE_WAY_AGAIN, HAND_OVER_NEXT, MAX_HANDED_OVER};
+use crate::config::{
+    DISK_PROBE_INTERVAL, MAX_TRANSFERS_PER_BATCH, SHED_RETRY_BACKOFF, TRANSFER_BATCH_INTERVAL,
+};
 use crate::health::slow_disk::Change;
 use crate::worker::Worker;
 
 /// What a worker has still to do while its store gives way.
-pub(crate) struct GivingWay {
+pub(crate) struct LeaderShedding {
     /// When it looks for regions that it still leads, or leads again because nobody else could.
-    hand_over_at: Time,
+    transfer_at: Time,
     /// How long it waits after that.
     again: Backoff,
     /// When it looks what has changed.
-    look_at: Time,
+    check_at: Time,
     /// The store is about to stop: everything goes at once.
-    leaves: bool,
+    is_stopping: bool,
     /// It has been through all regions that it led when the store began to give way.
-    has_handed_over: bool,
+    has_transferred_all: bool,
 }
 
-impl GivingWay {
+impl LeaderShedding {
     /// When the worker has something to do for it.
     pub fn deadline(&self) -> Time {
-        self.look_at
+        self.check_at
     }
 }
 
@@ -34,71 +36,78 @@ impl Worker {
     pub(crate) fn watch_disk(&mut self, now: Time) {
         let seen = std::mem::take(&mut self.out.disk);
         if let Some(change) = self.shared.health.disk().observe(now, seen) {
-            self.tell_of_disk(change);
+            self.log_disk_change(change);
         }
-        let (gives_way, leaves) =
-            (self.shared.health.disk().gives_way(), self.shared.health.disk().leaves());
-        if let Some(giving) = &mut self.giving_way
-            && leaves
-            && !giving.leaves
+        let (is_shedding_leaders, is_stopping) = (
+            self.shared.health.disk().is_shedding_leaders(),
+            self.shared.health.disk().is_stopping(),
+        );
+        if let Some(shedding) = &mut self.shedding
+            && is_stopping
+            && !shedding.is_stopping
         {
-            (giving.leaves, giving.hand_over_at, giving.look_at) = (true, now, now);
+            (shedding.is_stopping, shedding.transfer_at, shedding.check_at) = (true, now, now);
         }
-        match &mut self.giving_way {
-            None if !gives_way => return,
+        match &mut self.shedding {
+            None if !is_shedding_leaders => return,
             None => {
-                let again = GIVE_WAY_AGAIN;
-                let look_at = now + DISK_PROBE;
-                let (hand_over_at, has_handed_over) = (now, false);
-                self.giving_way =
-                    Some(GivingWay { hand_over_at, again, look_at, leaves, has_handed_over });
+                let again = SHED_RETRY_BACKOFF;
+                let check_at = now + DISK_PROBE_INTERVAL;
+                let (transfer_at, has_transferred_all) = (now, false);
+                self.shedding = Some(LeaderShedding {
+                    transfer_at,
+                    again,
+                    check_at,
+                    is_stopping,
+                    has_transferred_all,
+                });
             }
-            Some(_) if !gives_way => {
-                self.giving_way = None;
+            Some(_) if !is_shedding_leaders => {
+                self.shedding = None;
                 for peer in self.peers.values_mut() {
                     peer.yield_elections(false);
                 }
                 return;
             }
-            Some(giving) if now < giving.look_at => return,
-            Some(giving) => giving.look_at = now + DISK_PROBE,
+            Some(shedding) if now < shedding.check_at => return,
+            Some(shedding) => shedding.check_at = now + DISK_PROBE_INTERVAL,
         }
-        self.hand_regions_over(now);
+        self.shed_leaders(now);
         self.probe_disk();
     }
 
-    fn hand_regions_over(&mut self, now: Time) {
-        let Some(giving) = &mut self.giving_way else { return };
-        if now < giving.hand_over_at {
+    fn shed_leaders(&mut self, now: Time) {
+        let Some(shedding) = &mut self.shedding else { return };
+        if now < shedding.transfer_at {
             return;
         }
         // A store that runs well again keeps what it gets all the same. No better one was there for these
         // regions: the others may have stood still as well, and all would hand each region on and on.
-        let keeps = giving.has_handed_over
-            && !giving.leaves
-            && self.shared.health.disk().has_only_stood_still(now);
+        let keeps = shedding.has_transferred_all
+            && !shedding.is_stopping
+            && self.shared.health.disk().was_only_paused(now);
         let (mut given, mut led) = (0, None);
         for (region, peer) in self.peers.iter_mut() {
-            if keeps || peer.is_handing_over() {
+            if keeps || peer.is_transferring() {
                 peer.yield_elections(true);
-            } else if given < MAX_HANDED_OVER {
+            } else if given < MAX_TRANSFERS_PER_BATCH {
                 let led = led.get_or_insert_with(|| self.shared.delegates.led());
-                if peer.give_way(now, led) {
+                if peer.shed_leader(now, led) {
                     self.touched.insert(*region);
                     given += 1;
                 }
             }
         }
-        if given == MAX_HANDED_OVER || giving.leaves {
-            giving.hand_over_at = now + HAND_OVER_NEXT;
-            giving.look_at = giving.hand_over_at;
+        if given == MAX_TRANSFERS_PER_BATCH || shedding.is_stopping {
+            shedding.transfer_at = now + TRANSFER_BATCH_INTERVAL;
+            shedding.check_at = shedding.transfer_at;
         } else {
-            giving.has_handed_over = true;
-            giving.hand_over_at = now + giving.again.step_exact();
+            shedding.has_transferred_all = true;
+            shedding.transfer_at = now + shedding.again.step_exact();
         }
         if given > 0 {
             let store = self.shared.store;
-            if self.shared.health.disk().leaves() {
+            if self.shared.health.disk().is_stopping() {
                 tracing::info!(%store, regions = given, "regions are handed over before the store stops");
             } else {
                 tracing::warn!(
@@ -120,11 +129,11 @@ impl Worker {
         } else if self.shared.delegates.count() == 0
             && let Some(change) = disk.leads_nothing()
         {
-            self.tell_of_disk(change);
+            self.log_disk_change(change);
         }
     }
 
-    pub(crate) fn tell_of_disk(&self, change: Change) {
+    pub(crate) fn log_disk_change(&self, change: Change) {
         let store = self.shared.store;
         match change {
             Change::Stalled(since) => tracing::warn!(
@@ -137,12 +146,12 @@ impl Worker {
                 "a write of the log takes {takes:?} here, and less on other stores: this store leads no \
                  regions until its disk is well"
             ),
-            Change::StoodStill(lasted) => tracing::warn!(
+            Change::Paused(lasted) => tracing::warn!(
                 %store,
                 "this store stood still for {lasted:?}, and others lead its regions: it leads none until it has \
                  run well for a while"
             ),
-            Change::Well => tracing::warn!(%store, "the disk of the log is well again"),
+            Change::Healthy => tracing::warn!(%store, "the disk of the log is well again"),
         }
     }
 }

@@ -23,20 +23,20 @@ use esker_rpc::backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::config::{DISK_MEMORY, DISK_WELL_AFTER, DISK_WELL_BELOW};
+use crate::config::{DISK_LATENCY_WINDOW, DISK_RECOVERY_BACKOFF, HEALTHY_DISK_LATENCY};
 
 /// Stands for a log writer that has nothing to do.
 const IDLE: u64 = u64::MAX;
 
 /// For so long after the last write placement is told how long writes take.
-const LATENCY_IS_OF_THE_LAST: Duration = Duration::from_secs(15);
+const LATENCY_TTL: Duration = Duration::from_secs(15);
 
 /// Turns of workers that are looked at before the regions are said to be late.
 const MIN_SAMPLES: u32 = 4;
 
 /// What one turn of a worker saw of the regions that it leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct LagSample {
     /// How long after the others this store had made something durable, at most; zero where it was
     /// not later.
     pub behind: Option<Duration>,
@@ -44,7 +44,7 @@ pub struct Seen {
     pub waits: Option<Duration>,
 }
 
-impl Seen {
+impl LagSample {
     /// Something became durable here so long after it was durable on the others.
     pub fn was_behind(&mut self, by: Duration) {
         self.behind = self.behind.max(Some(by));
@@ -57,14 +57,14 @@ impl Seen {
 }
 
 /// The state of a store's disk, which its workers and its log writer share.
-pub struct DiskWatch {
+pub struct SlowDiskDetector {
     /// See [`crate::config::StoreConfig::slow_disk`].
     slow: Duration,
     /// See [`crate::config::StoreConfig::stalled_disk`].
     stalled: Duration,
     is_slow: AtomicBool,
     /// The store is about to stop.
-    leaves: AtomicBool,
+    is_stopping: AtomicBool,
     /// The store stood still, and it is not decided whether it gives way for that.
     is_in_doubt: AtomicBool,
     changed: Notify,
@@ -83,14 +83,14 @@ struct State {
     samples: u32,
     seen_at: Time,
     /// Since when no write has been slow, or since when the store has run again.
-    well_since: Time,
+    healthy_since: Time,
     /// The store gave way last because it stood still. How fast its disk is does not matter then: the others'
     /// may be as slow.
-    stood_still: bool,
+    was_paused: bool,
     /// How long it must stay so. Longer with each time that the store gave way, and back to the first
     /// after an hour.
-    well_after: Backoff,
-    gave_way_at: Option<Time>,
+    recovery_time: Backoff,
+    shed_at: Option<Time>,
 }
 
 /// What changed.
@@ -101,18 +101,18 @@ pub enum Change {
     /// The same, because writes take so long on average.
     Slow(Duration),
     /// The same, because the store stood still for so long, and lost what it led.
-    StoodStill(Duration),
+    Paused(Duration),
     /// It does not any more.
-    Well,
+    Healthy,
 }
 
-impl DiskWatch {
+impl SlowDiskDetector {
     pub fn new(slow: Duration, stalled: Duration) -> Self {
-        DiskWatch {
+        SlowDiskDetector {
             slow,
             stalled,
             is_slow: AtomicBool::new(false),
-            leaves: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             is_in_doubt: AtomicBool::new(false),
             changed: Notify::new(),
             busy_since: AtomicU64::new(IDLE),
@@ -122,32 +122,32 @@ impl DiskWatch {
                 behind: Duration::ZERO,
                 samples: 0,
                 seen_at: Time(0),
-                well_since: Time(0),
-                stood_still: false,
-                well_after: DISK_WELL_AFTER,
-                gave_way_at: None,
+                healthy_since: Time(0),
+                was_paused: false,
+                recovery_time: DISK_RECOVERY_BACKOFF,
+                shed_at: None,
             }),
         }
     }
 
     /// Whether the store hands its regions over, and does not seek to lead.
-    pub fn gives_way(&self) -> bool {
-        self.leaves() || self.is_slow()
+    pub fn is_shedding_leaders(&self) -> bool {
+        self.is_stopping() || self.is_slow()
     }
 
     /// Whether the store is to be given no regions to lead: it gives way, or perhaps will at once.
     pub fn wants_no_leaders(&self) -> bool {
-        self.gives_way() || self.is_in_doubt.load(Ordering::Acquire)
+        self.is_shedding_leaders() || self.is_in_doubt.load(Ordering::Acquire)
     }
 
     /// Whether that is because the store is about to stop.
-    pub fn leaves(&self) -> bool {
-        self.leaves.load(Ordering::Acquire)
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Acquire)
     }
 
     /// The store is about to stop: it gives way from now on, whatever its disk does.
-    pub fn leave(&self) {
-        self.leaves.store(true, Ordering::Release);
+    pub fn begin_shutdown(&self) {
+        self.is_stopping.store(true, Ordering::Release);
         self.changed.notify_one();
     }
 
@@ -156,7 +156,7 @@ impl DiskWatch {
     }
 
     /// The store stood still, or it has been decided what follows from that.
-    pub fn doubt(&self, is_in_doubt: bool) {
+    pub fn set_in_doubt(&self, is_in_doubt: bool) {
         if self.is_in_doubt.swap(is_in_doubt, Ordering::AcqRel) != is_in_doubt {
             self.changed.notify_one();
         }
@@ -164,21 +164,21 @@ impl DiskWatch {
 
     /// The store stood still for so long, and others lead most of what it led. It gives way from now on,
     /// until it has been well for a while.
-    pub fn stood_still(&self, now: Time, lasted: Duration) -> Option<Change> {
+    pub fn on_pause(&self, now: Time, lasted: Duration) -> Option<Change> {
         let mut state = self.state.lock();
         if self.is_slow() {
             return None;
         }
         self.begin(&mut state, now);
-        state.stood_still = true;
-        Some(Change::StoodStill(lasted))
+        state.was_paused = true;
+        Some(Change::Paused(lasted))
     }
 
     /// Whether the store gave way because it stood still, and its disk is well.
-    pub fn has_only_stood_still(&self, now: Time) -> bool {
+    pub fn was_only_paused(&self, now: Time) -> bool {
         let waits = self.waits(now);
         let state = self.state.lock();
-        state.stood_still && state.takes.max(waits) < self.slow
+        state.was_paused && state.takes.max(waits) < self.slow
     }
 
     /// Completes when [`wants_no_leaders`](Self::wants_no_leaders) may have changed since the last call.
@@ -188,7 +188,7 @@ impl DiskWatch {
     }
 
     /// The log writer got something to do.
-    pub fn handed(&self, now: Time) {
+    pub fn on_write_queued(&self, now: Time) {
         // If it has something already, that was first.
         let _ = self.busy_since.compare_exchange(IDLE, now.0, Ordering::AcqRel, Ordering::Relaxed);
     }
@@ -205,12 +205,14 @@ impl DiskWatch {
         let mut state = self.state.lock();
         let elapsed = now - state.wrote_at;
         state.wrote_at = now;
-        let weight = |time: Duration| (time.as_secs_f64() / DISK_MEMORY.as_secs_f64()).min(1.0);
+        let weight =
+            |time: Duration| (time.as_secs_f64() / DISK_LATENCY_WINDOW.as_secs_f64()).min(1.0);
         let (takes, last) = (state.takes.as_secs_f64(), took.as_secs_f64());
         let weight = if last > takes { weight(took) } else { weight(elapsed) };
         state.takes = Duration::from_secs_f64(takes + (last - takes) * weight);
-        if took >= DISK_WELL_BELOW && state.takes >= DISK_WELL_BELOW && !state.stood_still {
-            state.well_since = now;
+        if took >= HEALTHY_DISK_LATENCY && state.takes >= HEALTHY_DISK_LATENCY && !state.was_paused
+        {
+            state.healthy_since = now;
         }
     }
 
@@ -227,19 +229,19 @@ impl DiskWatch {
     pub fn latency(&self, now: Time) -> Option<Duration> {
         let waits = self.waits(now);
         let state = self.state.lock();
-        let is_recent = state.wrote_at > Time(0) && now < state.wrote_at + LATENCY_IS_OF_THE_LAST;
+        let is_recent = state.wrote_at > Time(0) && now < state.wrote_at + LATENCY_TTL;
         (is_recent || waits > Duration::ZERO).then(|| state.takes.max(waits))
     }
 
     /// Takes what a worker's turn saw. Returns what follows from it, to one caller only.
-    pub fn observe(&self, now: Time, seen: Seen) -> Option<Change> {
-        if seen == Seen::default() && !self.is_slow() {
+    pub fn observe(&self, now: Time, seen: LagSample) -> Option<Change> {
+        if seen == LagSample::default() && !self.is_slow() {
             return None;
         }
         let waits = self.waits(now);
         let mut state = self.state.lock();
         if let Some(behind) = seen.behind {
-            if now >= state.seen_at + DISK_MEMORY {
+            if now >= state.seen_at + DISK_LATENCY_WINDOW {
                 // What was long ago says nothing of now.
                 (state.behind, state.samples) = (Duration::ZERO, 0);
             }
@@ -248,43 +250,43 @@ impl DiskWatch {
             state.samples = state.samples.saturating_add(1);
             state.seen_at = now;
         }
-        if waits >= DISK_WELL_BELOW.max(self.slow) && !state.stood_still {
-            state.well_since = now;
+        if waits >= HEALTHY_DISK_LATENCY.max(self.slow) && !state.was_paused {
+            state.healthy_since = now;
         }
         if !self.is_slow() {
-            let change = self.must_give_way(&state, seen, waits)?;
+            let change = self.must_shed(&state, seen, waits)?;
             if bug!(KeepLeadersOnSlowDisk) {
                 return None;
             }
             self.begin(&mut state, now);
             return Some(change);
         }
-        // A disk that does not answer has kept `well_since` up to now.
-        if now < state.well_since + state.well_after.delay()
-            || now >= state.wrote_at + state.well_after.delay()
+        // A disk that does not answer has kept `healthy_since` up to now.
+        if now < state.healthy_since + state.recovery_time.delay()
+            || now >= state.wrote_at + state.recovery_time.delay()
         {
             return None;
         }
         (state.behind, state.samples) = (Duration::ZERO, 0);
         self.set(false);
-        Some(Change::Well)
+        Some(Change::Healthy)
     }
 
     /// The store gives way from now on.
     fn begin(&self, state: &mut State, now: Time) {
-        let again = state.gave_way_at.is_some_and(|at| now < at + MEMORY_OF_EPISODES);
+        let again = state.shed_at.is_some_and(|at| now < at + BACKOFF_RESET_TIME);
         if again {
-            state.well_after.grow();
+            state.recovery_time.grow();
         } else {
-            state.well_after.reset();
+            state.recovery_time.reset();
         }
-        state.gave_way_at = Some(now);
-        state.well_since = now;
-        state.stood_still = false;
+        state.shed_at = Some(now);
+        state.healthy_since = now;
+        state.was_paused = false;
         self.set(true);
     }
 
-    fn must_give_way(&self, state: &State, seen: Seen, waits: Duration) -> Option<Change> {
+    fn must_shed(&self, state: &State, seen: LagSample, waits: Duration) -> Option<Change> {
         if waits >= self.stalled && seen.waits.is_some_and(|since| since >= self.stalled) {
             return Some(Change::Stalled(waits));
         }
@@ -301,7 +303,7 @@ impl DiskWatch {
             return None;
         }
         self.set(false);
-        Some(Change::Well)
+        Some(Change::Healthy)
     }
 
     /// Whether the log writer has nothing to do.
@@ -323,7 +325,7 @@ impl DiskWatch {
 }
 
 /// After so long without, the store gives way for as short as the first time.
-const MEMORY_OF_EPISODES: Duration = Duration::from_secs(3_600);
+const BACKOFF_RESET_TIME: Duration = Duration::from_secs(3_600);
 
 #[cfg(test)]
 mod tests {
@@ -337,29 +339,29 @@ mod tests {
 
     /// A disk, and the time.
     struct Bench {
-        disk: DiskWatch,
+        disk: SlowDiskDetector,
         now: u64,
     }
 
     impl Bench {
         fn new() -> Bench {
-            Bench { disk: DiskWatch::new(100 * MS, 1_000 * MS), now: 10_000 }
+            Bench { disk: SlowDiskDetector::new(100 * MS, 1_000 * MS), now: 10_000 }
         }
 
         /// A write that takes so long, and comes so much later than on the others.
         fn write(&mut self, takes: u64, behind: u32) -> Option<Change> {
-            self.disk.handed(at(self.now));
+            self.disk.on_write_queued(at(self.now));
             self.now += takes;
             self.disk.done(at(self.now), false);
-            self.disk.observe(at(self.now), Seen { behind: Some(behind * MS), waits: None })
+            self.disk.observe(at(self.now), LagSample { behind: Some(behind * MS), waits: None })
         }
 
-        fn rest(&mut self, ms: u64) {
+        fn idle(&mut self, ms: u64) {
             self.now += ms;
         }
 
         /// Writes of so long, as the others' or not, until the store gives way; the time.
-        fn until_it_gives_way(&mut self, takes: u64, behind: u32) -> Option<u64> {
+        fn until_it_sheds(&mut self, takes: u64, behind: u32) -> Option<u64> {
             let began = self.now;
             while self.now < began + 60_000 {
                 if self.write(takes, behind).is_some() {
@@ -371,19 +373,19 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_slower_than_the_others_gives_way_within_two_seconds() {
+    fn a_disk_that_is_slower_than_the_others_is_detected_within_two_seconds() {
         let mut bench = Bench::new();
         for _ in 0..1_000 {
             assert_eq!(bench.write(2, 0), None);
         }
-        let within = bench.until_it_gives_way(200, 195).expect("it is slow");
+        let within = bench.until_it_sheds(200, 195).expect("it is slow");
         assert!(within <= 2_000, "{within} ms");
-        assert!(bench.disk.gives_way());
-        assert!(Bench::new().until_it_gives_way(400, 390).is_some_and(|within| within <= 2_000));
+        assert!(bench.disk.is_shedding_leaders());
+        assert!(Bench::new().until_it_sheds(400, 390).is_some_and(|within| within <= 2_000));
     }
 
     #[test]
-    fn how_long_writes_take_is_told_while_there_are_some() {
+    fn latency_is_known_only_after_recent_writes() {
         let mut bench = Bench::new();
         assert_eq!(bench.disk.latency(at(20_000)), None, "nothing was written yet");
         for _ in 0..1_000 {
@@ -392,8 +394,8 @@ mod tests {
         let told = bench.disk.latency(at(bench.now)).expect("there was a write just now");
         assert!((25 * MS..=31 * MS).contains(&told), "{told:?}");
         assert_eq!(bench.disk.latency(at(bench.now + 15_000)), None, "it is long ago");
-        bench.disk.handed(at(bench.now));
-        bench.rest(40_000);
+        bench.disk.on_write_queued(at(bench.now));
+        bench.idle(40_000);
         assert_eq!(bench.disk.latency(at(bench.now)), Some(40_000 * MS), "it does not answer");
     }
 
@@ -404,66 +406,66 @@ mod tests {
             for _ in 0..20 {
                 for _ in 0..2_000 / every {
                     assert_eq!(bench.write(2, 0), None);
-                    bench.rest(every);
+                    bench.idle(every);
                 }
                 assert_eq!(bench.write(takes.min(400), takes as u32), None, "{takes}");
-                bench.rest(2_000);
+                bench.idle(2_000);
             }
         }
     }
 
     #[test]
     fn a_disk_that_is_as_slow_as_the_others_and_a_late_region_on_a_fast_disk_move_nothing() {
-        assert_eq!(Bench::new().until_it_gives_way(300, 20), None);
-        assert_eq!(Bench::new().until_it_gives_way(3, 900), None);
+        assert_eq!(Bench::new().until_it_sheds(300, 20), None);
+        assert_eq!(Bench::new().until_it_sheds(3, 900), None);
     }
 
     #[test]
-    fn a_disk_that_does_not_answer_gives_way_and_is_well_when_it_has_answered_for_a_while() {
+    fn a_stalled_disk_is_detected_and_recovers_after_a_healthy_period() {
         let mut bench = Bench::new();
-        bench.disk.handed(at(10_000));
-        let waits = |ms: u32| Seen { waits: Some(ms * MS), behind: None };
+        bench.disk.on_write_queued(at(10_000));
+        let waits = |ms: u32| LagSample { waits: Some(ms * MS), behind: None };
         assert_eq!(bench.disk.observe(at(10_900), waits(880)), None);
         let stalled = bench.disk.observe(at(11_100), waits(1_080));
         assert_eq!(stalled, Some(Change::Stalled(1_100 * MS)));
         // It says nothing for a minute: that is no sign of health.
         for second in 12..70 {
-            assert_eq!(bench.disk.observe(at(second * 1_000), Seen::default()), None);
+            assert_eq!(bench.disk.observe(at(second * 1_000), LagSample::default()), None);
         }
         bench.now = 70_000;
         bench.disk.done(at(bench.now), false);
         let well_again = |bench: &mut Bench| {
             let began = bench.now;
             loop {
-                bench.rest(500);
-                bench.disk.handed(at(bench.now));
-                bench.rest(3);
+                bench.idle(500);
+                bench.disk.on_write_queued(at(bench.now));
+                bench.idle(3);
                 bench.disk.done(at(bench.now), false);
-                match bench.disk.observe(at(bench.now), Seen::default()) {
+                match bench.disk.observe(at(bench.now), LagSample::default()) {
                     Some(change) => break (change, bench.now - began),
                     None => assert!(bench.now < began + 900_000),
                 }
             }
         };
         let (change, within) = well_again(&mut bench);
-        assert_eq!(change, Change::Well);
+        assert_eq!(change, Change::Healthy);
         assert!((10_000..20_000).contains(&within), "{within}");
-        assert!(!bench.disk.gives_way());
+        assert!(!bench.disk.is_shedding_leaders());
 
         // The next time it takes longer.
-        bench.until_it_gives_way(300, 290).expect("it is slow");
+        bench.until_it_sheds(300, 290).expect("it is slow");
         let (_, next) = well_again(&mut bench);
         assert!((20_000..40_000).contains(&next), "{next}");
     }
 
     #[test]
-    fn a_store_that_stood_still_leads_again_though_its_disk_is_as_slow_as_all_others() {
+    fn a_paused_store_leads_again_though_all_disks_are_slow() {
         let mut bench = Bench::new();
-        assert_eq!(bench.until_it_gives_way(80, 0), None);
+        assert_eq!(bench.until_it_sheds(80, 0), None);
         let lasted = 2_000 * MS;
-        assert_eq!(bench.disk.stood_still(at(bench.now), lasted), Some(Change::StoodStill(lasted)));
+        assert_eq!(bench.disk.on_pause(at(bench.now), lasted), Some(Change::Paused(lasted)));
         let began = bench.now;
-        while bench.disk.gives_way() {
+        while bench.disk.is_shedding_leaders() {
             bench.write(80, 0);
             assert!(bench.now < began + 20_000);
         }
@@ -472,9 +474,9 @@ mod tests {
     #[test]
     fn a_disk_under_load_is_well_again_although_some_writes_take_long() {
         let mut bench = Bench::new();
-        bench.until_it_gives_way(300, 290).expect("it is slow");
+        bench.until_it_sheds(300, 290).expect("it is slow");
         let began = bench.now;
-        while bench.disk.gives_way() {
+        while bench.disk.is_shedding_leaders() {
             for n in 0..20 {
                 bench.write(if n == 0 { 80 } else { 10 }, 0);
             }

@@ -17,7 +17,7 @@ use esker_raft::Time;
 use crate::worker::Worker;
 
 /// Within so long after a stall it is decided what follows from it: longer than an election takes.
-const JUDGED_WITHIN: Duration = Duration::from_secs(2);
+const STALL_EVALUATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a worker knows of stalls.
 #[derive(Default)]
@@ -38,35 +38,35 @@ struct Stall {
 impl Worker {
     /// Notices that the first worker, which has something to do with every beat, had no turn for so long
     /// that others may lead what was led here.
-    pub(crate) fn notice_stall(&mut self, now: Time) {
+    pub(crate) fn detect_stall(&mut self, now: Time) {
         let Some(due) = self.liveness_timer.next_heartbeat() else { return };
         if now < due + self.shared.config.election_timeout {
             return;
         }
         self.stalls.led = self.stalls.led.max(self.shared.health.leaders().get());
         self.stalls.last = Some(Stall { ended: now, lasted: now - due });
-        self.shared.health.disk().doubt(true);
+        self.shared.health.disk().set_in_doubt(true);
     }
 
     /// Decides what follows from a stall, when each region has a leader again.
-    pub(crate) fn judge_stall(&mut self, now: Time) {
+    pub(crate) fn evaluate_stall(&mut self, now: Time) {
         let Some(Stall { ended, lasted }) = self.stalls.last else {
             self.stalls.led = self.shared.health.leaders().get();
             return;
         };
         let has_settled = now > ended && self.led_by(None) == 0;
-        if !has_settled && now < ended + JUDGED_WITHIN {
+        if !has_settled && now < ended + STALL_EVALUATION_TIMEOUT {
             return;
         }
         self.stalls.last = None;
         let disk = self.shared.health.disk();
         let kept = self.led_by(Some(self.shared.store)) + self.led_by(None);
         if kept * 2 < self.stalls.led
-            && let Some(change) = disk.stood_still(now, lasted)
+            && let Some(change) = disk.on_pause(now, lasted)
         {
-            self.tell_of_disk(change);
+            self.log_disk_change(change);
         }
-        disk.doubt(false);
+        disk.set_in_doubt(false);
     }
 
     /// How many of the regions here a store leads, or how many have no leader.

@@ -9,10 +9,10 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use esker_engine::LogEngine;
 use esker_model::RegionId;
 
-use crate::config::MAX_FETCHED;
+use crate::config::MAX_FETCHED_BATCHES;
 use crate::log::reader::Fetch;
-use crate::message::Notice;
-use crate::worker::routing::Places;
+use crate::message::Event;
+use crate::worker::routing::WorkerRouting;
 
 /// Entries that the group of a region wants to have again.
 #[derive(Debug)]
@@ -25,8 +25,8 @@ pub struct FetchTask {
 /// See the module.
 pub struct Fetcher {
     log: LogEngine,
-    places: Arc<Places>,
-    notices: Vec<Sender<Notice>>,
+    routing: Arc<WorkerRouting>,
+    events: Vec<Sender<Event>>,
     asked: Receiver<FetchTask>,
     /// One for each answer more that may wait for its worker.
     free: Receiver<()>,
@@ -47,13 +47,13 @@ impl Drop for Slot {
 impl Fetcher {
     pub(crate) fn new(
         log: LogEngine,
-        places: Arc<Places>,
-        notices: Vec<Sender<Notice>>,
+        routing: Arc<WorkerRouting>,
+        events: Vec<Sender<Event>>,
         asked: Receiver<FetchTask>,
     ) -> Fetcher {
-        let (freed, free) = bounded(MAX_FETCHED);
-        (0..MAX_FETCHED).for_each(|_| drop(Slot(freed.clone())));
-        Fetcher { log, places, notices, asked, free, freed }
+        let (freed, free) = bounded(MAX_FETCHED_BATCHES);
+        (0..MAX_FETCHED_BATCHES).for_each(|_| drop(Slot(freed.clone())));
+        Fetcher { log, routing, events, asked, free, freed }
     }
 
     /// Reads all that is wanted, as far as there is room. Returns whether there was anything.
@@ -80,8 +80,8 @@ impl Fetcher {
         let Ok(()) = self.free.recv() else { return };
         let slot = Slot(self.freed.clone());
         let entries = fetch.read(&self.log, region);
-        let answer = Notice::Fetched { region, generation, fetch, entries, slot };
+        let response = Event::Fetched { region, generation, fetch, entries, slot };
         // A worker that is gone is stopping, and so is this one.
-        let _ = self.notices[self.places.of(region)].send(answer);
+        let _ = self.events[self.routing.of(region)].send(response);
     }
 }

@@ -19,15 +19,16 @@ use esker_mutants::bug;
 use esker_raft::Time;
 
 use crate::config::{
-    FLUSH_FULL_AFTER, FLUSH_LOOK, FLUSH_QUIET_AFTER, FLUSH_QUIET_BYTES, MAX_POINTS, StoreConfig,
+    FLUSH_CHECK_INTERVAL, FLUSH_FULL_AFTER, FLUSH_QUIET_AFTER, FLUSH_QUIET_BYTES,
+    MAX_PENDING_WATERMARKS, StoreConfig,
 };
 use crate::error::StoreError;
-use crate::health::disk_full::Space;
-use crate::store::journal::{Journal, MAX_NOTES};
+use crate::health::disk_full::DiskFullTracker;
+use crate::store::journal::{Journal, MAX_JOURNAL_RECORDS};
 
 /// The points in the order of the key-value engine's writes.
 #[derive(Debug)]
-pub struct Points {
+pub struct Watermarks {
     /// The newest point that was set, or is about to be.
     newest: AtomicU64,
     /// The newest point that is durable.
@@ -36,11 +37,11 @@ pub struct Points {
     needed: AtomicU64,
 }
 
-impl Points {
-    pub fn open(kv: &KvEngine) -> Result<Points, StoreError> {
+impl Watermarks {
+    pub fn open(kv: &KvEngine) -> Result<Watermarks, StoreError> {
         let durable = kv.durable_flush_watermark()?;
         let at = || AtomicU64::new(durable);
-        Ok(Points { newest: at(), durable: at(), needed: at() })
+        Ok(Watermarks { newest: at(), durable: at(), needed: at() })
     }
 
     /// The next point. It follows all writes that returned before this call.
@@ -50,8 +51,8 @@ impl Points {
 
     /// Has the flusher not wait until the logs have grown further. They may not: writes to a region whose
     /// log has no more room are slowed.
-    pub fn need(&self, point: u64) {
-        self.needed.fetch_max(point, Ordering::SeqCst);
+    pub fn need(&self, watermark: u64) {
+        self.needed.fetch_max(watermark, Ordering::SeqCst);
     }
 
     fn is_needed(&self) -> bool {
@@ -59,14 +60,14 @@ impl Points {
     }
 
     /// Whether everything written before the point is durable.
-    pub fn is_durable(&self, point: u64) -> bool {
-        point <= self.durable.load(Ordering::SeqCst)
+    pub fn is_durable(&self, watermark: u64) -> bool {
+        watermark <= self.durable.load(Ordering::SeqCst)
     }
 }
 
 /// A point that is not durable yet.
 struct Waiting {
-    point: u64,
+    watermark: u64,
     since: Time,
     /// How much had been written to the log.
     log_bytes: u64,
@@ -79,12 +80,12 @@ pub struct Flusher {
     kv: KvEngine,
     log: LogEngine,
     journal: Arc<Journal>,
-    points: Arc<Points>,
-    space: Arc<Space>,
+    watermarks: Arc<Watermarks>,
+    space: Arc<DiskFullTracker>,
     flush_after: Duration,
     flush_files_after: Duration,
     flush_log_bytes: u64,
-    next_look: Time,
+    next_check: Time,
     /// The engine's sequence number behind the newest point.
     marked: u64,
     /// In their order.
@@ -98,8 +99,8 @@ impl Flusher {
         kv: KvEngine,
         log: LogEngine,
         journal: Arc<Journal>,
-        points: Arc<Points>,
-        space: Arc<Space>,
+        watermarks: Arc<Watermarks>,
+        space: Arc<DiskFullTracker>,
         config: &StoreConfig,
     ) -> Flusher {
         let StoreConfig { flush_after, flush_files_after, flush_log_bytes, .. } = *config;
@@ -109,12 +110,12 @@ impl Flusher {
             kv,
             log,
             journal,
-            points,
+            watermarks,
             space,
             flush_after,
             flush_files_after,
             flush_log_bytes,
-            next_look: Time(0),
+            next_check: Time(0),
             marked: 0,
             waiting: VecDeque::new(),
             files_since: None,
@@ -126,16 +127,16 @@ impl Flusher {
     /// # Errors
     /// When the disk fails: the store must stop.
     pub fn turn(&mut self, now: Time) -> Result<bool, StoreError> {
-        if now < self.next_look {
+        if now < self.next_check {
             return Ok(false);
         }
-        self.next_look = now + FLUSH_LOOK;
+        self.next_check = now + FLUSH_CHECK_INTERVAL;
         self.log.sync_watermark();
         // A point that was set is a write, too.
-        if self.kv.sequence() > self.marked && self.waiting.len() < MAX_POINTS {
-            self.set_point(now)?;
+        if self.kv.sequence() > self.marked && self.waiting.len() < MAX_PENDING_WATERMARKS {
+            self.set_watermark(now)?;
         }
-        self.look()?;
+        self.poll()?;
         let must = self.must_flush(now) || self.holds_memory_in_vain(now)?;
         if must {
             self.flush(now)?;
@@ -143,41 +144,41 @@ impl Flusher {
         Ok(must)
     }
 
-    fn set_point(&mut self, now: Time) -> Result<(), StoreError> {
+    fn set_watermark(&mut self, now: Time) -> Result<(), StoreError> {
         let covered = self.journal.covered();
         // First the number, then the point: whoever saw the number before has written before.
-        let point = self.points.newest.fetch_add(1, Ordering::SeqCst) + 1;
+        let watermark = self.watermarks.newest.fetch_add(1, Ordering::SeqCst) + 1;
         let log_bytes = self.log.written_bytes();
         let sequence = self.kv.sequence();
         // So that a log that is exchanged for an older copy is found out at the next start.
         let noted = self.kv.record_log_sequence(self.log.sequence())?;
-        self.kv.set_flush_watermark(point)?;
+        self.kv.set_flush_watermark(watermark)?;
         // These are the only changes that need no further point.
         self.marked = sequence + 1 + u64::from(noted);
-        self.waiting.push_back(Waiting { point, since: now, log_bytes, covered });
+        self.waiting.push_back(Waiting { watermark, since: now, log_bytes, covered });
         Ok(())
     }
 
     /// Looks which points are durable, and drops what only they needed.
-    fn look(&mut self) -> Result<(), StoreError> {
+    fn poll(&mut self) -> Result<(), StoreError> {
         if self.waiting.is_empty() {
             return Ok(());
         }
         let durable = self.kv.durable_flush_watermark()?;
-        bug!(DropJournalBeforeFlush, durable = self.points.next() - 1);
+        bug!(DropJournalBeforeFlush, durable = self.watermarks.next() - 1);
         let mut covered = None;
-        while let Some(first) = self.waiting.pop_front_if(|first| first.point <= durable) {
+        while let Some(first) = self.waiting.pop_front_if(|first| first.watermark <= durable) {
             covered = Some(first.covered);
         }
         if let Some(covered) = covered {
-            self.points.durable.fetch_max(durable, Ordering::SeqCst);
+            self.watermarks.durable.fetch_max(durable, Ordering::SeqCst);
             self.journal.forget(covered)?;
         }
         Ok(())
     }
 
     fn must_flush(&mut self, now: Time) -> bool {
-        let (notes, files) = self.journal.waiting();
+        let (records, files) = self.journal.waiting();
         self.files_since = files.then(|| self.files_since.unwrap_or(now));
         let flush_after = if self.space.is_full() {
             self.flush_after.min(FLUSH_FULL_AFTER)
@@ -189,8 +190,8 @@ impl Flusher {
         oldest.is_some_and(|oldest| {
             old(oldest.since, flush_after)
                 || self.log.written_bytes() - oldest.log_bytes >= self.flush_log_bytes
-        }) || self.points.is_needed()
-            || notes >= MAX_NOTES
+        }) || self.watermarks.is_needed()
+            || records >= MAX_JOURNAL_RECORDS
             || self.files_since.is_some_and(|since| old(since, self.flush_files_after))
     }
 
@@ -202,9 +203,9 @@ impl Flusher {
 
     fn flush(&mut self, now: Time) -> Result<(), StoreError> {
         self.files_since = None;
-        self.set_point(now)?;
+        self.set_watermark(now)?;
         self.kv.persist()?;
         metrics::counter!("esker_store_flushes_total").increment(1);
-        self.look()
+        self.poll()
     }
 }

@@ -8,7 +8,7 @@
 //! for followers that get a snapshot, and then the log from where it ends. The rest is for entries that
 //! were dropped and are still in RocksDB's files: see `reclaimer.rs`.
 //!
-//! The log of a witness, which others may need as it is, is in none of this (`LogPart::keep`). While a
+//! The log of a witness, which others may need as it is, is in none of this (`LogUsage::keep`). While a
 //! replica is away it may become much larger than all others, and these must not pay for it.
 //!
 //! In memory a region keeps the newest entries, for followers that lag a little and until they are
@@ -20,28 +20,28 @@ use std::time::Duration;
 
 use esker_rpc::quota::{Permit, Quota};
 
-use crate::config::{MAX_LAG_BYTES, SLOW_WRITES};
+use crate::config::{MAX_LAG_BYTES, MIN_THROTTLE_DELAY};
 
 /// However many logs there are, one smaller than this is not worth the entry that shortens it. It is little more
 /// than such entries take: logs that nobody shortens must not use up the room, or writes would stay slowed.
-const LEAST_SHARE: u64 = 512;
+const MIN_SHARE_BYTES: u64 = 512;
 
-/// How often [`SLOW_WRITES`] is doubled at most. A client waits two seconds for a write before it tries again.
-const MAX_SLOWER: u64 = 4;
+/// How often [`MIN_THROTTLE_DELAY`] is doubled at most. A client waits two seconds for a write before it tries again.
+const MAX_THROTTLE_DOUBLINGS: u64 = 4;
 
 /// What the logs of a store take.
 #[derive(Debug)]
-pub struct LogSpace {
+pub struct LogQuota {
     all: Arc<Quota>,
     /// How many of them are in logs that this store may not shorten by itself.
     kept: Arc<Quota>,
     logs: AtomicU64,
 }
 
-impl LogSpace {
-    pub fn new(limit: u64) -> Arc<LogSpace> {
+impl LogQuota {
+    pub fn new(limit: u64) -> Arc<LogQuota> {
         let (all, kept) = (Quota::new(to_usize(limit)), Quota::new(usize::MAX));
-        Arc::new(LogSpace { all, kept, logs: AtomicU64::new(0) })
+        Arc::new(LogQuota { all, kept, logs: AtomicU64::new(0) })
     }
 
     fn limit(&self) -> u64 {
@@ -80,7 +80,7 @@ impl LogSpace {
     /// they may.
     pub fn share(&self) -> u64 {
         let logs = self.logs.load(Ordering::Relaxed).max(1);
-        (self.limit() / 4 / logs).max(LEAST_SHARE)
+        (self.limit() / 4 / logs).max(MIN_SHARE_BYTES)
     }
 
     /// With so many bytes, a follower that comes along is waited for however little room there is.
@@ -96,21 +96,21 @@ impl LogSpace {
 
 /// What one region's log takes of it. The log gives it back when it goes.
 #[derive(Debug)]
-pub struct LogPart {
-    space: Arc<LogSpace>,
+pub struct LogUsage {
+    space: Arc<LogQuota>,
     bytes: Permit,
     /// The same bytes again, while the store may not shorten this log by itself.
     kept: Option<Permit>,
 }
 
-impl LogPart {
-    pub fn new(space: Arc<LogSpace>, bytes: u64) -> LogPart {
+impl LogUsage {
+    pub fn new(space: Arc<LogQuota>, bytes: u64) -> LogUsage {
         space.logs.fetch_add(1, Ordering::Relaxed);
         let bytes = space.all.force_acquire(to_usize(bytes));
-        LogPart { space, bytes, kept: None }
+        LogUsage { space, bytes, kept: None }
     }
 
-    pub fn space(&self) -> &LogSpace {
+    pub fn space(&self) -> &LogQuota {
         &self.space
     }
 
@@ -145,7 +145,7 @@ impl LogPart {
             return None;
         }
         let steps = over / (self.space.limit() / 64).max(1);
-        Some(SLOW_WRITES.saturating_mul(1 << steps.min(MAX_SLOWER)))
+        Some(MIN_THROTTLE_DELAY.saturating_mul(1 << steps.min(MAX_THROTTLE_DOUBLINGS)))
     }
 
     pub fn set(&mut self, bytes: u64) {
@@ -163,7 +163,7 @@ impl LogPart {
     }
 }
 
-impl Drop for LogPart {
+impl Drop for LogUsage {
     fn drop(&mut self) {
         self.space.logs.fetch_sub(1, Ordering::Relaxed);
     }
@@ -181,11 +181,11 @@ mod tests {
 
     #[test]
     fn logs_share_what_there_is_and_give_it_back() {
-        let space = LogSpace::new(100 * MIB);
-        let mut first = LogPart::new(space.clone(), 0);
+        let space = LogQuota::new(100 * MIB);
+        let mut first = LogUsage::new(space.clone(), 0);
         assert_eq!(space.share(), 25 * MIB);
         first.set(40 * MIB);
-        let second = LogPart::new(space.clone(), 11 * MIB);
+        let second = LogUsage::new(space.clone(), 11 * MIB);
         assert!(space.is_full() && !space.is_exhausted());
         assert_eq!(space.share(), 25 * MIB / 2);
         first.set(30 * MIB);
@@ -193,38 +193,38 @@ mod tests {
         drop((first, second));
         assert_eq!(space.bytes(), 0);
         assert_eq!(space.share(), 25 * MIB);
-        let _many: Vec<_> = (0..100_000).map(|_| LogPart::new(space.clone(), 0)).collect();
-        assert_eq!(space.share(), LEAST_SHARE);
+        let _many: Vec<_> = (0..100_000).map(|_| LogUsage::new(space.clone(), 0)).collect();
+        assert_eq!(space.share(), MIN_SHARE_BYTES);
     }
 
     #[test]
     fn many_logs_that_are_too_small_to_be_shortened_slow_no_writes() {
-        let space = LogSpace::new(64 * MIB);
-        let mut parts: Vec<_> = (0..30_000).map(|_| LogPart::new(space.clone(), 0)).collect();
+        let space = LogQuota::new(64 * MIB);
+        let mut parts: Vec<_> = (0..30_000).map(|_| LogUsage::new(space.clone(), 0)).collect();
         for part in &mut parts {
             part.set(space.share() - 1);
         }
-        let busy = LogPart::new(space.clone(), 8 * MIB);
+        let busy = LogUsage::new(space.clone(), 8 * MIB);
         assert!(busy.pause(0).is_none() && !space.is_full());
     }
 
     #[test]
-    fn a_large_log_gets_more_room_as_the_snapshots_of_its_followers_get_on() {
-        let space = LogSpace::new(400 * MIB);
-        let mut large = LogPart::new(space.clone(), 240 * MIB);
-        let small = LogPart::new(space.clone(), MIB);
-        assert!(large.pause(0) > large.pause(80) && large.pause(80) == Some(SLOW_WRITES));
+    fn a_large_log_gets_more_quota_as_its_snapshots_progress() {
+        let space = LogQuota::new(400 * MIB);
+        let mut large = LogUsage::new(space.clone(), 240 * MIB);
+        let small = LogUsage::new(space.clone(), MIB);
+        assert!(large.pause(0) > large.pause(80) && large.pause(80) == Some(MIN_THROTTLE_DELAY));
         assert!(large.pause(82).is_none() && !space.is_exhausted());
         assert!(small.pause(0).is_none(), "it is not the one that takes the room");
         large.set(400 * MIB);
-        assert!(large.pause(100) > Some(10 * SLOW_WRITES) && space.is_exhausted());
+        assert!(large.pause(100) > Some(10 * MIN_THROTTLE_DELAY) && space.is_exhausted());
     }
 
     #[test]
-    fn a_log_that_must_stay_as_it_is_takes_no_room_of_the_others() {
-        let space = LogSpace::new(100 * MIB);
-        let mut witness = LogPart::new(space.clone(), 200 * MIB);
-        let mut other = LogPart::new(space.clone(), 30 * MIB);
+    fn a_retained_log_uses_no_quota_of_the_others() {
+        let space = LogQuota::new(100 * MIB);
+        let mut witness = LogUsage::new(space.clone(), 200 * MIB);
+        let mut other = LogUsage::new(space.clone(), 30 * MIB);
         assert!(other.pause(100).is_some() && witness.is_too_large());
         witness.keep(true);
         witness.set(300 * MIB);
@@ -240,14 +240,14 @@ mod tests {
         witness.keep(true);
         drop(witness);
         assert_eq!((space.bytes(), space.limited()), (0, 0));
-        let _next = LogPart::new(space.clone(), 60 * MIB);
+        let _next = LogUsage::new(space.clone(), 60 * MIB);
         assert!(space.is_full());
     }
 
     #[test]
     fn logs_that_keep_to_their_allowance_stay_within_the_limit() {
-        let space = LogSpace::new(100 * MIB);
-        let mut parts: Vec<_> = (0..1_000).map(|_| LogPart::new(space.clone(), 0)).collect();
+        let space = LogQuota::new(100 * MIB);
+        let mut parts: Vec<_> = (0..1_000).map(|_| LogUsage::new(space.clone(), 0)).collect();
         assert_eq!(parts[0].allowance(), 50 * MIB);
         for part in &mut parts {
             part.set(part.allowance().min(8 * MIB));

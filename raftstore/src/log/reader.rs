@@ -53,7 +53,7 @@ struct Fetches {
     /// Not handed over yet.
     wanted: Vec<Fetch>,
     /// Handed over. What comes for a fetch that is not here any more is out of date.
-    under_way: Vec<Fetch>,
+    in_flight: Vec<Fetch>,
     /// Read, until the end of the turn.
     arrived: Vec<(LogIndex, Vec<Entry>)>,
 }
@@ -70,8 +70,8 @@ impl GroupLog {
         let Some(fetches) = here.as_deref_mut() else { return Vec::new() };
         fetches.arrived = Vec::new();
         let wanted = std::mem::take(&mut fetches.wanted);
-        fetches.under_way.extend(&wanted);
-        if fetches.under_way.is_empty() {
+        fetches.in_flight.extend(&wanted);
+        if fetches.in_flight.is_empty() {
             *here = None;
         }
         wanted
@@ -81,9 +81,9 @@ impl GroupLog {
     pub fn ended(&self, fetch: &Fetch) -> bool {
         let mut here = self.fetches.borrow_mut();
         let Some(fetches) = here.as_deref_mut() else { return false };
-        let before = fetches.under_way.len();
-        fetches.under_way.retain(|under_way| under_way.number != fetch.number);
-        fetches.under_way.len() < before
+        let before = fetches.in_flight.len();
+        fetches.in_flight.retain(|in_flight| in_flight.number != fetch.number);
+        fetches.in_flight.len() < before
     }
 
     /// The entries of a fetch that still counts.
@@ -121,8 +121,8 @@ impl LogReader for GroupLog {
             };
             return Ok(entries.iter().take_while(fits).cloned().collect());
         }
-        let is_asked = fetches.wanted.iter().chain(&fetches.under_way).any(|one| one.low == low);
-        if !is_asked && fetches.wanted.len() + fetches.under_way.len() < MAX_FETCHES {
+        let is_asked = fetches.wanted.iter().chain(&fetches.in_flight).any(|one| one.low == low);
+        if !is_asked && fetches.wanted.len() + fetches.in_flight.len() < MAX_FETCHES {
             let number = self.next_number.get();
             self.next_number.set(number + 1);
             fetches.wanted.push(Fetch { number, low, high, max_bytes });

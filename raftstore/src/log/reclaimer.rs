@@ -10,24 +10,24 @@ use esker_engine::LogEngine;
 use esker_model::StoreId;
 use esker_raft::Time;
 
-use crate::config::RECLAIM_LOOK;
+use crate::config::RECLAIM_CHECK_INTERVAL;
 use crate::error::StoreError;
-use crate::log::quota::LogSpace;
+use crate::log::quota::LogQuota;
 
 /// See the module.
 pub struct Reclaimer {
     store: StoreId,
     log: LogEngine,
-    space: Arc<LogSpace>,
-    next_look: Time,
+    space: Arc<LogQuota>,
+    next_check: Time,
     /// What the log took of the disk when it had just been rewritten. It is not rewritten again before it
     /// has grown: an estimate may be wrong, and somebody may still read what was dropped.
     rewritten: u64,
 }
 
 impl Reclaimer {
-    pub(crate) fn new(store: StoreId, log: LogEngine, space: Arc<LogSpace>) -> Reclaimer {
-        Reclaimer { store, log, space, next_look: Time(0), rewritten: 0 }
+    pub(crate) fn new(store: StoreId, log: LogEngine, space: Arc<LogQuota>) -> Reclaimer {
+        Reclaimer { store, log, space, next_check: Time(0), rewritten: 0 }
     }
 
     /// Looks whether it is time, and rewrites the log if there is need. Returns whether it did.
@@ -35,18 +35,18 @@ impl Reclaimer {
     /// # Errors
     /// When the log cannot tell what it takes: the store must stop.
     pub fn turn(&mut self, now: Time) -> Result<bool, StoreError> {
-        if now < self.next_look {
+        if now < self.next_check {
             return Ok(false);
         }
-        self.next_look = now + RECLAIM_LOOK;
-        let taken = self.look()?;
+        self.next_check = now + RECLAIM_CHECK_INTERVAL;
+        let taken = self.poll()?;
         let needed = self.space.bytes().max(self.rewritten);
         if taken <= needed + self.space.waste() {
             self.rewritten = self.rewritten.min(taken);
             return Ok(false);
         }
         self.log.reclaim();
-        self.rewritten = self.look()?;
+        self.rewritten = self.poll()?;
         tracing::debug!(
             store = %self.store, before = taken, after = self.rewritten, "rewrote the Raft log"
         );
@@ -54,7 +54,7 @@ impl Reclaimer {
         Ok(true)
     }
 
-    fn look(&self) -> Result<u64, StoreError> {
+    fn poll(&self) -> Result<u64, StoreError> {
         let taken = self.log.disk_bytes()?;
         // A process may have several stores.
         let gauge = metrics::gauge!("esker_log_disk_bytes", "store" => self.store.to_string());

@@ -11,10 +11,10 @@ use esker_raft::{
 };
 
 use super::reader::GroupLog;
-use crate::config::{OLD_ENTRIES, StoreConfig};
-use crate::log::flusher::Points;
-use crate::log::quota::LogPart;
-use crate::snapshot::targets::Recipients;
+use crate::config::{MIN_AGED_ENTRIES, StoreConfig};
+use crate::log::flusher::Watermarks;
+use crate::log::quota::LogUsage;
+use crate::snapshot::targets::SnapshotTargets;
 use crate::state::{Applied, RaftState, encode_entry};
 
 /// What the disk will hold of the group's log, once it has all that was handed to the log writer.
@@ -36,16 +36,16 @@ pub struct StoredLog {
     durable: Option<Applied>,
     next_durable: Option<(u64, Applied)>,
     /// The sizes of the appends that the log writer has, in their order.
-    under_way: VecDeque<(ReadyNumber, usize)>,
-    under_way_bytes: usize,
+    in_flight: VecDeque<(ReadyNumber, usize)>,
+    in_flight_bytes: usize,
     /// About what the entries take on the disk.
-    part: LogPart,
+    part: LogUsage,
     /// What the group has of the log in memory.
-    cached: LogPart,
+    cached: LogUsage,
     /// When to look again whether the log may be shortened.
-    next_look: Time,
+    next_check: Time,
     /// The end of the log at the last look.
-    looked_at: LogIndex,
+    checked_at: LogIndex,
     /// The entries up to `old` have been there for long. Those up to `seen` will have been, at `ages_at`.
     old: LogIndex,
     seen: LogIndex,
@@ -56,9 +56,9 @@ impl StoredLog {
     pub fn new(
         region: RegionId,
         state: RaftState,
-        part: LogPart,
-        cached: LogPart,
-        next_look: Time,
+        part: LogUsage,
+        cached: LogUsage,
+        next_check: Time,
     ) -> Self {
         assert!(
             state.truncated.0 <= state.last,
@@ -71,15 +71,15 @@ impl StoredLog {
             may_truncate: None,
             durable: None,
             next_durable: None,
-            under_way: VecDeque::new(),
-            under_way_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             part,
             cached,
-            next_look,
-            looked_at: LogIndex(0),
+            next_check,
+            checked_at: LogIndex(0),
             old: LogIndex(0),
             seen: LogIndex(0),
-            ages_at: next_look,
+            ages_at: next_check,
         }
     }
 
@@ -106,18 +106,18 @@ impl StoredLog {
     }
 
     /// Whether this region may give more to the log writer, besides so many bytes that it will.
-    pub fn has_room_beside(&self, more: usize, config: &StoreConfig) -> bool {
-        self.under_way_bytes + more < config.region_log_backlog
+    pub fn has_capacity_for(&self, more: usize, config: &StoreConfig) -> bool {
+        self.in_flight_bytes + more < config.region_log_backlog
     }
 
     /// What was written for this Ready, and for all before it, is durable.
     pub fn written(&mut self, number: ReadyNumber) {
-        while let Some((_, bytes)) = self.under_way.pop_front_if(|(of, _)| *of <= number) {
-            self.under_way_bytes -= bytes;
+        while let Some((_, bytes)) = self.in_flight.pop_front_if(|(of, _)| *of <= number) {
+            self.in_flight_bytes -= bytes;
         }
         debug_assert_eq!(
-            self.under_way_bytes,
-            self.under_way.iter().map(|(_, bytes)| bytes).sum::<usize>()
+            self.in_flight_bytes,
+            self.in_flight.iter().map(|(_, bytes)| bytes).sum::<usize>()
         );
     }
 
@@ -140,10 +140,10 @@ impl StoredLog {
                 "an append to region {} must continue its log, or replace a suffix",
                 self.region
             );
-            debug_assert!(self.under_way.back().is_none_or(|(earlier, _)| *earlier < number));
+            debug_assert!(self.in_flight.back().is_none_or(|(earlier, _)| *earlier < number));
             let bytes = entries.bytes();
-            self.under_way.push_back((number, bytes));
-            self.under_way_bytes += bytes;
+            self.in_flight.push_back((number, bytes));
+            self.in_flight_bytes += bytes;
             let kept = self.bytes_of(first.index.0 - 1 - self.state.truncated.0.0);
             self.part.set(kept + bytes as u64);
             let commit = self.state.hard_state.commit;
@@ -187,13 +187,14 @@ impl StoredLog {
     }
 
     /// Looks how far the key-value engine has the region durably, which is applied up to `applied`.
-    fn look_what_is_durable(&mut self, points: &Points, applied: Applied) {
-        if let Some((_, known)) = self.next_durable.take_if(|(point, _)| points.is_durable(*point))
+    fn update_durable(&mut self, watermarks: &Watermarks, applied: Applied) {
+        if let Some((_, known)) =
+            self.next_durable.take_if(|(watermark, _)| watermarks.is_durable(*watermark))
         {
             self.durable = Some(known);
         }
         if self.next_durable.is_none() {
-            self.next_durable = Some((points.next(), applied));
+            self.next_durable = Some((watermarks.next(), applied));
         }
         if bug!(TruncateLogBeforeFlush) {
             self.durable = Some(applied);
@@ -205,19 +206,19 @@ impl StoredLog {
     /// if there was any.
     pub fn truncate(
         &mut self,
-        points: &Points,
+        watermarks: &Watermarks,
         applied: Applied,
         batch: &mut LogBatch,
     ) -> Option<(LogIndex, Term)> {
         // For a large log it is known before anybody agrees to forget a part of it.
         if self.may_truncate.is_some() || self.part.is_large() {
-            self.look_what_is_durable(points, applied);
+            self.update_durable(watermarks, applied);
         }
         if self.may_truncate.is_some()
             && self.part.is_too_large()
-            && let Some((point, _)) = self.next_durable
+            && let Some((watermark, _)) = self.next_durable
         {
-            points.need(point);
+            watermarks.need(watermark);
         }
         let ((wanted, term), durable) = self.may_truncate.zip(self.durable)?;
         let (index, term) =
@@ -240,16 +241,16 @@ impl StoredLog {
     }
 
     /// Looks at the log's length by then at the latest.
-    pub fn look_by(&mut self, time: Time) {
-        self.next_look = self.next_look.min(time);
+    pub fn check_by(&mut self, time: Time) {
+        self.next_check = self.next_check.min(time);
     }
 
     /// Whether it is time to look at the log's length; then the next time is set.
-    pub fn is_due(&mut self, now: Time, config: &StoreConfig) -> bool {
-        let due = now >= self.next_look;
+    pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
+        let due = now >= self.next_check;
         if due {
-            self.next_look = now + config.log_gc_interval;
-            self.looked_at = self.state.last;
+            self.next_check = now + config.log_gc_interval;
+            self.checked_at = self.state.last;
             if now >= self.ages_at {
                 self.ages_at = now + config.log_gc_age;
                 self.old = std::mem::replace(&mut self.seen, self.state.last);
@@ -261,29 +262,29 @@ impl StoredLog {
     /// When to look: a leader does when there are new entries, another peer only for what it may forget.
     /// While the region is awake a leader always does, because its followers may catch up. Later it looks
     /// again for the entries that are old by then.
-    pub fn deadline(&self, leads: bool, rests: bool) -> Option<Time> {
-        let looks = leads && (!rests || self.looked_at != self.state.last);
-        if looks || self.may_truncate.is_some() || self.part.is_too_large() {
-            return Some(self.next_look);
+    pub fn deadline(&self, leads: bool, is_quiescent: bool) -> Option<Time> {
+        let checks = leads && (!is_quiescent || self.checked_at != self.state.last);
+        if checks || self.may_truncate.is_some() || self.part.is_too_large() {
+            return Some(self.next_check);
         }
-        let ages = leads && self.state.last.0 - self.state.truncated.0.0 >= OLD_ENTRIES;
-        ages.then_some(self.next_look.max(self.ages_at))
+        let ages = leads && self.state.last.0 - self.state.truncated.0.0 >= MIN_AGED_ENTRIES;
+        ages.then_some(self.next_check.max(self.ages_at))
     }
 
     /// Whether there is no room to keep this log for a follower that gets a snapshot. For one that is silent
     /// there is less.
-    pub fn lacks_room(&self, is_silent: bool) -> bool {
+    pub fn exceeds_quota(&self, is_silent: bool) -> bool {
         let space = self.part.space();
         let is_over = if is_silent { space.is_full() } else { space.is_exhausted() };
         is_over && self.part.is_large()
     }
 
-    /// See [`LogPart::keep`].
+    /// See [`LogUsage::keep`].
     pub fn keep(&mut self, is_kept: bool) {
         self.part.keep(is_kept);
     }
 
-    /// See [`LogPart::pause`].
+    /// See [`LogUsage::pause`].
     pub fn pause(&self, percent: u64) -> Option<Duration> {
         self.part.pause(percent)
     }
@@ -298,7 +299,7 @@ impl StoredLog {
 
     /// The leader shortens the logs by the room that its own store has. Where this one has less, the
     /// peer forgets what it has applied by itself.
-    pub fn keep_to_room(&mut self, applied: Applied) {
+    pub fn enforce_quota(&mut self, applied: Applied) {
         if self.part.is_too_large() {
             self.may_truncate(applied.index, applied.term);
         }
@@ -307,10 +308,10 @@ impl StoredLog {
 
 /// Up to which entry everybody may forget the log, as its leader sees it: what all useful
 /// followers hold, and at most up to `limit`. Nothing if that is not worth an entry.
-pub fn dispensable(
+pub fn truncation_point(
     group: &Group<GroupLog>,
     stored: &StoredLog,
-    recipients: &Recipients,
+    snapshot_targets: &SnapshotTargets,
     applied: LogIndex,
     limit: LogIndex,
     config: &StoreConfig,
@@ -325,9 +326,9 @@ pub fn dispensable(
             // When it comes back it needs a snapshot anyway.
             continue;
         }
-        if let Some(spared) = recipients.spares(peer) {
+        if let Some(retained) = snapshot_targets.retained_after(peer) {
             // The log goes on where its snapshot ends.
-            behind = behind.min(spared.max(progress.match_index));
+            behind = behind.min(retained.max(progress.match_index));
         } else if is_useful(group, stored, &progress, config) {
             behind = behind.min(progress.match_index);
         }
@@ -335,7 +336,7 @@ pub fn dispensable(
     let count = behind.next().0.checked_sub(first.0)?;
     let is_large = stored.bytes_of(count) >= space.share();
     let old = stored.old.min(behind).next().0.saturating_sub(first.0);
-    if count <= config.log_gc_threshold && !is_large && old < OLD_ENTRIES {
+    if count <= config.log_gc_threshold && !is_large && old < MIN_AGED_ENTRIES {
         return None;
     }
     Some((behind, group.term_at(behind)?))
@@ -371,22 +372,22 @@ mod tests {
     use esker_raft::{Entry, Payload};
 
     use super::*;
-    use crate::log::quota::LogSpace;
+    use crate::log::quota::LogQuota;
     use crate::state::raft_state;
 
     /// A peer that has a change of members in its log must know that the one before is committed, and
     /// no record of its own says so.
     #[test]
-    fn what_was_committed_at_the_last_append_is_known_after_a_restart() {
+    fn the_commit_index_of_the_last_append_survives_a_restart() {
         let region = RegionId(7);
         let options = EngineOptions::in_memory(MemoryEnv::new());
         let log = LogEngine::open(Path::new("/log"), &options).unwrap();
-        let part = LogPart::new(LogSpace::new(1 << 30), 0);
+        let part = LogUsage::new(LogQuota::new(1 << 30), 0);
         let mut stored = StoredLog::new(
             region,
             RaftState::initial(PeerId(1)),
             part,
-            LogPart::new(LogSpace::new(1 << 30), 0),
+            LogUsage::new(LogQuota::new(1 << 30), 0),
             Time(0),
         );
         let append = |stored: &mut StoredLog, number, indexes: std::ops::Range<u64>, commit| {

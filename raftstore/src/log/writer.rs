@@ -15,11 +15,11 @@ use esker_mutants::bug;
 use metrics::Histogram;
 
 use crate::error::StoreError;
-use crate::health::slow_disk::DiskWatch;
-use crate::message::{LogTask, Notice};
+use crate::health::slow_disk::SlowDiskDetector;
+use crate::message::{Event, LogTask};
 use crate::router::outbox::Outbox;
 use crate::worker::backlog::Backlog;
-use crate::worker::routing::Places;
+use crate::worker::routing::WorkerRouting;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_log_write_seconds"));
@@ -32,12 +32,12 @@ const MAX_WRITE_BYTES: usize = 16 << 20;
 pub struct LogWriter {
     pub(crate) log: LogEngine,
     pub(crate) tasks: Receiver<LogTask>,
-    pub(crate) notices: Vec<Sender<Notice>>,
+    pub(crate) events: Vec<Sender<Event>>,
     pub(crate) outbox: Arc<dyn Outbox>,
-    pub(crate) places: Arc<Places>,
+    pub(crate) routing: Arc<WorkerRouting>,
     /// What is in `tasks`, and what is being written.
     pub(crate) backlog: Arc<Backlog>,
-    pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) disk: Arc<SlowDiskDetector>,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
@@ -81,20 +81,20 @@ impl LogWriter {
         // Where there was nothing to write, too: then it took no time.
         self.disk.done(self.clock.now(), !self.tasks.is_empty());
         let mut messages = Vec::new();
-        let mut durable = vec![Vec::new(); self.notices.len()];
+        let mut durable = vec![Vec::new(); self.events.len()];
         for done in persisted {
             messages.extend(done.messages);
-            durable[self.places.of(done.what.region)].push(done.what);
+            durable[self.routing.of(done.what.region)].push(done.what);
         }
         self.outbox.send_all(&mut messages);
-        for (worker, durable) in self.notices.iter().zip(durable) {
+        for (worker, durable) in self.events.iter().zip(durable) {
             if !durable.is_empty() {
                 // A worker that is gone is stopping, and so is this writer.
-                let _ = worker.send(Notice::Persisted(durable));
+                let _ = worker.send(Event::Persisted(durable));
             }
         }
         self.backlog.done(bytes, |worker| {
-            let _ = self.notices[worker].send(Notice::Room);
+            let _ = self.events[worker].send(Event::Wake);
         });
         Ok(())
     }

@@ -8,40 +8,40 @@ use crate::apply::{Applier, Progress, dedup};
 use crate::command::MergeStep;
 use crate::error::{RequestError, StoreError};
 use crate::merge::Merge;
-use crate::message::{AdminResult, AppliedNotice, Effect, Notice, Waiters};
+use crate::message::{AdminResult, ApplyResult, Effect, Event, Waiters};
 use crate::region;
-use crate::snapshot::installation::bury;
+use crate::snapshot::installation::write_tombstone;
 use crate::state::{self, Applied, RegionState};
 
 /// A region that is here, waits to be merged, and has a part of the range that a snapshot of its target
 /// brings. So the target has taken it over.
-pub(crate) struct Overtaken {
+pub(crate) struct MergedSource {
     pub region: Region,
     applied: Applied,
 }
 
-impl Overtaken {
+impl MergedSource {
     /// All such regions.
     pub fn all(
         kv: &KvEngine,
         target: RegionId,
         range: &KeyRange,
-    ) -> Result<Vec<Overtaken>, StoreError> {
-        let mut overtaken = Vec::new();
+    ) -> Result<Vec<MergedSource>, StoreError> {
+        let mut merged_sources = Vec::new();
         for id in state::sources_of(kv, target)? {
             if let Some(RegionState::Normal(region)) = state::region_state(kv, id)?
                 && region.range.overlaps(range)
             {
                 let applied = state::applied(kv, id)?.unwrap_or(Applied::INITIAL);
-                overtaken.push(Overtaken { region, applied });
+                merged_sources.push(MergedSource { region, applied });
             }
         }
-        Ok(overtaken)
+        Ok(merged_sources)
     }
 
     /// What the store keeps of it from now on.
     pub fn tombstone(self, store: StoreId) -> RegionState {
-        let Overtaken { region, applied } = self;
+        let MergedSource { region, applied } = self;
         // It was applied here, so it has a peer here.
         let peer = region.peer_on(store).map_or(esker_raft::PeerId(0), |me| me.id);
         RegionState::Tombstone { region, peer, applied }
@@ -56,7 +56,7 @@ impl Applier {
         epoch: Epoch,
         step: MergeStep,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         let decided = epoch != progress.region.epoch;
         let effect = match step {
@@ -64,28 +64,28 @@ impl Applier {
             MergeStep::Prepare { into, epoch } => {
                 Some(self.prepare_merge(progress, at, into, epoch)?)
             }
-            MergeStep::Absorb(source) => self.absorb(progress, at, source)?,
+            MergeStep::Commit(source) => self.commit_merge(progress, at, source)?,
             MergeStep::Refuse => {
                 let mut next = progress.region.clone();
                 next.epoch.conf_ver += 1;
                 state::put_region(&mut self.batch, next.id, &RegionState::Normal(next.clone()));
-                self.note_at(progress, at)?;
-                Some(Effect::Renewed { descriptor: next })
+                self.journal_entry(progress, at)?;
+                Some(Effect::MergeRefused { descriptor: next })
             }
             MergeStep::RollBack => self.roll_back_merge(progress, at)?,
         };
         let Some(effect) = effect else {
-            self.answer_admin(waiters, Err(RequestError::epoch_not_match(&progress.region)));
+            self.respond_admin(waiters, Err(RequestError::epoch_not_match(&progress.region)));
             return Ok(());
         };
         if let Effect::MergePrepared { descriptor, .. }
-        | Effect::Absorbed { descriptor, .. }
-        | Effect::Renewed { descriptor } = &effect
+        | Effect::MergeCommitted { descriptor, .. }
+        | Effect::MergeRefused { descriptor } = &effect
         {
             progress.region = descriptor.clone();
-            self.answer_admin(waiters, Ok(AdminResult { regions: vec![descriptor.clone()] }));
+            self.respond_admin(waiters, Ok(AdminResult { regions: vec![descriptor.clone()] }));
         }
-        notice.effects.push(effect);
+        outcome.effects.push(effect);
         Ok(())
     }
 
@@ -102,18 +102,18 @@ impl Applier {
         let id = descriptor.id;
         state::put_region(&mut self.batch, id, &RegionState::Normal(descriptor.clone()));
         state::put_merge(&mut self.batch, id, &merge);
-        self.note_at(progress, at)?;
+        self.journal_entry(progress, at)?;
         Ok(Effect::MergePrepared { descriptor, merge })
     }
 
     /// Takes over a neighbour, whose data is here. Both regions change in one write.
-    fn absorb(
+    fn commit_merge(
         &mut self,
         progress: &mut Progress,
         at: Applied,
         source: Region,
     ) -> Result<Option<Effect>, StoreError> {
-        let Some(descriptor) = region::absorbing(&progress.region, &source) else {
+        let Some(descriptor) = region::merged_with(&progress.region, &source) else {
             return Ok(None);
         };
         let merges = self.merges.clone();
@@ -135,13 +135,13 @@ impl Applier {
             });
         };
         state::put_region(&mut self.batch, descriptor.id, &RegionState::Normal(descriptor.clone()));
-        let tombstone = Overtaken { region: here, applied }.tombstone(self.store);
+        let tombstone = MergedSource { region: here, applied }.tombstone(self.store);
         state::put_region(&mut self.batch, id, &tombstone);
         state::delete_applied(&mut self.batch, id);
         state::delete_merge(&mut self.batch, id);
         dedup::delete(&mut self.batch, id);
-        self.note_at(progress, at)?;
-        Ok(Some(Effect::Absorbed { descriptor, source: id }))
+        self.journal_entry(progress, at)?;
+        Ok(Some(Effect::MergeCommitted { descriptor, source: id }))
     }
 
     /// Whether a neighbour has taken the region over, whose last entries still come. Only members that
@@ -166,36 +166,36 @@ impl Applier {
         let descriptor = region::renewed(&progress.region);
         state::put_region(&mut self.batch, id, &RegionState::Normal(descriptor.clone()));
         state::delete_merge(&mut self.batch, id);
-        self.note_at(progress, at)?;
-        Ok(Some(Effect::Renewed { descriptor }))
+        self.journal_entry(progress, at)?;
+        Ok(Some(Effect::MergeRefused { descriptor }))
     }
 
     /// Looks whether this store knows that the region's merge was refused.
-    pub(crate) fn look_at_merge(
+    pub(crate) fn check_merge_outcome(
         &self,
         region: RegionId,
         generation: u64,
     ) -> Result<(), StoreError> {
         if let Some(merge) = state::merge(&self.kv, region)? {
             let is_refused = merge.is_refused(&self.kv)?;
-            self.tell(region, Notice::MergeLooked { region, generation, is_refused });
+            self.notify(region, Event::MergeChecked { region, generation, is_refused });
         }
         Ok(())
     }
 
     /// A region was taken over by its neighbour, with its data. Its replica here ends.
-    pub(crate) fn end_absorbed(
+    pub(crate) fn destroy_merged(
         &mut self,
         region: RegionId,
         generation: u64,
     ) -> Result<(), StoreError> {
         let Some(progress) = self.regions.remove(&region) else { return Ok(()) };
-        self.in_memory -= progress.remembered.as_deref().map_or(0, dedup::Remembered::len);
+        self.in_memory -= progress.dedup.as_deref().map_or(0, dedup::DedupTable::len);
         let Progress { region: last, applied, .. } = progress;
         let peer = last.peer_on(self.store).map_or(esker_raft::PeerId(0), |me| me.id);
         // Without a range: the data is the neighbour's.
-        bury(&self.kv, &Region::uninitialized(region), peer, last, applied, 0)?;
-        self.tell(region, Notice::Destroyed { region, generation });
+        write_tombstone(&self.kv, &Region::uninitialized(region), peer, last, applied, 0)?;
+        self.notify(region, Event::Destroyed { region, generation });
         Ok(())
     }
 }

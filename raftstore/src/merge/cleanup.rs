@@ -5,47 +5,47 @@ use std::collections::VecDeque;
 
 use esker_model::RegionId;
 
-use crate::message::{ApplyTask, Notice};
+use crate::message::{ApplyTask, Event};
 use crate::worker::Worker;
 
 /// Logs of regions that were merged, and the points that must be durable before they go. In the order
 /// of the points.
 #[derive(Default)]
-pub struct AbsorbedLogs(VecDeque<(u64, RegionId)>);
+pub struct MergedLogs(VecDeque<(u64, RegionId)>);
 
 impl Worker {
     /// A neighbour has taken over these regions, with their data.
-    pub(crate) fn tell_absorbed(&self, regions: &[RegionId]) {
+    pub(crate) fn notify_merged(&self, regions: &[RegionId]) {
         for &region in regions {
-            let owner = self.shared.places.of(region);
-            let _ = self.shared.notices[owner].send(Notice::Absorbed { region });
+            let owner = self.shared.routing.of(region);
+            let _ = self.shared.events[owner].send(Event::MergeCommitted { region });
         }
     }
 
     /// Ends the peer of such a region.
-    pub(crate) fn end_absorbed(&mut self, region: RegionId) {
+    pub(crate) fn destroy_merged(&mut self, region: RegionId) {
         let Some(peer) = self.peers.get_mut(&region).filter(|peer| !peer.is_destroying()) else {
             return;
         };
-        let (generation, last) = (peer.generation(), peer.reign());
-        peer.begin_absorbed();
+        let (generation, last) = (peer.generation(), peer.leader_term());
+        peer.begin_destroy_merged();
         self.withdraw(region, last);
-        self.out.apply.push((region, ApplyTask::EndAbsorbed { region, generation }));
+        self.out.apply.push((region, ApplyTask::DestroyMerged { region, generation }));
         self.deadlines.schedule(region, None);
     }
 
     /// The region's log leads to data that a neighbour has now, and that a crash may still take back. So it
     /// stays until that data is durable.
-    pub(crate) fn keep_absorbed_log(&mut self, region: RegionId) {
-        let point = self.shared.logs.points().next();
-        self.absorbed_logs.0.push_back((point, region));
+    pub(crate) fn keep_merged_log(&mut self, region: RegionId) {
+        let watermark = self.shared.logs.watermarks().next();
+        self.merged_logs.0.push_back((watermark, region));
     }
 
     /// Drops the logs that were kept and are not needed any more.
-    pub(crate) fn drop_absorbed_logs(&mut self) {
-        let points = self.shared.logs.points();
+    pub(crate) fn drop_merged_logs(&mut self) {
+        let watermarks = self.shared.logs.watermarks();
         while let Some((_, region)) =
-            self.absorbed_logs.0.pop_front_if(|(point, _)| points.is_durable(*point))
+            self.merged_logs.0.pop_front_if(|(watermark, _)| watermarks.is_durable(*watermark))
         {
             self.out.log.batch.remove(region.0);
         }

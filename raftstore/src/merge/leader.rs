@@ -8,12 +8,12 @@ use esker_raft::{LogIndex, PeerId, ProgressState, Time};
 use tokio::sync::oneshot;
 
 use crate::command::{Body, MergeStep};
-use crate::config::{MERGE_AGAIN, MERGE_LOOK, MERGE_PATIENCE};
+use crate::config::{MERGE_POLL_INTERVAL, MERGE_RETRY_INTERVAL, MERGE_TIMEOUT};
 use crate::envelope::{Content, Envelope};
 use crate::error::RequestError;
 use crate::merge::{Merge, is_later};
 use crate::message::{Admin, AdminRequest, AdminResult, ApplyTask, Reply, Waiters};
-use crate::peer::{Life, Outputs, Peer};
+use crate::peer::{Lifecycle, Outputs, Peer};
 use crate::read::ReadDelegates;
 use crate::region::are_neighbours;
 use crate::store::shared::Shared;
@@ -25,18 +25,18 @@ pub struct Merging {
     /// hears of them.
     ready: BTreeSet<PeerId>,
     /// Whether this follower has to tell its leader that it has.
-    must_tell: bool,
+    must_notify_leader: bool,
     leads: bool,
     /// When this replica began to wait, or won or lost its leadership.
     since: Time,
     /// When the leader looks again.
-    look_at: Time,
+    check_at: Time,
 }
 
 impl Merging {
     pub fn new(merge: Merge, now: Time) -> Merging {
-        let (ready, must_tell, leads) = (BTreeSet::new(), true, false);
-        Merging { merge, ready, must_tell, leads, since: now, look_at: now }
+        let (ready, must_notify_leader, leads) = (BTreeSet::new(), true, false);
+        Merging { merge, ready, must_notify_leader, leads, since: now, check_at: now }
     }
 }
 
@@ -48,7 +48,7 @@ impl Peer {
 
     /// When the leader of a region that waits has something to do.
     pub(crate) fn merge_deadline(&self) -> Option<Time> {
-        self.merging.as_ref().filter(|_| self.leads()).map(|merging| merging.look_at)
+        self.merging.as_ref().filter(|_| self.leads()).map(|merging| merging.check_at)
     }
 
     /// Begins to merge the region into a neighbour.
@@ -113,7 +113,7 @@ impl Peer {
     /// Whether all other replicas come along.
     fn has_all_followers(&self) -> bool {
         /// More entries than are on their way as a rule.
-        const FEW: u64 = 1 << 10;
+        const MAX_LAG_ENTRIES: u64 = 1 << 10;
         if !self.health.paused_followers().is_empty() {
             return false;
         }
@@ -121,7 +121,7 @@ impl Peer {
         self.group.progress().filter(|(peer, _)| *peer != self.me.id).all(|(_, progress)| {
             progress.recently_active
                 && progress.state != ProgressState::Snapshot
-                && progress.match_index.0 + FEW >= last.0
+                && progress.match_index.0 + MAX_LAG_ENTRIES >= last.0
         })
     }
 
@@ -129,7 +129,7 @@ impl Peer {
     pub(crate) fn end_merge(&mut self, now: Time, step: MergeStep, reply: Reply<AdminResult>) {
         // A replica that is yet to be filled with older data would need the neighbour's for longer than
         // it is there.
-        if matches!(step, MergeStep::Absorb(_)) && !self.has_all_followers() {
+        if matches!(step, MergeStep::Commit(_)) && !self.has_all_followers() {
             let reason = "one of its replicas is behind, or does not answer".into();
             let _ = reply.send(Err(RequestError::Merge { region: self.id, reason }));
             return;
@@ -146,21 +146,21 @@ impl Peer {
         self.delegate.withdraw_lease();
         self.merging = Some(Box::new(Merging::new(merge, now)));
         // Placement refuses a later version with the same range, unless it hears the reason.
-        self.reports.absorbed(now, self.id);
+        self.reports.record_merge(now, self.id);
         self.set_descriptor(descriptor);
     }
 
     /// The region has taken over a neighbour.
-    pub fn on_absorbed(&mut self, now: Time, descriptor: Region, source: RegionId) {
+    pub fn on_merge_committed(&mut self, now: Time, descriptor: Region, source: RegionId) {
         self.delegate.size().forget();
-        self.reports.absorbed(now, source);
+        self.reports.record_merge(now, source);
         self.set_descriptor(descriptor);
     }
 
     /// A merge was refused: of this region, or of a neighbour into it.
-    pub fn on_renewed(&mut self, now: Time, descriptor: Region) {
+    pub fn on_merge_refused(&mut self, now: Time, descriptor: Region) {
         if self.merging.take().is_some() {
-            self.reports.absorbed(now, self.id);
+            self.reports.record_merge(now, self.id);
         }
         self.set_descriptor(descriptor);
     }
@@ -171,21 +171,21 @@ impl Peer {
             && merging.merge.prepared == index
             && merging.ready.insert(peer)
         {
-            merging.look_at = merging.look_at.min(now);
+            merging.check_at = merging.check_at.min(now);
         }
     }
 
     /// The leader has been heard of, and may not know yet that this replica is ready.
-    pub(crate) fn tell_again(&mut self) {
+    pub(crate) fn resend_merge_prepared(&mut self) {
         if let Some(merging) = &mut self.merging {
-            merging.must_tell = true;
+            merging.must_notify_leader = true;
         }
     }
 
     /// Does what is due for the merge that the region waits for.
-    pub(crate) fn see_to_merge(&mut self, now: Time, delegates: &ReadDelegates, out: &mut Outputs) {
+    pub(crate) fn drive_merge(&mut self, now: Time, delegates: &ReadDelegates, out: &mut Outputs) {
         let is_leader = self.leads();
-        if self.life == Life::Retired {
+        if self.lifecycle == Lifecycle::Corrupt {
             // What it has may be damaged, and the neighbour must not get it.
             return;
         }
@@ -195,7 +195,7 @@ impl Peer {
             **merging = Merging { leads: is_leader, ..Merging::new(merge, now) };
         }
         if !is_leader {
-            if std::mem::take(&mut merging.must_tell)
+            if std::mem::take(&mut merging.must_notify_leader)
                 && let Some(leader) = self.leader()
             {
                 let content = Content::MergePrepared(prepared);
@@ -203,24 +203,24 @@ impl Peer {
             }
             return;
         }
-        if now < merging.look_at {
+        if now < merging.check_at {
             return;
         }
-        merging.look_at = now + MERGE_LOOK;
+        merging.check_at = now + MERGE_POLL_INTERVAL;
         let target = delegates.get(into);
         let Some(target) = target.filter(|here| !is_later(here.descriptor().epoch, epoch)) else {
             // It has been decided. Otherwise this replica would have ended.
-            merging.look_at = now + MERGE_AGAIN;
-            let task = ApplyTask::LookAtMerge { region: self.id, generation: self.generation };
+            merging.check_at = now + MERGE_RETRY_INTERVAL;
+            let task = ApplyTask::CheckMerge { region: self.id, generation: self.generation };
             out.apply.push((self.id, task));
             return;
         };
         if !target.leads() {
             let led_by = target.leader().filter(|store| *store != self.me.store);
             let there = led_by.and_then(|store| self.descriptor.peer_on(store));
-            let is_late = now - merging.since >= MERGE_PATIENCE;
+            let is_late = now - merging.since >= MERGE_TIMEOUT;
             if there.is_some() || is_late {
-                merging.look_at = now + MERGE_AGAIN;
+                merging.check_at = now + MERGE_RETRY_INTERVAL;
                 // Where that is not possible now, it is tried again, and later with any other store.
                 let next = there.filter(|_| !is_late).map(|peer| peer.id);
                 let _ = self.group.transfer_leader(now, next);
@@ -229,20 +229,20 @@ impl Peer {
         }
         let is_ready = |peer: PeerId| peer == self.me.id || merging.ready.contains(&peer);
         let step = if self.descriptor.peers.iter().all(|peer| is_ready(peer.id)) {
-            MergeStep::Absorb((*self.descriptor).clone())
-        } else if now - merging.since >= MERGE_PATIENCE {
+            MergeStep::Commit((*self.descriptor).clone())
+        } else if now - merging.since >= MERGE_TIMEOUT {
             MergeStep::Refuse
         } else {
             return;
         };
-        merging.look_at = now + MERGE_AGAIN;
+        merging.check_at = now + MERGE_RETRY_INTERVAL;
         // What comes of it is seen in the target's epoch.
         let reply = oneshot::channel().0.into();
         out.admin.push(AdminRequest { region: into, epoch, admin: Admin::EndMerge(step), reply });
     }
 
     /// Whether this store knows that the merge was refused. If it does not, another may.
-    pub fn on_merge_looked(&mut self, now: Time, is_refused: bool) {
+    pub fn on_merge_checked(&mut self, now: Time, is_refused: bool) {
         if self.merging.is_none() || !self.leads() {
             return;
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use esker_model::{Epoch, PeerChange};
 use esker_raft::{ConfChange, LeaveJoint, PeerId, Time, TransferError};
 
-use super::{Life, Peer};
+use super::{Lifecycle, Peer};
 use crate::command::Body;
 use crate::error::RequestError;
 use crate::message::{Admin, AdminRequest, AdminResult, Reply, Waiters};
@@ -43,7 +43,7 @@ impl Peer {
         if matches!(admin, Admin::TransferLeader(_)) {
             return Ok(());
         }
-        if self.life == Life::Retired || !self.leads() {
+        if self.lifecycle == Lifecycle::Corrupt || !self.leads() {
             return Err(self.not_leader());
         }
         if epoch != self.descriptor.epoch {
@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
     use crate::envelope::Envelope;
-    use crate::message::{Notice, RegionStatus, ReplicaRole};
+    use crate::message::{Event, RegionStatus, ReplicaRole};
     use crate::snapshot::RegionSnapshotSource;
     use crate::state::bootstrap_region;
     use crate::{Outbox, Parts, Store, StoreConfig};
@@ -212,21 +212,21 @@ mod tests {
         }
 
         fn status(&mut self) -> RegionStatus {
-            let mut answer = self.store.handle.status(self.region.id).start().expect("sent");
+            let mut response = self.store.handle.status(self.region.id).start().expect("sent");
             self.run();
-            answer.try_recv().expect("an answer").expect("the region is here")
+            response.try_recv().expect("an answer").expect("the region is here")
         }
 
         fn ask(&mut self, admin: Admin) -> Result<AdminResult, RequestError> {
             let Region { id, epoch, .. } = self.region;
-            let mut answer = self.store.handle.admin(id, epoch, admin).start().expect("sent");
+            let mut response = self.store.handle.admin(id, epoch, admin).start().expect("sent");
             self.run();
-            answer.try_recv().expect("an answer")
+            response.try_recv().expect("an answer")
         }
     }
 
     #[test]
-    fn a_leader_on_damaged_data_changes_nothing_of_its_region_and_may_still_be_succeeded() {
+    fn a_corrupt_leader_refuses_admin_requests_except_transfers() {
         let split = Admin::Split {
             keys: vec![Bytes::from_static(b"m")],
             regions: vec![NewRegion { id: RegionId(7), peers: vec![PeerId(8)] }],
@@ -236,7 +236,7 @@ mod tests {
         let not_led = Err(RequestError::NotLeader { region: RegionId(1), leader: None });
         for admin in [split, change] {
             let mut alone = Alone::new();
-            alone.store.shared.notices[0].send(Notice::Retire).expect("a worker");
+            alone.store.shared.events[0].send(Event::Corruption).expect("a worker");
             alone.run();
             assert_eq!(alone.status().role, ReplicaRole::Leader, "nobody else could lead");
             assert_eq!(alone.ask(admin), not_led);

@@ -8,7 +8,7 @@ use esker_raft::{ConfChange, Entry, ReadyNumber, SnapshotMeta, Time};
 use super::{Outputs, Peer};
 use crate::error::StoreError;
 use crate::log::reader::Fetch;
-use crate::message::{AppliedNotice, Effect};
+use crate::message::{ApplyResult, Effect};
 use crate::region::configuration;
 use crate::state::Applied;
 
@@ -37,17 +37,17 @@ impl Peer {
     }
 
     /// Entries are applied. Effects on the region's shape are the worker's to carry out first.
-    pub fn on_applied(&mut self, notice: &AppliedNotice) {
+    pub fn on_applied(&mut self, outcome: &ApplyResult) {
         assert!(
-            self.applied.index <= notice.applied.index,
+            self.applied.index <= outcome.applied.index,
             "the applied index of region {} must not fall",
             self.id
         );
-        self.applied = notice.applied;
+        self.applied = outcome.applied;
         self.publish_applied();
-        self.reports.count_writes(notice);
-        self.delegate.size().add_written(notice.written_bytes);
-        for effect in &notice.effects {
+        self.reports.count_writes(outcome);
+        self.delegate.size().add_written(outcome.written_bytes);
+        for effect in &outcome.effects {
             match effect {
                 Effect::MayTruncate { index, term } => self.log.may_truncate(*index, *term),
                 Effect::Split { index, .. } | Effect::SplitRefused { index } => {
@@ -56,11 +56,11 @@ impl Peer {
                 Effect::Changed { .. }
                 | Effect::ChangeRefused { .. }
                 | Effect::MergePrepared { .. }
-                | Effect::Absorbed { .. }
-                | Effect::Renewed { .. } => {}
+                | Effect::MergeCommitted { .. }
+                | Effect::MergeRefused { .. } => {}
             }
         }
-        self.group.applied(notice.applied.index);
+        self.group.applied(outcome.applied.index);
         if !self.wants_turn() {
             // Nothing is left that the apply worker is still to be given from memory.
             self.log.trim_cache(&mut self.group);
@@ -84,7 +84,7 @@ impl Peer {
             "the descriptor of region {} and its Raft configuration must say the same",
             self.id
         );
-        self.recipients.retain(|peer| descriptor.peer(peer).is_some());
+        self.snapshot_targets.retain(|peer| descriptor.peer(peer).is_some());
         self.set_descriptor(descriptor);
         self.count_log();
         match self.descriptor.peer(self.me.id).copied() {

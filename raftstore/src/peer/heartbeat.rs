@@ -7,23 +7,23 @@ use esker_model::{DownPeer, Peer as PeerMeta, Region, RegionId, RegionReport, Tr
 use esker_raft::{Group, LogIndex, PeerId, ProgressState, Time};
 use esker_rpc::backoff::Backoff;
 
-use crate::config::{ABSORBED_IS_TOLD, DOWN_AFTER, MAX_ABSORBED, REST_ROUND};
+use crate::config::{DOWN_AFTER, MAX_REPORTED_MERGES, MERGE_REPORT_TTL, QUIESCENT_REPORT_INTERVAL};
 use crate::log::reader::GroupLog;
-use crate::message::AppliedNotice;
-use crate::quiesce::timers::{next_moment, next_second};
+use crate::message::ApplyResult;
+use crate::quiesce::timers::{next_second, next_slot};
 use crate::split::size::RegionSize;
 
 /// How soon a leader looks again whether its pending peers have caught up.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const PENDING_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The same when none of them answers: they may come back.
 /// While the region is quiescent the interval doubles: the leader's store notices when theirs is back.
-const LOOK_AT_SILENT: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
+const SILENT_CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 /// How soon placement hears of a region that rested, and is read again.
-const USED_WITHIN: Duration = Duration::from_secs(10);
+const ACTIVITY_REPORT_DELAY: Duration = Duration::from_secs(10);
 /// A peer is caught up when it lacks no more entries than may be on their way to it.
-const CAUGHT_UP_WITHIN: u64 = 256;
+const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 256;
 /// How soon a leader reports again when the size of its region was not known.
-const SIZE_IS_FOUND: Duration = Duration::from_secs(1);
+const SIZE_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 pub struct Reports {
     region: RegionId,
@@ -34,17 +34,17 @@ pub struct Reports {
     usual: Time,
     /// When to look whether the peers that were pending at the last look have caught
     /// up: placement's next step waits for that. `None` when there were none.
-    next_look: Option<Time>,
+    next_check: Option<Time>,
     /// How soon to look again if none of them answers.
-    patience: Backoff,
+    backoff: Backoff,
     /// Whether nobody did anything with the region when it was reported last.
     was_idle: bool,
-    /// Whether the next report comes only with the region's moment in the [`REST_ROUND`].
-    rests: bool,
+    /// Whether the next report comes only with the region's moment in the [`QUIESCENT_REPORT_INTERVAL`].
+    is_quiescent: bool,
     /// Whether placement was told last that a replica is down.
-    told_down: bool,
+    reported_down: bool,
     /// The peers that were pending in the last report.
-    told_pending: Vec<PeerId>,
+    reported_pending: Vec<PeerId>,
     /// What entries have written here since the last report, or since this peer has led: for as
     /// long as another leads, that is another's to report.
     written_bytes: u64,
@@ -53,18 +53,18 @@ pub struct Reports {
     grown_by: u64,
     /// Whether it was told sooner once that the size was not known.
     awaited_size: bool,
-    /// Regions that were merged into this one lately, and when. At most [`MAX_ABSORBED`].
-    absorbed: VecDeque<(Time, RegionId)>,
+    /// Regions that were merged into this one lately, and when. At most [`MAX_REPORTED_MERGES`].
+    merged: VecDeque<(Time, RegionId)>,
 }
 
 /// A region as its leader sees it.
-pub struct Led<'a> {
+pub struct LeaderView<'a> {
     pub group: &'a Group<GroupLog>,
     pub descriptor: &'a Region,
     pub applied: LogIndex,
     pub requests_per_second: Option<u64>,
     /// It rests, and whoever does not rest with it is on a store that does not answer.
-    pub sleeps: bool,
+    pub stays_quiescent: bool,
 }
 
 impl Reports {
@@ -73,26 +73,26 @@ impl Reports {
             region,
             next: now,
             usual: now,
-            next_look: None,
-            patience: LOOK_AT_SILENT,
+            next_check: None,
+            backoff: SILENT_CHECK_BACKOFF,
             was_idle: false,
-            rests: false,
-            told_down: false,
-            told_pending: Vec::new(),
+            is_quiescent: false,
+            reported_down: false,
+            reported_pending: Vec::new(),
             written_bytes: 0,
             written_keys: 0,
             grown_by: 0,
             awaited_size: false,
-            absorbed: VecDeque::new(),
+            merged: VecDeque::new(),
         }
     }
 
     /// A neighbour was merged into the region.
-    pub fn absorbed(&mut self, now: Time, source: RegionId) {
-        if self.absorbed.len() >= MAX_ABSORBED {
-            self.absorbed.pop_front();
+    pub fn record_merge(&mut self, now: Time, source: RegionId) {
+        if self.merged.len() >= MAX_REPORTED_MERGES {
+            self.merged.pop_front();
         }
-        self.absorbed.push_back((now, source));
+        self.merged.push_back((now, source));
     }
 
     /// There is news.
@@ -108,21 +108,21 @@ impl Reports {
     }
 
     /// The region has come to rest, perhaps with a replica that was down.
-    pub fn comes_to_rest(&mut self, now: Time) {
-        if self.told_down {
+    pub fn on_quiesced(&mut self, now: Time) {
+        if self.reported_down {
             self.report_twice_by(next_second(now));
         }
     }
 
     /// The region is used again, and perhaps many others are since the same moment.
-    pub fn is_used(&mut self, now: Time) {
-        self.report_by(next_moment(now, self.region, USED_WITHIN));
+    pub fn on_activity(&mut self, now: Time) {
+        self.report_by(next_slot(now, self.region, ACTIVITY_REPORT_DELAY));
     }
 
     /// Looks by then at the latest whether there is something to report.
-    pub fn look_by(&mut self, time: Time) {
-        self.next_look = Some(self.next_look.map_or(time, |look| look.min(time)));
-        self.patience.reset();
+    pub fn check_by(&mut self, time: Time) {
+        self.next_check = Some(self.next_check.map_or(time, |check| check.min(time)));
+        self.backoff.reset();
     }
 
     /// There is a report to make by then, if there is none before.
@@ -137,16 +137,16 @@ impl Reports {
         self.awaited_size = false;
     }
 
-    pub fn count_writes(&mut self, notice: &AppliedNotice) {
+    pub fn count_writes(&mut self, outcome: &ApplyResult) {
         self.report_by(self.usual);
-        self.written_bytes += notice.written_bytes;
-        self.written_keys += notice.written_keys;
-        self.grown_by += notice.written_bytes;
+        self.written_bytes += outcome.written_bytes;
+        self.written_keys += outcome.written_keys;
+        self.grown_by += outcome.written_bytes;
     }
 
     /// Whether so much was written that the region's size is to be looked at again. Then the count
     /// begins again.
-    pub fn has_grown(&mut self, by: u64) -> bool {
+    pub fn take_growth(&mut self, by: u64) -> bool {
         let has_grown = self.grown_by >= by;
         if has_grown {
             self.grown_by = 0;
@@ -156,16 +156,16 @@ impl Reports {
 
     /// When a leader has a report to make, or has to look whether it has.
     pub fn deadline(&self) -> Time {
-        self.next_look.map_or(self.next, |look| look.min(self.next))
+        self.next_check.map_or(self.next, |check| check.min(self.next))
     }
 
     /// Whether it is time for a report; then the next time is set.
-    pub fn is_due(&mut self, now: Time, region: &Led<'_>, interval: Duration) -> bool {
-        if self.next_look.is_some_and(|look| now >= look) {
+    pub fn take_due(&mut self, now: Time, region: &LeaderView<'_>, interval: Duration) -> bool {
+        if self.next_check.is_some_and(|check| now >= check) {
             let pending = self.pending(now, region);
             // Placement may wait for one of them while another one is away for long.
             let has_caught_up = |peer: &PeerId| !pending.contains(peer);
-            if pending.is_empty() || self.told_pending.iter().any(has_caught_up) {
+            if pending.is_empty() || self.reported_pending.iter().any(has_caught_up) {
                 self.report_soon();
             }
         }
@@ -173,42 +173,42 @@ impl Reports {
         if due {
             let is_idle = self.is_idle(region);
             let was_idle = std::mem::replace(&mut self.was_idle, is_idle);
-            self.rests = is_idle && was_idle;
+            self.is_quiescent = is_idle && was_idle;
             self.usual = now + interval;
-            self.next = match (is_idle, self.rests) {
+            self.next = match (is_idle, self.is_quiescent) {
                 (false, _) => self.usual,
                 (true, false) => next_second(self.usual),
-                (true, true) => next_moment(self.usual, self.region, REST_ROUND),
+                (true, true) => next_slot(self.usual, self.region, QUIESCENT_REPORT_INTERVAL),
             };
         }
         due
     }
 
     /// Whether the region's next report is a long time off.
-    pub fn rests(&self) -> bool {
-        self.rests
+    pub fn is_quiescent(&self) -> bool {
+        self.is_quiescent
     }
 
     /// Whether nothing has been written since the last report, little is read, and nothing is expected
     /// to change.
-    fn is_idle(&self, region: &Led<'_>) -> bool {
+    fn is_idle(&self, region: &LeaderView<'_>) -> bool {
         self.written_keys == 0
             && region.requests_per_second.is_none_or(|requests| requests == 0)
-            && region.sleeps
+            && region.stays_quiescent
     }
 
     /// Peers that are not caught up. Sets when to look at them again.
-    fn pending(&mut self, now: Time, region: &Led<'_>) -> Vec<PeerId> {
+    fn pending(&mut self, now: Time, region: &LeaderView<'_>) -> Vec<PeerId> {
         let (pending, are_coming) = region.pending();
-        self.next_look = match (pending.is_empty(), are_coming) {
+        self.next_check = match (pending.is_empty(), are_coming) {
             (true, _) => None,
-            (false, true) => Some(now + LOOK_AGAIN),
-            (false, false) => Some(next_second(now + self.patience.delay())),
+            (false, true) => Some(now + PENDING_CHECK_INTERVAL),
+            (false, false) => Some(next_second(now + self.backoff.delay())),
         };
-        if region.sleeps && !are_coming {
-            self.patience.grow();
+        if region.stays_quiescent && !are_coming {
+            self.backoff.grow();
         } else {
-            self.patience.reset();
+            self.backoff.reset();
         }
         pending
     }
@@ -217,20 +217,20 @@ impl Reports {
     pub fn report(
         &mut self,
         now: Time,
-        region: &Led<'_>,
+        region: &LeaderView<'_>,
         leader: PeerMeta,
         (bytes_read, keys_read): (u64, u64),
         size: &RegionSize,
     ) -> RegionReport {
         let approximate_size = size.estimate();
         if approximate_size.is_none() && !std::mem::replace(&mut self.awaited_size, true) {
-            self.report_by(now + SIZE_IS_FOUND);
+            self.report_by(now + SIZE_REPORT_DELAY);
         }
         let pending = self.pending(now, region);
         let down = region.down(now);
-        self.told_down = !down.is_empty();
-        self.told_pending.clone_from(&pending);
-        self.absorbed.retain(|(at, _)| now - *at < ABSORBED_IS_TOLD);
+        self.reported_down = !down.is_empty();
+        self.reported_pending.clone_from(&pending);
+        self.merged.retain(|(at, _)| now - *at < MERGE_REPORT_TTL);
         RegionReport {
             region: region.descriptor.clone(),
             leader,
@@ -247,13 +247,13 @@ impl Reports {
             // Zero stands for one that is not known yet.
             approximate_size: approximate_size.unwrap_or(0),
             approximate_keys: size.keys(),
-            absorbed: self.absorbed.iter().map(|(_, source)| *source).collect(),
-            rests: self.rests,
+            absorbed: self.merged.iter().map(|(_, source)| *source).collect(),
+            rests: self.is_quiescent,
         }
     }
 }
 
-impl Led<'_> {
+impl LeaderView<'_> {
     /// Whether placement knows of this peer, and it is not the leader.
     fn is_follower(&self, peer: PeerId) -> bool {
         peer != self.group.id() && self.descriptor.peer(peer).is_some()
@@ -271,7 +271,7 @@ impl Led<'_> {
             if progress.state == ProgressState::Snapshot
                 || matched.0 == 0
                 || matched.next() < first
-                || matched.0 + CAUGHT_UP_WITHIN < self.applied.0
+                || matched.0 + MAX_CAUGHT_UP_LAG_ENTRIES < self.applied.0
             {
                 pending.push(peer);
                 coming |= progress.recently_active;

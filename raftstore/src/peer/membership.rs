@@ -6,14 +6,14 @@ use std::time::Duration;
 use esker_model::{Peer as PeerMeta, RegionId};
 use esker_raft::{PeerId, Time};
 
-use crate::config::REST_ROUND;
-use crate::quiesce::timers::next_moment;
+use crate::config::QUIESCENT_REPORT_INTERVAL;
+use crate::quiesce::timers::next_slot;
 
 /// How long a learner hears of nobody before it asks whether it is still a member.
-const QUESTION_AFTER: Duration = Duration::from_secs(10);
+const MEMBERSHIP_QUERY_DELAY: Duration = Duration::from_secs(10);
 
 /// A thread may be so late for a region's moment, and must not miss the next one for it.
-const LATE: Duration = Duration::from_secs(1);
+const MAX_TIMER_LAG: Duration = Duration::from_secs(1);
 
 /// Senders that are remembered; past it all are forgotten, and learnt again.
 const MAX_SENDERS: usize = 16;
@@ -50,17 +50,17 @@ impl Members {
     }
 
     /// This peer leads, or has heard of its leader, or rests with it.
-    pub fn is_led(&mut self) {
+    pub fn on_leader_contact(&mut self) {
         self.leaderless = None;
     }
 
     /// This peer is without a leader. Returns whether that has lasted so long that the members it knows may
     /// all have left. Says so ever more seldom, because it may as well be that its majority is away.
-    pub fn is_stray(&mut self, now: Time) -> bool {
-        let (since, due) = self.leaderless.get_or_insert((now, now + QUESTION_AFTER));
+    pub fn poll_stale(&mut self, now: Time) -> bool {
+        let (since, due) = self.leaderless.get_or_insert((now, now + MEMBERSHIP_QUERY_DELAY));
         let is_due = now >= *due;
         if is_due {
-            *due = now + (now - *since).min(REST_ROUND);
+            *due = now + (now - *since).min(QUIESCENT_REPORT_INTERVAL);
         }
         is_due
     }
@@ -73,17 +73,21 @@ impl Members {
     /// When a learner, or a follower that rests, asks next if it hears of nobody until then. A patient one
     /// is a voter that rests, which is to hear of nobody. Its leader may have woken, and removed it, without
     /// a message that arrived. So it asks as well, but seldom, and together with others.
-    pub fn deadline(&self, is_patient: bool) -> Time {
+    pub fn deadline(&self, is_quiescent_voter: bool) -> Time {
         let last = self.last_heard.max(self.asked);
-        if !is_patient {
-            return last + QUESTION_AFTER;
+        if !is_quiescent_voter {
+            return last + MEMBERSHIP_QUERY_DELAY;
         }
-        next_moment(last + (REST_ROUND - LATE), self.region, REST_ROUND)
+        next_slot(
+            last + (QUIESCENT_REPORT_INTERVAL - MAX_TIMER_LAG),
+            self.region,
+            QUIESCENT_REPORT_INTERVAL,
+        )
     }
 
     /// Whether to ask now.
-    pub fn must_ask(&mut self, now: Time, is_patient: bool) -> bool {
-        let due = now >= self.deadline(is_patient);
+    pub fn must_ask(&mut self, now: Time, is_quiescent_voter: bool) -> bool {
+        let due = now >= self.deadline(is_quiescent_voter);
         if due {
             self.asked = now;
         }

@@ -11,7 +11,7 @@ use esker_raft::{
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
-use super::{Life, Outputs, Peer};
+use super::{Lifecycle, Outputs, Peer};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::StoreError;
 use crate::router::outbox::Outbox;
@@ -42,8 +42,8 @@ impl Peer {
                 // what no log can hold yet.
                 let possible = self.group.last_index().0.saturating_add(MAX_INDEX_JUMP);
                 if self.group.leader() == Some(sender.id) {
-                    self.members.is_led();
-                    self.tell_again();
+                    self.members.on_leader_contact();
+                    self.resend_merge_prepared();
                     if applied.0 <= possible {
                         self.reads.leader_is_at(self.group.term(), applied);
                     }
@@ -110,7 +110,7 @@ impl Peer {
     }
 
     pub fn snapshot_sent(&mut self, now: Time, to: PeerId, delivered: bool) {
-        if !self.recipients.sent(now, to, delivered) {
+        if !self.snapshot_targets.sent(now, to, delivered) {
             return;
         }
 
@@ -127,7 +127,8 @@ impl Peer {
     ) -> Option<Envelope> {
         // One whose data may be damaged does not pass it on.
         // Nor does one that waits to be merged: the message has no place for that.
-        let may_give = self.leads() && self.life == Life::Serving && self.merging.is_none();
+        let may_give =
+            self.leads() && self.lifecycle == Lifecycle::Serving && self.merging.is_none();
         let target = self.meta_of(to).filter(|_| may_give);
         let Some(target) = target else {
             self.snapshot_sent(now, to, false);
@@ -136,7 +137,7 @@ impl Peer {
         if target.witness {
             self.begin_log_of_witness(taken);
         }
-        self.recipients.taken(to, taken.meta.index);
+        self.snapshot_targets.taken(to, taken.meta.index);
         if let Some(check) = &mut self.check {
             check.snapshot_taken(to, taken.meta.index);
         }
@@ -181,7 +182,7 @@ impl Peer {
 
     /// Another region wants a part of this one's range, which it cannot have while both exist. A peer that
     /// rests may have missed its removal.
-    pub fn is_in_the_way(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
+    pub fn on_range_conflict(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
         if self.group.is_quiescent() && !self.is_leader() && self.members.must_ask(now, false) {
             self.ask_for_membership(out);
             outbox.replica_may_be_stale(self.id);
@@ -190,7 +191,7 @@ impl Peer {
 
     /// Tells the members that leave with this change, if this peer leads and they do not have it. They may
     /// rest, or be spared because their disks are full, and would not hear of it for long.
-    pub fn say_farewell(&self, next: &Region, applied: LogIndex, out: &mut Outputs) {
+    pub fn notify_removed(&self, next: &Region, applied: LogIndex, out: &mut Outputs) {
         if bug!(NeverNotifyRemovedPeer) {
             return;
         }
@@ -208,19 +209,19 @@ impl Peer {
 
     /// Asks all others whether this peer is still a member.
     pub(crate) fn ask_for_membership(&self, out: &mut Outputs) {
-        self.tell_others(&Content::Question, out);
+        self.broadcast(&Content::Question, out);
     }
 
     /// Asks the same of peers that this one does not know.
-    pub fn ask_strangers_for_membership(&self, strangers: &[PeerMeta], out: &mut Outputs) {
-        for to in strangers.iter().filter(|peer| peer.store != self.me.store) {
+    pub fn ask_peers_for_membership(&self, others: &[PeerMeta], out: &mut Outputs) {
+        for to in others.iter().filter(|peer| peer.store != self.me.store) {
             out.messages
                 .push(Envelope { address: self.address_of(*to), content: Content::Question });
         }
     }
 
     /// Says the same to all other peers of the region.
-    pub(crate) fn tell_others(&self, content: &Content, out: &mut Outputs) {
+    pub(crate) fn broadcast(&self, content: &Content, out: &mut Outputs) {
         for to in self.descriptor.peers.iter().filter(|peer| peer.id != self.me.id) {
             let (address, content) = (self.address_of(*to), content.clone());
             out.messages.push(Envelope { address, content });

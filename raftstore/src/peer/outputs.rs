@@ -3,7 +3,7 @@
 use esker_model::RegionId;
 
 use crate::envelope::Envelope;
-use crate::health::slow_disk::Seen;
+use crate::health::slow_disk::LagSample;
 use crate::message::{AdminRequest, ApplyTask, LogTask};
 
 /// What all peers of a worker want after one turn, gathered so that it leaves in batches.
@@ -19,5 +19,5 @@ pub struct Outputs {
     /// What regions ask of others on this store.
     pub admin: Vec<AdminRequest>,
     /// What was seen of the disk.
-    pub disk: Seen,
+    pub disk: LagSample,
 }

@@ -5,27 +5,27 @@ use esker_model::Epoch;
 use esker_mutants::bug;
 use esker_raft::{LogIndex, PeerId, ProposeError, Term, Time};
 
-use super::{Life, Peer, writes};
+use super::{Lifecycle, Peer, writes};
 use crate::command::{Body, Command, Keys};
-use crate::config::{MAX_SLOWED_BYTES, SLOW_WRITES};
+use crate::config::{MAX_SLOWED_BYTES, MIN_THROTTLE_DELAY};
 use crate::error::RequestError;
-use crate::health::disk_full::Space;
+use crate::health::disk_full::DiskFullTracker;
 use crate::message::{ReadRequest, RequestContext, Waiters, WriteRequest};
 use crate::split::load::only;
 use crate::store::shared::Shared;
 
 impl Peer {
-    pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &Space) {
+    pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &DiskFullTracker) {
         self.load.count_input();
         let checked = self.check_write(&request);
-        let has_room = |()| {
+        let has_capacity = |()| {
             if request.context.uses_reserve {
                 Ok(())
             } else {
-                self.check_room(now, space, &request.mutations)
+                self.check_disk_space(now, space, &request.mutations)
             }
         };
-        match checked.and_then(has_room) {
+        match checked.and_then(has_capacity) {
             Ok(()) => {
                 for mutation in &request.mutations {
                     self.delegate.load().count(mutation.bytes() as u64, || match mutation.keys() {
@@ -46,7 +46,7 @@ impl Peer {
         let RequestContext { epoch, peer, term, .. } = request.context;
         self.check_here()?;
         self.check_peer(peer)?;
-        if !self.leads() || self.life == Life::Retired {
+        if !self.leads() || self.lifecycle == Lifecycle::Corrupt {
             return Err(self.not_leader());
         }
         self.check_merge()?;
@@ -80,7 +80,7 @@ impl Peer {
         Err(RequestError::KeyNotInRegion { region: self.id, key, range })
     }
 
-    pub fn on_read(&mut self, mut request: ReadRequest, space: &Space) {
+    pub fn on_read(&mut self, mut request: ReadRequest, space: &DiskFullTracker) {
         self.load.count_input();
         // For its view: see `RegionSnapshot::term`.
         request.context.term = self.leads().then(|| self.group.term());
@@ -92,14 +92,18 @@ impl Peer {
         }
     }
 
-    fn check_read(&self, context: &RequestContext, space: &Space) -> Result<(), RequestError> {
+    fn check_read(
+        &self,
+        context: &RequestContext,
+        space: &DiskFullTracker,
+    ) -> Result<(), RequestError> {
         self.check_here()?;
         if context.replica_read && self.me.witness {
             return Err(RequestError::IsWitness(self.id));
         }
         // A follower on a full disk may get no entries, and would never be as far as its leader.
         let may_serve = self.leads() || context.replica_read && !space.is_full();
-        if !may_serve || self.life == Life::Retired {
+        if !may_serve || self.lifecycle == Lifecycle::Corrupt {
             return Err(self.not_leader());
         }
         self.check_merge()?;
@@ -176,29 +180,29 @@ impl Peer {
             let fits = epoch.is_same_range(descriptor.epoch);
             (!fits).then(|| RequestError::epoch_not_match(descriptor))
         });
-        let has_room = |peer: &Peer, handed: usize| {
-            peer.log.has_room_beside(handed, &shared.config)
-                && shared.logs.backlog().has_room_beside(beside + handed)
+        let has_capacity = |peer: &Peer, proposed: usize| {
+            peer.log.has_capacity_for(proposed, &shared.config)
+                && shared.logs.backlog().has_capacity_for(beside + proposed)
         };
-        if self.writes.slowed_until().is_some() || !has_room(self, 0) {
+        if self.writes.slowed_until().is_some() || !has_capacity(self, 0) {
             return;
         }
-        let pause = self.log.pause(self.recipients.percent());
+        let pause = self.log.pause(self.snapshot_targets.percent());
         self.writes.set_slowed_until(pause.map(|pause| now + pause));
         if pause.is_some() {
             metrics::counter!("esker_log_slowed_entries_total").increment(1);
             // Perhaps the log can be shortened already.
-            self.log.look_by(now + SLOW_WRITES);
+            self.log.check_by(now + MIN_THROTTLE_DELAY);
         }
         let mut batches = self.writes.take_batches();
-        let mut handed = 0;
-        while has_room(self, handed)
-            && (pause.is_none() || handed == 0)
+        let mut proposed = 0;
+        while has_capacity(self, proposed)
+            && (pause.is_none() || proposed == 0)
             && let Some((write, waiters, bytes)) = batches.next()
         {
             let command = self.command(Body::Write(write));
             self.propose(now, command, Waiters::Write(waiters));
-            handed += bytes;
+            proposed += bytes;
         }
         self.writes.put_back(batches);
     }
@@ -241,9 +245,9 @@ impl Peer {
         let Some((number, mut reads)) = self.reads.next_round() else { return };
         // This peer may have been deposed since they came. It could ask the next leader for an index. But what a
         // reader has told this store, because it led, the next leader does not know (tikv#9721).
-        let reign = self.leads().then(|| self.group.term());
+        let leader_term = self.leads().then(|| self.group.term());
         let is_late =
-            |read: &mut ReadRequest| !read.context.replica_read && read.context.term != reign;
+            |read: &mut ReadRequest| !read.context.replica_read && read.context.term != leader_term;
         let late: Vec<_> = reads.extract_if(.., is_late).collect();
         if !late.is_empty() {
             self.refuse_reads(late);

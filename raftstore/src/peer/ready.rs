@@ -13,7 +13,7 @@ use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::log::fetcher::FetchTask;
 use crate::message::{ApplyTask, Durable, Persisted};
-use crate::snapshot::limiter::Sending;
+use crate::snapshot::limiter::SnapshotLimiter;
 use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
 use crate::worker::backpressure::Held;
@@ -31,18 +31,18 @@ impl Peer {
             return Ok(());
         }
         let backlog = shared.apply_backlog(worker, self.id);
-        if bug!(StallOnApplyBacklog) && !backlog.has_room_beside(0) {
+        if bug!(StallOnApplyBacklog) && !backlog.has_capacity_for(0) {
             return Ok(());
         }
-        self.spare_full_disks(now, shared.health.space());
+        self.pause_full_followers(now, shared.health.space());
         self.propose_waiting(now, shared, out.log.batch.bytes());
         self.confirm_waiting_reads(now);
-        self.see_to_merge(now, &shared.delegates, out);
+        self.drive_merge(now, &shared.delegates, out);
         // What was read back for it is applied now, or it would have to be read again.
         let mut has_arrived = self.group.reader().has_arrived();
         loop {
-            let has_room = backlog.has_room_beside(0) || std::mem::take(&mut has_arrived);
-            self.group.hold_committed(!has_room || self.load.is_moving());
+            let has_capacity = backlog.has_capacity_for(0) || std::mem::take(&mut has_arrived);
+            self.group.hold_committed(!has_capacity || self.load.is_moving());
             let Some(ready) = self.group.ready() else { break };
             self.take_ready(now, shared, backlog, ready, out)?;
         }
@@ -71,7 +71,7 @@ impl Peer {
             // Where the region itself has no room, it is touched when its own writes are durable.
             for_log: self.writes.is_waiting()
                 && self.writes.slowed_until().is_none()
-                && self.log.has_room_beside(0, config),
+                && self.log.has_capacity_for(0, config),
             // One that leaves goes on at another worker.
             for_apply: self.group.has_held_committed() && !self.load.is_moving(),
         }
@@ -145,22 +145,22 @@ impl Peer {
             }
         }
         for to in ready.snapshots_wanted {
-            self.recipients.want(now, to);
+            self.snapshot_targets.want(now, to);
         }
         Ok(())
     }
 
     /// Has snapshots taken for the followers whose turn it is, as far as there are places for them.
-    fn begin_snapshots(&mut self, now: Time, sending: &Arc<Sending>, out: &mut Outputs) {
-        while let Some(to) = self.recipients.next_due(now) {
+    fn begin_snapshots(&mut self, now: Time, limiter: &Arc<SnapshotLimiter>, out: &mut Outputs) {
+        while let Some(to) = self.snapshot_targets.next_due(now) {
             let store = self.meta_of(to).map(|peer| peer.store);
-            let Some(transfer) = store.and_then(|store| sending.begin(store)) else {
-                self.recipients.has_no_place(now, to);
+            let Some(transfer) = store.and_then(|store| limiter.begin(store)) else {
+                self.snapshot_targets.postpone(now, to);
                 continue;
             };
             let (region, generation) = (self.id, self.generation);
             let state = transfer.state().clone();
-            self.recipients.begin(now, to, transfer);
+            self.snapshot_targets.begin(now, to, transfer);
             let task = ApplyTask::TakeSnapshot { region, generation, to, transfer: state };
             out.apply.push((region, task));
         }
@@ -171,7 +171,7 @@ impl Peer {
         if leads {
             self.witness.on_elected(self.group.last_index());
         }
-        self.look_who_leads();
+        self.on_leader_changed();
         self.count_log();
         if leads != self.health.is_counted_as_leader() {
             self.health.count_as_leader(leads, shared.health.leaders());
@@ -191,7 +191,7 @@ impl Peer {
                 self.delegate.load().forget();
             } else {
                 self.abandon_check();
-                self.recipients.forget();
+                self.snapshot_targets.forget();
             }
             tracing::info!(
                 region = %self.id, store = %self.me.store, term = %role.term,
@@ -231,6 +231,6 @@ impl Peer {
         if !self.is_installing() {
             self.reads.take_views(kv, self.applied.index);
         }
-        self.reads.answer(self.is_leader(), &self.descriptor, &self.delegate);
+        self.reads.respond(self.is_leader(), &self.descriptor, &self.delegate);
     }
 }

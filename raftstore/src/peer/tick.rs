@@ -4,7 +4,7 @@
 use esker_model::RegionReport;
 use esker_raft::{LogIndex, PeerId, Progress, ProgressState, Time};
 
-use super::heartbeat::Led;
+use super::heartbeat::LeaderView;
 use super::{Outputs, Peer};
 use crate::command::Body;
 use crate::config::StoreConfig;
@@ -17,16 +17,16 @@ impl Peer {
         if self.is_destroying() {
             return None;
         }
-        let (leads, rests) = (self.leads(), self.group.is_quiescent());
+        let (leads, is_quiescent) = (self.leads(), self.group.is_quiescent());
         let deadlines = [
             self.group.next_deadline(),
             leads.then(|| self.reports.deadline()),
-            self.log.deadline(leads, rests),
+            self.log.deadline(leads, is_quiescent),
             self.writes.slowed_until(),
-            self.recipients.deadline(),
-            (!leads && (rests || self.is_learner()))
-                .then(|| self.members.deadline(self.is_patient())),
-            self.check.as_ref().map(|check| check.look_at),
+            self.snapshot_targets.deadline(),
+            (!leads && (is_quiescent || self.is_learner()))
+                .then(|| self.members.deadline(self.is_quiescent_voter())),
+            self.check.as_ref().map(|check| check.check_at),
             self.merge_deadline(),
         ];
         deadlines.into_iter().flatten().min()
@@ -51,13 +51,13 @@ impl Peer {
     }
 
     /// Has a leader look by then at the latest whether it has something to report.
-    pub fn look_by(&mut self, time: Time) {
-        self.reports.look_by(time);
+    pub fn check_by(&mut self, time: Time) {
+        self.reports.check_by(time);
     }
 
     /// Somebody uses the region again, without a turn of its worker.
-    pub fn is_used(&mut self, now: Time) {
-        self.reports.is_used(now);
+    pub fn on_activity(&mut self, now: Time) {
+        self.reports.on_activity(now);
     }
 
     /// Reports and shortens the log when it is time.
@@ -67,65 +67,66 @@ impl Peer {
         shared: &Shared,
         out: &mut Outputs,
     ) -> Option<RegionReport> {
-        let Shared { config, surveys, .. } = shared;
-        let (points, beats) = (shared.logs.points(), shared.quiescence.liveness());
+        let Shared { config, size_scans, .. } = shared;
+        let (watermarks, liveness) = (shared.logs.watermarks(), shared.quiescence.liveness());
         if self.is_destroying() {
             return None;
         }
-        self.look_at_check(now, out);
-        if self.log.is_due(now, config) {
+        self.poll_check(now, out);
+        if self.log.take_due(now, config) {
             self.count_log();
             if self.leads() {
-                self.look_at_recipients(now, config);
+                self.check_snapshot_targets(now, config);
                 self.propose_truncation(now, config);
-            } else if self.may_cut_alone() {
-                self.log.keep_to_room(self.applied);
+            } else if self.may_truncate_alone() {
+                self.log.enforce_quota(self.applied);
             }
-            if let Some((index, term)) = self.log.truncate(points, self.applied, &mut out.log.batch)
+            if let Some((index, term)) =
+                self.log.truncate(watermarks, self.applied, &mut out.log.batch)
             {
                 self.group.compacted(index, term);
             }
         }
         let asks = self.group.is_quiescent() || self.is_learner();
-        if asks && self.members.must_ask(now, self.is_patient()) {
+        if asks && self.members.must_ask(now, self.is_quiescent_voter()) {
             self.ask_for_membership(out);
         }
-        if self.leads() || self.is_patient() || !self.is_initialized() {
-            self.members.is_led();
-        } else if self.members.is_stray(now) {
+        if self.leads() || self.is_quiescent_voter() || !self.is_initialized() {
+            self.members.on_leader_contact();
+        } else if self.members.poll_stale(now) {
             shared.outbox.replica_may_be_stale(self.id);
         }
         if !self.leads() {
             return None;
         }
-        let region = Led {
+        let region = LeaderView {
             group: &self.group,
             descriptor: &self.descriptor,
             applied: self.applied.index,
             requests_per_second: self.delegate.load().per_second(),
-            sleeps: self.sleeps(now, beats),
+            stays_quiescent: self.stays_quiescent(now, liveness),
         };
-        if !self.reports.is_due(now, &region, config.region_report_interval) {
+        if !self.reports.take_due(now, &region, config.region_report_interval) {
             return None;
         }
-        self.delegate.load().is_reported_seldom(self.reports.rests());
+        self.delegate.load().set_reported_seldom(self.reports.is_quiescent());
         // To find the region's size may take a read of the disk. It is for the next report. Where too
         // many are to be found already, that one asks again.
-        let _ = surveys.try_send(self.delegate.clone());
+        let _ = size_scans.try_send(self.delegate.clone());
         let (read, size) = (self.delegate.take_read_load(), self.delegate.size());
         Some(self.reports.report(now, &region, self.me, read, size))
     }
 
     /// Has the region's size looked at when it is led here and much was written to it.
     pub fn watch_growth(&mut self, shared: &Shared) {
-        if self.leads() && self.reports.has_grown(shared.config.region_sizes.growth()) {
+        if self.leads() && self.reports.take_growth(shared.config.region_sizes.growth()) {
             // Where too many are to be looked at already, its next report asks again.
-            let _ = shared.surveys.try_send(self.delegate.clone());
+            let _ = shared.size_scans.try_send(self.delegate.clone());
         }
     }
 
     /// Looks which followers have caught up that got a snapshot, and for which the log is kept no longer.
-    fn look_at_recipients(&mut self, now: Time, config: &StoreConfig) {
+    fn check_snapshot_targets(&mut self, now: Time, config: &StoreConfig) {
         let (group, stored) = (&self.group, &self.log);
         let of =
             |peer: PeerId| group.progress().find(|(other, _)| *other == peer).map(|(_, at)| at);
@@ -139,9 +140,9 @@ impl Peer {
         };
         let is_given_up = |peer| {
             let is_silent = of(peer).is_none_or(|at| !at.recently_active);
-            stored.lacks_room(is_silent)
+            stored.exceeds_quota(is_silent)
         };
-        self.recipients.look(now, config.log_kept_for_snapshot, has_caught_up, is_given_up);
+        self.snapshot_targets.poll(now, config.log_kept_for_snapshot, has_caught_up, is_given_up);
     }
 
     /// Proposes that everybody may forget the log up to what all useful followers hold. Where witnesses need
@@ -151,13 +152,20 @@ impl Peer {
             // Which of it witnesses need depends on the members.
             return;
         }
-        let (stored, recipients) = (&self.log, &self.recipients);
+        let (stored, snapshot_targets) = (&self.log, &self.snapshot_targets);
         let applied = self.applied.index;
-        let dispensable = |limit| {
-            stored_log::dispensable(&self.group, stored, recipients, applied, limit, config)
+        let truncation_point = |limit| {
+            stored_log::truncation_point(
+                &self.group,
+                stored,
+                snapshot_targets,
+                applied,
+                limit,
+                config,
+            )
         };
-        let for_all = dispensable(self.may_be_cut());
-        let alone = || dispensable(LogIndex::MAX).filter(|_| self.may_cut_alone());
+        let for_all = truncation_point(self.truncation_limit());
+        let alone = || truncation_point(LogIndex::MAX).filter(|_| self.may_truncate_alone());
         let Some((index, term)) = for_all.or_else(alone) else { return };
         self.witness.on_truncation(index, for_all.is_none());
         if for_all.is_none() {

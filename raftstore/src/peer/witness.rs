@@ -100,7 +100,7 @@ impl Peer {
     }
 
     /// How far the logs of the region may be cut: no witness may need to help a replica with what is gone.
-    pub(crate) fn may_be_cut(&self) -> LogIndex {
+    pub(crate) fn truncation_limit(&self) -> LogIndex {
         let members = self.group.configuration();
         if members.witnesses.is_empty() {
             return LogIndex::MAX;
@@ -118,7 +118,7 @@ impl Peer {
     /// Whether this replica may forget more of its log than the others, where its store has no room. Whoever
     /// needs that of it gets a snapshot, which a witness cannot give. And a witness that got one would lose
     /// its own log, which only another witness could make up for.
-    pub(crate) fn may_cut_alone(&self) -> bool {
+    pub(crate) fn may_truncate_alone(&self) -> bool {
         let may_skip = || {
             !self.writes.is_splitting()
                 && matches!(self.missed(), Missed::Nothing | Missed::Entries(_))
@@ -143,7 +143,7 @@ impl Peer {
         else {
             return Missed::Nothing;
         };
-        if self.may_be_cut() >= end { Missed::Nothing } else { self.witness.missed }
+        if self.truncation_limit() >= end { Missed::Nothing } else { self.witness.missed }
     }
 
     /// These regions were split off with this entry.
@@ -163,7 +163,7 @@ impl Peer {
     }
 
     /// Who leads has changed.
-    pub(crate) fn look_who_leads(&mut self) {
+    pub(crate) fn on_leader_changed(&mut self) {
         let Configuration { voters, witnesses, .. } = self.group.configuration();
         let with_data = voters.iter().filter(|peer| !witnesses.contains(peer)).count();
         match self.leader() {
@@ -182,7 +182,7 @@ impl Peer {
     /// Has the log count as one that only the disk bounds, if this replica may not cut it alone. Otherwise the
     /// other regions of the store would pay for it.
     pub(crate) fn count_log(&mut self) {
-        let is_kept = !self.may_cut_alone();
+        let is_kept = !self.may_truncate_alone();
         self.log.keep(is_kept);
     }
 
@@ -262,14 +262,14 @@ impl Peer {
             PeerChange::AddWitness(location) => Some(location.store),
             _ => None,
         });
-        let answers = |peer: PeerId| {
+        let responds = |peer: PeerId| {
             let mut progress = self.group.progress();
             peer == self.me.id
                 || progress.any(|(known, progress)| known == peer && progress.recently_active)
         };
-        let decides = quorum::tally(&members, |peer| Some(answers(peer))) == Tally::Won;
+        let decides = quorum::tally(&members, |peer| Some(responds(peer))) == Tally::Won;
         match added {
-            Some(store) if !decides => Err(ChangeError::NeedsNewcomer { region, store }),
+            Some(store) if !decides => Err(ChangeError::NeedsNewWitness { region, store }),
             _ => Ok(()),
         }
     }
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_every_majority_holds_is_what_the_replicas_that_are_furthest_behind_hold() {
+    fn the_slowest_data_replicas_bound_what_every_majority_holds() {
         let set = |ids: &[u64]| ids.iter().copied().map(PeerId).collect::<PeerSet>();
         // Peer 1 has the entries up to 10, peer 2 those up to 20, and so on.
         let held = |voters: &[u64], witnesses: &[u64]| {

@@ -362,28 +362,28 @@ mod tests {
     #[test]
     fn writes_that_waited_are_refused_if_they_do_not_fit_any_more_and_the_others_stay() {
         let mut writes = Writes::new(REGION);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for term in [3, 4, 3] {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             writes.push(WriteRequest { reply: reply.into(), ..write(put(), Some(Term(term)), 10) });
-            answers.push(answer);
+            responses.push(response);
         }
         let stale = RequestError::StaleCommand(REGION);
         writes.refuse(|request| (request.context.term != Some(Term(4))).then(|| stale.clone()));
-        assert_eq!(answers[0].try_recv().unwrap(), Err(stale.clone()));
-        assert!(answers[1].try_recv().is_err(), "it waits");
-        assert_eq!(answers[2].try_recv().unwrap(), Err(stale));
+        assert_eq!(responses[0].try_recv().unwrap(), Err(stale.clone()));
+        assert!(responses[1].try_recv().is_err(), "it waits");
+        assert_eq!(responses[2].try_recv().unwrap(), Err(stale));
         assert_eq!(writes.take_batches().count(), 1);
         assert!(!writes.is_waiting());
     }
 
     /// Somebody waits for an entry of this index and term.
     fn propose(writes: &mut Writes, index: u64, term: u64) -> ResponseReceiver<WriteResult> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let (reply, taken) = (reply.into(), Permit::default());
         let waiters = Waiters::Write(vec![Waiter { reply, tagged: None, taken }]);
         writes.await_outcome(LogIndex(index), Term(term), waiters);
-        answer
+        response
     }
 
     fn committed(index: u64, term: u64) -> Entries {
@@ -392,22 +392,22 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_is_answered_by_what_is_committed_in_its_place() {
+    fn the_entry_committed_at_its_index_decides_a_proposal() {
         let mut writes = Writes::new(REGION);
-        let mut answers: Vec<_> = (8..=10).map(|index| propose(&mut writes, index, 3)).collect();
+        let mut responses: Vec<_> = (8..=10).map(|index| propose(&mut writes, index, 3)).collect();
         assert_eq!(writes.take_committed(&committed(7, 3)).len(), 0);
         let taken = writes.take_committed(&committed(8, 3));
         assert_eq!(taken.iter().map(|proposal| proposal.index.0).collect::<Vec<_>>(), [8]);
-        assert!(answers[0].try_recv().is_err(), "the apply worker answers it");
+        assert!(responses[0].try_recv().is_err(), "the apply worker answers it");
         // Another leader's entry: what this one had behind it is gone from every log.
         assert_eq!(writes.take_committed(&committed(9, 4)).len(), 0);
-        for answer in &mut answers[1..] {
-            assert_eq!(answer.try_recv().unwrap(), Err(RequestError::StaleCommand(REGION)));
+        for response in &mut responses[1..] {
+            assert_eq!(response.try_recv().unwrap(), Err(RequestError::StaleCommand(REGION)));
         }
     }
 
     #[test]
-    fn nobody_knows_what_became_of_a_proposal_that_a_snapshot_covers() {
+    fn a_proposal_that_a_snapshot_covers_is_undetermined() {
         let mut writes = Writes::new(REGION);
         let mut covered = propose(&mut writes, 8, 3);
         let mut later = propose(&mut writes, 9, 3);
@@ -434,17 +434,17 @@ mod tests {
     /// has proposed in the terms in which it led: the log has the beginning of what was proposed
     /// in such a term, or nothing of it.
     #[test]
-    fn nobody_is_told_that_a_write_without_effect_had_one_or_the_reverse() {
+    fn no_write_gets_a_wrong_outcome() {
         for seed in 0..2_000 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let mut writes = Writes::new(REGION);
-            let (mut log, mut answers) = (Vec::new(), Vec::new());
+            let (mut log, mut responses) = (Vec::new(), Vec::new());
             for term in 1..=6 {
                 let (kept, cut_off) = (rng.random_range(0..4), rng.random_range(0..4));
                 let before = if kept > 0 { log.len() } else { rng.random_range(0..=log.len() + 3) };
                 if rng.random() {
                     for index in (before as u64 + 1..).take(kept + cut_off) {
-                        answers.push((index, term, propose(&mut writes, index, term)));
+                        responses.push((index, term, propose(&mut writes, index, term)));
                     }
                 }
                 log.extend(std::iter::repeat_n(term, kept));
@@ -463,12 +463,12 @@ mod tests {
                     taken.extend(proposals.iter().map(|taken| (taken.index.0, taken.term.0)));
                 }
             }
-            for (index, term, mut answer) in answers {
+            for (index, term, mut response) in responses {
                 let happened = log.get(index as usize - 1) == Some(&term);
                 let applied_here = happened && (index <= before || index > snapshot);
                 let what = format!("seed {seed}, index {index} of term {term}");
                 assert_eq!(taken.contains(&(index, term)), applied_here, "{what}");
-                match answer.try_recv() {
+                match response.try_recv() {
                     Ok(Err(RequestError::StaleCommand(_))) => assert!(!happened, "{what}"),
                     Ok(Err(RequestError::Undetermined(_))) => assert!(index <= snapshot, "{what}"),
                     // The apply worker has it.

@@ -14,14 +14,14 @@ static WOKEN: LazyLock<Counter> = LazyLock::new(|| metrics::counter!("esker_regi
 /// The counts of one store.
 #[derive(Debug, Default)]
 pub struct QuiesceCounts {
-    resting: AtomicUsize,
+    quiescent: AtomicUsize,
     woken: AtomicU64,
 }
 
 impl QuiesceCounts {
     /// Replicas that rest now, leaders and followers.
     pub fn quiescent(&self) -> usize {
-        self.resting.load(Relaxed)
+        self.quiescent.load(Relaxed)
     }
 
     /// Replicas that rested, and do not any more, since the store started.
@@ -32,19 +32,19 @@ impl QuiesceCounts {
 
 /// A replica that rests, until this is dropped.
 #[derive(Debug)]
-pub struct Resting(Arc<QuiesceCounts>);
+pub struct QuiescentGuard(Arc<QuiesceCounts>);
 
-impl Resting {
-    pub fn begin(counts: &Arc<QuiesceCounts>) -> Resting {
-        counts.resting.fetch_add(1, Relaxed);
+impl QuiescentGuard {
+    pub fn begin(counts: &Arc<QuiesceCounts>) -> QuiescentGuard {
+        counts.quiescent.fetch_add(1, Relaxed);
         QUIESCENT.iter().for_each(|gauge| gauge.increment(1.0));
-        Resting(counts.clone())
+        QuiescentGuard(counts.clone())
     }
 }
 
-impl Drop for Resting {
+impl Drop for QuiescentGuard {
     fn drop(&mut self) {
-        self.0.resting.fetch_sub(1, Relaxed);
+        self.0.quiescent.fetch_sub(1, Relaxed);
         self.0.woken.fetch_add(1, Relaxed);
         QUIESCENT.iter().for_each(|gauge| gauge.decrement(1.0));
         WOKEN.increment(1);

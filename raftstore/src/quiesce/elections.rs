@@ -11,12 +11,14 @@ use std::collections::BTreeMap;
 use esker_model::{RegionId, StoreId};
 use esker_raft::Time;
 
-use crate::config::{CAMPAIGN_STEP, CAMPAIGNS_AT_FIRST, CAMPAIGNS_AT_ONCE, CAMPAIGNS_WITHIN};
+use crate::config::{
+    ELECTION_SPREAD_TIME, ELECTION_STEP_INTERVAL, MAX_UNPACED_ELECTIONS, MIN_ELECTIONS_PER_STEP,
+};
 use crate::worker::Worker;
 
 /// The followers of one worker that are still to look at their promises, by the stores of their leaders.
 #[derive(Default)]
-pub(crate) struct Campaigns {
+pub(crate) struct ElectionPacer {
     waiting: BTreeMap<StoreId, Waiting>,
     /// When the next step is due, while any wait.
     step_at: Time,
@@ -27,10 +29,10 @@ struct Waiting {
     /// In an order of this store's own, so that the other followers of a region are mostly spared their campaigns.
     regions: Vec<RegionId>,
     /// How many of them are told in one step.
-    at_once: usize,
+    batch_size: usize,
 }
 
-impl Campaigns {
+impl ElectionPacer {
     pub fn deadline(&self) -> Option<Time> {
         self.are_waiting().then_some(self.step_at)
     }
@@ -43,45 +45,45 @@ impl Campaigns {
 impl Worker {
     /// Has these followers look whether they are still bound to their leaders on that store. `share` is how many of
     /// the elections fall to this worker if the followers on other stores do their part.
-    pub(crate) fn begin_campaigns(
+    pub(crate) fn begin_elections(
         &mut self,
         now: Time,
         store: StoreId,
         mut regions: Vec<RegionId>,
         share: f64,
     ) {
-        let earlier = self.campaigns.waiting.remove(&store);
+        let earlier = self.elections.waiting.remove(&store);
         if earlier.is_none() {
-            self.tell_followers(now, store, &mut regions, CAMPAIGNS_AT_FIRST);
+            self.wake_followers(now, store, &mut regions, MAX_UNPACED_ELECTIONS);
         }
         if regions.is_empty() {
             return;
         }
-        let steps = CAMPAIGNS_WITHIN.div_duration_f64(CAMPAIGN_STEP);
+        let steps = ELECTION_SPREAD_TIME.div_duration_f64(ELECTION_STEP_INTERVAL);
         // News of the same store do not slow down what has begun.
-        let least = earlier.map_or(CAMPAIGNS_AT_ONCE, |earlier| earlier.at_once);
-        let at_once = ((share / steps).ceil() as usize).max(least);
-        self.campaigns.waiting.insert(store, Waiting { regions, at_once });
+        let least = earlier.map_or(MIN_ELECTIONS_PER_STEP, |earlier| earlier.batch_size);
+        let batch_size = ((share / steps).ceil() as usize).max(least);
+        self.elections.waiting.insert(store, Waiting { regions, batch_size });
     }
 
     /// Takes the next step when it is time.
-    pub(crate) fn pace_campaigns(&mut self, now: Time) {
-        if self.campaigns.deadline().is_none_or(|step_at| now < step_at) {
+    pub(crate) fn step_elections(&mut self, now: Time) {
+        if self.elections.deadline().is_none_or(|step_at| now < step_at) {
             return;
         }
         // From now on: a worker that is late has enough to do.
-        self.campaigns.step_at = now + CAMPAIGN_STEP;
-        let mut waiting = std::mem::take(&mut self.campaigns.waiting);
-        waiting.retain(|store, Waiting { regions, at_once }| {
-            self.tell_followers(now, *store, regions, *at_once);
+        self.elections.step_at = now + ELECTION_STEP_INTERVAL;
+        let mut waiting = std::mem::take(&mut self.elections.waiting);
+        waiting.retain(|store, Waiting { regions, batch_size }| {
+            self.wake_followers(now, *store, regions, *batch_size);
             !regions.is_empty()
         });
-        self.campaigns.waiting = waiting;
+        self.elections.waiting = waiting;
     }
 
     /// Tells so many of the followers. Those that have woken meanwhile do not count, nor do those that rest again
     /// with another leader.
-    fn tell_followers(
+    fn wake_followers(
         &mut self,
         now: Time,
         store: StoreId,
@@ -91,8 +93,8 @@ impl Worker {
         while count > 0
             && let Some(region) = regions.pop()
         {
-            let peer = self.peers.get_mut(&region).filter(|peer| peer.may_be_bound_to(store));
-            if peer.is_some_and(|peer| peer.look_at_bond(now)) {
+            let peer = self.peers.get_mut(&region).filter(|peer| peer.may_support(store));
+            if peer.is_some_and(|peer| peer.check_support(now)) {
                 self.touched.insert(region);
                 count -= 1;
             }

@@ -13,12 +13,12 @@ use esker_raft::{Liveness, Support, SupportStatus, SupportTracker, Time};
 use parking_lot::Mutex;
 
 use crate::envelope::{Address, Content, Envelope};
-use crate::health::disk_full::Space;
+use crate::health::disk_full::DiskFullTracker;
 use crate::router::outbox::Outbox;
 
 /// What one store says to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beat {
+pub enum LivenessMessage {
     /// It lives, and so do the leaders on it.
     Alive {
         /// The start of the sender. Later starts have higher numbers.
@@ -28,7 +28,7 @@ pub enum Beat {
     },
     /// For one election timeout from when the beat came that this answers, no replica here that is bound to
     /// a leader on the receiver elects another.
-    Promised {
+    Supported {
         /// Echoed.
         start: u64,
         /// Echoed.
@@ -43,25 +43,25 @@ pub enum Beat {
 }
 
 /// The beats of one store.
-pub struct Beats {
+pub struct StoreLiveness {
     store: StoreId,
     clock: Arc<dyn Clock>,
     /// The workers have it. What is left of a store that has ended must not keep it.
     outbox: Weak<dyn Outbox>,
     /// A beat is on its way through the workers.
-    under_way: AtomicBool,
+    in_flight: AtomicBool,
     /// With stores that the cluster knows.
     promises: Mutex<SupportTracker>,
-    space: Arc<Space>,
+    space: Arc<DiskFullTracker>,
 }
 
-impl std::fmt::Debug for Beats {
+impl std::fmt::Debug for StoreLiveness {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "the beats of store {}", self.store)
     }
 }
 
-impl Beats {
+impl StoreLiveness {
     /// For a store that starts now: see [`SupportTracker::new`].
     pub fn new(
         store: StoreId,
@@ -69,46 +69,46 @@ impl Beats {
         timeout: Duration,
         clock: Arc<dyn Clock>,
         outbox: &Arc<dyn Outbox>,
-        space: Arc<Space>,
+        space: Arc<DiskFullTracker>,
     ) -> Self {
         let outbox = Arc::downgrade(outbox);
         let promises = Mutex::new(SupportTracker::new(start, timeout));
-        Beats { store, clock, outbox, under_way: AtomicBool::new(false), promises, space }
+        StoreLiveness { store, clock, outbox, in_flight: AtomicBool::new(false), promises, space }
     }
 
     /// Takes what another store says.
-    pub fn take(&self, from: StoreId, beat: Beat) {
+    pub fn take(&self, from: StoreId, heartbeat: LivenessMessage) {
         if !self.outbox.upgrade().is_some_and(|outbox| outbox.knows_store(from)) {
             return;
         }
         // Not before the beat is here: the promise lasts at least as long as the other store believes.
         let now = self.clock.now();
         let mut promises = self.promises.lock();
-        match beat {
-            Beat::Alive { start, sent } => {
+        match heartbeat {
+            LivenessMessage::Alive { start, sent } => {
                 let number = promises.on_heartbeat(from.0, start, now);
                 drop(promises);
                 if let Some(number) = number {
-                    self.send(from, Beat::Promised { start, sent, number });
+                    self.send(from, LivenessMessage::Supported { start, sent, number });
                 }
             }
-            Beat::Promised { start, sent, number } => {
+            LivenessMessage::Supported { start, sent, number } => {
                 promises.on_heartbeat_reply(from.0, start, sent, number, now);
             }
-            Beat::Missed => promises.add_recipient(from.0, now),
-            Beat::Full => self.space.hear(from, now),
+            LivenessMessage::Missed => promises.add_recipient(from.0, now),
+            LivenessMessage::Full => self.space.hear(from, now),
         }
     }
 
-    pub fn send(&self, to: StoreId, beat: Beat) {
+    pub fn send(&self, to: StoreId, heartbeat: LivenessMessage) {
         let Some(outbox) = self.outbox.upgrade() else { return };
         let address = Address::of_stores(self.store, to);
-        outbox.send(Envelope { address, content: Content::Beat(beat) });
+        outbox.send(Envelope { address, content: Content::Liveness(heartbeat) });
     }
 
     /// Whether a beat may begin its way through the workers: none is on its way.
     pub fn begin(&self) -> bool {
-        !self.under_way.swap(true, Ordering::AcqRel)
+        !self.in_flight.swap(true, Ordering::AcqRel)
     }
 
     /// Sends the beat that began at `now` to every store that wants it.
@@ -118,24 +118,24 @@ impl Beats {
             (promises.start(), promises.recipients().collect())
         };
         for store in wanted {
-            self.send(StoreId(store), Beat::Alive { start, sent: now });
+            self.send(StoreId(store), LivenessMessage::Alive { start, sent: now });
         }
-        self.under_way.store(false, Ordering::Release);
+        self.in_flight.store(false, Ordering::Release);
     }
 
     /// Asks for beats that are missed here. Returns the stores of or to which a promise was broken since
     /// the last call, and those that are back: regions at rest with them are to look whether they still can.
-    pub fn look(&self, now: Time) -> Vec<StoreId> {
+    pub fn poll(&self, now: Time) -> Vec<StoreId> {
         let news = self.promises.lock().take_changes(now);
         for store in news.missed {
-            self.send(StoreId(store), Beat::Missed);
+            self.send(StoreId(store), LivenessMessage::Missed);
         }
         news.changed.into_iter().map(StoreId).collect()
     }
 
     /// When [`look`](Self::look) has something to say again, if no store says anything until then. Before
     /// the next beat, it is that a store has fallen silent.
-    pub fn next_look(&self) -> Option<Time> {
+    pub fn next_check(&self) -> Option<Time> {
         self.promises.lock().next_change()
     }
 
@@ -150,7 +150,7 @@ impl Beats {
     }
 }
 
-impl Liveness for Beats {
+impl Liveness for StoreLiveness {
     fn node(&self) -> u64 {
         self.store.0
     }

@@ -8,61 +8,66 @@ use std::sync::Arc;
 use esker_model::{Peer as PeerMeta, StoreId};
 use esker_raft::{PeerId, Time};
 
-use super::count::{QuiesceCounts, Resting};
-use super::liveness::Beats;
+use super::count::{QuiesceCounts, QuiescentGuard};
+use super::liveness::StoreLiveness;
 use crate::peer::Peer;
 
 impl Peer {
     /// Records at the end of a turn that the group has quiesced, or has woken.
     pub(crate) fn track_quiescence(&mut self, now: Time, counts: &Arc<QuiesceCounts>) {
-        let rests = self.group.is_quiescent();
-        if rests != self.resting.is_some() {
-            self.resting = rests.then(|| Resting::begin(counts));
+        let is_quiescent = self.group.is_quiescent();
+        if is_quiescent != self.quiescent.is_some() {
+            self.quiescent = is_quiescent.then(|| QuiescentGuard::begin(counts));
             self.reads.shrink();
-            if rests {
-                self.reports.comes_to_rest(now);
+            if is_quiescent {
+                self.reports.on_quiesced(now);
             }
         }
     }
 
     /// Whether this peer sends nothing and expects nothing.
-    pub fn rests(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         self.group.is_quiescent()
     }
 
     /// Whether this peer asks seldom whether it is still a member. Learners do not campaign when they are
     /// awake, either. They are few, and removed more often than others.
-    pub(crate) fn is_patient(&self) -> bool {
+    pub(crate) fn is_quiescent_voter(&self) -> bool {
         self.group.is_quiescent() && !self.is_learner()
     }
 
     /// The same for a peer that has something to do anyway. A leader that has no reason to wake rests on.
-    pub fn look_after(&mut self, now: Time, beats: &Beats) {
-        if self.sleeps(now, beats) { self.group.advance_clock(now) } else { self.tick(now) }
+    pub fn tick_unless_quiescent(&mut self, now: Time, liveness: &StoreLiveness) {
+        if self.stays_quiescent(now, liveness) {
+            self.group.advance_clock(now)
+        } else {
+            self.tick(now)
+        }
     }
 
     /// Whether this leader rests, a majority answers, and whoever it has left out is on a store that does
     /// not. Then there is nobody to wake for.
-    pub fn sleeps(&self, now: Time, beats: &Beats) -> bool {
-        let Some(rest) = self.group.quiescent_lease() else { return false };
-        let is_away =
-            |peer: PeerId| self.meta_of(peer).is_some_and(|peer| beats.is_silent(now, peer.store));
-        rest.lease_until() > now
+    pub fn stays_quiescent(&self, now: Time, liveness: &StoreLiveness) -> bool {
+        let Some(quiescent_lease) = self.group.quiescent_lease() else { return false };
+        let is_away = |peer: PeerId| {
+            self.meta_of(peer).is_some_and(|peer| liveness.is_silent(now, peer.store))
+        };
+        quiescent_lease.lease_until() > now
             && self.group.followers_without_support(now).into_iter().all(is_away)
     }
 
     /// Whether this peer, which does not lead, may be bound to a leader on that store.
-    pub fn may_be_bound_to(&self, store: StoreId) -> bool {
+    pub fn may_support(&self, store: StoreId) -> bool {
         self.leader().is_none_or(|leader| leader.store == store)
     }
 
     /// Has a follower that rests look whether it is still bound to its leader. Returns whether this is one.
-    pub fn look_at_bond(&mut self, now: Time) -> bool {
-        let is_bound = self.rests() && !self.is_leader() && !self.is_destroying();
-        if is_bound {
+    pub fn check_support(&mut self, now: Time) -> bool {
+        let supports_leader = self.is_quiescent() && !self.is_leader() && !self.is_destroying();
+        if supports_leader {
             self.tick(now);
         }
-        is_bound
+        supports_leader
     }
 
     /// How many of the region's replicas would campaign at once if that store were lost. At least one.

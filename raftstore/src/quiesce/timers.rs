@@ -20,10 +20,10 @@ pub fn next_second(time: Time) -> Time {
 }
 
 /// The region's first moment that is not before this time, of one in each `round`.
-pub fn next_moment(time: Time, region: RegionId, round: Duration) -> Time {
+pub fn next_slot(time: Time, region: RegionId, round: Duration) -> Time {
     let round = round.as_secs().max(1);
-    let (second, moment) = (next_second(time).0 / SECOND, u64::from(mixed(region)) % round);
-    let wait = (moment + round - second % round) % round;
+    let (second, slot) = (next_second(time).0 / SECOND, u64::from(mixed(region)) % round);
+    let wait = (slot + round - second % round) % round;
     Time((second + wait).saturating_mul(SECOND))
 }
 
@@ -34,20 +34,20 @@ mod tests {
     const ROUND: Duration = Duration::from_secs(300);
 
     #[test]
-    fn each_region_has_one_moment_in_each_round_and_shares_it_with_few() {
+    fn each_region_has_one_slot_per_round_and_shares_it_with_few() {
         let mut counts = [0; 300];
         for region in (0..30_000).map(RegionId) {
-            let first = next_moment(Time(7), region, ROUND);
+            let first = next_slot(Time(7), region, ROUND);
             assert!(first > Time(0) && first.0 <= 300 * SECOND && first.0.is_multiple_of(SECOND));
-            assert_eq!(next_moment(first, region, ROUND), first);
-            assert_eq!(next_moment(Time(first.0 + 1), region, ROUND), first + ROUND);
+            assert_eq!(next_slot(first, region, ROUND), first);
+            assert_eq!(next_slot(Time(first.0 + 1), region, ROUND), first + ROUND);
             counts[(first.0 / SECOND % 300) as usize] += 1;
         }
         assert!(counts.iter().all(|count| (50..150).contains(count)), "{counts:?}");
     }
 
     #[test]
-    fn what_is_due_within_a_second_is_done_together() {
+    fn timers_within_a_second_coalesce() {
         assert_eq!(next_second(Time(0)), Time(0));
         assert_eq!(next_second(Time(1)), Time(SECOND));
         assert_eq!(next_second(Time(SECOND)), Time(SECOND));

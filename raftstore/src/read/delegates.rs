@@ -18,7 +18,7 @@ const SHARDS: usize = 16;
 
 /// What a store leads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Led {
+pub struct StoreLeaders {
     pub regions: usize,
     /// Whether it leads already, and will not only when it takes what it is given.
     pub leads: bool,
@@ -55,12 +55,12 @@ impl ReadDelegates {
 
     pub fn insert(&self, region: RegionId, delegate: Arc<ReadDelegate>) {
         self.shard(region).write().insert(region, delegate.clone());
-        delegate.teller.begin(region, &self.watches);
+        delegate.notifier.begin(region, &self.watches);
     }
 
     pub fn remove(&self, region: RegionId) {
         self.shard(region).write().remove(&region);
-        self.watches.tell(region);
+        self.watches.notify(region);
     }
 
     pub fn get(&self, region: RegionId) -> Option<Arc<ReadDelegate>> {
@@ -93,10 +93,10 @@ impl ReadDelegates {
         self.snapshots.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Shows every region of the store. Regions cannot come or go meanwhile, so `look` must be short.
-    pub fn for_each(&self, mut look: impl FnMut(&Arc<ReadDelegate>)) {
+    /// Shows every region of the store. Regions cannot come or go meanwhile, so `check` must be short.
+    pub fn for_each(&self, mut check: impl FnMut(&Arc<ReadDelegate>)) {
         for shard in &self.shards {
-            shard.read().values().for_each(&mut look);
+            shard.read().values().for_each(&mut check);
         }
     }
 
@@ -106,8 +106,8 @@ impl ReadDelegates {
     }
 
     /// What each store leads, of the regions that have a replica here. `None` has those without a leader.
-    pub fn led(&self) -> HashMap<Option<StoreId>, Led> {
-        let mut led: HashMap<Option<StoreId>, Led> = HashMap::new();
+    pub fn led(&self) -> HashMap<Option<StoreId>, StoreLeaders> {
+        let mut led: HashMap<Option<StoreId>, StoreLeaders> = HashMap::new();
         for shard in &self.shards {
             for delegate in shard.read().values() {
                 let led = led.entry(delegate.leader()).or_default();
@@ -119,7 +119,7 @@ impl ReadDelegates {
     }
 
     /// How many regions are led here that others could lead.
-    pub fn led_for_others(&self) -> usize {
+    pub fn transferable_leaders(&self) -> usize {
         let could_go = |delegate: &&Arc<ReadDelegate>| {
             let region = delegate.descriptor.load();
             delegate.leads() && region.peers.iter().filter(|peer| !peer.witness).count() > 1

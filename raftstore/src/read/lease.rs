@@ -26,7 +26,7 @@ use esker_model::{Epoch, KeyRange, Region, StoreId};
 use esker_raft::{PeerId, QuiescentLease, Term, Time};
 
 use super::position::Position;
-use super::watch::Teller;
+use super::watch::ChangeNotifier;
 use crate::message::RequestContext;
 use crate::split::load::{RegionLoad, only};
 use crate::split::size::RegionSize;
@@ -41,7 +41,7 @@ pub struct ReadDelegate {
     /// The term in which that lease was won.
     lease_term: AtomicU64,
     /// While the leader rests.
-    pub(super) rest: ArcSwapOption<LeaseAtRest>,
+    pub(super) quiescent_lease: ArcSwapOption<CachedQuiescentLease>,
     peer: AtomicU64,
     /// The store that leads the region, or is about to, as far as its replica here knows; 0 for none.
     leader: AtomicU64,
@@ -54,13 +54,13 @@ pub struct ReadDelegate {
     size: RegionSize,
     pub(super) position: Position,
     /// Of changes of the descriptor, the rest, the leader and the commit index.
-    pub(super) teller: Teller,
+    pub(super) notifier: ChangeNotifier,
 }
 
 /// The lease of a leader at rest, which goes on without its worker.
 #[derive(Debug)]
-pub(super) struct LeaseAtRest {
-    pub(super) rest: QuiescentLease,
+pub(super) struct CachedQuiescentLease {
+    pub(super) quiescent_lease: QuiescentLease,
     /// The end of the lease at the last look. Nanoseconds on the store's clock.
     until: AtomicU64,
 }
@@ -68,7 +68,7 @@ pub(super) struct LeaseAtRest {
 /// What a reader took for the region's lease.
 enum Lease {
     Published,
-    AtRest(Arc<LeaseAtRest>),
+    Quiescent(Arc<CachedQuiescentLease>),
 }
 
 /// A region's data as of one moment, linearizable with respect to the request that asked for it.
@@ -110,7 +110,7 @@ impl ReadDelegate {
             descriptor: ArcSwap::new(descriptor),
             lease_until: AtomicU64::new(0),
             lease_term: AtomicU64::new(0),
-            rest: ArcSwapOption::empty(),
+            quiescent_lease: ArcSwapOption::empty(),
             peer: AtomicU64::new(peer.0),
             leader: AtomicU64::new(0),
             leads: AtomicBool::new(false),
@@ -119,7 +119,7 @@ impl ReadDelegate {
             load: RegionLoad::unknown(),
             size: RegionSize::unknown(),
             position: Position::default(),
-            teller: Teller::default(),
+            notifier: ChangeNotifier::default(),
         }
     }
 
@@ -150,7 +150,7 @@ impl ReadDelegate {
 
     pub fn set_descriptor(&self, descriptor: Arc<Region>) {
         self.descriptor.store(descriptor);
-        self.teller.changed();
+        self.notifier.changed();
     }
 
     pub fn descriptor(&self) -> Arc<Region> {
@@ -159,7 +159,7 @@ impl ReadDelegate {
 
     pub fn set_leader(&self, store: Option<StoreId>) {
         self.leader.store(store.map_or(0, |store| store.0), Ordering::Relaxed);
-        self.teller.changed();
+        self.notifier.changed();
     }
 
     /// The store that leads the region, as far as its replica here knows.
@@ -169,7 +169,7 @@ impl ReadDelegate {
 
     pub fn set_leads(&self, leads: bool) {
         self.leads.store(leads, Ordering::Relaxed);
-        self.teller.changed();
+        self.notifier.changed();
     }
 
     /// Whether the replica here leads the region.
@@ -195,21 +195,25 @@ impl ReadDelegate {
 
     pub fn withdraw_lease(&self) {
         self.lease_until.store(0, Ordering::Release);
-        self.rest(None);
+        self.set_quiescent_lease(None);
     }
 
     /// What the lease rests on besides, from now on. Only the region's worker calls this.
-    pub fn rest(&self, rest: Option<QuiescentLease>) {
-        let before = self.rest.load();
-        let is_same = match (&*before, &rest) {
+    pub fn set_quiescent_lease(&self, quiescent_lease: Option<QuiescentLease>) {
+        let before = self.quiescent_lease.load();
+        let is_same = match (&*before, &quiescent_lease) {
             (None, None) => true,
-            (Some(before), Some(rest)) => before.rest.has_same_support(rest),
+            (Some(before), Some(quiescent_lease)) => {
+                before.quiescent_lease.has_same_support(quiescent_lease)
+            }
             _ => false,
         };
         if !is_same {
-            let lease = |rest| Arc::new(LeaseAtRest { rest, until: AtomicU64::new(0) });
-            self.rest.store(rest.map(lease));
-            self.teller.changed();
+            let lease = |quiescent_lease| {
+                Arc::new(CachedQuiescentLease { quiescent_lease, until: AtomicU64::new(0) })
+            };
+            self.quiescent_lease.store(quiescent_lease.map(lease));
+            self.notifier.changed();
         }
     }
 
@@ -221,8 +225,8 @@ impl ReadDelegate {
         if now.0 < self.lease_until.load(Ordering::Acquire) {
             return Some(Lease::Published);
         }
-        let lease = self.rest.load_full()?;
-        lease.holds(now).then_some(Lease::AtRest(lease))
+        let lease = self.quiescent_lease.load_full()?;
+        lease.holds(now).then_some(Lease::Quiescent(lease))
     }
 
     /// Counts one read. `asked` returns the range that it went over.
@@ -249,8 +253,8 @@ impl ReadDelegate {
     fn kept_lease(&self, lease: &Lease, term: u64) -> bool {
         let is_there = match lease {
             Lease::Published => self.lease_until.load(Ordering::Acquire) != 0,
-            Lease::AtRest(lease) => {
-                let now = self.rest.load();
+            Lease::Quiescent(lease) => {
+                let now = self.quiescent_lease.load();
                 now.as_ref().is_some_and(|now| Arc::ptr_eq(now, lease))
             }
         };
@@ -316,13 +320,13 @@ impl ReadDelegate {
     }
 }
 
-impl LeaseAtRest {
+impl CachedQuiescentLease {
     fn holds(&self, now: Time) -> bool {
         if now.0 < self.until.load(Ordering::Relaxed) {
             return true;
         }
         // Once for all reads until the next beat.
-        let until = self.rest.lease_until();
+        let until = self.quiescent_lease.lease_until();
         self.until.fetch_max(until.0, Ordering::Relaxed);
         now < until
     }
@@ -389,10 +393,10 @@ impl RegionSnapshot {
 
     /// The part of a range that lies in the region; `None` where none does. The iterator is not
     /// positioned yet.
-    pub fn iter(&self, cf: Cf, range: &KeyRange, manner: ScanMode) -> Option<RegionIter> {
+    pub fn iter(&self, cf: Cf, range: &KeyRange, mode: ScanMode) -> Option<RegionIter> {
         let part = range.intersection(&self.descriptor.range)?;
         let (start, end) = bounds(&part);
-        let iter = match manner {
+        let iter = match mode {
             ScanMode::SkipLimited => self.kv.iter_skip_limited(cf, start, end),
             ScanMode::Unlimited => self.kv.iter(cf, start, end),
             ScanMode::Uncached => self.kv.iter_uncached(cf, start, end),
@@ -467,8 +471,8 @@ impl RegionIter {
         let Ok(true) = self.iter.valid() else { return self.range.detached() };
         let here = self.iter.key();
         if self.is_reverse {
-            let rest = KeyRange::from(Bytes::copy_from_slice(here));
-            rest.intersection(&self.range).unwrap_or(rest).detached()
+            let quiescent_lease = KeyRange::from(Bytes::copy_from_slice(here));
+            quiescent_lease.intersection(&self.range).unwrap_or(quiescent_lease).detached()
         } else {
             only(self.range.start()).spanning(&only(here))
         }
@@ -571,8 +575,8 @@ pub(super) mod tests {
             delegate.lease_read(snapshot, &context, later).is_some()
         };
         assert!(!read(&|| ()), "it has run out");
-        delegate.rest(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
+        delegate.set_quiescent_lease(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
         assert!(read(&|| ()));
-        assert!(!read(&|| delegate.rest(None)));
+        assert!(!read(&|| delegate.set_quiescent_lease(None)));
     }
 }

@@ -47,13 +47,13 @@ impl ReadDelegate {
     /// Before these entries are given to be applied.
     pub(crate) fn set_committed(&self, index: LogIndex) {
         if self.position.committed.swap(index.0, SeqCst) != index.0 {
-            self.teller.changed();
+            self.notifier.changed();
         }
     }
 
     /// The region, and an entry up to which it has every write that was answered before `now`, if it
     /// is led here under a lease at that time.
-    pub(super) fn led_up_to(&self, now: Time) -> Option<LeaderPosition> {
+    pub(super) fn leader_position(&self, now: Time) -> Option<LeaderPosition> {
         self.led(now, None, |region| (region.clone(), self.position.committed()))
     }
 

@@ -20,7 +20,7 @@ use crate::read::{ReadDelegate, RegionSnapshot};
 
 pub struct Reads {
     /// The reads themselves. Boxed, because most regions have none.
-    places: Option<Box<Places>>,
+    pending: Option<Box<PendingReads>>,
     /// Larger than every number under which the group was asked: none is used twice.
     next_number: u64,
     /// The last entry that the apply worker was given. No view is further.
@@ -33,7 +33,7 @@ pub struct Reads {
 /// Every read is in one of the four places, and all together are at most [`MAX_WAITING_READS`].
 /// Each is answered once.
 #[derive(Default)]
-struct Places {
+struct PendingReads {
     /// Reads of this turn, which one confirmation will serve. Empty after every `collect`.
     waiting: Vec<ReadRequest>,
     /// Reads whose confirmation is under way, by the number under which the group was asked. The
@@ -48,7 +48,7 @@ struct Places {
     ahead: VecDeque<(LogIndex, KvSnapshot, Vec<ReadRequest>)>,
 }
 
-impl Places {
+impl PendingReads {
     fn count(&self) -> usize {
         let confirming: usize = self.confirming.values().map(Vec::len).sum();
         let confirmed: usize = self.confirmed.iter().map(|(_, reads)| reads.len()).sum();
@@ -60,7 +60,7 @@ impl Places {
 impl Reads {
     pub fn new() -> Self {
         Reads {
-            places: None,
+            pending: None,
             next_number: 1,
             given: LogIndex(0),
             leader_applied: Default::default(),
@@ -68,52 +68,52 @@ impl Reads {
     }
 
     pub fn is_full(&self) -> bool {
-        self.places.as_ref().is_some_and(|places| places.count() >= MAX_WAITING_READS)
+        self.pending.as_ref().is_some_and(|pending| pending.count() >= MAX_WAITING_READS)
     }
 
     /// Frees the memory of an idle region.
     pub fn shrink(&mut self) {
-        self.places = self.places.take().filter(|places| places.count() > 0);
+        self.pending = self.pending.take().filter(|pending| pending.count() > 0);
     }
 
     /// Takes a read that has been checked.
     pub fn push(&mut self, request: ReadRequest) {
-        self.places.get_or_insert_default().waiting.push(request);
+        self.pending.get_or_insert_default().waiting.push(request);
     }
 
     /// The reads of this turn, and the number under which the group is asked to confirm them.
     pub fn next_round(&mut self) -> Option<(u64, Vec<ReadRequest>)> {
-        let places = self.places.as_mut().filter(|places| !places.waiting.is_empty())?;
+        let pending = self.pending.as_mut().filter(|pending| !pending.waiting.is_empty())?;
         let number = self.next_number;
         self.next_number += 1;
-        Some((number, std::mem::take(&mut places.waiting)))
+        Some((number, std::mem::take(&mut pending.waiting)))
     }
 
     /// The group was asked to confirm these.
     pub fn await_confirmation(&mut self, number: u64, reads: Vec<ReadRequest>) {
-        let earlier = self.places.get_or_insert_default().confirming.insert(number, reads);
+        let earlier = self.pending.get_or_insert_default().confirming.insert(number, reads);
         assert!(earlier.is_none(), "ReadIndex request {number} was made twice");
     }
 
     /// The reads of this number must see what is applied up to `index`.
     pub fn confirmed(&mut self, number: u64, index: LogIndex) {
-        if let Some(places) = &mut self.places
-            && let Some(reads) = places.confirming.remove(&number)
+        if let Some(pending) = &mut self.pending
+            && let Some(reads) = pending.confirming.remove(&number)
         {
-            places.confirmed.push_back((index, reads));
+            pending.confirmed.push_back((index, reads));
         }
     }
 
     /// The reads of this number cannot be confirmed; the caller refuses them.
     pub fn take_failed(&mut self, number: u64) -> Option<Vec<ReadRequest>> {
-        self.places.as_mut()?.confirming.remove(&number)
+        self.pending.as_mut()?.confirming.remove(&number)
     }
 
     /// Reads that wait for this replica or for its leader; the caller refuses them.
     pub fn take_confirmed(&mut self) -> Vec<ReadRequest> {
-        let Some(places) = &mut self.places else { return Vec::new() };
-        let confirmed = places.confirmed.drain(..).map(|(_, reads)| reads);
-        confirmed.chain(places.ahead.drain(..).map(|(_, _, reads)| reads)).flatten().collect()
+        let Some(pending) = &mut self.pending else { return Vec::new() };
+        let confirmed = pending.confirmed.drain(..).map(|(_, reads)| reads);
+        confirmed.chain(pending.ahead.drain(..).map(|(_, _, reads)| reads)).flatten().collect()
     }
 
     /// The region's leader says how far it has applied.
@@ -134,23 +134,23 @@ impl Reads {
 
     /// Whether reads wait for this replica or for its leader to be far enough.
     pub fn is_waiting(&self) -> bool {
-        let places = self.places.as_deref();
-        places.is_some_and(|places| !(places.confirmed.is_empty() && places.ahead.is_empty()))
+        let pending = self.pending.as_deref();
+        pending.is_some_and(|pending| !(pending.confirmed.is_empty() && pending.ahead.is_empty()))
     }
 
     /// Takes views for the reads for which this replica, which has applied so much, is far enough.
     /// Not to be called while a snapshot replaces the data.
     pub fn take_views(&mut self, kv: &KvEngine, applied: LogIndex) {
-        let Some(places) = &mut self.places else { return };
+        let Some(pending) = &mut self.pending else { return };
         let mut view = None;
         let readable = applied;
         bug!(ReadBeforeApply, readable = LogIndex(u64::MAX));
-        while places.confirmed.front().is_some_and(|(index, _)| *index <= readable) {
-            let Some((_, reads)) = places.confirmed.pop_front() else { break };
+        while pending.confirmed.front().is_some_and(|(index, _)| *index <= readable) {
+            let Some((_, reads)) = pending.confirmed.pop_front() else { break };
             let view = view.get_or_insert_with(|| kv.snapshot());
             // The engine knows how far the view is, but a worker does not read the disk.
             let at_most = self.given.max(applied);
-            places.ahead.push_back((at_most, view.clone(), reads));
+            pending.ahead.push_back((at_most, view.clone(), reads));
         }
     }
 
@@ -159,30 +159,30 @@ impl Reads {
     /// It matters on a follower, which may have applied more than its leader has. A
     /// reader who saw that here and then asked the leader, who reads under a lease
     /// from what it has applied, would see time run backwards.
-    pub fn answer(&mut self, leads: bool, descriptor: &Arc<Region>, delegate: &Arc<ReadDelegate>) {
-        let Some(places) = &mut self.places else { return };
+    pub fn respond(&mut self, leads: bool, descriptor: &Arc<Region>, delegate: &Arc<ReadDelegate>) {
+        let Some(pending) = &mut self.pending else { return };
         let may_show = |index: LogIndex, leader: LogIndex| leads || index <= leader;
-        while let Some((index, ..)) = places.ahead.front()
+        while let Some((index, ..)) = pending.ahead.front()
             && may_show(*index, self.leader_applied.1)
         {
-            let Some((_, view, reads)) = places.ahead.pop_front() else { break };
+            let Some((_, view, reads)) = pending.ahead.pop_front() else { break };
             for read in reads {
-                let answer = if read.context.epoch.is_same_range(descriptor.epoch) {
+                let response = if read.context.epoch.is_same_range(descriptor.epoch) {
                     let view =
                         RegionSnapshot::new(view.clone(), descriptor.clone(), delegate.clone());
                     Ok(view.of_leader(read.context.term))
                 } else {
                     Err(RequestError::epoch_not_match(descriptor))
                 };
-                let _ = read.reply.send(answer);
+                let _ = read.reply.send(response);
             }
         }
     }
 
     /// Ends all reads that wait.
     pub fn fail_all(&mut self, error: &RequestError) {
-        let Some(places) = self.places.take() else { return };
-        let Places { waiting, confirming, confirmed, ahead } = *places;
+        let Some(pending) = self.pending.take() else { return };
+        let PendingReads { waiting, confirming, confirmed, ahead } = *pending;
         let waiting = waiting
             .into_iter()
             .chain(confirming.into_values().flatten())
@@ -216,7 +216,7 @@ mod tests {
         let region = Arc::new(region);
         let delegate = Arc::new(ReadDelegate::new(region.clone(), PeerId(1)));
         let mut reads = Reads::new();
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, mut response) = oneshot::channel();
         let context = RequestContext { epoch, ..RequestContext::default() };
         reads.push(ReadRequest { region: REGION, context, reply: reply.into() });
         let (number, round) = reads.next_round().unwrap();
@@ -226,10 +226,10 @@ mod tests {
         reads.given_to_apply(LogIndex(9));
         reads.take_views(&kv, LogIndex(8));
         reads.leader_is_at(Term(7), LogIndex(8));
-        reads.answer(false, &region, &delegate);
-        assert!(answer.try_recv().is_err(), "the leader may not show this yet");
+        reads.respond(false, &region, &delegate);
+        assert!(response.try_recv().is_err(), "the leader may not show this yet");
         reads.leader_is_at(Term(7), LogIndex(9));
-        reads.answer(false, &region, &delegate);
-        assert!(answer.try_recv().unwrap().is_ok());
+        reads.respond(false, &region, &delegate);
+        assert!(response.try_recv().unwrap().is_ok());
     }
 }

@@ -28,37 +28,37 @@ type Unheard = Mutex<BTreeSet<RegionId>>;
 pub(super) struct Watches(Mutex<Vec<Weak<Unheard>>>);
 
 impl Watches {
-    pub fn tell(&self, region: RegionId) {
+    pub fn notify(&self, region: RegionId) {
         self.0.lock().retain(|watch| watch.upgrade().map(|it| it.lock().insert(region)).is_some());
     }
 }
 
 /// How one replica tells of its changes: once, until a watch has heard of it.
 #[derive(Debug, Default)]
-pub(super) struct Teller {
+pub(super) struct ChangeNotifier {
     to: OnceLock<(RegionId, Arc<Watches>)>,
-    has_told: AtomicBool,
+    has_notified: AtomicBool,
 }
 
-impl Teller {
+impl ChangeNotifier {
     /// When the replica can be found among those of its store.
     pub fn begin(&self, region: RegionId, watches: &Arc<Watches>) {
         self.to.get_or_init(|| (region, watches.clone()));
-        watches.tell(region);
+        watches.notify(region);
     }
 
     /// After a change. Both sides swap the flag, so a watch sees the change or is told of it.
     pub fn changed(&self) {
-        if !self.has_told.swap(true, AcqRel)
+        if !self.has_notified.swap(true, AcqRel)
             && let Some((region, watches)) = self.to.get()
         {
-            watches.tell(*region);
+            watches.notify(*region);
         }
     }
 
     /// Before the replica is looked at.
-    fn is_heard(&self) {
-        self.has_told.swap(false, AcqRel);
+    fn reset(&self) {
+        self.has_notified.swap(false, AcqRel);
     }
 }
 
@@ -72,7 +72,7 @@ pub struct LeaderWatch {
     unheard: Option<Arc<Unheard>>,
     /// What the next look is at: regions that have changed, and leaders that do not rest.
     awake: BTreeSet<RegionId>,
-    resting: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
+    quiescent: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
     /// The regions that rest on each promise, and the rest of any of them, which knows how long it counts.
     promises: BTreeMap<Support, (QuiescentLease, BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
@@ -107,31 +107,33 @@ impl LeaderWatch {
             except.get(first).is_some_and(|key| region.contains(key))
         };
         let mut woken = Vec::new();
-        for (promise, (rest, regions)) in &self.promises {
-            if !rest.is_current(*promise, now) {
+        for (promise, (quiescent_lease, regions)) in &self.promises {
+            if !quiescent_lease.is_current(*promise, now) {
                 woken.extend(regions);
             }
         }
         if !except.is_empty() {
-            let resting = self.resting.values().map(|(region, _)| region);
-            woken.extend(resting.filter(|region| is_excepted(region)).map(|region| region.id));
+            let quiescent = self.quiescent.values().map(|(region, _)| region);
+            woken.extend(quiescent.filter(|region| is_excepted(region)).map(|region| region.id));
         }
         woken.into_iter().for_each(|region| self.wake(region));
         self.hear(delegates);
 
         let awake = take(&mut self.awake);
-        let look = |id: RegionId| {
+        let check = |id: RegionId| {
             let Some(replica) = delegates.get(id).filter(|replica| replica.leads()) else {
                 return (id, None);
             };
-            let led = replica.led_up_to(now).filter(|(region, _)| !is_excepted(region));
-            match (&led, replica.rest.load_full()) {
-                (Some((region, _)), Some(lease)) => self.let_rest(region, &lease.rest, now),
+            let led = replica.leader_position(now).filter(|(region, _)| !is_excepted(region));
+            match (&led, replica.quiescent_lease.load_full()) {
+                (Some((region, _)), Some(lease)) => {
+                    self.mark_quiescent(region, &lease.quiescent_lease, now)
+                }
                 _ => _ = self.awake.insert(id),
             }
             (id, led)
         };
-        awake.into_iter().map(look).collect()
+        awake.into_iter().map(check).collect()
     }
 
     /// Takes what the workers have told.
@@ -145,7 +147,7 @@ impl LeaderWatch {
             }
         };
         for region in changed {
-            let replica = delegates.get(region).inspect(|replica| replica.teller.is_heard());
+            let replica = delegates.get(region).inspect(|replica| replica.notifier.reset());
             self.set_leader(region, replica.and_then(|replica| replica.leader()));
             self.wake(region);
         }
@@ -168,25 +170,31 @@ impl LeaderWatch {
         }
     }
 
-    fn let_rest(&mut self, region: &Arc<Region>, rest: &QuiescentLease, now: Time) {
-        let Some(promises) = rest.majority(now) else {
+    fn mark_quiescent(
+        &mut self,
+        region: &Arc<Region>,
+        quiescent_lease: &QuiescentLease,
+        now: Time,
+    ) {
+        let Some(promises) = quiescent_lease.majority(now) else {
             self.awake.insert(region.id);
             return;
         };
         for promise in &promises {
-            let first = || (rest.clone(), BTreeSet::new());
+            let first = || (quiescent_lease.clone(), BTreeSet::new());
             self.promises.entry(*promise).or_insert_with(first).1.insert(region.id);
         }
-        self.resting.insert(region.id, (region.clone(), promises));
+        self.quiescent.insert(region.id, (region.clone(), promises));
     }
 
     fn wake(&mut self, region: RegionId) {
         self.awake.insert(region);
-        for promise in self.resting.remove(&region).into_iter().flat_map(|(_, promises)| promises) {
-            if let Entry::Occupied(mut resting) = self.promises.entry(promise) {
-                resting.get_mut().1.remove(&region);
-                if resting.get().1.is_empty() {
-                    resting.remove();
+        for promise in self.quiescent.remove(&region).into_iter().flat_map(|(_, promises)| promises)
+        {
+            if let Entry::Occupied(mut quiescent) = self.promises.entry(promise) {
+                quiescent.get_mut().1.remove(&region);
+                if quiescent.get().1.is_empty() {
+                    quiescent.remove();
                 }
             }
         }
@@ -204,7 +212,7 @@ mod tests {
     const NOW: Time = Time(1_000);
 
     /// A region of the one key `id`, whose only voter rests.
-    fn resting(delegates: &ReadDelegates, id: u8) -> Arc<ReadDelegate> {
+    fn quiescent(delegates: &ReadDelegates, id: u8) -> Arc<ReadDelegate> {
         let range = KeyRange::new(vec![id].into(), Some(vec![id + 1].into())).unwrap();
         let region = Region { id: RegionId(id.into()), range, epoch: Epoch::FIRST, peers: vec![] };
         let replica = Arc::new(ReadDelegate::new(Arc::new(region), PeerId(1)));
@@ -213,39 +221,39 @@ mod tests {
         replica.set_leader(Some(StoreId(1)));
         replica.set_committed(LogIndex(5));
         replica.publish_lease(Term(5), Time(1));
-        replica.rest(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
+        replica.set_quiescent_lease(Some(QuiescentLease::sole_voter(Arc::new(Box::new(Silence)))));
         replica
     }
 
     #[test]
-    fn a_region_at_rest_is_looked_at_only_when_it_has_changed() {
+    fn a_quiescent_region_is_polled_only_when_it_has_changed() {
         let (delegates, mut watch) = (ReadDelegates::default(), LeaderWatch::default());
-        let replicas: Vec<_> = (0..4).map(|id| resting(&delegates, id)).collect();
-        let mut look = |except: &[Bytes]| -> Vec<(u64, Option<u64>)> {
+        let replicas: Vec<_> = (0..4).map(|id| quiescent(&delegates, id)).collect();
+        let mut check = |except: &[Bytes]| -> Vec<(u64, Option<u64>)> {
             let found = watch.poll(&delegates, NOW, except).into_iter();
             found.map(|(region, led)| (region.0, led.map(|(_, index)| index.0))).collect()
         };
-        assert_eq!(look(&[]).len(), 4);
-        assert_eq!(look(&[]), []);
+        assert_eq!(check(&[]).len(), 4);
+        assert_eq!(check(&[]), []);
 
         replicas[0].set_committed(LogIndex(5));
         replicas[1].set_committed(LogIndex(6));
-        resting(&delegates, 7);
-        assert_eq!(look(&[]), [(1, Some(6)), (7, Some(5))]);
-        assert_eq!(look(&[]), []);
+        quiescent(&delegates, 7);
+        assert_eq!(check(&[]), [(1, Some(6)), (7, Some(5))]);
+        assert_eq!(check(&[]), []);
 
-        assert_eq!(look(&[vec![2].into()]), [(2, None)]);
-        assert_eq!(look(&[]), [(2, Some(5))]);
+        assert_eq!(check(&[vec![2].into()]), [(2, None)]);
+        assert_eq!(check(&[]), [(2, Some(5))]);
 
         // A leader without a lease may get one at any time.
         replicas[0].withdraw_lease();
         delegates.remove(RegionId(3));
-        assert_eq!(look(&[]), [(0, None), (3, None)]);
-        assert_eq!(look(&[]), [(0, None)]);
+        assert_eq!(check(&[]), [(0, None), (3, None)]);
+        assert_eq!(check(&[]), [(0, None)]);
         replicas[0].set_leads(false);
         replicas[0].set_leader(Some(StoreId(2)));
-        assert_eq!(look(&[]), [(0, None)]);
-        assert_eq!(look(&[]), []);
+        assert_eq!(check(&[]), [(0, None)]);
+        assert_eq!(check(&[]), []);
 
         assert_eq!(watch.leaders(&delegates), [StoreId(1), StoreId(2)]);
         replicas[0].set_leader(None);

@@ -12,7 +12,7 @@ use esker_rpc::convert::{self, end_key};
 use esker_rpc::proto::esker::{self as wire, RaftMessage, raft_message};
 use esker_rpc::proto::metapb;
 
-use crate::quiesce::liveness::Beat;
+use crate::quiesce::liveness::LivenessMessage;
 use crate::router::validation::ValidationError;
 use crate::split::size_scan::RegionChecksum;
 
@@ -45,7 +45,7 @@ pub enum Content {
     /// The sender has applied the entry that prepared the region's merge.
     MergePrepared(LogIndex),
     /// From one store to another, and about no region: see [`Address::of_stores`].
-    Beat(Beat),
+    Liveness(LivenessMessage),
     /// What the sender holds of the region, as of an entry that asked for it.
     Checksum(RegionChecksum),
 }
@@ -101,15 +101,15 @@ impl Envelope {
                 format: CHECKSUM_FORMAT,
                 checksum: Some(sum.into()),
             }),
-            Content::Beat(beat) => raft_message::Content::Beat(match beat {
-                Beat::Alive { start, sent } => {
+            Content::Liveness(heartbeat) => raft_message::Content::Beat(match heartbeat {
+                LivenessMessage::Alive { start, sent } => {
                     wire::Beat { start, sent: sent.0, ..Default::default() }
                 }
-                Beat::Promised { start, sent, number } => {
+                LivenessMessage::Supported { start, sent, number } => {
                     wire::Beat { start, sent: sent.0, promise: Some(number), ..Default::default() }
                 }
-                Beat::Missed => wire::Beat::default(),
-                Beat::Full => wire::Beat { disk_full: true, ..Default::default() },
+                LivenessMessage::Missed => wire::Beat::default(),
+                LivenessMessage::Full => wire::Beat { disk_full: true, ..Default::default() },
             }),
             Content::Consensus(consensus) => {
                 let mut encoded = Vec::new();
@@ -136,8 +136,8 @@ impl Envelope {
     /// # Errors
     /// What is absent in it, cannot be, or contradicts itself.
     pub fn from_wire(message: RaftMessage) -> Result<Envelope, ValidationError> {
-        if let Some(raft_message::Content::Beat(beat)) = message.content {
-            return Envelope::of_beat(message.from, message.to, beat);
+        if let Some(raft_message::Content::Beat(heartbeat)) = message.content {
+            return Envelope::of_liveness(message.from, message.to, heartbeat);
         }
         let peer = |peer: Option<metapb::Peer>, what| -> Result<Peer, ValidationError> {
             Ok(peer.ok_or(ValidationError::Missing(what))?.try_into()?)
@@ -176,24 +176,24 @@ impl Envelope {
 }
 
 impl Envelope {
-    fn of_beat(
+    fn of_liveness(
         from: Option<metapb::Peer>,
         to: Option<metapb::Peer>,
-        beat: wire::Beat,
+        heartbeat: wire::Beat,
     ) -> Result<Envelope, ValidationError> {
         let store = |peer: Option<metapb::Peer>, what| match peer.map_or(0, |peer| peer.store_id) {
             0 => Err(ValidationError::Missing(what)),
             id => Ok(StoreId(id)),
         };
         let address = Address::of_stores(store(from, "sender")?, store(to, "receiver")?);
-        let wire::Beat { start, sent, promise, disk_full } = beat;
-        let beat = match (sent, promise) {
-            _ if disk_full => Beat::Full,
-            (0, _) => Beat::Missed,
-            (sent, Some(number)) => Beat::Promised { start, sent: Time(sent), number },
-            (sent, None) => Beat::Alive { start, sent: Time(sent) },
+        let wire::Beat { start, sent, promise, disk_full } = heartbeat;
+        let heartbeat = match (sent, promise) {
+            _ if disk_full => LivenessMessage::Full,
+            (0, _) => LivenessMessage::Missed,
+            (sent, Some(number)) => LivenessMessage::Supported { start, sent: Time(sent), number },
+            (sent, None) => LivenessMessage::Alive { start, sent: Time(sent) },
         };
-        Ok(Envelope { address, content: Content::Beat(beat) })
+        Ok(Envelope { address, content: Content::Liveness(heartbeat) })
     }
 }
 

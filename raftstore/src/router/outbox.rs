@@ -19,7 +19,7 @@ pub trait Outbox: Send + Sync + 'static {
         }
     }
     /// Streams a snapshot, which `message` announces, to the store of its receiver. The outcome
-    /// comes back as `Notice::SnapshotSent`.
+    /// comes back as `Event::SnapshotSent`.
     fn send_snapshot(&self, message: Envelope, source: RegionSnapshotSource);
     /// What the leader of a region reports to placement.
     fn report_region(&self, report: RegionReport);

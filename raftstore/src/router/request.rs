@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 use tokio::time::Sleep;
 
 use super::StoreHandle;
-use super::retry::{Held, Kept};
+use super::retry::{RetainedWrite, Retry};
 use crate::command::{Keys, Mutation};
 use crate::consistency::RegionCheck;
-use crate::error::{Passing, RequestError};
+use crate::error::{RequestError, Transient};
 use crate::message::{
     Admin, AdminRequest, AdminResult, Guard, Input, ReadRequest, RegionStatus, Reply,
     RequestContext, ResponseReceiver, WriteRequest, WriteResult,
@@ -34,15 +34,15 @@ pub trait Call: Unpin {
     /// comes.
     const CHANGES: bool;
     /// Whether the request is held and sent again while its refusal is one that is over soon.
-    const IS_HELD: bool;
+    const IS_RETRIED: bool;
 
     /// What can be answered on the caller's thread, without the region's worker.
-    fn answer_here(&self, _store: &StoreHandle, _region: RegionId) -> Option<Self::Response> {
+    fn serve_locally(&self, _store: &StoreHandle, _region: RegionId) -> Option<Self::Response> {
         None
     }
 
     /// What is kept of it to be sent again, where that is large.
-    fn kept(&self) -> Option<&Arc<Kept>> {
+    fn kept(&self) -> Option<&Arc<RetainedWrite>> {
         None
     }
 
@@ -63,7 +63,7 @@ pub struct Request<'a, C: Call> {
     store: &'a StoreHandle,
     region: RegionId,
     call: C,
-    held: Held,
+    retry: Retry,
     at: At<C::Response>,
     guard: Option<Guard>,
 }
@@ -82,7 +82,7 @@ enum At<T> {
 
 impl<'a, C: Call> Request<'a, C> {
     pub(super) fn new(store: &'a StoreHandle, region: RegionId, call: C) -> Self {
-        Request { store, region, call, held: Held::default(), at: At::New, guard: None }
+        Request { store, region, call, retry: Retry::default(), at: At::New, guard: None }
     }
 
     /// Keeps `guard` alive while the request can still take effect on this store: until the region has answered it,
@@ -98,10 +98,10 @@ impl<'a, C: Call> Request<'a, C> {
     /// # Errors
     /// When the request cannot be sent. It has had no effect then.
     pub fn start(self) -> Result<ResponseReceiver<C::Response>, RequestError> {
-        match self.call.answer_here(self.store, self.region) {
-            Some(answer) => {
+        match self.call.serve_locally(self.store, self.region) {
+            Some(response) => {
                 let (reply, receiver) = oneshot::channel();
-                let _ = reply.send(Ok(answer));
+                let _ = reply.send(Ok(response));
                 Ok(receiver)
             }
             None => self.send(),
@@ -110,14 +110,14 @@ impl<'a, C: Call> Request<'a, C> {
 
     fn send(&self) -> Result<ResponseReceiver<C::Response>, RequestError> {
         let (store, region, kept) = (self.store, self.region, self.call.kept());
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let reply = Reply::new(reply, kept, self.guard.clone());
         let input = self.call.input(store, region, reply);
         match input.and_then(|input| store.deliver(region, input)) {
-            Ok(()) => Ok(answer),
+            Ok(()) => Ok(response),
             Err(refused) => {
                 if let Some(kept) = kept {
-                    kept.answered(Some(&refused));
+                    kept.on_response(Some(&refused));
                 }
                 Err(refused)
             }
@@ -127,19 +127,19 @@ impl<'a, C: Call> Request<'a, C> {
     /// How long to wait before a request that was refused so is sent again; nothing when its client
     /// is to be told.
     fn hold(&mut self, refused: &RequestError) -> Option<Duration> {
-        if !C::IS_HELD || self.call.kept().is_some_and(|kept| !kept.is_here()) {
+        if !C::IS_RETRIED || self.call.kept().is_some_and(|kept| !kept.is_here()) {
             return None;
         }
         // A store that is about to stop may not hear of the next leader any more.
-        if self.store.disk.leaves() && refused.passing() == Some(Passing::Leaderless) {
+        if self.store.disk.is_stopping() && refused.transient() == Some(Transient::Leaderless) {
             return None;
         }
         // What is held has had no effect, as every error but an unknown outcome promises.
-        self.held.next_wait(&self.store.held, refused)
+        self.retry.next_wait(&self.store.held, refused)
     }
 
     /// The worker drops a reply only when the store stops.
-    fn no_answer(&self) -> RequestError {
+    fn no_response(&self) -> RequestError {
         if C::CHANGES {
             RequestError::Undetermined(self.region)
         } else {
@@ -155,23 +155,23 @@ impl<C: Call> Future for Request<'_, C> {
         let this = self.get_mut();
         loop {
             let outcome = match &mut this.at {
-                At::New => match this.call.answer_here(this.store, this.region) {
-                    Some(answer) => Ok(answer),
+                At::New => match this.call.serve_locally(this.store, this.region) {
+                    Some(response) => Ok(response),
                     None => {
                         this.at = At::Due;
                         continue;
                     }
                 },
                 At::Due => match this.send() {
-                    Ok(answer) => {
-                        this.at = At::Sent(answer);
+                    Ok(response) => {
+                        this.at = At::Sent(response);
                         continue;
                     }
                     Err(refused) => Err(refused),
                 },
-                At::Sent(answer) => match ready!(Pin::new(answer).poll(cx)) {
-                    Ok(answer) => answer,
-                    Err(_) => Err(this.no_answer()),
+                At::Sent(response) => match ready!(Pin::new(response).poll(cx)) {
+                    Ok(response) => response,
+                    Err(_) => Err(this.no_response()),
                 },
                 At::Held(sleep) => {
                     ready!(sleep.as_mut().poll(cx));
@@ -192,7 +192,7 @@ pub struct Write {
     context: RequestContext,
     /// What the write takes in an entry, or why no store takes it.
     bytes: Result<usize, RequestError>,
-    kept: Arc<Kept>,
+    kept: Arc<RetainedWrite>,
 }
 
 impl Write {
@@ -207,7 +207,7 @@ impl Write {
         let tag = context.tag.map_or(0, |_| TAG_BYTES);
         let bytes = check_mutations(region, &mutations).map(|bytes| bytes + tag);
         let mutations = mutations.into_iter().map(Mutation::with_own_keys).collect();
-        let kept = Kept::new(store.held.clone(), *bytes.as_ref().unwrap_or(&0), mutations);
+        let kept = RetainedWrite::new(store.held.clone(), *bytes.as_ref().unwrap_or(&0), mutations);
         Write { context, bytes, kept: Arc::new(kept) }
     }
 }
@@ -215,9 +215,9 @@ impl Write {
 impl Call for Write {
     type Response = WriteResult;
     const CHANGES: bool = true;
-    const IS_HELD: bool = true;
+    const IS_RETRIED: bool = true;
 
-    fn kept(&self) -> Option<&Arc<Kept>> {
+    fn kept(&self) -> Option<&Arc<RetainedWrite>> {
         Some(&self.kept)
     }
 
@@ -242,9 +242,9 @@ pub struct Read {
 impl Call for Read {
     type Response = RegionSnapshot;
     const CHANGES: bool = false;
-    const IS_HELD: bool = true;
+    const IS_RETRIED: bool = true;
 
-    fn answer_here(&self, store: &StoreHandle, region: RegionId) -> Option<RegionSnapshot> {
+    fn serve_locally(&self, store: &StoreHandle, region: RegionId) -> Option<RegionSnapshot> {
         let now = store.clock.now();
         let snapshot = store.delegates.lease_read(&store.kv, region, &self.context, now);
         match snapshot {
@@ -273,7 +273,7 @@ pub struct Administer {
 impl Call for Administer {
     type Response = AdminResult;
     const CHANGES: bool = true;
-    const IS_HELD: bool = false;
+    const IS_RETRIED: bool = false;
 
     fn input(
         &self,
@@ -293,7 +293,7 @@ pub struct Status;
 impl Call for Status {
     type Response = RegionStatus;
     const CHANGES: bool = false;
-    const IS_HELD: bool = true;
+    const IS_RETRIED: bool = true;
 
     fn input(
         &self,
@@ -311,7 +311,7 @@ pub struct Check;
 impl Call for Check {
     type Response = RegionCheck;
     const CHANGES: bool = false;
-    const IS_HELD: bool = false;
+    const IS_RETRIED: bool = false;
 
     fn input(
         &self,

@@ -17,44 +17,44 @@ use tokio::time::Instant;
 
 use crate::command::Mutation;
 use crate::config::{
-    HOLD_RETRY, MAX_BUSY_RETRY_BYTES, MAX_HELD_LEADERLESS, MAX_HELD_LEADERLESS_BYTES,
-    MAX_HELD_REQUESTS, RETRY_TIMEOUT,
+    MAX_BUSY_RETRIES, MAX_BUSY_RETRY_BYTES, MAX_LEADERLESS_RETRIES, MAX_LEADERLESS_RETRY_BYTES,
+    REQUEST_RETRY_BACKOFF, RETRY_TIMEOUT,
 };
-use crate::error::{Passing, RequestError};
+use crate::error::{RequestError, Transient};
 
 /// Room for requests that wait until the store is less busy, and for those that wait until a
 /// region has a leader.
 #[derive(Debug)]
-pub struct HeldRoom {
-    busy: Room,
-    leaderless: Room,
+pub struct RetryPools {
+    busy: RetryPool,
+    leaderless: RetryPool,
 }
 
 #[derive(Debug)]
-struct Room {
-    places: Arc<Semaphore>,
+struct RetryPool {
+    slots: Arc<Semaphore>,
     /// For the writes among them.
     bytes: Arc<Quota>,
 }
 
-impl Default for HeldRoom {
+impl Default for RetryPools {
     fn default() -> Self {
-        let room = |requests, bytes| Room {
-            places: Arc::new(Semaphore::new(requests)),
+        let pools = |requests, bytes| RetryPool {
+            slots: Arc::new(Semaphore::new(requests)),
             bytes: Quota::new(bytes),
         };
-        HeldRoom {
-            busy: room(MAX_HELD_REQUESTS, MAX_BUSY_RETRY_BYTES),
-            leaderless: room(MAX_HELD_LEADERLESS, MAX_HELD_LEADERLESS_BYTES),
+        RetryPools {
+            busy: pools(MAX_BUSY_RETRIES, MAX_BUSY_RETRY_BYTES),
+            leaderless: pools(MAX_LEADERLESS_RETRIES, MAX_LEADERLESS_RETRY_BYTES),
         }
     }
 }
 
-impl HeldRoom {
-    fn of(&self, passing: Passing) -> &Room {
-        match passing {
-            Passing::Busy => &self.busy,
-            Passing::Leaderless => &self.leaderless,
+impl RetryPools {
+    fn of(&self, transient: Transient) -> &RetryPool {
+        match transient {
+            Transient::Busy => &self.busy,
+            Transient::Leaderless => &self.leaderless,
         }
     }
 }
@@ -63,24 +63,24 @@ impl HeldRoom {
 ///
 /// [`Reply`]: crate::message::Reply
 #[derive(Debug)]
-pub struct Kept {
-    room: Arc<HeldRoom>,
+pub struct RetainedWrite {
+    pools: Arc<RetryPools>,
     bytes: usize,
     /// Nothing when the write will not be sent again.
-    load: Mutex<Option<Load>>,
+    load: Mutex<Option<Payload>>,
 }
 
 #[derive(Debug)]
-struct Load {
+struct Payload {
     mutations: Vec<Mutation>,
     /// While it is refused: why, and its part of the bytes of that room.
-    waits: Option<(Passing, Permit)>,
+    waits: Option<(Transient, Permit)>,
 }
 
-impl Kept {
+impl RetainedWrite {
     /// A write of so many bytes.
-    pub fn new(room: Arc<HeldRoom>, bytes: usize, mutations: Vec<Mutation>) -> Kept {
-        Kept { room, bytes, load: Mutex::new(Some(Load { mutations, waits: None })) }
+    pub fn new(pools: Arc<RetryPools>, bytes: usize, mutations: Vec<Mutation>) -> RetainedWrite {
+        RetainedWrite { pools, bytes, load: Mutex::new(Some(Payload { mutations, waits: None })) }
     }
 
     /// Whether the write may be sent again.
@@ -97,18 +97,18 @@ impl Kept {
     }
 
     /// The write is answered, or refused for this reason.
-    pub fn answered(&self, error: Option<&RequestError>) {
+    pub fn on_response(&self, error: Option<&RequestError>) {
         let mut load = self.load.lock();
         let Some(kept) = load.as_mut() else { return };
-        let passing = error.and_then(RequestError::passing);
-        if let (Some(passing), Some((waits_for, _))) = (passing, &kept.waits)
-            && passing == *waits_for
+        let transient = error.and_then(RequestError::transient);
+        if let (Some(transient), Some((waits_for, _))) = (transient, &kept.waits)
+            && transient == *waits_for
         {
             return;
         }
-        let taken = passing.and_then(|passing| {
-            let taken = self.room.of(passing).bytes.try_acquire(self.bytes)?;
-            Some((passing, taken))
+        let taken = transient.and_then(|transient| {
+            let taken = self.pools.of(transient).bytes.try_acquire(self.bytes)?;
+            Some((transient, taken))
         });
         match taken {
             Some(waits) => kept.waits = Some(waits),
@@ -119,42 +119,42 @@ impl Kept {
 
 /// How one request is held.
 #[derive(Default)]
-pub(super) struct Held {
-    place: Option<Place>,
+pub(super) struct Retry {
+    slot: Option<RetrySlot>,
 }
 
 /// A place in one of the two rooms.
-struct Place {
+struct RetrySlot {
     /// The first refusal, in whichever room.
     since: Instant,
-    passing: Passing,
+    transient: Transient,
     /// Between the next two attempts.
     wait: Backoff,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Held {
+impl Retry {
     /// How long to wait before the next attempt; nothing when there should be none.
-    pub fn next_wait(&mut self, room: &HeldRoom, error: &RequestError) -> Option<Duration> {
-        let passing = error.passing()?;
-        if self.place.as_ref().is_none_or(|place| place.passing != passing) {
-            let permit = Arc::clone(&room.of(passing).places).try_acquire_owned().ok()?;
-            let (since, wait) = match &self.place {
+    pub fn next_wait(&mut self, pools: &RetryPools, error: &RequestError) -> Option<Duration> {
+        let transient = error.transient()?;
+        if self.slot.as_ref().is_none_or(|slot| slot.transient != transient) {
+            let permit = Arc::clone(&pools.of(transient).slots).try_acquire_owned().ok()?;
+            let (since, wait) = match &self.slot {
                 // In the other room by now, and for no longer in all.
-                Some(place) => (place.since, place.wait.clone()),
+                Some(slot) => (slot.since, slot.wait.clone()),
                 None => {
                     metrics::counter!("esker_requests_held_total").increment(1);
-                    (Instant::now(), HOLD_RETRY)
+                    (Instant::now(), REQUEST_RETRY_BACKOFF)
                 }
             };
-            self.place = Some(Place { since, passing, wait, _permit: permit });
+            self.slot = Some(RetrySlot { since, transient, wait, _permit: permit });
         }
-        let place = self.place.as_mut()?;
-        let wait = place.wait.delay();
-        if place.since.elapsed() + wait > RETRY_TIMEOUT {
+        let slot = self.slot.as_mut()?;
+        let wait = slot.wait.delay();
+        if slot.since.elapsed() + wait > RETRY_TIMEOUT {
             return None;
         }
-        place.wait.grow();
+        slot.wait.grow();
         Some(wait)
     }
 }
@@ -168,46 +168,46 @@ mod tests {
     const VALUE: usize = 8 << 20;
 
     /// The writes that are kept of so many that are refused at the same time.
-    fn refuse(room: &Arc<HeldRoom>, writes: usize, error: &RequestError) -> Vec<Kept> {
-        let mut kept: Vec<Kept> =
-            (0..writes).map(|_| Kept::new(room.clone(), VALUE, Vec::new())).collect();
-        kept.iter().for_each(|write| write.answered(Some(error)));
-        kept.retain(Kept::is_here);
+    fn refuse(pools: &Arc<RetryPools>, writes: usize, error: &RequestError) -> Vec<RetainedWrite> {
+        let mut kept: Vec<RetainedWrite> =
+            (0..writes).map(|_| RetainedWrite::new(pools.clone(), VALUE, Vec::new())).collect();
+        kept.iter().for_each(|write| write.on_response(Some(error)));
+        kept.retain(RetainedWrite::is_here);
         kept
     }
 
     #[test]
     fn the_writes_that_are_held_are_bounded_in_bytes() {
-        let room = Arc::new(HeldRoom::default());
+        let pools = Arc::new(RetryPools::default());
         let busy = RequestError::ServerIsBusy { reason: "a test".into() };
         let leaderless = RequestError::NotLeader { region: RegionId(7), leader: None };
-        let held = refuse(&room, 100, &busy);
+        let held = refuse(&pools, 100, &busy);
         assert_eq!(held.len(), MAX_BUSY_RETRY_BYTES / VALUE);
-        let others = refuse(&room, 100, &leaderless);
+        let others = refuse(&pools, 100, &leaderless);
         assert_eq!(
             others.len(),
-            MAX_HELD_LEADERLESS_BYTES / VALUE,
+            MAX_LEADERLESS_RETRY_BYTES / VALUE,
             "they have a room of their own"
         );
         // One is tried again, and refused again, before it was sent.
-        held[0].answered(Some(&busy));
+        held[0].on_response(Some(&busy));
         assert!(held[0].is_here());
-        assert_eq!(refuse(&room, 100, &busy).len(), 0);
+        assert_eq!(refuse(&pools, 100, &busy).len(), 0);
         // It is sent, and makes room for another.
         assert!(held[0].mutations().is_some());
-        assert_eq!(refuse(&room, 100, &busy).len(), 1);
+        assert_eq!(refuse(&pools, 100, &busy).len(), 1);
         drop(held);
-        assert_eq!(refuse(&room, 100, &busy).len(), MAX_BUSY_RETRY_BYTES / VALUE);
+        assert_eq!(refuse(&pools, 100, &busy).len(), MAX_BUSY_RETRY_BYTES / VALUE);
     }
 
     #[test]
     fn a_write_is_not_kept_when_its_outcome_is_decided() {
-        let room = Arc::new(HeldRoom::default());
+        let pools = Arc::new(RetryPools::default());
         let decided = [None, Some(RequestError::StaleCommand(RegionId(7)))];
         for outcome in decided {
-            let write = Kept::new(room.clone(), VALUE, Vec::new());
+            let write = RetainedWrite::new(pools.clone(), VALUE, Vec::new());
             assert!(write.is_here() && write.mutations().is_some());
-            write.answered(outcome.as_ref());
+            write.on_response(outcome.as_ref());
             assert!(!write.is_here() && write.mutations().is_none());
         }
     }

@@ -1,6 +1,6 @@
 //! Checks what other stores send, before any part of this store uses it.
 //!
-//! In: bytes from the network, on the thread that received them. Out: an [`Arrived`], whose ids,
+//! In: bytes from the network, on the thread that received them. Out: an [`ValidatedMessage`], whose ids,
 //! keys, sizes and entries are all possible, or a [`ValidationError`]. A message that a correct store of this
 //! release could not have sent is dropped here. Raft treats it like any message that was lost. If
 //! such a message got further, it could become a log that no start can read any more.
@@ -22,12 +22,12 @@ use esker_rpc::proto::esker::RaftMessage;
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
-pub use entries::Reach;
+pub use entries::KeySpan;
 pub(crate) use entries::{check_request, split_fits};
 pub(crate) use snapshot::PairCheck;
 
 use crate::envelope::{Address, Consensus, Content, Envelope};
-use crate::quiesce::liveness::Beat;
+use crate::quiesce::liveness::LivenessMessage;
 use crate::split::size_scan::RegionChecksum;
 
 /// Why a message is refused.
@@ -74,7 +74,7 @@ pub enum ValidationError {
 
 /// A message of another store that was checked: everything in it is possible.
 #[derive(Clone, Debug)]
-pub struct Arrived {
+pub struct ValidatedMessage {
     pub address: Address,
     pub content: Checked,
 }
@@ -89,16 +89,16 @@ pub enum Checked {
     /// The sender has applied the entry that prepared the region's merge.
     MergePrepared(LogIndex),
     /// For the peer's Raft group, with the range of keys that its entries name.
-    Raft(Box<Consensus>, Reach),
+    Raft(Box<Consensus>, KeySpan),
     /// A snapshot's first part: the region as it is in the snapshot.
     Snapshot(Box<Consensus>, Region),
     /// From the store, and for this one.
-    Beat(Beat),
+    Liveness(LivenessMessage),
     /// What the sender holds of the region.
     Checksum(RegionChecksum),
 }
 
-impl Arrived {
+impl ValidatedMessage {
     pub fn region(&self) -> RegionId {
         self.address.region
     }
@@ -107,27 +107,30 @@ impl Arrived {
     ///
     /// # Errors
     /// Why no correct store can have sent it.
-    pub fn check(store: StoreId, message: RaftMessage) -> Result<Arrived, ValidationError> {
+    pub fn check(
+        store: StoreId,
+        message: RaftMessage,
+    ) -> Result<ValidatedMessage, ValidationError> {
         let Envelope { address, content } = open(store, message)?;
         let content = match content {
             Content::Gone => Checked::Gone,
             Content::Question => Checked::Question,
             Content::MergePrepared(index) => Checked::MergePrepared(index),
-            Content::Beat(beat) => Checked::Beat(beat),
+            Content::Liveness(heartbeat) => Checked::Liveness(heartbeat),
             Content::Checksum(sum) => Checked::Checksum(sum),
             Content::Consensus(consensus) => {
-                let reach = Arrived::reach(&consensus)?;
-                Checked::Raft(consensus, reach)
+                let span = ValidatedMessage::span(&consensus)?;
+                Checked::Raft(consensus, span)
             }
         };
-        Ok(Arrived { address, content })
+        Ok(ValidatedMessage { address, content })
     }
 
     /// What the entries of a message for a peer's group name.
     ///
     /// # Errors
     /// Why no correct store can have sent the message.
-    pub(crate) fn reach(consensus: &Consensus) -> Result<Reach, ValidationError> {
+    pub(crate) fn span(consensus: &Consensus) -> Result<KeySpan, ValidationError> {
         match &consensus.message.body {
             // What may wait for a region that is yet to come must be small.
             MessageBody::Append { entries, .. }
@@ -135,23 +138,23 @@ impl Arrived {
             {
                 Err(ValidationError::Contradiction("its parts"))
             }
-            MessageBody::Append { entries, .. } => Reach::of(entries),
+            MessageBody::Append { entries, .. } => KeySpan::of(entries),
             // A snapshot comes with its files, by another way, or not at all.
             MessageBody::InstallSnapshot { .. } => {
                 Err(ValidationError::Missing("data for its snapshot"))
             }
-            _ => Ok(Reach::default()),
+            _ => Ok(KeySpan::default()),
         }
     }
 
     /// Checks the first part of a snapshot that came for `store`.
     ///
     /// # Errors
-    /// See [`Arrived::check`].
+    /// See [`ValidatedMessage::check`].
     pub fn check_snapshot(
         store: StoreId,
         message: RaftMessage,
-    ) -> Result<Arrived, ValidationError> {
+    ) -> Result<ValidatedMessage, ValidationError> {
         let Envelope { address, content } = open(store, message)?;
         let Content::Consensus(consensus) = content else {
             return Err(ValidationError::Missing("snapshot"));
@@ -178,7 +181,7 @@ impl Arrived {
         if meta.term > consensus.message.term {
             return Err(ValidationError::Impossible { what: "term", value: meta.term.0 });
         }
-        Ok(Arrived { address, content: Checked::Snapshot(consensus, region) })
+        Ok(ValidatedMessage { address, content: Checked::Snapshot(consensus, region) })
     }
 }
 
@@ -192,7 +195,7 @@ pub fn announced_range(message: &RaftMessage) -> Result<KeyRange, ValidationErro
         Content::Gone
         | Content::Question
         | Content::MergePrepared(_)
-        | Content::Beat(_)
+        | Content::Liveness(_)
         | Content::Checksum(_) => Err(ValidationError::Missing("snapshot")),
     }
 }
@@ -244,7 +247,7 @@ impl From<&Address> for Claimed {
 }
 
 /// Logs that a message was refused: once, and then at most once in a while, however many come.
-pub(crate) fn complain(store: StoreId, from: impl Into<Claimed>, fault: &ValidationError) {
+pub(crate) fn log_refusal(store: StoreId, from: impl Into<Claimed>, fault: &ValidationError) {
     static REFUSALS: Mutex<Repeated<Instant>> = Mutex::new(Repeated::new());
     metrics::counter!("esker_raft_messages_refused_total").increment(1);
     let times = REFUSALS.lock().failed(Instant::now());

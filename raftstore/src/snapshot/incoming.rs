@@ -13,7 +13,7 @@ use crate::message::ApplyTask;
 use crate::snapshot::{ReceivedSnapshot, RegionSnapshotSource};
 
 /// A snapshot for this peer, of which there is one at a time.
-pub struct Snapshots {
+pub struct IncomingSnapshot {
     region: RegionId,
     incoming: Incoming,
 }
@@ -29,9 +29,9 @@ enum Incoming {
     Installing,
 }
 
-impl Snapshots {
+impl IncomingSnapshot {
     pub fn new(region: RegionId) -> Self {
-        Snapshots { region, incoming: Incoming::Nothing }
+        IncomingSnapshot { region, incoming: Incoming::Nothing }
     }
 
     pub fn is_installing(&self) -> bool {
@@ -66,7 +66,7 @@ impl Snapshots {
             what: format!("a snapshot of region {region}"),
             why,
         };
-        let (descriptor, remembered) = decode_snapshot(data).map_err(corrupt)?;
+        let (descriptor, dedup) = decode_snapshot(data).map_err(corrupt)?;
         let Incoming::Received(files) = std::mem::replace(&mut self.incoming, Incoming::Installing)
         else {
             return Err(corrupt("its files are not here".into()));
@@ -76,7 +76,7 @@ impl Snapshots {
             generation,
             meta,
             descriptor,
-            remembered: Box::new(remembered),
+            dedup: Box::new(dedup),
             files,
         })
     }

@@ -11,7 +11,7 @@ use esker_rpc::proto::esker::command::RegionSnapshot as SnapshotData;
 
 use crate::apply::dedup;
 use crate::error::StoreError;
-use crate::merge::apply::Overtaken;
+use crate::merge::apply::MergedSource;
 use crate::snapshot::ReceivedSnapshot;
 use crate::state::{self, Applied, RegionState, bounds};
 
@@ -19,7 +19,7 @@ use crate::state::{self, Applied, RegionState, bounds};
 pub(crate) struct Installation<'a> {
     pub descriptor: &'a Region,
     pub applied: Applied,
-    pub remembered: &'a SnapshotData,
+    pub dedup: &'a SnapshotData,
     pub files: &'a ReceivedSnapshot,
 }
 
@@ -36,11 +36,11 @@ impl Installation<'_> {
     ) -> Result<Vec<RegionId>, StoreError> {
         let id = self.descriptor.id;
         let mut batch = KvBatch::new();
-        let overtaken = Overtaken::all(kv, id, &self.descriptor.range)?;
+        let merged_sources = MergedSource::all(kv, id, &self.descriptor.range)?;
 
         let range = &self.descriptor.range;
         let other = before.map(|before| &before.range).filter(|before| *before != range);
-        let sources = overtaken.iter().map(|source| &source.region.range);
+        let sources = merged_sources.iter().map(|source| &source.region.range);
         for range in [range].into_iter().chain(other).chain(sources) {
             remove_data(kv, &mut batch, range, unread_since)?;
         }
@@ -50,16 +50,16 @@ impl Installation<'_> {
         state::put_region(&mut batch, id, &RegionState::Normal(self.descriptor.clone()));
         state::put_installed(&mut batch, id, self.applied);
         if !bug!(OmitDedupFromSnapshot) {
-            dedup::replace(kv, &mut batch, id, self.remembered)?;
+            dedup::replace(kv, &mut batch, id, self.dedup)?;
         }
-        match self.remembered.shaped {
-            0 => state::delete_shaped(&mut batch, id),
-            shaped => state::put_shaped(&mut batch, id, LogIndex(shaped)),
+        match self.dedup.shaped {
+            0 => state::delete_descriptor_index(&mut batch, id),
+            shaped => state::put_descriptor_index(&mut batch, id, LogIndex(shaped)),
         }
         // A merge that this replica waited for was given up, or it would have got no snapshot.
         state::delete_merge(&mut batch, id);
-        let mut ended = Vec::with_capacity(overtaken.len());
-        for source in overtaken {
+        let mut ended = Vec::with_capacity(merged_sources.len());
+        for source in merged_sources {
             let id = source.region.id;
             state::put_region(&mut batch, id, &source.tombstone(store));
             state::delete_merge(&mut batch, id);
@@ -106,7 +106,7 @@ fn delete_keys(kv: &KvEngine, batch: &mut KvBatch, range: &KeyRange) -> Result<(
 
 /// Removes the data of a region's `range` and leaves a tombstone of `peer`. `unread_since` as for
 /// [`remove_data`].
-pub(crate) fn bury(
+pub(crate) fn write_tombstone(
     kv: &KvEngine,
     range: &Region,
     peer: PeerId,

@@ -5,7 +5,7 @@
 //! it, and goes on with its other regions. What comes for the region meanwhile waits there, in its order,
 //! until the region is back.
 //!
-//! Nobody else touches the keys in question: the store's [`Ranges`] keep them for the region until its
+//! Nobody else touches the keys in question: the store's [`RangeIndex`] keep them for the region until its
 //! worker has heard that all is done. In: [`Job`]s of the apply workers. Out: the regions, back to them.
 
 use std::sync::Arc;
@@ -19,14 +19,14 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::error::StoreError;
-use crate::message::{ApplyTask, Notice, Returned};
+use crate::message::{ApplyTask, Event, Returned};
 use crate::snapshot::ReceivedSnapshot;
-use crate::snapshot::installation::{Installation, bury, clear_range};
+use crate::snapshot::installation::{Installation, clear_range, write_tombstone};
 use crate::state::{self, Applied, RegionState};
-use crate::store::journal::{Journal, Note};
+use crate::store::journal::{Journal, JournalRecord};
 use crate::store::shared::Shared;
-use crate::worker::range_index::Ranges;
-use crate::worker::routing::Places;
+use crate::worker::range_index::RangeIndex;
+use crate::worker::routing::WorkerRouting;
 
 /// What an apply worker leaves to the installer.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub(crate) struct Install {
     pub meta: SnapshotMeta,
     pub descriptor: Region,
     /// The tagged commands that the region remembers.
-    pub remembered: Box<SnapshotData>,
+    pub dedup: Box<SnapshotData>,
     pub files: ReceivedSnapshot,
 }
 
@@ -75,12 +75,12 @@ pub struct Installer {
     store: StoreId,
     kv: KvEngine,
     journal: Arc<Journal>,
-    ranges: Arc<Ranges>,
-    places: Arc<Places>,
+    ranges: Arc<RangeIndex>,
+    routing: Arc<WorkerRouting>,
     merges: Arc<Mutex<()>>,
     jobs: Receiver<Job>,
     appliers: Vec<Sender<Vec<ApplyTask>>>,
-    notices: Vec<Sender<Notice>>,
+    events: Vec<Sender<Event>>,
 }
 
 impl Installer {
@@ -90,11 +90,11 @@ impl Installer {
             kv: shared.kv.clone(),
             journal: shared.journal.clone(),
             ranges: shared.ranges.clone(),
-            places: shared.places.clone(),
+            routing: shared.routing.clone(),
             merges: shared.merges.clone(),
             jobs,
             appliers: shared.apply.senders().to_vec(),
-            notices: shared.notices.clone(),
+            events: shared.events.clone(),
         }
     }
 
@@ -123,16 +123,16 @@ impl Installer {
             Job::Destroy(destroy) => self.destroy(*destroy)?,
             Job::Clear { region, range } => {
                 clear_range(&self.kv, &range)?;
-                self.tell(region, Notice::Cleared { range });
+                self.notify(region, Event::Cleared { range });
             }
             Job::Stop => return Ok(false),
         }
         Ok(true)
     }
 
-    fn tell(&self, region: RegionId, notice: Notice) {
+    fn notify(&self, region: RegionId, event: Event) {
         // A worker that is gone is stopping, and so is this one.
-        let _ = self.notices[self.places.of(region)].send(notice);
+        let _ = self.events[self.routing.of(region)].send(event);
     }
 
     /// The region's apply worker tells its worker, and goes on with the region.
@@ -141,32 +141,28 @@ impl Installer {
     }
 
     fn install(&self, install: Install) -> Result<(), StoreError> {
-        let Install { applier, generation, before, meta, descriptor, remembered, files } = install;
+        let Install { applier, generation, before, meta, descriptor, dedup, files } = install;
         let region = descriptor.id;
         // The region's worker lets nobody begin to read here since it gave the order.
         let unread_since = self.kv.sequence();
         self.require_durable_splits(&before)?;
         // Others need not wait where no region is about to be taken over.
-        let gave_way = self.ranges.gave_way_to(region);
-        let _alone = (!gave_way.is_empty()).then(|| self.merges.lock());
-        self.require_overtaken(region, gave_way)?;
+        let displaced = self.ranges.displaced_by(region);
+        let _alone = (!displaced.is_empty()).then(|| self.merges.lock());
+        self.require_merging_into(region, displaced)?;
         let applied = Applied { index: meta.index, term: meta.term };
-        let intent = self.journal.intend(Note::Installing {
+        let intent = self.journal.intend(JournalRecord::Installing {
             region: descriptor.clone(),
             applied,
             files: files.record(),
-            remembered: remembered.encode_to_vec().into(),
+            dedup: dedup.encode_to_vec().into(),
         })?;
-        let snapshot = Installation {
-            descriptor: &descriptor,
-            applied,
-            remembered: &remembered,
-            files: &files,
-        };
+        let snapshot =
+            Installation { descriptor: &descriptor, applied, dedup: &dedup, files: &files };
         let before = Some(&before).filter(|before| before.is_initialized());
-        let overtaken = snapshot.carry_out(&self.kv, self.store, before, unread_since)?;
+        let merged_sources = snapshot.carry_out(&self.kv, self.store, before, unread_since)?;
         self.journal.done(intent, Some(files));
-        let returned = Returned::Installed { generation, descriptor, meta, overtaken };
+        let returned = Returned::Installed { generation, descriptor, meta, merged_sources };
         self.give_back(applier, returned);
         Ok(())
     }
@@ -193,9 +189,9 @@ impl Installer {
         }
         // Before anything is removed: a crash does not bring files back.
         let (ranged, tombstone) = (range.clone(), last.clone());
-        let note = Note::Removed { region: ranged, peer, tombstone, applied };
-        let intent = self.journal.intend(note)?;
-        bury(&self.kv, &range, peer, last, applied, unread_since)?;
+        let record = JournalRecord::Removed { region: ranged, peer, tombstone, applied };
+        let intent = self.journal.intend(record)?;
+        write_tombstone(&self.kv, &range, peer, last, applied, unread_since)?;
         self.journal.done(intent, None);
         self.give_back(applier, Returned::Destroyed { region, generation });
         Ok(())
@@ -216,12 +212,12 @@ impl Installer {
 
     /// Regions that gave way to a snapshot of this one must still wait to be merged into it, because their
     /// data goes.
-    fn require_overtaken(
+    fn require_merging_into(
         &self,
         target: RegionId,
-        gave_way: Vec<RegionId>,
+        displaced: Vec<RegionId>,
     ) -> Result<(), StoreError> {
-        for source in gave_way {
+        for source in displaced {
             // The entries before the snapshot may have taken it over already.
             let is_here =
                 matches!(state::region_state(&self.kv, source)?, Some(RegionState::Normal(_)));

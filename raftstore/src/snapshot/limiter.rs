@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 /// The places of all snapshots that a store sends.
 #[derive(Debug, Default)]
-pub struct Sending {
+pub struct SnapshotLimiter {
     /// How many each store gets. Stores that get none are not in it.
     to_stores: Mutex<HashMap<StoreId, usize>>,
 }
@@ -23,7 +23,7 @@ pub struct Sending {
 /// snapshot where it is.
 #[derive(Debug)]
 pub struct Transfer {
-    all: Arc<Sending>,
+    all: Arc<SnapshotLimiter>,
     to: StoreId,
     state: Arc<TransferState>,
 }
@@ -46,7 +46,7 @@ pub struct SnapshotProgress {
     pub total: u64,
 }
 
-impl Sending {
+impl SnapshotLimiter {
     /// A place for a snapshot to this store, if there is one. One store never gets all places.
     pub fn begin(self: &Arc<Self>, to: StoreId) -> Option<Transfer> {
         let mut to_stores = self.to_stores.lock();
@@ -105,24 +105,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_store_does_not_get_all_places_and_a_place_comes_back_with_its_transfer() {
-        let sending = Arc::new(Sending::default());
+    fn no_store_gets_all_permits_and_a_transfer_returns_its_permit() {
+        let limiter = Arc::new(SnapshotLimiter::default());
         let all_to = |store| -> Vec<Transfer> {
-            std::iter::from_fn(|| sending.begin(StoreId(store))).collect()
+            std::iter::from_fn(|| limiter.begin(StoreId(store))).collect()
         };
         let mut first = all_to(1);
         assert_eq!(first.len(), MAX_CONCURRENT_SNAPSHOTS_PER_STORE);
         let second = all_to(2);
         assert_eq!(first.len() + second.len(), MAX_CONCURRENT_SNAPSHOTS);
-        assert!(sending.begin(StoreId(3)).is_none());
+        assert!(limiter.begin(StoreId(3)).is_none());
         let ended = first.pop().unwrap();
         let state = ended.state().clone();
         assert!(!state.is_over());
         drop(ended);
         assert!(state.is_over(), "whoever reads it goes on");
-        let _third = sending.begin(StoreId(3)).expect("there is a place again");
-        assert!(sending.begin(StoreId(1)).is_none());
+        let _third = limiter.begin(StoreId(3)).expect("there is a place again");
+        assert!(limiter.begin(StoreId(1)).is_none());
         drop((first, second));
-        assert_eq!(sending.to_stores.lock().len(), 1, "stores without snapshots are forgotten");
+        assert_eq!(limiter.to_stores.lock().len(), 1, "stores without snapshots are forgotten");
     }
 }

@@ -120,7 +120,7 @@ impl RegionSnapshotSource {
     }
 
     fn read_block(&mut self) -> Result<Option<SnapshotBlock>, StoreError> {
-        while let Some((&cf, rest)) = self.remaining.split_first() {
+        while let Some((&cf, remaining)) = self.remaining.split_first() {
             let iter = self.iter.get_or_insert_with(|| {
                 let (start, end) = bounds(&self.descriptor.range);
                 let start = self.next_key.as_deref().unwrap_or(start);
@@ -154,7 +154,7 @@ impl RegionSnapshotSource {
             self.iter = None;
             self.next_key = None;
             self.read = 0;
-            self.remaining = rest;
+            self.remaining = remaining;
         }
         Ok(None)
     }
@@ -201,16 +201,16 @@ impl ReceivedSnapshot {
 
     /// The files that an interrupted installation names.
     pub fn from_record(directory: &Path, record: &str) -> Result<Self, StoreError> {
-        let damaged = || StoreError::Corrupt {
+        let corrupt = || StoreError::Corrupt {
             what: "the record of a snapshot under installation".into(),
             why: format!("cannot read {record:?}"),
         };
-        let (stem, families) = record.split_once(':').ok_or_else(damaged)?;
+        let (stem, families) = record.split_once(':').ok_or_else(corrupt)?;
         let mut files = Vec::new();
         for family in families.split(',').filter(|family| !family.is_empty()) {
             let (number, count) = family.split_once('*').unwrap_or((family, "1"));
-            let cf = number.parse().ok().and_then(Cf::from_number).ok_or_else(damaged)?;
-            let count: usize = count.parse().map_err(|_| damaged())?;
+            let cf = number.parse().ok().and_then(Cf::from_number).ok_or_else(corrupt)?;
+            let count: usize = count.parse().map_err(|_| corrupt())?;
             files.extend((0..count).map(|number| {
                 let path = file_path(directory, stem, cf, number);
                 SstFile { cf, path, entries: 0, bytes: 0 }
@@ -258,7 +258,7 @@ pub struct SnapshotReceiver {
     /// See [`FILE_BYTES`].
     file_bytes: u64,
     /// Its place among the snapshots that the store receives, given back when this is dropped.
-    _place: Permit,
+    _permit: Permit,
 }
 
 impl SnapshotReceiver {
@@ -273,14 +273,14 @@ impl SnapshotReceiver {
             began: None,
             check: PairCheck::default(),
             file_bytes: FILE_BYTES,
-            _place: Permit::default(),
+            _permit: Permit::default(),
         }
     }
 
     /// Holds this place until all is here, or nothing more comes.
     #[must_use]
-    pub(crate) fn holding(mut self, place: Permit) -> Self {
-        self._place = place;
+    pub(crate) fn holding(mut self, permit: Permit) -> Self {
+        self._permit = permit;
         self
     }
 

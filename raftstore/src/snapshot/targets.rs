@@ -15,16 +15,16 @@ use esker_rpc::backoff::Backoff;
 use crate::snapshot::limiter::{SnapshotProgress, Transfer};
 
 /// How long a follower waits after an attempt that came to nothing, at first and at most.
-const AGAIN_AFTER: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// How often it is looked for a place where there was none.
-const PLACE_LOOK: Duration = Duration::from_millis(500);
+const PERMIT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Those of one region. Most have none.
 #[derive(Default)]
-pub struct Recipients(Vec<Recipient>);
+pub struct SnapshotTargets(Vec<SnapshotTarget>);
 
-struct Recipient {
+struct SnapshotTarget {
     peer: PeerId,
     /// The pause after the next failed attempt.
     backoff: Backoff,
@@ -44,7 +44,7 @@ enum Stage {
     Follows { received: SnapshotProgress, from: LogIndex, since: Time },
 }
 
-impl Recipient {
+impl SnapshotTarget {
     /// The present attempt came to nothing.
     fn fail(&mut self, now: Time) {
         let pause = self.backoff.step_exact();
@@ -66,55 +66,55 @@ impl Recipient {
     }
 }
 
-impl Recipients {
-    fn find(&mut self, peer: PeerId) -> Option<&mut Recipient> {
-        self.0.iter_mut().find(|recipient| recipient.peer == peer)
+impl SnapshotTargets {
+    fn find(&mut self, peer: PeerId) -> Option<&mut SnapshotTarget> {
+        self.0.iter_mut().find(|target| target.peer == peer)
     }
 
     /// The group wants a snapshot for this follower.
     pub fn want(&mut self, now: Time, peer: PeerId) {
-        let Some(recipient) = self.find(peer) else {
+        let Some(target) = self.find(peer) else {
             let stage = Stage::Waits { until: now, is_wanted: true };
-            self.0.push(Recipient { peer, backoff: AGAIN_AFTER, is_ending: false, stage });
+            self.0.push(SnapshotTarget { peer, backoff: RETRY_BACKOFF, is_ending: false, stage });
             return;
         };
-        if !matches!(recipient.stage, Stage::Waits { .. }) {
+        if !matches!(target.stage, Stage::Waits { .. }) {
             // It did not take the one that was sent.
-            recipient.fail(now);
+            target.fail(now);
         }
-        if let Stage::Waits { is_wanted, .. } = &mut recipient.stage {
+        if let Stage::Waits { is_wanted, .. } = &mut target.stage {
             *is_wanted = true;
         }
     }
 
     /// A follower for which a snapshot may begin now.
     pub fn next_due(&self, now: Time) -> Option<PeerId> {
-        let is_due = |recipient: &&Recipient| recipient.due().is_some_and(|due| due <= now);
-        self.0.iter().find(is_due).map(|recipient| recipient.peer)
+        let is_due = |target: &&SnapshotTarget| target.due().is_some_and(|due| due <= now);
+        self.0.iter().find(is_due).map(|target| target.peer)
     }
 
     /// When a snapshot may begin that is wanted.
     pub fn deadline(&self) -> Option<Time> {
-        self.0.iter().filter_map(Recipient::due).min()
+        self.0.iter().filter_map(SnapshotTarget::due).min()
     }
 
     /// There is no place for its snapshot.
-    pub fn has_no_place(&mut self, now: Time, peer: PeerId) {
-        if let Some(Recipient { stage: Stage::Waits { until, .. }, .. }) = self.find(peer) {
-            *until = now + PLACE_LOOK;
+    pub fn postpone(&mut self, now: Time, peer: PeerId) {
+        if let Some(SnapshotTarget { stage: Stage::Waits { until, .. }, .. }) = self.find(peer) {
+            *until = now + PERMIT_RETRY_INTERVAL;
         }
     }
 
     /// Its snapshot has a place.
     pub fn begin(&mut self, now: Time, peer: PeerId, transfer: Transfer) {
-        if let Some(recipient) = self.find(peer) {
-            recipient.stage = Stage::Receives { transfer, from: None, since: now };
+        if let Some(target) = self.find(peer) {
+            target.stage = Stage::Receives { transfer, from: None, since: now };
         }
     }
 
     /// Its snapshot is taken, and has everything up to this entry.
     pub fn taken(&mut self, peer: PeerId, index: LogIndex) {
-        if let Some(Recipient { stage: Stage::Receives { from, .. }, .. }) = self.find(peer) {
+        if let Some(SnapshotTarget { stage: Stage::Receives { from, .. }, .. }) = self.find(peer) {
             *from = Some(index);
         }
     }
@@ -122,19 +122,19 @@ impl Recipients {
     /// Its snapshot has arrived, or not. Returns whether the group is to hear of that: not if it was an
     /// earlier one, and the group wants another by now.
     pub fn sent(&mut self, now: Time, peer: PeerId, delivered: bool) -> bool {
-        let Some(recipient) = self.find(peer) else { return true };
-        if std::mem::take(&mut recipient.is_ending) {
-            return recipient.due().is_none();
+        let Some(target) = self.find(peer) else { return true };
+        if std::mem::take(&mut target.is_ending) {
+            return target.due().is_none();
         }
-        let Stage::Receives { transfer, from, since } = &recipient.stage else { return true };
+        let Stage::Receives { transfer, from, since } = &target.stage else { return true };
         match from.filter(|_| delivered) {
             Some(from) => {
                 let (received, since) = (transfer.state().progress(), *since);
-                recipient.stage = Stage::Follows { received, from, since };
+                target.stage = Stage::Follows { received, from, since };
             }
             None => {
-                recipient.fail(now);
-                recipient.is_ending = false;
+                target.fail(now);
+                target.is_ending = false;
             }
         }
         true
@@ -142,9 +142,9 @@ impl Recipients {
 
     /// Up to which entry the log may go for a follower of these: one whose snapshot is yet to be taken needs
     /// nothing of what there is. `None` for any other follower.
-    pub fn spares(&self, peer: PeerId) -> Option<LogIndex> {
-        let recipient = self.0.iter().find(|recipient| recipient.peer == peer)?;
-        match &recipient.stage {
+    pub fn retained_after(&self, peer: PeerId) -> Option<LogIndex> {
+        let target = self.0.iter().find(|target| target.peer == peer)?;
+        match &target.stage {
             Stage::Waits { is_wanted: false, .. } => None,
             Stage::Waits { .. } | Stage::Receives { from: None, .. } => Some(LogIndex(u64::MAX)),
             Stage::Receives { from: Some(from), .. } | Stage::Follows { from, .. } => Some(*from),
@@ -153,8 +153,8 @@ impl Recipients {
 
     /// How far the snapshot of a follower is.
     pub fn progress(&self, peer: PeerId) -> Option<SnapshotProgress> {
-        let recipient = self.0.iter().find(|recipient| recipient.peer == peer)?;
-        match &recipient.stage {
+        let target = self.0.iter().find(|target| target.peer == peer)?;
+        match &target.stage {
             Stage::Waits { .. } => None,
             Stage::Receives { transfer, .. } => Some(transfer.state().progress()),
             Stage::Follows { received, .. } => Some(*received),
@@ -164,7 +164,7 @@ impl Recipients {
     /// How many hundredths are sent of the snapshot that is least far; 100 where none is on its way that has
     /// any data. That of a witness has none.
     pub fn percent(&self) -> u64 {
-        let percent = self.0.iter().filter_map(|recipient| match &recipient.stage {
+        let percent = self.0.iter().filter_map(|target| match &target.stage {
             Stage::Receives { transfer, .. } => {
                 let SnapshotProgress { sent, total } = transfer.state().progress();
                 sent.saturating_mul(100).checked_div(total)
@@ -176,22 +176,22 @@ impl Recipients {
 
     /// Looks at each follower. One that has caught up is like any other from now on. One for which the log
     /// is kept no longer begins anew.
-    pub fn look(
+    pub fn poll(
         &mut self,
         now: Time,
         longest: Duration,
         has_caught_up: impl Fn(PeerId) -> bool,
         is_given_up: impl Fn(PeerId) -> bool,
     ) {
-        self.0.retain_mut(|recipient| {
-            let since = match &recipient.stage {
+        self.0.retain_mut(|target| {
+            let since = match &target.stage {
                 Stage::Receives { since, .. } => *since,
-                _ if has_caught_up(recipient.peer) => return false,
+                _ if has_caught_up(target.peer) => return false,
                 Stage::Waits { .. } => return true,
                 Stage::Follows { since, .. } => *since,
             };
-            if now - since >= longest || is_given_up(recipient.peer) {
-                recipient.fail(now);
+            if now - since >= longest || is_given_up(target.peer) {
+                target.fail(now);
             }
             true
         });
@@ -199,15 +199,15 @@ impl Recipients {
 
     /// Forgets followers that are no members any more. What they are being sent ends.
     pub fn retain(&mut self, is_member: impl Fn(PeerId) -> bool) {
-        self.0.retain(|recipient| is_member(recipient.peer));
+        self.0.retain(|target| is_member(target.peer));
     }
 
     /// Another peer leads: what is being sent ends.
     pub fn forget(&mut self) {
-        self.0.retain_mut(|recipient| {
-            recipient.give_up(Time(0));
-            recipient.backoff.reset();
-            recipient.is_ending
+        self.0.retain_mut(|target| {
+            target.give_up(Time(0));
+            target.backoff.reset();
+            target.is_ending
         });
         self.0.shrink_to_fit();
     }
@@ -220,30 +220,30 @@ mod tests {
     use esker_model::StoreId;
 
     use super::*;
-    use crate::snapshot::limiter::Sending;
+    use crate::snapshot::limiter::SnapshotLimiter;
 
     const FOLLOWER: PeerId = PeerId(3);
     const HOUR: Duration = Duration::from_secs(3600);
     const START: Time = Time(1_000_000_000);
 
-    fn transfer(sending: &Arc<Sending>) -> Transfer {
-        sending.begin(StoreId(2)).expect("there is a place")
+    fn transfer(limiter: &Arc<SnapshotLimiter>) -> Transfer {
+        limiter.begin(StoreId(2)).expect("there is a place")
     }
 
     #[test]
     fn a_follower_whose_snapshots_come_to_nothing_gets_the_next_one_later_and_later() {
-        let (sending, mut recipients) = (Arc::default(), Recipients::default());
+        let (limiter, mut snapshot_targets) = (Arc::default(), SnapshotTargets::default());
         let (mut now, mut pauses) = (START, Vec::new());
         for attempt in 0..8 {
-            recipients.want(now, FOLLOWER);
-            let due = recipients.deadline().expect("it is wanted");
+            snapshot_targets.want(now, FOLLOWER);
+            let due = snapshot_targets.deadline().expect("it is wanted");
             pauses.push(due - now);
             now = due;
-            assert_eq!(recipients.next_due(now), Some(FOLLOWER));
-            recipients.begin(now, FOLLOWER, transfer(&sending));
-            recipients.taken(FOLLOWER, LogIndex(70));
+            assert_eq!(snapshot_targets.next_due(now), Some(FOLLOWER));
+            snapshot_targets.begin(now, FOLLOWER, transfer(&limiter));
+            snapshot_targets.taken(FOLLOWER, LogIndex(70));
             // Every second one arrives, and is not taken.
-            recipients.sent(now, FOLLOWER, attempt % 2 == 1);
+            snapshot_targets.sent(now, FOLLOWER, attempt % 2 == 1);
         }
         assert_eq!(pauses[0], Duration::ZERO);
         assert!(pauses[1] > Duration::ZERO && pauses.is_sorted(), "{pauses:?}");
@@ -252,71 +252,75 @@ mod tests {
 
     #[test]
     fn the_log_is_kept_from_where_a_snapshot_ends_until_its_receiver_has_caught_up() {
-        let (sending, mut recipients) = (Arc::default(), Recipients::default());
-        assert_eq!(recipients.spares(FOLLOWER), None);
-        recipients.want(START, FOLLOWER);
-        recipients.begin(START, FOLLOWER, transfer(&sending));
-        assert_eq!(recipients.spares(FOLLOWER), Some(LogIndex(u64::MAX)), "of what there is");
-        recipients.taken(FOLLOWER, LogIndex(70));
-        assert_eq!(recipients.spares(FOLLOWER), Some(LogIndex(70)));
-        recipients.sent(START, FOLLOWER, true);
-        recipients.look(START, HOUR, |_| false, |_| false);
-        assert_eq!(recipients.spares(FOLLOWER), Some(LogIndex(70)));
-        recipients.look(START, HOUR, |_| true, |_| false);
-        assert_eq!(recipients.spares(FOLLOWER), None);
+        let (limiter, mut snapshot_targets) = (Arc::default(), SnapshotTargets::default());
+        assert_eq!(snapshot_targets.retained_after(FOLLOWER), None);
+        snapshot_targets.want(START, FOLLOWER);
+        snapshot_targets.begin(START, FOLLOWER, transfer(&limiter));
+        assert_eq!(
+            snapshot_targets.retained_after(FOLLOWER),
+            Some(LogIndex(u64::MAX)),
+            "of what there is"
+        );
+        snapshot_targets.taken(FOLLOWER, LogIndex(70));
+        assert_eq!(snapshot_targets.retained_after(FOLLOWER), Some(LogIndex(70)));
+        snapshot_targets.sent(START, FOLLOWER, true);
+        snapshot_targets.poll(START, HOUR, |_| false, |_| false);
+        assert_eq!(snapshot_targets.retained_after(FOLLOWER), Some(LogIndex(70)));
+        snapshot_targets.poll(START, HOUR, |_| true, |_| false);
+        assert_eq!(snapshot_targets.retained_after(FOLLOWER), None);
     }
 
     #[test]
-    fn what_became_of_a_snapshot_that_was_given_up_does_not_end_the_next_one() {
-        let (sending, mut recipients) = (Arc::default(), Recipients::default());
-        recipients.want(START, FOLLOWER);
-        recipients.begin(START, FOLLOWER, transfer(&sending));
+    fn the_outcome_of_an_abandoned_snapshot_does_not_end_the_next_one() {
+        let (limiter, mut snapshot_targets) = (Arc::default(), SnapshotTargets::default());
+        snapshot_targets.want(START, FOLLOWER);
+        snapshot_targets.begin(START, FOLLOWER, transfer(&limiter));
         // Another peer leads for a moment.
-        recipients.forget();
-        recipients.want(START, FOLLOWER);
-        assert_eq!((recipients.next_due(START), recipients.deadline()), (None, None));
-        assert!(!recipients.sent(START, FOLLOWER, false), "the group awaits the next one");
-        assert_eq!(recipients.next_due(START), Some(FOLLOWER));
-        recipients.begin(START, FOLLOWER, transfer(&sending));
+        snapshot_targets.forget();
+        snapshot_targets.want(START, FOLLOWER);
+        assert_eq!((snapshot_targets.next_due(START), snapshot_targets.deadline()), (None, None));
+        assert!(!snapshot_targets.sent(START, FOLLOWER, false), "the group awaits the next one");
+        assert_eq!(snapshot_targets.next_due(START), Some(FOLLOWER));
+        snapshot_targets.begin(START, FOLLOWER, transfer(&limiter));
         // The group does not know yet that this one is given up.
-        recipients.look(START + HOUR, HOUR, |_| false, |_| false);
-        assert!(recipients.sent(START + HOUR, FOLLOWER, false));
+        snapshot_targets.poll(START + HOUR, HOUR, |_| false, |_| false);
+        assert!(snapshot_targets.sent(START + HOUR, FOLLOWER, false));
     }
 
     #[test]
     fn a_snapshot_counts_for_as_far_as_it_is_once_it_is_known_to_have_data() {
-        let (sending, mut recipients) = (Arc::default(), Recipients::default());
-        recipients.want(START, FOLLOWER);
-        let transfer = transfer(&sending);
+        let (limiter, mut snapshot_targets) = (Arc::default(), SnapshotTargets::default());
+        snapshot_targets.want(START, FOLLOWER);
+        let transfer = transfer(&limiter);
         let state = transfer.state().clone();
-        recipients.begin(START, FOLLOWER, transfer);
-        assert_eq!(recipients.percent(), 100, "that of a witness stays so");
+        snapshot_targets.begin(START, FOLLOWER, transfer);
+        assert_eq!(snapshot_targets.percent(), 100, "that of a witness stays so");
         state.expect(1_000);
-        assert_eq!(recipients.percent(), 0);
+        assert_eq!(snapshot_targets.percent(), 0);
         state.add_sent(400);
-        assert_eq!(recipients.percent(), 40);
-        recipients.sent(START, FOLLOWER, false);
-        assert_eq!(recipients.percent(), 100);
+        assert_eq!(snapshot_targets.percent(), 40);
+        snapshot_targets.sent(START, FOLLOWER, false);
+        assert_eq!(snapshot_targets.percent(), 100);
     }
 
     #[test]
     fn a_snapshot_ends_when_the_log_is_not_kept_for_it_any_more_or_its_receiver_has_left() {
-        let sending = Arc::default();
+        let limiter = Arc::default();
         let begin = || {
-            let mut recipients = Recipients::default();
-            recipients.want(START, FOLLOWER);
-            let transfer = transfer(&sending);
+            let mut snapshot_targets = SnapshotTargets::default();
+            snapshot_targets.want(START, FOLLOWER);
+            let transfer = transfer(&limiter);
             let state = transfer.state().clone();
-            recipients.begin(START, FOLLOWER, transfer);
-            (recipients, state)
+            snapshot_targets.begin(START, FOLLOWER, transfer);
+            (snapshot_targets, state)
         };
         let (mut late, state) = begin();
-        late.look(START + HOUR / 2, HOUR, |_| false, |_| false);
+        late.poll(START + HOUR / 2, HOUR, |_| false, |_| false);
         assert!(!state.is_over());
-        late.look(START + HOUR, HOUR, |_| false, |_| false);
+        late.poll(START + HOUR, HOUR, |_| false, |_| false);
         assert!(state.is_over());
-        let (mut crowded, state) = begin();
-        crowded.look(START, HOUR, |_| false, |_| true);
+        let (mut over_quota, state) = begin();
+        over_quota.poll(START, HOUR, |_| false, |_| true);
         assert!(state.is_over());
         let (mut left, state) = begin();
         left.retain(|_| false);

@@ -10,7 +10,7 @@ use esker_mutants::bug;
 use crate::apply::{Applier, Progress};
 use crate::command::Split;
 use crate::error::{RequestError, StoreError};
-use crate::message::{AdminResult, AppliedNotice, Effect, Waiters};
+use crate::message::{AdminResult, ApplyResult, Effect, Waiters};
 use crate::router::validation::split_fits;
 use crate::state::{self, Applied, RegionState};
 
@@ -23,20 +23,20 @@ impl Applier {
         epoch: Epoch,
         split: &Split,
         waiters: Option<Waiters>,
-        notice: &mut AppliedNotice,
+        outcome: &mut ApplyResult,
     ) -> Result<(), StoreError> {
         if epoch != progress.region.epoch {
-            notice.effects.push(Effect::SplitRefused { index: at.index });
+            outcome.effects.push(Effect::SplitRefused { index: at.index });
             let error = RequestError::epoch_not_match(&progress.region);
-            self.answer_admin(waiters, Err(error));
+            self.respond_admin(waiters, Err(error));
             return Ok(());
         }
         // Was checked when it was proposed. Should that ever fail, every replica
         // refuses alike what would leave regions that overlap or have no peer.
         if !split_fits(&progress.region, split) {
-            notice.effects.push(Effect::SplitRefused { index: at.index });
+            outcome.effects.push(Effect::SplitRefused { index: at.index });
             let reason = "its keys or its new ids do not fit the region".into();
-            self.answer_admin(
+            self.respond_admin(
                 waiters,
                 Err(RequestError::Split { region: progress.region.id, reason }),
             );
@@ -49,8 +49,8 @@ impl Applier {
         regions.sort_by(|a, b| a.range.start().cmp(b.range.start()));
         let (mut here, mut left) = (Vec::new(), Vec::new());
         for child in children {
-            let place = if self.has_place_for(&child)? { &mut here } else { &mut left };
-            place.push(child);
+            let list = if self.claim_child(&child)? { &mut here } else { &mut left };
+            list.push(child);
         }
         let id = parent.id;
         state::put_region(&mut self.batch, id, &RegionState::Normal(parent.clone()));
@@ -59,17 +59,17 @@ impl Applier {
             state::put_region(&mut self.batch, child_id, &RegionState::Normal(child.clone()));
             state::put_applied(&mut self.batch, child_id, Applied::INITIAL);
         }
-        self.note_at(progress, at)?;
+        self.journal_entry(progress, at)?;
         progress.region = parent.clone();
-        self.answer_admin(waiters, Ok(AdminResult { regions }));
-        notice.effects.push(Effect::Split { index: at.index, parent, children: here, left });
+        self.respond_admin(waiters, Ok(AdminResult { regions }));
+        outcome.effects.push(Effect::Split { index: at.index, parent, children: here, left });
         Ok(())
     }
 
     /// Whether a region that a split creates gets its peer on this store. A store that got the
     /// parent by a snapshot from before the split may have had the child already: made by a
     /// message, filled by its leader, and removed or followed by a later peer.
-    fn has_place_for(&self, child: &Region) -> Result<bool, StoreError> {
+    fn claim_child(&self, child: &Region) -> Result<bool, StoreError> {
         let Some(me) = child.peer_on(self.store) else { return Ok(false) };
         self.ranges.fill(child.id, me.id, || {
             let has_left = match state::region_state(&self.kv, child.id)? {

@@ -3,7 +3,7 @@
 //! The [`RegionLoad`] of a region counts its requests where they are answered, on many threads. The
 //! [`LoadWatch`] looks at the counts of all regions every few seconds. Of a region that has most of
 //! the store's requests it has some kept, for a few seconds. By these it decides at which key the
-//! region is to be cut, if at any (`divide.rs`). Only then does a request take a lock, and few do. A
+//! region is to be cut, if at any (`split_key.rs`). Only then does a request take a lock, and few do. A
 //! request of any other region costs an addition and a comparison.
 
 mod split_key;
@@ -17,7 +17,7 @@ use esker_model::KeyRange;
 use esker_raft::mix;
 use parking_lot::Mutex;
 
-use crate::config::{LARGE_REQUEST_BYTES, MAX_KEPT_REQUESTS};
+use crate::config::{LARGE_REQUEST_BYTES, MAX_SAMPLED_REQUESTS};
 
 pub use watch::HotRegion;
 pub(crate) use watch::LoadWatch;
@@ -33,7 +33,7 @@ pub struct RegionLoad {
     requests: AtomicU64,
     /// The first request that reaches this count is kept. [`NEVER`] while none are.
     keep_at: AtomicU64,
-    kept: Mutex<Kept>,
+    kept: Mutex<Samples>,
     /// The count at the last look. [`NEVER`] before the first.
     seen: AtomicU64,
     /// On average over the last looks. [`NEVER`] while that is not known.
@@ -41,11 +41,11 @@ pub struct RegionLoad {
     /// Placement hears of the region seldom, because there are none.
     is_reported_seldom: AtomicBool,
     /// Placement wants the region cut where its requests divide, however few they are.
-    is_to_divide: AtomicBool,
+    split_requested: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Samples {
     /// One of so many is kept.
     one_of: u64,
     /// The keys of each, in the order in which they came.
@@ -62,28 +62,28 @@ impl RegionLoad {
             seen: never(),
             per_second: never(),
             is_reported_seldom: AtomicBool::new(false),
-            is_to_divide: AtomicBool::new(false),
+            split_requested: AtomicBool::new(false),
         }
     }
 
     /// Has the region looked at next, whether it has most of its store's requests or not. What was asked
     /// for holds until the next look, so that nothing is cut long after it was wanted.
-    pub fn ask_to_divide(&self) {
-        self.is_to_divide.store(true, Relaxed);
+    pub fn request_split(&self) {
+        self.split_requested.store(true, Relaxed);
     }
 
     /// Whether that was asked for since the last look.
-    fn takes_question(&self) -> bool {
-        self.is_to_divide.load(Relaxed) && self.is_to_divide.swap(false, Relaxed)
+    fn take_split_request(&self) -> bool {
+        self.split_requested.load(Relaxed) && self.split_requested.swap(false, Relaxed)
     }
 
     /// Notes how placement hears of the region, from the last report on.
-    pub fn is_reported_seldom(&self, seldom: bool) {
+    pub fn set_reported_seldom(&self, seldom: bool) {
         self.is_reported_seldom.store(seldom, Relaxed);
     }
 
     /// Whether placement hears of the region seldom. From now on it does not.
-    fn takes_up(&self) -> bool {
+    fn take_reported_seldom(&self) -> bool {
         self.is_reported_seldom.load(Relaxed) && self.is_reported_seldom.swap(false, Relaxed)
     }
 
@@ -115,7 +115,7 @@ impl RegionLoad {
         if count < self.keep_at.load(Relaxed) {
             return;
         }
-        if kept.requests.len() == MAX_KEPT_REQUESTS {
+        if kept.requests.len() == MAX_SAMPLED_REQUESTS {
             // As if fewer had been kept from the beginning, so that they are spread over all the time.
             let mut number = 0_usize;
             kept.requests.retain(|_| {
@@ -133,7 +133,7 @@ impl RegionLoad {
     /// Some requests are kept from now on.
     fn begin_keeping(&self) {
         let mut kept = self.kept.lock();
-        *kept = Kept { one_of: 1, requests: Vec::with_capacity(MAX_KEPT_REQUESTS) };
+        *kept = Samples { one_of: 1, requests: Vec::with_capacity(MAX_SAMPLED_REQUESTS) };
         self.keep_at.store(0, Relaxed);
     }
 
@@ -146,7 +146,7 @@ impl RegionLoad {
 
     /// Looks at the count, the last time so long ago. Returns the requests a second as they are known
     /// then.
-    fn look(&self, since: Duration) -> Option<u64> {
+    fn poll(&self, since: Duration) -> Option<u64> {
         let count = self.requests.load(Relaxed);
         let seen = self.seen.swap(count, Relaxed);
         if seen == NEVER {
@@ -184,7 +184,7 @@ mod tests {
         (0..REQUESTS).for_each(|number| load.count(0, || key(number % 10)));
         let kept = load.end_keeping();
         load.count(0, || panic!("nobody wants its key any more"));
-        assert!((MAX_KEPT_REQUESTS / 2..=MAX_KEPT_REQUESTS).contains(&kept.len()));
+        assert!((MAX_SAMPLED_REQUESTS / 2..=MAX_SAMPLED_REQUESTS).contains(&kept.len()));
         for number in 0..10 {
             let times = kept.iter().filter(|kept| **kept == key(number)).count();
             assert!((kept.len() / 20..=kept.len() / 5).contains(&times), "{number}: {times} times");
@@ -200,13 +200,13 @@ mod tests {
     fn large_requests_count_for_several_and_a_burst_for_little() {
         const SECOND: Duration = Duration::from_secs(1);
         let load = RegionLoad::unknown();
-        assert_eq!(load.look(SECOND), None, "since when?");
+        assert_eq!(load.poll(SECOND), None, "since when?");
         load.count(3 * LARGE_REQUEST_BYTES, || key(1));
-        assert_eq!(load.look(SECOND), Some(4));
+        assert_eq!(load.poll(SECOND), Some(4));
         (0..400).for_each(|_| load.count(0, || key(1)));
-        assert_eq!((load.look(SECOND), load.per_second()), (Some(103), Some(103)));
+        assert_eq!((load.poll(SECOND), load.per_second()), (Some(103), Some(103)));
         for _ in 0..20 {
-            load.look(SECOND);
+            load.poll(SECOND);
         }
         assert_eq!(load.per_second(), Some(0));
         load.forget();

@@ -18,7 +18,7 @@ pub struct RegionSize {
     /// What was written since then, or since the region has been here.
     written: AtomicU64,
     /// So much is to be written before they are counted again.
-    patience: AtomicU64,
+    recount_after: AtomicU64,
     /// How many keys it has by the engine's average, which holds until they are counted.
     guessed_keys: AtomicU64,
     /// One more than how many keys it had when they were counted last. Zero where they were not.
@@ -32,7 +32,7 @@ impl RegionSize {
             estimate: zero(),
             counted: zero(),
             written: zero(),
-            patience: zero(),
+            recount_after: zero(),
             guessed_keys: zero(),
             counted_keys: zero(),
         }
@@ -40,8 +40,9 @@ impl RegionSize {
 
     /// Another range, or other data.
     pub fn forget(&self) {
-        let RegionSize { estimate, counted, written, patience, guessed_keys, counted_keys } = self;
-        for part in [estimate, counted, written, patience, guessed_keys, counted_keys] {
+        let RegionSize { estimate, counted, written, recount_after, guessed_keys, counted_keys } =
+            self;
+        for part in [estimate, counted, written, recount_after, guessed_keys, counted_keys] {
             part.store(0, Relaxed);
         }
     }
@@ -85,11 +86,11 @@ impl RegionSize {
         let before = self.counted.swap(bytes.max(1), Relaxed);
         // Where the same keys are written again and again, to count costs more than it tells.
         let has_grown = before == 0 || bytes.saturating_sub(before) >= written_before / 2;
-        let patience = if has_grown { 0 } else { self.patience.load(Relaxed) * 2 };
-        let patience = patience.clamp(sizes.target / 2, sizes.target.saturating_mul(2));
-        self.patience.store(patience, Relaxed);
-        let rest = |written: u64| Some(written.saturating_sub(written_before));
-        let _ = self.written.fetch_update(Relaxed, Relaxed, rest);
+        let recount_after = if has_grown { 0 } else { self.recount_after.load(Relaxed) * 2 };
+        let recount_after = recount_after.clamp(sizes.target / 2, sizes.target.saturating_mul(2));
+        self.recount_after.store(recount_after, Relaxed);
+        let remainder = |written: u64| Some(written.saturating_sub(written_before));
+        let _ = self.written.fetch_update(Relaxed, Relaxed, remainder);
     }
 
     /// Whether the region may have outgrown its size, and is to be counted.
@@ -97,7 +98,7 @@ impl RegionSize {
         let RegionSizes { max, .. } = *sizes;
         let (counted, written) = (self.counted.load(Relaxed), self.written());
         if counted > 0 {
-            return written >= self.patience.load(Relaxed) && counted + written >= max;
+            return written >= self.recount_after.load(Relaxed) && counted + written >= max;
         }
         let estimate = self.estimate().unwrap_or(0);
         // An idle region is not counted because a store starts.
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_engine_does_not_see_is_seen_by_what_was_written() {
+    fn written_bytes_make_up_for_a_low_estimate() {
         let size = RegionSize::unknown();
         size.set_estimate(10);
         size.add_written(143);

@@ -17,13 +17,13 @@ use esker_model::{Clock, Epoch, LogIndex, NewRegion, Region, RegionId};
 
 use crate::config::RegionSizes;
 use crate::error::{RequestError, StoreError};
-use crate::message::{Admin, Notice, ReplicaRole};
+use crate::message::{Admin, Event, ReplicaRole};
 use crate::read::ReadDelegate;
 use crate::router::StoreHandle;
 use crate::router::outbox::Outbox;
 use crate::split::load::LoadWatch;
 use crate::state::{applied_in, bounds};
-use crate::worker::routing::Places;
+use crate::worker::routing::WorkerRouting;
 
 /// The most parts that one request may cut a region into.
 pub const MAX_PARTS: u32 = 128;
@@ -43,13 +43,13 @@ pub struct RegionChecksum {
 
 /// The checksum of a region, as its data is read.
 #[derive(Default)]
-pub(crate) struct Summing {
+pub(crate) struct ChecksumBuilder {
     hash: crc32fast::Hasher,
     pairs: u64,
     bytes: u64,
 }
 
-impl Summing {
+impl ChecksumBuilder {
     /// Adds the next pair.
     pub fn add(&mut self, cf: Cf, key: &[u8], value: &[u8]) {
         self.hash.update(&[cf.number()]);
@@ -68,7 +68,7 @@ impl Summing {
 
     /// The checksum, as of this entry.
     pub fn finish(self, applied: LogIndex) -> RegionChecksum {
-        let Summing { hash, pairs, bytes } = self;
+        let ChecksumBuilder { hash, pairs, bytes } = self;
         RegionChecksum { applied, crc32: hash.finalize(), pairs, bytes }
     }
 }
@@ -81,8 +81,8 @@ pub struct SizeScanner {
     pub(crate) sizes: RegionSizes,
     pub(crate) loads: LoadWatch,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) places: Arc<Places>,
-    pub(crate) notices: Vec<Sender<Notice>>,
+    pub(crate) routing: Arc<WorkerRouting>,
+    pub(crate) events: Vec<Sender<Event>>,
 }
 
 impl SizeScanner {
@@ -93,24 +93,24 @@ impl SizeScanner {
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         let mut any = false;
         while let Ok(region) = self.asked.try_recv() {
-            self.look_at(&region)?;
+            self.scan_size(&region)?;
             any = true;
         }
-        self.look_at_loads();
+        self.sample_loads();
         Ok(any)
     }
 
-    pub(crate) fn look_at_loads(&mut self) {
+    pub(crate) fn sample_loads(&mut self) {
         if let Some(hot) = self.loads.turn(self.clock.now()) {
             self.outbox.region_hot(hot);
         }
         for region in self.loads.take_used() {
             // A worker that is gone is stopping, and so is this part.
-            let _ = self.notices[self.places.of(region)].send(Notice::Used { region });
+            let _ = self.events[self.routing.of(region)].send(Event::Used { region });
         }
     }
 
-    pub(crate) fn look_at(&self, region: &ReadDelegate) -> Result<(), StoreError> {
+    pub(crate) fn scan_size(&self, region: &ReadDelegate) -> Result<(), StoreError> {
         let descriptor = region.descriptor();
         let (start, end) = bounds(&descriptor.range);
         let bytes = self.kv.approximate_size(start, end)?;
@@ -198,7 +198,7 @@ impl StoreHandle {
     pub fn checksum(&self, region: &Region) -> Result<RegionChecksum, StoreError> {
         let view = self.kv.snapshot();
         let applied = applied_in(&view, region.id)?;
-        let mut sum = Summing::default();
+        let mut sum = ChecksumBuilder::default();
         let (start, end) = bounds(&region.range);
         for cf in Cf::DATA {
             let mut iter = view.iter_uncached(cf, start, end);

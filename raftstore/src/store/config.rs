@@ -19,26 +19,27 @@ pub const MAX_BATCHED_ENTRY_BYTES: usize = 1 << 20;
 pub const MAX_INBOX_MESSAGES: usize = 8 << 10;
 /// Requests that a worker takes in one turn before it lets its outputs go; as many messages of
 /// other stores; and as many notices of the store's own parts.
-pub const WORKER_TURN: usize = 2 << 10;
+pub const MAX_INPUTS_PER_TURN: usize = 2 << 10;
 /// How long a request is held and tried again before its client is told that the store is busy, or
 /// that nobody leads the region. There are clients that take the first as final, and most queues
 /// are emptied sooner; and clients that ask ten times within a second and a half whoever leads, so
 /// that an election on slow disks would be an error to them.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two such attempts, at first and at most.
-pub const HOLD_RETRY: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(50));
+pub const REQUEST_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(5), Duration::from_millis(50));
 /// Requests that are held so at the same time because the store is busy; past it callers are told
 /// at once.
-pub const MAX_HELD_REQUESTS: usize = 4 << 10;
+pub const MAX_BUSY_RETRIES: usize = 4 << 10;
 /// Bytes of the writes among them. While they are held they are in no other budget.
 pub const MAX_BUSY_RETRY_BYTES: usize = 64 << 20;
 /// The same for regions without a leader. Of their own, and fewer than one stream may have: a store
 /// that is cut off, or a region that has lost its majority, must not use up what the others need.
-pub const MAX_HELD_LEADERLESS: usize = 1 << 10;
+pub const MAX_LEADERLESS_RETRIES: usize = 1 << 10;
 /// See [`MAX_BUSY_RETRY_BYTES`].
-pub const MAX_HELD_LEADERLESS_BYTES: usize = 64 << 20;
+pub const MAX_LEADERLESS_RETRY_BYTES: usize = 64 << 20;
 /// Tasks an apply worker merges into one write of the key-value engine.
-pub const APPLY_TURN: usize = 512;
+pub const MAX_APPLY_TASKS_PER_TURN: usize = 512;
 /// Bytes after which an apply worker writes its batch even in the middle of a turn.
 pub const APPLY_BATCH_BYTES: usize = 4 << 20;
 /// Requests for confirmed reads that may wait in one region.
@@ -47,14 +48,14 @@ pub const MAX_WAITING_READS: usize = 4 << 10;
 /// twice what may be on its way to it. But never more than an eighth of what the logs may take.
 pub const MAX_LAG_BYTES: u64 = 32 << 20;
 /// So many entries that have been in a log for long are worth the entry that shortens it.
-pub const OLD_ENTRIES: u64 = 64;
+pub const MIN_AGED_ENTRIES: u64 = 64;
 /// How long a region waits between two entries of writes while its log takes the room of others, at first.
-pub const SLOW_WRITES: Duration = Duration::from_millis(100);
+pub const MIN_THROTTLE_DELAY: Duration = Duration::from_millis(100);
 /// Bytes of writes that may wait in a region which waits so. They count in [`StoreConfig::write_quota`], and
 /// the other regions of the store need that, too.
 pub const MAX_SLOWED_BYTES: usize = 16 << 20;
 /// How often a store looks what its log takes on the disk.
-pub const RECLAIM_LOOK: Duration = Duration::from_secs(1);
+pub const RECLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Snapshots that a store receives at the same time. Others are refused, and come again.
 pub const MAX_RECEIVED_SNAPSHOTS: usize = 4;
 /// Proposals that may wait for their outcome in one region.
@@ -67,18 +68,18 @@ pub const MAX_EARLY_MESSAGES: usize = 8;
 /// size its sender decides, so that the compiler can check this.
 pub const MAX_EARLY_BYTES: usize = 2 << 20;
 /// Tagged writes that a region remembers, so that each takes effect once (see
-/// `apply::remembered`). A client repeats a write after two seconds without an answer: up to
+/// `apply::dedup`). A client repeats a write after two seconds without an answer: up to
 /// thirty thousand writes a second in one region the repetition is still recognised.
 ///
-/// Another number, here or in [`REMEMBERED_SECONDS`], is another format of entries: replicas that
+/// Another number, here or in [`DEDUP_TTL_SECONDS`], is another format of entries: replicas that
 /// forget at different places decide differently what is a repetition.
-pub const MAX_REMEMBERED_WRITES: usize = 64 << 10;
+pub const MAX_DEDUP_WRITES: usize = 64 << 10;
 /// They are forgotten after this long, so that what a store remembers follows from the writes of
 /// so many seconds and not from how many regions it has. Longer than a client's deadline.
-pub const REMEMBERED_SECONDS: u64 = 30;
+pub const DEDUP_TTL_SECONDS: u64 = 30;
 /// Tagged writes that one apply worker holds in memory, for all its regions.
 /// The regions whose last write is longest ago are read again when they need it.
-pub const MAX_REMEMBERED_IN_MEMORY: usize = 1 << 20;
+pub const MAX_DEDUP_CACHED_WRITES: usize = 1 << 20;
 /// Peers of one worker that wait for their region's data: more are created when those have it.
 pub const MAX_EMPTY_PEERS: usize = 4 << 10;
 /// Tombstones that one worker has in memory. Past it those of the peers with the lowest ids are
@@ -87,53 +88,53 @@ pub const MAX_TOMBSTONES: usize = 64 << 10;
 
 /// Entries that were read back from the log, by the batch of at most a mebibyte or one entry, and
 /// that their workers have not taken yet.
-pub const MAX_FETCHED: usize = 16;
+pub const MAX_FETCHED_BATCHES: usize = 16;
 
 /// Regions whose size is to be found for their next report. Past it a later report has it.
-pub const MAX_SURVEYS: usize = 16 << 10;
+pub const MAX_PENDING_SIZE_SCANS: usize = 16 << 10;
 /// How often a store looks how many requests each of its regions has.
-pub const LOAD_LOOK: Duration = Duration::from_secs(2);
+pub const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The same after so many looks in a row at which none had any.
-pub const QUIET_LOOK: Duration = Duration::from_secs(10);
-/// See [`QUIET_LOOK`].
-pub const QUIET_LOOKS: u32 = 5;
+pub const IDLE_LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// See [`IDLE_LOAD_SAMPLE_INTERVAL`].
+pub const IDLE_AFTER_SAMPLES: u32 = 5;
 /// Of a region that has most of them, some requests are kept for so long, to see where they divide.
-pub const REQUESTS_KEPT_FOR: Duration = Duration::from_secs(6);
+pub const KEY_SAMPLING_TIME: Duration = Duration::from_secs(6);
 /// How many, at most. No other region's are kept at the same time.
-pub const MAX_KEPT_REQUESTS: usize = 512;
+pub const MAX_SAMPLED_REQUESTS: usize = 512;
 /// A request counts for one more with each so many bytes that it reads or writes.
 pub const LARGE_REQUEST_BYTES: u64 = 16 << 10;
 /// How long no region is cut because of its load when one was.
-pub const LOAD_SETTLES: Duration = Duration::from_secs(20);
+pub const LOAD_SPLIT_COOLDOWN: Duration = Duration::from_secs(20);
 /// The same for a region whose requests did not divide.
-pub const UNDIVIDED_RESTS: Duration = Duration::from_secs(60);
+pub const SKIPPED_SPLIT_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// Within this time a worker reports all regions that it leads to a new leader of placement, which
 /// knows nothing of them. It does so in steps, so that heartbeats come in between.
 pub const REPORT_ALL_WITHIN: Duration = Duration::from_secs(2);
 /// The most steps of that.
-pub const REPORT_STEPS: u32 = 40;
+pub const MAX_REPORT_STEPS: u32 = 40;
 /// Reports in one step, where that takes no more steps.
-pub const REPORTS_AT_ONCE: usize = 64;
+pub const MIN_REPORTS_PER_STEP: usize = 64;
 
 /// When a store is lost, the regions at rest that it led begin their elections within about this time, in
 /// steps, so that the requests of other regions come in between.
-pub const CAMPAIGNS_WITHIN: Duration = Duration::from_millis(1_400);
+pub const ELECTION_SPREAD_TIME: Duration = Duration::from_millis(1_400);
 /// Between two such steps.
-pub const CAMPAIGN_STEP: Duration = Duration::from_millis(10);
+pub const ELECTION_STEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Regions of one worker that wait for no step.
-pub const CAMPAIGNS_AT_FIRST: usize = 64;
-/// Regions of one worker in one step, where that takes no longer than [`CAMPAIGNS_WITHIN`].
-pub const CAMPAIGNS_AT_ONCE: usize = 4;
+pub const MAX_UNPACED_ELECTIONS: usize = 64;
+/// Regions of one worker in one step, where that takes no longer than [`ELECTION_SPREAD_TIME`].
+pub const MIN_ELECTIONS_PER_STEP: usize = 4;
 
 /// When a store is back, the leaders of regions with a replica there look what has changed for placement
 /// after so long: then they have heard of it.
-pub const LOOK_AFTER_RETURN: Duration = Duration::from_secs(1);
+pub const REPORT_DELAY_AFTER_RETURN: Duration = Duration::from_secs(1);
 /// How long a replica is silent before its region's leader tells placement that it is down.
 pub const DOWN_AFTER: Duration = Duration::from_secs(10);
 /// A region that rests is reported once in this time, because nothing changes. Much longer than the others'
 /// interval: there may be many thousands of them.
-pub const REST_ROUND: Duration = Duration::from_secs(300);
+pub const QUIESCENT_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a replica that applies a removal tells the removed replica, one election timeout apart.
 pub const REMOVAL_NOTICE_REPEATS: u8 = 3;
 /// Removed replicas that one worker is still to tell. Further ones find out by their own membership questions.
@@ -144,49 +145,50 @@ pub const MAX_REMOVAL_NOTICES: usize = 4096;
 pub const SMALL_MESSAGE_BYTES: usize = 1 << 10;
 
 /// Writes of the log that take at least so long on average keep a slow disk from being well again.
-pub const DISK_WELL_BELOW: Duration = Duration::from_millis(50);
+pub const HEALTHY_DISK_LATENCY: Duration = Duration::from_millis(50);
 /// How long they may not have done so until a store that gave way seeks to lead again, the first time
 /// and at most.
-pub const DISK_WELL_AFTER: Backoff =
+pub const DISK_RECOVERY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 /// Over how long a disk is judged.
-pub const DISK_MEMORY: Duration = Duration::from_millis(2_500);
+pub const DISK_LATENCY_WINDOW: Duration = Duration::from_millis(2_500);
 /// How often a store that gave way writes its log for no other reason than to see how long it takes.
-pub const DISK_PROBE: Duration = Duration::from_secs(1);
+pub const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a store that gave way waits before it tries again to hand over regions that nobody took,
 /// at first and at most.
-pub const GIVE_WAY_AGAIN: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
+pub const SHED_RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 /// Regions that one worker hands over at once. The next follow a little later.
-pub const MAX_HANDED_OVER: usize = 1_024;
-/// See [`MAX_HANDED_OVER`].
-pub const HAND_OVER_NEXT: Duration = Duration::from_millis(50);
+pub const MAX_TRANSFERS_PER_BATCH: usize = 1_024;
+/// See [`MAX_TRANSFERS_PER_BATCH`].
+pub const TRANSFER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the leader of a region that is to be merged waits for its followers before it gives up.
-pub const MERGE_PATIENCE: Duration = Duration::from_secs(2);
+pub const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it looks what is due.
-pub const MERGE_LOOK: Duration = Duration::from_millis(20);
+pub const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long it waits for the effect of what it asked for.
-pub const MERGE_AGAIN: Duration = Duration::from_millis(200);
+pub const MERGE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a leader tells placement of a region that it took over: longer than placement holds an old
 /// report against it, also one of a region that rested.
-pub const ABSORBED_IS_TOLD: Duration = Duration::from_millis(QUIESCENT_REPORT_TTL_MS + 60_000);
+pub const MERGE_REPORT_TTL: Duration = Duration::from_millis(QUIESCENT_REPORT_TTL_MS + 60_000);
 /// How many of them at most.
-pub const MAX_ABSORBED: usize = 256;
+pub const MAX_REPORTED_MERGES: usize = 256;
 
 /// How long the consistency check of a region waits for the checksums of replicas that live.
-pub const CHECK_WITHIN: Duration = Duration::from_secs(300);
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
 /// How often its leader looks whether they still do.
-pub const CHECK_LOOK: Duration = Duration::from_secs(1);
+pub const CHECK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How fast a store reads regions for their checksums.
 pub const CHECKED_BYTES_PER_SECOND: u64 = 32 << 20;
 /// Regions that wait for that. Each holds a snapshot of the engine. Past it a replica counts as one
 /// that did not answer.
 pub const MAX_WAITING_CHECKSUMS: usize = 8;
 /// How often a store looks which of its regions are due for a check.
-pub const ROUND_LOOK: Duration = Duration::from_secs(10);
+pub const CHECK_SCHEDULE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the flusher looks whether there is need for a flush.
-pub const FLUSH_LOOK: Duration = Duration::from_secs(1);
+pub const FLUSH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same as [`StoreConfig::flush_after`] while the disk is full: what was deleted gives its space back
 /// when it is flushed and compacted, and so does the log of what is durable.
 pub const FLUSH_FULL_AFTER: Duration = Duration::from_secs(10);
@@ -195,7 +197,7 @@ pub const FLUSH_QUIET_AFTER: Duration = Duration::from_secs(20);
 /// But only where its memtables hold so many bytes, so that seldom writes make no small files.
 pub const FLUSH_QUIET_BYTES: u64 = 4 << 20;
 /// Looks whose writes may wait for a flush: past it, the next writes count with the last of them.
-pub const MAX_POINTS: usize = 4 << 10;
+pub const MAX_PENDING_WATERMARKS: usize = 4 << 10;
 
 /// What an operator may tune.
 #[derive(Clone, Debug)]
@@ -277,9 +279,9 @@ pub struct StoreConfig {
     /// When so many bytes were written to the log since the oldest data that is not flushed, that
     /// is flushed, too.
     pub flush_log_bytes: u64,
-    /// See [`MAX_REMEMBERED_WRITES`]. Not to be tuned: tests set it, for all stores alike.
+    /// See [`MAX_DEDUP_WRITES`]. Not to be tuned: tests set it, for all stores alike.
     pub dedup_capacity: usize,
-    /// See [`MAX_REMEMBERED_IN_MEMORY`].
+    /// See [`MAX_DEDUP_CACHED_WRITES`].
     pub dedup_cache_capacity: usize,
     /// Tombstones that stay on the disk when the store starts, for each worker. Those of the peers with the
     /// lowest ids are collected. Only tests may lower it: a split that is not applied yet makes no peer with
@@ -376,8 +378,8 @@ impl Default for StoreConfig {
             flush_after: Duration::from_secs(300),
             flush_files_after: Duration::from_secs(10),
             flush_log_bytes: 256 << 20,
-            dedup_capacity: MAX_REMEMBERED_WRITES,
-            dedup_cache_capacity: MAX_REMEMBERED_IN_MEMORY,
+            dedup_capacity: MAX_DEDUP_WRITES,
+            dedup_cache_capacity: MAX_DEDUP_CACHED_WRITES,
             kept_tombstones: MAX_TOMBSTONES,
             seed: rand::random(),
         }

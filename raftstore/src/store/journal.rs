@@ -3,7 +3,7 @@
 //! The key-value engine has no WAL, so a crash takes its newest writes back. What was data comes
 //! back from the Raft log. But a split, a change of members, an installed snapshot and a removed
 //! peer are acted on: new peers vote, messages are acknowledged, logs are dropped. A crash must not
-//! take those back, so each has a [`Note`] in the log engine, which is synced before anybody acts.
+//! take those back, so each has a [`JournalRecord`] in the log engine, which is synced before anybody acts.
 //! That costs the fsync of one small record, and no flush of the key-value engine.
 //!
 //! After a crash the key-value engine holds the state after some prefix of its writes, and perhaps
@@ -34,11 +34,11 @@ const REMOVED: u8 = 2;
 const INSTALLING_WITH_WITNESSES: u8 = 3;
 
 /// Notes that may wait for a flush before one is asked for.
-pub const MAX_NOTES: u64 = 1 << 10;
+pub const MAX_JOURNAL_RECORDS: u64 = 1 << 10;
 
 /// What happened to the shape of a store's regions.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Note {
+pub enum JournalRecord {
     /// The region's shape changed with this entry, which is committed and in the log. What leads
     /// there is in the log, too.
     Committed { region: RegionId, index: LogIndex },
@@ -48,7 +48,7 @@ pub enum Note {
         applied: Applied,
         files: String,
         /// What the region remembers of tagged writes, as the snapshot's message carried it.
-        remembered: Bytes,
+        dedup: Bytes,
     },
     /// The region's peer left the store.
     Removed {
@@ -61,11 +61,13 @@ pub enum Note {
     },
 }
 
-impl Note {
+impl JournalRecord {
     pub fn region(&self) -> RegionId {
         match self {
-            Note::Committed { region, .. } => *region,
-            Note::Installing { region, .. } | Note::Removed { region, .. } => region.id,
+            JournalRecord::Committed { region, .. } => *region,
+            JournalRecord::Installing { region, .. } | JournalRecord::Removed { region, .. } => {
+                region.id
+            }
         }
     }
 
@@ -79,21 +81,21 @@ impl Note {
         };
         let mut out = vec![FORMAT];
         match self {
-            Note::Committed { region, index } => {
+            JournalRecord::Committed { region, index } => {
                 out.put_u8(COMMITTED);
                 out.put_u64(region.0);
                 out.put_u64(index.0);
             }
-            Note::Installing { region, applied, files, remembered } => {
+            JournalRecord::Installing { region, applied, files, dedup } => {
                 let has_witnesses = region.peers.iter().any(|peer| peer.witness);
                 out.put_u8(if has_witnesses { INSTALLING_WITH_WITNESSES } else { INSTALLING });
                 put_region(&mut out, region);
                 out.put_u64(applied.index.0);
                 out.put_u64(applied.term.0);
                 put(&mut out, files.as_bytes());
-                put(&mut out, remembered);
+                put(&mut out, dedup);
             }
-            Note::Removed { region, peer, tombstone, applied } => {
+            JournalRecord::Removed { region, peer, tombstone, applied } => {
                 out.put_u8(REMOVED);
                 put_region(&mut out, region);
                 out.put_u64(peer.0);
@@ -105,7 +107,7 @@ impl Note {
         out
     }
 
-    fn decode(number: u64, mut stored: Bytes) -> Result<Note, StoreError> {
+    fn decode(number: u64, mut stored: Bytes) -> Result<JournalRecord, StoreError> {
         let what = || format!("note {number} of the store's journal");
         let corrupt = |why: String| StoreError::Corrupt { what: what(), why };
         let short = |_| corrupt("it is cut short".into());
@@ -129,19 +131,19 @@ impl Note {
             let index = LogIndex(stored.try_get_u64().map_err(short)?);
             Ok::<_, StoreError>(Applied { index, term: Term(stored.try_get_u64().map_err(short)?) })
         };
-        let note = match stored.try_get_u8().map_err(short)? {
-            COMMITTED => Note::Committed {
+        let record = match stored.try_get_u8().map_err(short)? {
+            COMMITTED => JournalRecord::Committed {
                 region: RegionId(stored.try_get_u64().map_err(short)?),
                 index: LogIndex(stored.try_get_u64().map_err(short)?),
             },
-            INSTALLING | INSTALLING_WITH_WITNESSES => Note::Installing {
+            INSTALLING | INSTALLING_WITH_WITNESSES => JournalRecord::Installing {
                 region: region(&mut stored)?,
                 applied: applied(&mut stored)?,
                 files: String::from_utf8(bytes(&mut stored)?.into())
                     .map_err(|e| corrupt(e.to_string()))?,
-                remembered: bytes(&mut stored)?,
+                dedup: bytes(&mut stored)?,
             },
-            REMOVED => Note::Removed {
+            REMOVED => JournalRecord::Removed {
                 region: region(&mut stored)?,
                 peer: PeerId(stored.try_get_u64().map_err(short)?),
                 tombstone: region(&mut stored)?,
@@ -149,7 +151,7 @@ impl Note {
             },
             unknown => return Err(corrupt(format!("its kind {unknown} is unknown"))),
         };
-        Ok(note)
+        Ok(record)
     }
 }
 
@@ -181,51 +183,53 @@ impl Journal {
     ///
     /// # Errors
     /// When the disk fails, or a note cannot be read.
-    pub fn open(log: LogEngine) -> Result<(Journal, Vec<Note>), StoreError> {
+    pub fn open(log: LogEngine) -> Result<(Journal, Vec<JournalRecord>), StoreError> {
         let mut stored = Vec::new();
-        log.journal_records(|number, note| stored.push((number, Bytes::copy_from_slice(note))))?;
+        log.journal_records(|number, record| {
+            stored.push((number, Bytes::copy_from_slice(record)))
+        })?;
         let first = stored.first().map_or(0, |(number, _)| *number);
         let next = stored.last().map_or(0, |(number, _)| number + 1);
-        let notes = stored
+        let records = stored
             .into_iter()
-            .map(|(number, note)| Note::decode(number, note))
+            .map(|(number, record)| JournalRecord::decode(number, record))
             .collect::<Result<_, _>>()?;
         let inner = Mutex::new(Inner { next, first, ..Inner::default() });
-        Ok((Journal { log, inner }, notes))
+        Ok((Journal { log, inner }, records))
     }
 
-    fn write_from(&self, first: u64, notes: &[Note]) -> Result<(), StoreError> {
+    fn write_from(&self, first: u64, records: &[JournalRecord]) -> Result<(), StoreError> {
         let mut batch = LogBatch::new();
-        for (number, note) in (first..).zip(notes) {
-            if bug!(SkipAdminJournal) && matches!(note, Note::Committed { .. }) {
+        for (number, record) in (first..).zip(records) {
+            if bug!(SkipAdminJournal) && matches!(record, JournalRecord::Committed { .. }) {
                 continue;
             }
-            if bug!(SkipInstallJournal) && matches!(note, Note::Installing { .. }) {
+            if bug!(SkipInstallJournal) && matches!(record, JournalRecord::Installing { .. }) {
                 continue;
             }
-            batch.put_journal_record(number, &note.encode());
+            batch.put_journal_record(number, &record.encode());
         }
         Ok(self.log.write(&batch)?)
     }
 
     /// Notes what was written to the key-value engine before this call, durably.
-    pub fn write(&self, notes: &[Note]) -> Result<(), StoreError> {
+    pub fn write(&self, records: &[JournalRecord]) -> Result<(), StoreError> {
         let numbers = {
             let mut inner = self.inner.lock();
             let first = inner.next;
-            inner.next += notes.len() as u64;
+            inner.next += records.len() as u64;
             let numbers = first..inner.next;
             // A note that is yet to be written must not be dropped before.
             inner.open.extend(numbers.clone());
             numbers
         };
-        self.write_from(numbers.start, notes)?;
+        self.write_from(numbers.start, records)?;
         self.inner.lock().open.retain(|number| !numbers.contains(number));
         Ok(())
     }
 
     /// Notes durably what is about to be done to the key-value engine.
-    pub fn intend(&self, note: Note) -> Result<Intent, StoreError> {
+    pub fn intend(&self, record: JournalRecord) -> Result<Intent, StoreError> {
         let number = {
             let mut inner = self.inner.lock();
             let number = inner.next;
@@ -233,7 +237,7 @@ impl Journal {
             inner.open.insert(number);
             number
         };
-        self.write_from(number, &[note])?;
+        self.write_from(number, &[record])?;
         Ok(Intent(number))
     }
 
@@ -296,8 +300,8 @@ mod tests {
     fn journal() -> (LogEngine, Journal) {
         let options = EngineOptions::in_memory(MemoryEnv::new());
         let log = LogEngine::open(Path::new("/log"), &options).unwrap();
-        let (journal, notes) = Journal::open(log.clone()).unwrap();
-        assert!(notes.is_empty());
+        let (journal, records) = Journal::open(log.clone()).unwrap();
+        assert!(records.is_empty());
         (log, journal)
     }
 
@@ -305,12 +309,12 @@ mod tests {
         ReceivedSnapshot::from_record(Path::new("/snap"), "7:").unwrap()
     }
 
-    fn committed(index: u64) -> Note {
-        Note::Committed { region: RegionId(7), index: LogIndex(index) }
+    fn committed(index: u64) -> JournalRecord {
+        JournalRecord::Committed { region: RegionId(7), index: LogIndex(index) }
     }
 
     #[test]
-    fn a_note_that_is_yet_to_be_carried_out_is_not_covered_by_a_flush_that_begins() {
+    fn a_flush_does_not_cover_an_open_intent() {
         let (log, journal) = journal();
         journal.write(&[committed(6)]).unwrap();
         let intent = journal.intend(committed(7)).unwrap();
@@ -334,35 +338,40 @@ mod tests {
     }
 
     #[test]
-    fn notes_read_back_as_written_and_cut_or_of_another_format_are_refused() {
+    fn records_round_trip_and_truncated_or_unknown_ones_are_refused() {
         let applied = Applied { index: LogIndex(9), term: Term(7) };
         let peers = vec![esker_model::Peer::witness(PeerId(3), esker_model::StoreId(1))];
-        let notes = [
-            Note::Committed { region: RegionId(7), index: LogIndex(12) },
-            Note::Installing {
+        let records = [
+            JournalRecord::Committed { region: RegionId(7), index: LogIndex(12) },
+            JournalRecord::Installing {
                 region: region(7),
                 applied,
                 files: "7-from-2-0:0,2".into(),
-                remembered: Bytes::from_static(b"remembered"),
+                dedup: Bytes::from_static(b"remembered"),
             },
-            Note::Installing {
+            JournalRecord::Installing {
                 region: Region { peers, ..region(7) },
                 applied,
                 files: "7-from-2-0:".into(),
-                remembered: Bytes::new(),
+                dedup: Bytes::new(),
             },
-            Note::Removed { region: region(7), peer: PeerId(3), tombstone: region(7), applied },
+            JournalRecord::Removed {
+                region: region(7),
+                peer: PeerId(3),
+                tombstone: region(7),
+                applied,
+            },
         ];
-        for note in notes {
-            let stored = Bytes::from(note.encode());
-            assert_eq!(Note::decode(1, stored.clone()).unwrap(), note);
+        for record in records {
+            let stored = Bytes::from(record.encode());
+            assert_eq!(JournalRecord::decode(1, stored.clone()).unwrap(), record);
             for length in 0..stored.len() {
-                let cut = Note::decode(1, stored.slice(..length)).unwrap_err().to_string();
+                let cut = JournalRecord::decode(1, stored.slice(..length)).unwrap_err().to_string();
                 assert!(cut.contains("note 1 of the store's journal"), "{cut}");
             }
             let mut other = stored.to_vec();
             other[0] = 9;
-            let error = Note::decode(1, other.into()).unwrap_err().to_string();
+            let error = JournalRecord::decode(1, other.into()).unwrap_err().to_string();
             assert!(error.contains("format 9"), "{error}");
         }
     }

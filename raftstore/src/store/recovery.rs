@@ -23,15 +23,15 @@ use crate::error::StoreError;
 use crate::message::Effect;
 use crate::peer::PeerSeed;
 use crate::snapshot::ReceivedSnapshot;
-use crate::snapshot::installation::{Installation, bury, clear_range};
+use crate::snapshot::installation::{Installation, clear_range, write_tombstone};
 use crate::state::{self, Applied, RaftState, RegionState, decode_entry};
-use crate::store::journal::Note;
+use crate::store::journal::JournalRecord;
 use crate::store::shared::Shared;
 
 /// Carries out again what the notes say and the key-value engine has lost. Afterwards all of it is
 /// durable there, and the journal is empty.
-fn redo(shared: &Shared, notes: Vec<Note>, snapshots: &Path) -> Result<(), StoreError> {
-    if notes.is_empty() {
+fn redo(shared: &Shared, records: Vec<JournalRecord>, snapshots: &Path) -> Result<(), StoreError> {
+    if records.is_empty() {
         return Ok(());
     }
     let kv = &shared.kv;
@@ -40,28 +40,28 @@ fn redo(shared: &Shared, notes: Vec<Note>, snapshots: &Path) -> Result<(), Store
     let mut dropped: HashMap<RegionId, usize> = HashMap::new();
     // The places of each region's snapshots, and how far they bring the region.
     let mut installed: HashMap<RegionId, Vec<(usize, LogIndex)>> = HashMap::new();
-    for (place, note) in notes.iter().enumerate() {
-        if !matches!(note, Note::Committed { .. }) {
-            dropped.insert(note.region(), place);
+    for (position, record) in records.iter().enumerate() {
+        if !matches!(record, JournalRecord::Committed { .. }) {
+            dropped.insert(record.region(), position);
         }
-        if let Note::Installing { region, applied, remembered, .. } = note {
-            let remembered = remembered_of(region.id, remembered.clone())?;
-            installed.entry(region.id).or_default().push((place, brings(*applied, &remembered)));
+        if let JournalRecord::Installing { region, applied, dedup, .. } = record {
+            let dedup = decode_dedup(region.id, dedup.clone())?;
+            installed.entry(region.id).or_default().push((position, brings(*applied, &dedup)));
         }
     }
     let (_, no_tasks) = unbounded();
     let mut applier = Applier::new(shared, 0, no_tasks, shared.apply.backlogs()[0].clone());
     let mut files = Vec::new();
-    for (place, note) in notes.into_iter().enumerate() {
-        match note {
-            Note::Committed { region, index } => {
-                if dropped.get(&region).is_none_or(|dropped| *dropped < place) {
+    for (position, record) in records.into_iter().enumerate() {
+        match record {
+            JournalRecord::Committed { region, index } => {
+                if dropped.get(&region).is_none_or(|dropped| *dropped < position) {
                     catch_up(shared, &mut applier, region, index)?;
                 }
             }
-            Note::Installing { region, applied, files: record, remembered } => {
+            JournalRecord::Installing { region, applied, files: record, dedup } => {
                 let received = ReceivedSnapshot::from_record(snapshots, &record)?;
-                let remembered = remembered_of(region.id, remembered)?;
+                let dedup = decode_dedup(region.id, dedup)?;
                 if must_install(shared, &region, applied)? {
                     tracing::info!(region = %region.id, "installing a snapshot again");
                     received.require(kv)?;
@@ -72,30 +72,30 @@ fn redo(shared: &Shared, notes: Vec<Note>, snapshots: &Path) -> Result<(), Store
                     let snapshot = Installation {
                         descriptor: &region,
                         applied,
-                        remembered: &remembered,
+                        dedup: &dedup,
                         files: &received,
                     };
                     snapshot.carry_out(kv, shared.store, before.as_ref(), kv.sequence())?;
                 }
                 files.push(received);
             }
-            Note::Removed { region, peer, tombstone, applied } => {
+            JournalRecord::Removed { region, peer, tombstone, applied } => {
                 let is_done = match state::region_state(kv, region.id)? {
-                    Some(RegionState::Tombstone { peer: buried, .. }) => buried >= peer,
+                    Some(RegionState::Tombstone { peer: tombstoned, .. }) => tombstoned >= peer,
                     // The data may be a later peer's, which got it by a later snapshot. The
                     // descriptor does not say whose the data is: one change can remove a peer of
                     // this store and add the next.
                     Some(RegionState::Normal(_)) => {
                         let has = state::brought(kv, region.id)?;
                         let later = installed.get(&region.id).into_iter().flatten();
-                        let next = later.copied().find(|(at, _)| *at > place);
+                        let next = later.copied().find(|(at, _)| *at > position);
                         has.zip(next).is_some_and(|(has, (_, next))| has >= next)
                     }
                     None => false,
                 };
                 if !is_done {
                     tracing::info!(region = %region.id, "removing a replica again");
-                    bury(kv, &region, peer, tombstone, applied, kv.sequence())?;
+                    write_tombstone(kv, &region, peer, tombstone, applied, kv.sequence())?;
                 }
             }
         }
@@ -134,7 +134,7 @@ fn must_install(shared: &Shared, region: &Region, snapshot: Applied) -> Result<b
     })
 }
 
-fn remembered_of(region: RegionId, stored: Bytes) -> Result<SnapshotData, StoreError> {
+fn decode_dedup(region: RegionId, stored: Bytes) -> Result<SnapshotData, StoreError> {
     SnapshotData::decode(stored).map_err(|error| StoreError::Corrupt {
         what: format!("the note of a snapshot of region {region}"),
         why: error.to_string(),
@@ -187,13 +187,13 @@ fn catch_up(
 /// When the disk fails, or what is on it contradicts itself.
 pub fn restore(
     shared: &Shared,
-    notes: Vec<Note>,
+    records: Vec<JournalRecord>,
     snapshots: &Path,
 ) -> Result<Vec<PeerSeed>, StoreError> {
     let (kv, log) = (&shared.kv, &shared.log);
-    redo(shared, notes, snapshots)?;
+    redo(shared, records, snapshots)?;
     let mut seeds = Vec::new();
-    let mut buried = false;
+    let mut tombstoned = false;
     let mut tombstones = Vec::new();
     let mut obsolete = LogBatch::new();
     for (id, found) in state::region_states(kv)? {
@@ -213,14 +213,14 @@ pub fn restore(
             // The removal was applied, and the crash came before the data went.
             let applied = state::applied(kv, id)?.unwrap_or(Applied::INITIAL);
             let peer = state::raft_state(log, id)?.map_or(PeerId(0), |left| left.peer);
-            bury(kv, &descriptor, peer, descriptor.clone(), applied, kv.sequence())?;
-            buried = true;
+            write_tombstone(kv, &descriptor, peer, descriptor.clone(), applied, kv.sequence())?;
+            tombstoned = true;
             obsolete.remove(id.0);
             continue;
         }
         seeds.push(restore_peer(shared, id, descriptor, &mut obsolete)?);
     }
-    if buried {
+    if tombstoned {
         // Before the logs go.
         kv.persist()?;
     }

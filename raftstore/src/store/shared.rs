@@ -13,15 +13,15 @@ use crate::config::StoreConfig;
 use crate::consistency::ChecksumTask;
 use crate::health::StoreHealth;
 use crate::log::RaftLogs;
-use crate::message::Notice;
+use crate::message::Event;
 use crate::quiesce::Quiescence;
 use crate::read::{ReadDelegate, ReadDelegates};
 use crate::router::outbox::Outbox;
 use crate::snapshot::StoreSnapshots;
 use crate::store::journal::Journal;
 use crate::worker::backlog::Backlog;
-use crate::worker::range_index::Ranges;
-use crate::worker::routing::Places;
+use crate::worker::range_index::RangeIndex;
+use crate::worker::routing::WorkerRouting;
 
 /// What a store's workers have in common.
 pub(crate) struct Shared {
@@ -33,13 +33,13 @@ pub(crate) struct Shared {
     pub log: LogEngine,
     pub outbox: Arc<dyn Outbox>,
     pub delegates: Arc<ReadDelegates>,
-    pub ranges: Arc<Ranges>,
-    pub places: Arc<Places>,
+    pub ranges: Arc<RangeIndex>,
+    pub routing: Arc<WorkerRouting>,
     /// Regions whose sizes are to be found.
-    pub surveys: Sender<Arc<ReadDelegate>>,
+    pub size_scans: Sender<Arc<ReadDelegate>>,
     /// Regions whose checksums are to be computed.
     pub checksums: Sender<ChecksumTask>,
-    pub notices: Vec<Sender<Notice>>,
+    pub events: Vec<Sender<Event>>,
     pub journal: Arc<Journal>,
     /// See [`crate::apply::Applier`].
     pub merges: Arc<Mutex<()>>,
@@ -53,6 +53,6 @@ pub(crate) struct Shared {
 impl Shared {
     /// What waits for the apply worker of a region that this worker has.
     pub fn apply_backlog(&self, worker: usize, region: RegionId) -> &Backlog {
-        &self.apply.backlogs()[self.places.applier_beside(worker, region)]
+        &self.apply.backlogs()[self.routing.applier_of(worker, region)]
     }
 }

@@ -45,7 +45,7 @@ const REGION_PREFIX: u8 = b'r';
 const APPLY_PREFIX: u8 = b'a';
 const INSTALLED_PREFIX: u8 = b'i';
 const MERGE_PREFIX: u8 = b'm';
-const SHAPED_PREFIX: u8 = b'w';
+const DESCRIPTOR_INDEX_PREFIX: u8 = b'w';
 const COLLECTED_KEY: &[u8] = b"c";
 const KEY_BYTES: usize = 9;
 
@@ -203,22 +203,24 @@ pub fn delete_applied(batch: &mut KvBatch, id: RegionId) {
 
 /// The replica here is a witness that got the region's descriptor as of this entry, and a log that begins
 /// earlier: what the entries up to there did to the region is in the descriptor.
-pub fn put_shaped(batch: &mut KvBatch, id: RegionId, index: LogIndex) {
+pub fn put_descriptor_index(batch: &mut KvBatch, id: RegionId, index: LogIndex) {
     let mut stored = vec![FORMAT];
     stored.put_u64(index.0);
-    batch.put(Cf::Meta, &key(SHAPED_PREFIX, id), &stored);
+    batch.put(Cf::Meta, &key(DESCRIPTOR_INDEX_PREFIX, id), &stored);
 }
 
 /// The replica got its data with the descriptor.
-pub fn delete_shaped(batch: &mut KvBatch, id: RegionId) {
-    batch.delete(Cf::Meta, &key(SHAPED_PREFIX, id));
+pub fn delete_descriptor_index(batch: &mut KvBatch, id: RegionId) {
+    batch.delete(Cf::Meta, &key(DESCRIPTOR_INDEX_PREFIX, id));
 }
 
 /// The last entry whose effect on the region is in the descriptor although it may not be applied; zero
 /// where there is none.
-pub fn shaped(kv: &KvEngine, id: RegionId) -> Result<LogIndex, StoreError> {
+pub fn descriptor_index(kv: &KvEngine, id: RegionId) -> Result<LogIndex, StoreError> {
     const WHAT: &str = "shape";
-    let Some(stored) = kv.get(Cf::Meta, &key(SHAPED_PREFIX, id))? else { return Ok(LogIndex(0)) };
+    let Some(stored) = kv.get(Cf::Meta, &key(DESCRIPTOR_INDEX_PREFIX, id))? else {
+        return Ok(LogIndex(0));
+    };
     let mut stored = &stored[..];
     check_format(WHAT, id, &mut stored, FORMAT)?;
     stored.try_get_u64().map(LogIndex).map_err(|e| corrupt(WHAT, id, e))
@@ -227,7 +229,7 @@ pub fn shaped(kv: &KvEngine, id: RegionId) -> Result<LogIndex, StoreError> {
 /// As of which entry the store has had the region by its last snapshot, if ever one came. That only rises, also
 /// from one replica of the region here to the next.
 pub fn brought(kv: &KvEngine, id: RegionId) -> Result<Option<LogIndex>, StoreError> {
-    let shaped = shaped(kv, id)?;
+    let shaped = descriptor_index(kv, id)?;
     Ok(installed(kv, id)?.map(|installed| installed.index.max(shaped)))
 }
 
@@ -277,7 +279,7 @@ pub fn sources_of(kv: &KvEngine, target: RegionId) -> Result<Vec<RegionId>, Stor
 
 /// Removes all that is left of a region whose peer has gone.
 pub fn delete_tombstone(batch: &mut KvBatch, id: RegionId) {
-    for prefix in [REGION_PREFIX, INSTALLED_PREFIX, SHAPED_PREFIX] {
+    for prefix in [REGION_PREFIX, INSTALLED_PREFIX, DESCRIPTOR_INDEX_PREFIX] {
         batch.delete(Cf::Meta, &key(prefix, id));
     }
 }

@@ -10,11 +10,11 @@ use crossbeam_channel::{RecvTimeoutError, Sender, after, never};
 use esker_engine::KvEngine;
 use esker_model::Clock;
 
-use crate::config::{FLUSH_LOOK, LOAD_LOOK, RECLAIM_LOOK};
+use crate::config::{FLUSH_CHECK_INTERVAL, LOAD_SAMPLE_INTERVAL, RECLAIM_CHECK_INTERVAL};
 use crate::error::StoreError;
 use crate::log::flusher::Flusher;
 use crate::log::reclaimer::Reclaimer;
-use crate::message::Notice;
+use crate::message::Event;
 use crate::router::StoreHandle;
 use crate::snapshot::installer::Job;
 use crate::store::Store;
@@ -24,7 +24,7 @@ use crate::worker::Worker;
 /// A store whose parts run. Dropping it stops them.
 pub struct RunningStore {
     handle: StoreHandle,
-    notices: Vec<Sender<Notice>>,
+    events: Vec<Sender<Event>>,
     installs: Sender<Job>,
     threads: Vec<JoinHandle<()>>,
     stopped: Arc<AtomicBool>,
@@ -40,7 +40,7 @@ struct Watched {
 
 impl Watched {
     /// The engines know first; those that they tell may not have been told yet.
-    fn is_damaged(&self) -> bool {
+    fn is_corrupt(&self) -> bool {
         let StoreHandle { kv, log, .. } = &self.handle;
         kv.corruption_latch().found().is_some() || log.corruption_latch().found().is_some()
     }
@@ -54,7 +54,7 @@ impl Watched {
         let store = &self.name;
         match outcome {
             Ok(value) => Some(value),
-            Err(error) if self.is_damaged() => {
+            Err(error) if self.is_corrupt() => {
                 tracing::error!("a part of {store} stops: {error}");
                 None
             }
@@ -144,24 +144,24 @@ impl RunningStore {
                 {}
             }),
         )?;
-        let (survey_stopped, survey_watched) = (stopped.clone(), watched.clone());
+        let (scan_stopped, scan_watched) = (stopped.clone(), watched.clone());
         spawn(
             "survey".into(),
             Box::new(move || {
                 loop {
-                    let region = match size_scanner.asked.recv_timeout(LOAD_LOOK) {
+                    let region = match size_scanner.asked.recv_timeout(LOAD_SAMPLE_INTERVAL) {
                         Ok(region) => Some(region),
                         Err(RecvTimeoutError::Timeout) => None,
                         Err(RecvTimeoutError::Disconnected) => return,
                     };
-                    if survey_stopped.load(Ordering::Acquire) {
+                    if scan_stopped.load(Ordering::Acquire) {
                         return;
                     }
-                    let looked = region.map_or(Ok(()), |region| size_scanner.look_at(&region));
-                    if survey_watched.must_go_on(looked).is_none() {
+                    let scanned = region.map_or(Ok(()), |region| size_scanner.scan_size(&region));
+                    if scan_watched.must_go_on(scanned).is_none() {
                         return;
                     }
-                    size_scanner.look_at_loads();
+                    size_scanner.sample_loads();
                 }
             }),
         )?;
@@ -213,9 +213,9 @@ impl RunningStore {
             "flush".into(),
             Box::new(move || run_flusher(flusher, &*clock, &flush_stopped, &watched)),
         )?;
-        let (notices, installs) = (shared.notices.clone(), shared.snapshots.installs().clone());
+        let (events, installs) = (shared.events.clone(), shared.snapshots.installs().clone());
         let kv = shared.kv.clone();
-        Ok(RunningStore { handle, notices, installs, threads, stopped, kv })
+        Ok(RunningStore { handle, events, installs, threads, stopped, kv })
     }
 
     pub fn handle(&self) -> &StoreHandle {
@@ -227,8 +227,8 @@ impl RunningStore {
     /// requests that were under way hold the engines until they have been answered.
     pub fn stop(mut self) {
         /// How long they may take, and how often it is looked.
-        const RELEASED_WITHIN: Duration = Duration::from_secs(2);
-        const LOOK: Duration = Duration::from_millis(2);
+        const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+        const POLL_INTERVAL: Duration = Duration::from_millis(2);
         self.shut_down();
         let store = self.handle.store_id();
         if let Err(error) = self.kv.persist() {
@@ -239,19 +239,19 @@ impl RunningStore {
         drop(self);
         let began = Instant::now();
         while kv.holders() > 1 || log.holders() > 1 {
-            if began.elapsed() > RELEASED_WITHIN {
+            if began.elapsed() > RELEASE_TIMEOUT {
                 tracing::warn!("store {store} is stopped, but somebody still reads its data");
                 return;
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     fn shut_down(&mut self) {
         self.stopped.store(true, Ordering::Release);
         self.handle.await_space(false);
-        for worker in &self.notices {
-            let _ = worker.send(Notice::Stop);
+        for worker in &self.events {
+            let _ = worker.send(Event::Stop);
         }
         // What it has not begun is begun again after the next start. Apply workers end after it, because it
         // could give them something.
@@ -291,7 +291,7 @@ fn run_worker(mut worker: Worker, clock: &dyn Clock, watched: &Watched) {
         let mut ready = crossbeam_channel::Select::new();
         ready.recv(&queues.requests);
         ready.recv(&queues.raft);
-        ready.recv(&queues.notices);
+        ready.recv(&queues.events);
         ready.recv(&wake);
         ready.ready();
     }
@@ -307,7 +307,7 @@ fn run_reclaimer(
         if watched.must_go_on(reclaimer.turn(clock.now())).is_none() {
             return;
         }
-        std::thread::park_timeout(RECLAIM_LOOK);
+        std::thread::park_timeout(RECLAIM_CHECK_INTERVAL);
     }
 }
 
@@ -316,6 +316,6 @@ fn run_flusher(mut flusher: Flusher, clock: &dyn Clock, stopped: &AtomicBool, wa
         if watched.must_go_on(flusher.turn(clock.now())).is_none() {
             return;
         }
-        std::thread::park_timeout(FLUSH_LOOK);
+        std::thread::park_timeout(FLUSH_CHECK_INTERVAL);
     }
 }

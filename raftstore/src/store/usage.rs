@@ -13,7 +13,7 @@ use esker_model::{Epoch, LogIndex, RegionId};
 use esker_raft::Time;
 
 use crate::error::StoreError;
-use crate::message::Notice;
+use crate::message::Event;
 use crate::read::ReadDelegate;
 use crate::router::StoreHandle;
 use crate::state::bounds;
@@ -162,7 +162,7 @@ impl UsageChecker {
         if replica.leads() && keys.abs_diff(before) > before / REPORTED_CHANGE_SHARE {
             // An idle region would be reported only minutes later. A worker that is gone is stopping.
             let region = replica.descriptor().id;
-            let _ = self.store.notices[self.store.places.of(region)].send(Notice::Used { region });
+            let _ = self.store.events[self.store.routing.of(region)].send(Event::Used { region });
         }
     }
 }

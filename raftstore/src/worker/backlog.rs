@@ -37,12 +37,12 @@ impl Backlog {
     }
 
     /// Whether something may be added besides so many bytes that will be, without the reserve.
-    pub fn has_room_beside(&self, more: usize) -> bool {
+    pub fn has_capacity_for(&self, more: usize) -> bool {
         self.is_below(self.quota.limit() - self.reserve, more)
     }
 
     /// The same for what cannot be held back.
-    pub fn has_reserve_beside(&self, more: usize) -> bool {
+    pub fn has_reserve_for(&self, more: usize) -> bool {
         self.is_below(self.quota.limit(), more)
     }
 
@@ -59,17 +59,17 @@ impl Backlog {
     pub fn wait(&self, worker: usize) -> bool {
         self.waiting[worker].store(true, Ordering::SeqCst);
         // Looked at again, because nobody wakes it if the last bytes went before.
-        let has_room = self.has_room_beside(0);
-        if has_room {
+        let has_capacity = self.has_capacity_for(0);
+        if has_capacity {
             self.waiting[worker].store(false, Ordering::SeqCst);
         }
-        has_room
+        has_capacity
     }
 
     /// What was handed over is done. Calls `wake` for each worker that waited, if there is room.
     pub fn done(&self, bytes: usize, mut wake: impl FnMut(usize)) {
         self.quota.release(bytes);
-        if !self.has_room_beside(0) {
+        if !self.has_capacity_for(0) {
             return;
         }
         for (worker, waits) in self.waiting.iter().enumerate() {
@@ -85,22 +85,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_held_back_finds_room_where_other_things_do_not() {
+    fn the_reserve_admits_bytes_when_the_rest_is_full() {
         let backlog = Backlog::new(12, 1).with_reserve(3);
         backlog.add(9);
-        assert!(!backlog.has_room_beside(0) && !backlog.wait(0));
-        assert!(backlog.has_reserve_beside(2) && !backlog.has_reserve_beside(3));
+        assert!(!backlog.has_capacity_for(0) && !backlog.wait(0));
+        assert!(backlog.has_reserve_for(2) && !backlog.has_reserve_for(3));
         let mut woken = 0;
         backlog.done(1, |_| woken += 1);
         assert_eq!(woken, 1);
     }
 
     #[test]
-    fn who_waits_is_woken_once_when_there_is_room() {
+    fn a_waiting_worker_is_woken_once_when_there_is_capacity() {
         let backlog = Backlog::new(10, 2);
-        assert!(backlog.has_room_beside(9) && !backlog.has_room_beside(10));
+        assert!(backlog.has_capacity_for(9) && !backlog.has_capacity_for(10));
         backlog.add(12);
-        assert!(!backlog.has_room_beside(0));
+        assert!(!backlog.has_capacity_for(0));
         assert!(!backlog.wait(1));
         let woken = |bytes| {
             let mut woken = Vec::new();

@@ -76,9 +76,9 @@ impl Worker {
     /// Lets regions go on that had to keep something for which there is room now.
     pub(crate) fn take_up_held(&mut self) {
         for (&region, held) in &self.backpressure.held {
-            let has_room = |backlog: &Backlog| backlog.has_room_beside(0);
-            if held.for_log && has_room(self.shared.logs.backlog())
-                || held.for_apply && has_room(self.shared.apply_backlog(self.number, region))
+            let has_capacity = |backlog: &Backlog| backlog.has_capacity_for(0);
+            if held.for_log && has_capacity(self.shared.logs.backlog())
+                || held.for_apply && has_capacity(self.shared.apply_backlog(self.number, region))
             {
                 self.touched.insert(region);
             }
@@ -86,20 +86,20 @@ impl Worker {
     }
 
     /// Asks to be woken when there is room for what is held. Returns whether there is already.
-    pub(crate) fn wait_for_room(&mut self) -> bool {
+    pub(crate) fn wait_for_capacity(&mut self) -> bool {
         // A region that is gone holds nothing.
         self.backpressure.held.retain(|region, _| self.peers.contains_key(region));
-        let mut has_room = false;
+        let mut has_capacity = false;
         if self.backpressure.held.values().any(|held| held.for_log) {
-            has_room |= self.shared.logs.backlog().wait(self.number);
+            has_capacity |= self.shared.logs.backlog().wait(self.number);
         }
         for (number, backlog) in self.shared.apply.backlogs().iter().enumerate() {
-            let applier = |region| self.shared.places.applier_beside(self.number, region);
+            let applier = |region| self.shared.routing.applier_of(self.number, region);
             let mut held = self.backpressure.held.iter().filter(|(_, held)| held.for_apply);
             if held.any(|(region, _)| applier(*region) == number) {
-                has_room |= backlog.wait(self.number);
+                has_capacity |= backlog.wait(self.number);
             }
         }
-        has_room
+        has_capacity
     }
 }

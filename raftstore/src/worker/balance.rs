@@ -3,7 +3,7 @@
 //! A region goes when nothing of it is being applied: then neither its apply worker nor anybody else
 //! has something under way whose order matters. Its writes of the log may be under way. The old
 //! worker knows where it has gone, and passes on what comes for it, behind the region itself. The new
-//! one makes its place known to all (`places.rs`).
+//! one makes its place known to all (`routing.rs`).
 //!
 //! A region that is busier than all others together stays, and the others leave it.
 
@@ -15,17 +15,17 @@ use esker_raft::{PeerId, Progress, ProgressState, Time};
 
 use super::Worker;
 use crate::error::RequestError;
-use crate::message::{Adopted, ApplyTask, Input, Notice};
-use crate::peer::{Life, Peer};
+use crate::message::{Adopted, ApplyTask, Event, Input};
+use crate::peer::{Lifecycle, Peer};
 
 /// How often a worker compares what it has to do with the others.
-const BALANCE_EVERY: Duration = Duration::from_secs(1);
+const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a worker had to do counts for so many nanoseconds. After that it had nothing since.
-const COUNTS_FOR: u64 = 3 * BALANCE_EVERY.as_nanos() as u64;
+const LOAD_TTL_NANOS: u64 = 3 * BALANCE_INTERVAL.as_nanos() as u64;
 
 /// Regions that a worker hands over at once.
-const MAX_MOVED: usize = 64;
+const MAX_MOVED_REGIONS: usize = 64;
 
 /// How soon placement hears again of a region that has moved: it may have missed a request to report.
 const REPORT_WITHIN: Duration = Duration::from_secs(1);
@@ -87,11 +87,11 @@ impl Balancer {
 
 impl Peer {
     /// Whether another worker may have this peer, when it is at rest.
-    pub fn may_leave(&self) -> bool {
+    pub fn may_move(&self) -> bool {
         let waits_for_snapshot =
             |(_, progress): (PeerId, Progress)| progress.state == ProgressState::Snapshot;
         self.is_initialized()
-            && self.life == Life::Serving
+            && self.lifecycle == Lifecycle::Serving
             && !self.is_installing()
             && !self.group.progress().any(waits_for_snapshot)
     }
@@ -105,11 +105,11 @@ impl Peer {
 impl Worker {
     /// Hands regions to another worker, if that has had much less to do.
     pub(crate) fn balance(&mut self, now: Time) {
-        self.see_off(now);
+        self.move_idle_regions(now);
         if now < self.balancer.balance_at {
             return;
         }
-        self.balancer.balance_at = now + BALANCE_EVERY;
+        self.balancer.balance_at = now + BALANCE_INTERVAL;
         for (region, _) in std::mem::take(&mut self.balancer.leaving) {
             // It did not come to rest.
             self.keep(now, region);
@@ -121,9 +121,9 @@ impl Worker {
             }
         }
         let own: usize = loads.iter().map(|(load, _)| load).sum();
-        let places = &self.shared.places;
-        places.count(self.number, own, now);
-        let (idlest, least) = places.idlest(Time(now.0.saturating_sub(COUNTS_FOR)));
+        let routing = &self.shared.routing;
+        routing.count(self.number, own, now);
+        let (idlest, least) = routing.idlest(Time(now.0.saturating_sub(LOAD_TTL_NANOS)));
         let excess = own.saturating_sub(least);
         if excess < self.shared.config.worker_excess.max(own / 4) {
             return;
@@ -133,9 +133,9 @@ impl Worker {
         loads.sort_unstable_by(|one, other| other.cmp(one));
         for (load, region) in loads {
             if load <= left
-                && self.balancer.leaving.len() < MAX_MOVED
+                && self.balancer.leaving.len() < MAX_MOVED_REGIONS
                 && let Some(peer) = self.peers.get_mut(&region)
-                && peer.may_leave()
+                && peer.may_move()
             {
                 peer.load.set_moving(true);
                 self.balancer.leaving.push((region, idlest));
@@ -144,21 +144,21 @@ impl Worker {
         }
         if !self.balancer.leaving.is_empty() {
             // The other worker has to count first what it has now.
-            self.balancer.balance_at = now + 2 * BALANCE_EVERY;
+            self.balancer.balance_at = now + 2 * BALANCE_INTERVAL;
         }
-        self.see_off(now);
+        self.move_idle_regions(now);
     }
 
     /// Hands over the regions that have come to rest.
-    fn see_off(&mut self, now: Time) {
+    fn move_idle_regions(&mut self, now: Time) {
         if self.balancer.leaving.is_empty() {
             return;
         }
         let mut gone = 0;
         let mut leaving = std::mem::take(&mut self.balancer.leaving);
         leaving.retain(|&(region, worker)| {
-            if self.peers.get(&region).is_some_and(Peer::may_leave) {
-                let went = self.hand_to(worker, region);
+            if self.peers.get(&region).is_some_and(Peer::may_move) {
+                let went = self.move_to(worker, region);
                 gone += u64::from(went);
                 return !went;
             }
@@ -180,8 +180,8 @@ impl Worker {
     }
 
     /// Returns whether the region could go.
-    fn hand_to(&mut self, worker: usize, region: RegionId) -> bool {
-        let may_go = |peer: &Peer| peer.may_leave() && peer.is_apply_idle();
+    fn move_to(&mut self, worker: usize, region: RegionId) -> bool {
+        let may_go = |peer: &Peer| peer.may_move() && peer.is_apply_idle();
         if !self.peers.get(&region).is_some_and(may_go) {
             return false;
         }
@@ -189,7 +189,7 @@ impl Worker {
         self.deadlines.schedule(region, None);
         self.backpressure.release(region);
         let shared = &self.shared;
-        let applier = |worker| shared.places.applier_beside(worker, region);
+        let applier = |worker| shared.routing.applier_of(worker, region);
         let (from, to) = (applier(self.number), applier(worker));
         if from != to {
             let (registration, generation) = (peer.registration(), peer.generation());
@@ -197,7 +197,7 @@ impl Worker {
                 shared.apply.senders()[from].send(vec![ApplyTask::Leave { region, generation }]);
             let _ = shared.apply.senders()[to].send(vec![registration]);
         }
-        let _ = shared.notices[worker].send(Notice::Adopt(Adopted(peer)));
+        let _ = shared.events[worker].send(Event::Adopt(Adopted(peer)));
         self.balancer.moved.insert(region, worker);
         true
     }
@@ -206,21 +206,21 @@ impl Worker {
     pub(crate) fn adopt(&mut self, now: Time, mut peer: Box<Peer>) {
         let region = peer.id();
         self.balancer.moved.remove(&region);
-        self.shared.places.put(region, self.number);
+        self.shared.routing.put(region, self.number);
         peer.load.set_moving(false);
         // What it had to do elsewhere; its next turn here is its first.
         peer.load.take();
-        if self.retired {
-            peer.retire(now);
+        if self.is_corrupt {
+            peer.mark_corrupt(now);
         } else {
-            peer.yield_elections(self.giving_way.is_some());
+            peer.yield_elections(self.shedding.is_some());
         }
         if self.stopping {
             let store = self.shared.store;
             peer.fail_all(&RequestError::Stopped { store, region });
         }
         peer.report_by(now + REPORT_WITHIN);
-        if peer.rests() {
+        if peer.is_quiescent() {
             // A promise may have been broken while it was between two workers.
             peer.tick(now);
         }
@@ -237,7 +237,7 @@ impl Worker {
     pub(crate) fn pass_on_input(&self, input: Input) -> Option<Input> {
         match input.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {
-                let _ = self.shared.notices[worker].send(Notice::PassedOn(Box::new(input)));
+                let _ = self.shared.events[worker].send(Event::PassedOn(Box::new(input)));
                 None
             }
             None => Some(input),
@@ -245,13 +245,13 @@ impl Worker {
     }
 
     /// The same for a notice of one region.
-    pub(crate) fn pass_on(&self, notice: Notice) -> Option<Notice> {
-        match notice.region().and_then(|region| self.elsewhere(region)) {
+    pub(crate) fn pass_on(&self, event: Event) -> Option<Event> {
+        match event.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {
-                let _ = self.shared.notices[worker].send(notice);
+                let _ = self.shared.events[worker].send(event);
                 None
             }
-            None => Some(notice),
+            None => Some(event),
         }
     }
 }

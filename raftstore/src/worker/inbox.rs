@@ -10,13 +10,13 @@ use esker_raft::{CommitPoint, LogIndex, Message, MessageBody, PeerId, Time};
 use esker_rpc::repeat::Repeated;
 
 use super::Worker;
-use crate::config::{MAX_EMPTY_PEERS, WORKER_TURN};
+use crate::config::{MAX_EMPTY_PEERS, MAX_INPUTS_PER_TURN};
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::error::{RequestError, StoreError};
 use crate::merge::is_later;
-use crate::message::{Input, Notice};
+use crate::message::{Event, Input};
 use crate::peer::Peer;
-use crate::router::validation::{Arrived, Checked, ValidationError, complain};
+use crate::router::validation::{Checked, ValidatedMessage, ValidationError, log_refusal};
 use crate::snapshot::ReceivedSnapshot;
 use crate::state::Applied;
 
@@ -28,22 +28,27 @@ pub(crate) struct Queues {
     /// Other stores' messages.
     pub raft: Receiver<Input>,
     /// From the store's own parts.
-    pub notices: Receiver<Notice>,
+    pub events: Receiver<Event>,
 }
 
 /// The receiving end of a worker.
 pub(super) struct Inbox {
     queues: Queues,
     /// Snapshots that other regions are in the way of: they may come again and again.
-    crowded: Repeated<Time>,
+    range_conflicts: Repeated<Time>,
     /// Room for what one turn takes, kept from turn to turn.
     inputs: Vec<Input>,
-    taken_notices: Vec<Notice>,
+    taken_events: Vec<Event>,
 }
 
 impl Inbox {
     pub fn new(queues: Queues) -> Self {
-        Inbox { queues, crowded: Repeated::new(), inputs: Vec::new(), taken_notices: Vec::new() }
+        Inbox {
+            queues,
+            range_conflicts: Repeated::new(),
+            inputs: Vec::new(),
+            taken_events: Vec::new(),
+        }
     }
 
     pub fn queues(&self) -> &Queues {
@@ -51,20 +56,20 @@ impl Inbox {
     }
 
     /// Takes what one turn handles. The buffers come back through [`Inbox::recycle`].
-    pub fn take(&mut self) -> (Vec<Input>, Vec<Notice>) {
+    pub fn take(&mut self) -> (Vec<Input>, Vec<Event>) {
         let mut inputs = std::mem::take(&mut self.inputs);
-        let mut notices = std::mem::take(&mut self.taken_notices);
+        let mut events = std::mem::take(&mut self.taken_events);
         // Each queue has a share of its own: a flood of one delays no other.
-        let Queues { requests, raft, notices: waiting } = &self.queues;
-        inputs.extend(raft.try_iter().take(WORKER_TURN));
-        inputs.extend(requests.try_iter().take(WORKER_TURN));
-        notices.extend(waiting.try_iter().take(WORKER_TURN));
-        (inputs, notices)
+        let Queues { requests, raft, events: waiting } = &self.queues;
+        inputs.extend(raft.try_iter().take(MAX_INPUTS_PER_TURN));
+        inputs.extend(requests.try_iter().take(MAX_INPUTS_PER_TURN));
+        events.extend(waiting.try_iter().take(MAX_INPUTS_PER_TURN));
+        (inputs, events)
     }
 
     /// Keeps the drained buffers for the next turn.
-    pub fn recycle(&mut self, inputs: Vec<Input>, notices: Vec<Notice>) {
-        (self.inputs, self.taken_notices) = (inputs, notices);
+    pub fn recycle(&mut self, inputs: Vec<Input>, events: Vec<Event>) {
+        (self.inputs, self.taken_events) = (inputs, events);
     }
 }
 
@@ -105,7 +110,7 @@ impl Worker {
                 // As long as the store is away, this comes every second or so.
                 for (region, peer) in self.peers.iter_mut() {
                     // A leader at rest has nothing to send, and there may be thousands of them.
-                    if peer.is_leader() && peer.unreachable(store) && !peer.rests() {
+                    if peer.is_leader() && peer.unreachable(store) && !peer.is_quiescent() {
                         self.touched.insert(*region);
                     }
                 }
@@ -134,9 +139,13 @@ impl Worker {
         self.spread(now, Peer::leads, Peer::report_twice_by);
     }
 
-    pub(crate) fn on_raft(&mut self, now: Time, arrived: Arrived) -> Result<(), StoreError> {
+    pub(crate) fn on_raft(
+        &mut self,
+        now: Time,
+        arrived: ValidatedMessage,
+    ) -> Result<(), StoreError> {
         let region = arrived.region();
-        let Arrived { address, content } = arrived;
+        let ValidatedMessage { address, content } = arrived;
         if let Err(fault) = self.may_speak(&address) {
             self.refuse(&address, &fault);
             return Ok(());
@@ -150,19 +159,19 @@ impl Worker {
                     self.touched.insert(region);
                 }
             }
-            Checked::Raft(consensus, reach) => {
-                if !self.has_peer_for(now, &address, &consensus)? {
+            Checked::Raft(consensus, span) => {
+                if !self.ensure_peer(now, &address, &consensus)? {
                     return Ok(());
                 }
                 if let Some(peer) = self.peers.get_mut(&region) {
-                    if !reach.lies_in(peer.descriptor()) {
-                        complain(self.shared.store, &address, &ValidationError::OutsideOfRegion);
+                    if !span.lies_in(peer.descriptor()) {
+                        log_refusal(self.shared.store, &address, &ValidationError::OutsideOfRegion);
                         return Ok(());
                     }
                     let bytes = consensus.appended_bytes();
-                    let has_room =
-                        self.shared.logs.backlog().has_reserve_beside(self.backpressure.appended());
-                    if bytes > 0 && (!has_room || peer.is_behind_its_log()) {
+                    let has_capacity =
+                        self.shared.logs.backlog().has_reserve_for(self.backpressure.appended());
+                    if bytes > 0 && (!has_capacity || peer.is_behind_its_log()) {
                         // The leader sends it again when it hears that it is missing. Heartbeats
                         // come by themselves.
                         metrics::counter!("esker_raft_messages_dropped_total").increment(1);
@@ -181,7 +190,7 @@ impl Worker {
                 }
             }
             // They come by ways of their own.
-            Checked::Snapshot(..) | Checked::Beat(_) => {}
+            Checked::Snapshot(..) | Checked::Liveness(_) => {}
         }
         Ok(())
     }
@@ -211,12 +220,12 @@ impl Worker {
             {
                 metrics::counter!("esker_raft_messages_dropped_total").increment(1);
             }
-            _ => complain(self.shared.store, address, fault),
+            _ => log_refusal(self.shared.store, address, fault),
         }
     }
 
     /// Whether the message's addressee is here, after creating it where it should be.
-    fn has_peer_for(
+    fn ensure_peer(
         &mut self,
         now: Time,
         address: &Address,
@@ -243,7 +252,7 @@ impl Worker {
             if is_vote && behind && peer.is_initialized() && descriptor.peer(from.id).is_none() {
                 // A removed peer that was away and campaigns: it is told so, and has no say. So is
                 // one that asks a peer which has left, too: all that it knows may have left.
-                self.tell_gone(address, descriptor.epoch);
+                self.notify_gone(address, descriptor.epoch);
                 return Ok(false);
             }
             if to.id < peer.me().id {
@@ -258,20 +267,20 @@ impl Worker {
             {
                 // A peer that is no member, and knows of no later members either, has no say. One
                 // of an earlier term has none anyway, and is told that its term is over.
-                complain(self.shared.store, address, &ValidationError::NotAMember(from.id));
+                log_refusal(self.shared.store, address, &ValidationError::NotAMember(from.id));
                 return Ok(false);
             }
             return Ok(true);
         }
-        if let Some(last) = self.departed.tombstone(region) {
+        if let Some(last) = self.tombstones.tombstone(region) {
             // One change may have removed that peer and added another one here: the
             // newcomer's epoch is then the tombstone's own.
-            let is_newcomer = to.id > last.peer && epoch.conf_ver >= last.epoch.conf_ver;
-            if !is_newcomer {
+            let is_new_peer = to.id > last.peer && epoch.conf_ver >= last.epoch.conf_ver;
+            if !is_new_peer {
                 let is_vote =
                     matches!(message.body, MessageBody::Vote { .. } | MessageBody::PreVote { .. });
                 if is_vote && last.is_over() {
-                    self.tell_gone(address, last.epoch);
+                    self.notify_gone(address, last.epoch);
                     return Ok(false);
                 }
                 // Without members it does not know who stayed.
@@ -279,12 +288,12 @@ impl Worker {
                     if last.members.contains(&from.id) {
                         self.refuse_vote(address, message, last.applied);
                     } else {
-                        self.tell_gone(address, last.epoch);
+                        self.notify_gone(address, last.epoch);
                     }
                 }
                 return Ok(false);
             }
-        } else if self.departed.may_have_left(to.id) {
+        } else if self.tombstones.may_have_left(to.id) {
             return Ok(false);
         }
         let may_create = consensus.creates.as_ref().filter(|_| {
@@ -299,13 +308,13 @@ impl Worker {
         let Some(range) = may_create else {
             return Ok(false);
         };
-        if self.departed.promised(region).is_some_and(|left| left.peer > to.id) {
+        if self.tombstones.raft_state_of(region).is_some_and(|left| left.peer > to.id) {
             // For a peer that a later one has followed here, which a restart emptied.
             return Ok(false);
         }
         let empty = self.peers.values().filter(|peer| !peer.is_initialized()).count();
         if empty >= MAX_EMPTY_PEERS {
-            complain(self.shared.store, address, &ValidationError::TooManyEmpty);
+            log_refusal(self.shared.store, address, &ValidationError::TooManyEmpty);
             return Ok(false);
         }
         let is_admitted = self.shared.ranges.admit(region, to.id, range);
@@ -314,9 +323,9 @@ impl Worker {
             // A split that is not applied here yet, or was applied just now, will create the
             // region; or a region that should have gone is still here.
             self.shared.ranges.keep_early(address, consensus);
-            if let Some(region) = self.shared.ranges.in_the_way(range, region) {
-                let owner = self.shared.places.of(region);
-                let _ = self.shared.notices[owner].send(Notice::InTheWay { region });
+            if let Some(region) = self.shared.ranges.overlapping_region(range, region) {
+                let owner = self.shared.routing.of(region);
+                let _ = self.shared.events[owner].send(Event::RangeConflict { region });
             }
             return Ok(false);
         }
@@ -341,13 +350,15 @@ impl Worker {
         let Address { region, from, epoch, .. } = *address;
         // A peer that is here knows what its tombstone would say.
         let here = self.peers.get(&region).map(Peer::tombstone);
-        let Some(known) = here.as_ref().or_else(|| self.departed.tombstone(region)) else { return };
+        let Some(known) = here.as_ref().or_else(|| self.tombstones.tombstone(region)) else {
+            return;
+        };
         let is_over = here.is_none() && known.is_over();
         let was_removed = !known.members.is_empty()
             && epoch.conf_ver < known.epoch.conf_ver
             && !known.members.contains(&from.id);
         if is_over || was_removed {
-            self.tell_gone(address, known.epoch);
+            self.notify_gone(address, known.epoch);
         }
     }
 
@@ -371,7 +382,7 @@ impl Worker {
     }
 
     /// Tells a peer that it is no member of the region, which is at this epoch.
-    fn tell_gone(&self, address: &Address, epoch: Epoch) {
+    fn notify_gone(&self, address: &Address, epoch: Epoch) {
         if bug!(NeverNotifyRemovedPeer) {
             return;
         }
@@ -416,11 +427,13 @@ impl Worker {
     fn on_snapshot(
         &mut self,
         now: Time,
-        arrived: Arrived,
+        arrived: ValidatedMessage,
         files: ReceivedSnapshot,
     ) -> Result<(), StoreError> {
         let region = arrived.region();
-        let Arrived { address, content: Checked::Snapshot(consensus, descriptor) } = arrived else {
+        let ValidatedMessage { address, content: Checked::Snapshot(consensus, descriptor) } =
+            arrived
+        else {
             files.discard();
             return Ok(());
         };
@@ -444,7 +457,7 @@ impl Worker {
                 MessageBody::Heartbeat { commit: Default::default(), stamp: Default::default() };
             let message = Message { body, ..consensus.message.clone() };
             let first = Consensus { message, creates: consensus.creates.clone(), ..*consensus };
-            self.has_peer_for(now, &address, &first)?
+            self.ensure_peer(now, &address, &first)?
         };
         let same = |id| self.peers.get(&region).is_some_and(|peer| peer.me().id == id);
         let busy = self
@@ -462,7 +475,7 @@ impl Worker {
         let claimed = self.shared.ranges.claim_for_snapshot(region, kept, &descriptor.range);
         bug!(AcceptOverlappingRange, claimed = Ok(()));
         if let Err(other) = claimed {
-            if let Some(times) = self.inbox.crowded.failed(now) {
+            if let Some(times) = self.inbox.range_conflicts.failed(now) {
                 tracing::info!(
                     %region, %other, store = %self.shared.store, times,
                     "snapshot refused: its range is not free"

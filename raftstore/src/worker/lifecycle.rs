@@ -35,7 +35,7 @@ impl Worker {
                 );
                 Some(*peer.raft_state())
             }
-            None => self.departed.take_promise(id),
+            None => self.tombstones.take_raft_state(id),
         };
         if let Some(earlier) = earlier
             && earlier.peer == me.id
@@ -80,11 +80,11 @@ impl Worker {
 
     /// Begins to drive a peer. For regions found at the start of a store, too.
     pub(crate) fn add_peer(&mut self, now: Time, mut seed: PeerSeed) -> Result<(), StoreError> {
-        seed.generation = self.peers.next_generation(self.shared.notices.len());
+        seed.generation = self.peers.next_generation(self.shared.events.len());
         let mut peer = Box::new(Peer::new(seed, &self.shared, now)?);
-        if self.retired {
-            peer.retire(now);
-        } else if self.giving_way.is_some() {
+        if self.is_corrupt {
+            peer.mark_corrupt(now);
+        } else if self.shedding.is_some() {
             peer.yield_elections(true);
         }
         let region = peer.id();
@@ -106,7 +106,7 @@ impl Worker {
         region: RegionId,
         me: PeerMeta,
     ) -> Result<(), StoreError> {
-        let stored = self.departed.take_promise(region);
+        let stored = self.tombstones.take_raft_state(region);
         let fresh = stored.is_none();
         let mut state = RaftState::empty(me.id);
         if let Some(stored) = stored {
@@ -157,9 +157,9 @@ impl Worker {
             tombstone.is_written(&self.shared.kv, region),
             "the tombstone of region {region} is another than {tombstone:?}"
         );
-        self.departed.bury(region, tombstone);
-        if peer.is_absorbed() {
-            self.keep_absorbed_log(region);
+        self.tombstones.insert(region, tombstone);
+        if peer.is_merged() {
+            self.keep_merged_log(region);
         } else {
             self.out.log.batch.remove(region.0);
         }
@@ -173,7 +173,7 @@ impl Worker {
             return;
         }
         let (generation, id) = (peer.generation(), peer.me().id);
-        let last = peer.reign();
+        let last = peer.leader_term();
         peer.begin_destroy(tombstone_conf_ver);
         self.withdraw(region, last);
         let task = ApplyTask::Destroy { region, generation, peer: id, tombstone_conf_ver };

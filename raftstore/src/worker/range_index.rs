@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 
 use crate::config::{MAX_EARLY_BYTES, MAX_EARLY_MESSAGES, MAX_EARLY_REGIONS};
 use crate::envelope::{Address, Consensus};
-use crate::router::validation::{Arrived, Checked, Reach};
+use crate::router::validation::{Checked, KeySpan, ValidatedMessage};
 
 /// Has a range that is no region's any more, until its data is gone.
-const NOBODY: RegionId = RegionId(0);
+const UNOWNED: RegionId = RegionId(0);
 
 /// The ranges of a store's initialized regions. They never overlap.
 #[derive(Debug, Default)]
-pub struct Ranges {
+pub struct RangeIndex {
     inner: Mutex<Inner>,
 }
 
@@ -35,7 +35,7 @@ struct Inner {
     /// has some of their keys, it has taken them over.
     merging: HashMap<RegionId, RegionId>,
     /// The ranges of those that gave way.
-    gave_way: HashMap<RegionId, KeyRange>,
+    displaced: HashMap<RegionId, KeyRange>,
     /// The store's peers without data. They have no range yet. Each came when no other region had
     /// a part of its range. Another may have got it since, by a snapshot from before a split. Then
     /// that split is yet to be applied here, and has data for the peer. At most [`MAX_EMPTY_PEERS`]
@@ -45,11 +45,11 @@ struct Inner {
     empty: HashMap<RegionId, Empty>,
     /// Messages for regions that a split on this store has yet to create, so that
     /// the new region's first election is not lost. At most [`MAX_EARLY_BYTES`].
-    early: HashMap<RegionId, Vec<Arrived>>,
+    early: HashMap<RegionId, Vec<ValidatedMessage>>,
 }
 
 /// What an early message holds in memory: see [`early`].
-const EARLY_MESSAGE_BYTES: usize = size_of::<Arrived>() + size_of::<Consensus>();
+const EARLY_MESSAGE_BYTES: usize = size_of::<ValidatedMessage>() + size_of::<Consensus>();
 const _: () =
     assert!(MAX_EARLY_REGIONS * MAX_EARLY_MESSAGES * EARLY_MESSAGE_BYTES <= MAX_EARLY_BYTES);
 
@@ -59,7 +59,7 @@ const _: () =
 /// What is kept holds no byte string. Such a string is a part of the buffer that the message came
 /// in, and holds all of that buffer, which can be a thousand times as large as the message. The
 /// range that a message names is needed only to create a peer. The split does that.
-fn early(address: &Address, consensus: &Consensus) -> Option<Arrived> {
+fn early(address: &Address, consensus: &Consensus) -> Option<ValidatedMessage> {
     let is_small = match &consensus.message.body {
         MessageBody::Append { entries, .. } => entries.is_empty(),
         MessageBody::Heartbeat { .. } | MessageBody::Vote { .. } | MessageBody::PreVote { .. } => {
@@ -73,19 +73,22 @@ fn early(address: &Address, consensus: &Consensus) -> Option<Arrived> {
 
     let message = consensus.message.clone();
     let kept = Consensus { message, applied: consensus.applied, creates: None };
-    Some(Arrived { address: *address, content: Checked::Raft(Box::new(kept), Reach::default()) })
+    Some(ValidatedMessage {
+        address: *address,
+        content: Checked::Raft(Box::new(kept), KeySpan::default()),
+    })
 }
 
 /// A peer without data.
 #[derive(Debug)]
 struct Empty {
     peer: PeerId,
-    fate: Fate,
+    state: EmptyPeerState,
 }
 
 /// What becomes of a peer without data.
 #[derive(Debug, PartialEq, Eq)]
-enum Fate {
+enum EmptyPeerState {
     /// A snapshot or a split may bring its data.
     Waits,
     /// A split has brought its data, or is about to, and its worker does not know of it yet. No
@@ -130,7 +133,7 @@ impl Inner {
     fn forget(&mut self, region: RegionId) {
         self.remove(region);
         self.merging.remove(&region);
-        self.gave_way.remove(&region);
+        self.displaced.remove(&region);
     }
 
     /// Gives `region` these ranges and no others. What waits to be merged into it gives way where they
@@ -140,16 +143,17 @@ impl Inner {
         let sources: Vec<RegionId> =
             self.merging.iter().filter(|(_, into)| **into == region).map(|(id, _)| *id).collect();
         for source in sources {
-            let has_way = |range: &KeyRange| ranges.iter().any(|wanted| wanted.overlaps(range));
-            if let Some(range) = self.gave_way.get(&source) {
-                if !has_way(range) {
+            let is_displaced =
+                |range: &KeyRange| ranges.iter().any(|wanted| wanted.overlaps(range));
+            if let Some(range) = self.displaced.get(&source) {
+                if !is_displaced(range) {
                     let range = range.clone();
-                    self.gave_way.remove(&source);
+                    self.displaced.remove(&source);
                     self.insert(source, range);
                 }
-            } else if let Some(range) = self.range_of(source).filter(|range| has_way(range)) {
+            } else if let Some(range) = self.range_of(source).filter(|range| is_displaced(range)) {
                 self.remove(source);
-                self.gave_way.insert(source, range);
+                self.displaced.insert(source, range);
             }
         }
         for range in ranges {
@@ -177,7 +181,7 @@ fn disjoint(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
     parts
 }
 
-impl Ranges {
+impl RangeIndex {
     /// Gives `region` the range, unless another region has part of it.
     ///
     /// # Errors
@@ -240,14 +244,14 @@ impl Ranges {
     }
 
     /// The regions that gave way to this one.
-    pub fn gave_way_to(&self, target: RegionId) -> Vec<RegionId> {
+    pub fn displaced_by(&self, target: RegionId) -> Vec<RegionId> {
         let inner = self.inner.lock();
         let into = |source: &&RegionId| inner.merging.get(source) == Some(&target);
-        inner.gave_way.keys().filter(into).copied().collect()
+        inner.displaced.keys().filter(into).copied().collect()
     }
 
     /// A region has taken over its neighbour `source`, in one step.
-    pub fn absorb(&self, region: RegionId, range: &KeyRange, source: RegionId) {
+    pub fn commit_merge(&self, region: RegionId, range: &KeyRange, source: RegionId) {
         let mut inner = self.inner.lock();
         inner.forget(source);
         inner.put(region, vec![range.clone()]);
@@ -261,12 +265,12 @@ impl Ranges {
     }
 
     /// Replaces a region by the parts it was split into, in one step. Some of its range may be no
-    /// region's here: nobody gets it before [`Ranges::cleared`].
+    /// region's here: nobody gets it before [`RangeIndex::cleared`].
     pub fn replace(
         &self,
         parent: RegionId,
         parts: impl Iterator<Item = (RegionId, KeyRange)>,
-        nobodys: impl Iterator<Item = KeyRange>,
+        unowned: impl Iterator<Item = KeyRange>,
     ) {
         let mut inner = self.inner.lock();
         inner.remove(parent);
@@ -274,15 +278,15 @@ impl Ranges {
             inner.remove(region);
             inner.insert(region, range);
         }
-        for range in nobodys {
-            inner.by_start.insert(range.start().clone(), (range, NOBODY));
+        for range in unowned {
+            inner.by_start.insert(range.start().clone(), (range, UNOWNED));
         }
     }
 
     /// The data of a range that was nobody's is gone.
     pub fn cleared(&self, range: &KeyRange) {
         let mut inner = self.inner.lock();
-        if inner.by_start.get(range.start()).is_some_and(|(_, region)| *region == NOBODY) {
+        if inner.by_start.get(range.start()).is_some_and(|(_, region)| *region == UNOWNED) {
             inner.by_start.remove(range.start());
         }
     }
@@ -295,7 +299,7 @@ impl Ranges {
         if inner.overlapping(range, region).is_some() || inner.empty.contains_key(&region) {
             return false;
         }
-        inner.empty.insert(region, Empty { peer, fate: Fate::Waits });
+        inner.empty.insert(region, Empty { peer, state: EmptyPeerState::Waits });
         true
     }
 
@@ -314,11 +318,11 @@ impl Ranges {
     ) -> Result<bool, E> {
         let mut inner = self.inner.lock();
         let is_over = match inner.empty.get(&region) {
-            Some(empty) => empty.peer > peer || empty.fate == Fate::Leaves,
+            Some(empty) => empty.peer > peer || empty.state == EmptyPeerState::Leaves,
             None => is_over()?,
         };
         if !is_over {
-            inner.empty.insert(region, Empty { peer, fate: Fate::Filled });
+            inner.empty.insert(region, Empty { peer, state: EmptyPeerState::Filled });
         }
         Ok(!is_over)
     }
@@ -327,9 +331,9 @@ impl Ranges {
     /// brings it: it is removed when it has it.
     pub fn leave(&self, region: RegionId) -> bool {
         match self.inner.lock().empty.get_mut(&region) {
-            Some(Empty { fate: Fate::Filled, .. }) => false,
+            Some(Empty { state: EmptyPeerState::Filled, .. }) => false,
             Some(empty) => {
-                empty.fate = Fate::Leaves;
+                empty.state = EmptyPeerState::Leaves;
                 true
             }
             None => true,
@@ -347,11 +351,11 @@ impl Ranges {
     }
 
     pub fn overlaps(&self, range: &KeyRange, except: RegionId) -> bool {
-        self.in_the_way(range, except).is_some()
+        self.overlapping_region(range, except).is_some()
     }
 
     /// Another region that has a part of the range.
-    pub fn in_the_way(&self, range: &KeyRange, of: RegionId) -> Option<RegionId> {
+    pub fn overlapping_region(&self, range: &KeyRange, of: RegionId) -> Option<RegionId> {
         self.inner.lock().overlapping(range, of)
     }
 
@@ -371,7 +375,7 @@ impl Ranges {
         kept.push(message);
     }
 
-    pub fn take_early(&self, region: RegionId) -> Vec<Arrived> {
+    pub fn take_early(&self, region: RegionId) -> Vec<ValidatedMessage> {
         self.inner.lock().early.remove(&region).unwrap_or_default()
     }
 }
@@ -392,7 +396,7 @@ mod tests {
 
     #[test]
     fn a_range_is_claimed_once() {
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         ranges.claim(RegionId(1), &range("b", "d")).unwrap();
         assert_eq!(ranges.claim(RegionId(2), &range("c", "")), Err(RegionId(1)));
         assert_eq!(ranges.claim(RegionId(2), &range("a", "c")), Err(RegionId(1)));
@@ -408,9 +412,9 @@ mod tests {
     }
 
     #[test]
-    fn a_region_that_is_to_be_merged_gives_way_to_a_snapshot_of_the_other_and_to_nobody_else() {
+    fn only_a_snapshot_of_its_target_displaces_a_merge_source() {
         let (target, source) = (RegionId(1), RegionId(2));
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         ranges.claim(target, &range("b", "d")).unwrap();
         ranges.claim(source, &range("d", "g")).unwrap();
         let brought = range("b", "e");
@@ -420,12 +424,12 @@ mod tests {
         ranges.merges(source, Some(target));
         assert_eq!(ranges.claim(RegionId(3), &range("e", "f")), Err(source));
         claim().unwrap();
-        assert_eq!(ranges.gave_way_to(target), [source]);
+        assert_eq!(ranges.displaced_by(target), [source]);
         // All that the source had is kept until its data is gone.
         assert_eq!(ranges.claim(RegionId(3), &range("f", "g")), Err(target));
         // The snapshot was not wanted after all.
         ranges.claim(target, &before).unwrap();
-        assert_eq!(ranges.gave_way_to(target), []);
+        assert_eq!(ranges.displaced_by(target), []);
         assert_eq!(ranges.claim(RegionId(3), &range("f", "g")), Err(source));
         // Now it is.
         claim().unwrap();
@@ -437,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_takes_no_keys_that_lie_between_what_its_region_had_and_has() {
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         ranges.claim(RegionId(1), &range("a", "c")).unwrap();
         ranges.claim(RegionId(2), &range("c", "e")).unwrap();
         ranges.claim_for_snapshot(RegionId(1), Some(&range("a", "c")), &range("e", "g")).unwrap();
@@ -449,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_split_replaces_the_parent_by_its_parts() {
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         ranges.claim(RegionId(1), &range("", "")).unwrap();
         let parts = [(RegionId(2), range("", "m")), (RegionId(1), range("m", ""))];
         ranges.replace(RegionId(1), parts.into_iter(), std::iter::empty());
@@ -458,8 +462,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_split_leaves_to_nobody_is_free_when_its_data_is_gone() {
-        let ranges = Ranges::default();
+    fn an_unowned_range_of_a_split_is_free_once_it_is_cleared() {
+        let ranges = RangeIndex::default();
         ranges.claim(RegionId(1), &range("", "")).unwrap();
         let parts = [(RegionId(1), range("m", ""))];
         ranges.replace(RegionId(1), parts.into_iter(), [range("", "m")].into_iter());
@@ -473,7 +477,7 @@ mod tests {
     }
 
     /// Whether a split fills a peer of region 2, where the disk says nothing against it.
-    fn fills(ranges: &Ranges, peer: u64) -> bool {
+    fn fills(ranges: &RangeIndex, peer: u64) -> bool {
         ranges.fill(RegionId(2), PeerId(peer), || Ok::<_, ()>(false)).unwrap()
     }
 
@@ -481,7 +485,7 @@ mod tests {
     fn a_split_fills_the_peer_that_waits_but_none_that_leaves_or_was_followed() {
         let child = RegionId(2);
         let admitted = |peer| {
-            let ranges = Ranges::default();
+            let ranges = RangeIndex::default();
             assert!(ranges.admit(child, PeerId(peer), &range("", "m")));
             ranges.claim(RegionId(1), &range("", "")).unwrap();
             ranges
@@ -501,7 +505,7 @@ mod tests {
 
         assert!(!fills(&admitted(6), 5), "a later peer waits");
 
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         ranges.claim(RegionId(1), &range("", "")).unwrap();
         assert!(fills(&ranges, 5));
         let parts = [(child, range("", "m")), (RegionId(1), range("m", ""))];
@@ -513,7 +517,7 @@ mod tests {
     }
 
     /// A message of a region that is not here, whose leader or candidate says this.
-    fn hear(ranges: &Ranges, conf_ver: u64, creates: Option<KeyRange>, body: MessageBody) {
+    fn hear(ranges: &RangeIndex, conf_ver: u64, creates: Option<KeyRange>, body: MessageBody) {
         let peer = |id| Peer::voter(PeerId(id), StoreId(id));
         let epoch = Epoch { conf_ver, version: 1 };
         let address = Address { region: RegionId(7), from: peer(1), to: peer(2), epoch };
@@ -529,7 +533,7 @@ mod tests {
 
     #[test]
     fn early_messages_are_few_and_the_newest() {
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         for conf_ver in 0..20 {
             hear(&ranges, conf_ver, None, asks_for_vote());
         }
@@ -550,7 +554,7 @@ mod tests {
 
     #[test]
     fn an_early_message_keeps_neither_entries_nor_the_buffer_that_it_came_in() {
-        let ranges = Ranges::default();
+        let ranges = RangeIndex::default();
         let buffer = Arc::new(vec![b'k'; 4 << 20]);
         let received = Bytes::from_owner(Buffer(buffer.clone()));
         let creates = KeyRange::new(received.slice(..10), Some(received.slice(..20))).unwrap();
@@ -564,7 +568,7 @@ mod tests {
         drop(received);
         assert_eq!(Arc::strong_count(&buffer), 1, "the buffer is held");
         let kept = ranges.take_early(RegionId(7));
-        let [Arrived { content: Checked::Raft(consensus, _), .. }] = &kept[..] else {
+        let [ValidatedMessage { content: Checked::Raft(consensus, _), .. }] = &kept[..] else {
             panic!("one is kept: {kept:?}");
         };
         assert_eq!(consensus.message.body, asks_for_vote());

@@ -20,7 +20,7 @@ pub fn mixed(region: RegionId) -> u32 {
 
 /// The places of a store's regions.
 #[derive(Debug)]
-pub struct Places {
+pub struct WorkerRouting {
     workers: usize,
     appliers: usize,
     has_moved: AtomicBool,
@@ -31,11 +31,11 @@ pub struct Places {
     loads: Box<[(AtomicUsize, AtomicU64)]>,
 }
 
-impl Places {
-    pub fn new(workers: usize, appliers: usize) -> Places {
+impl WorkerRouting {
+    pub fn new(workers: usize, appliers: usize) -> WorkerRouting {
         let loads = (0..workers).map(|_| Default::default()).collect();
         let has_moved = AtomicBool::new(false);
-        Places { workers, appliers, has_moved, moved: RwLock::default(), loads }
+        WorkerRouting { workers, appliers, has_moved, moved: RwLock::default(), loads }
     }
 
     /// The region's worker.
@@ -49,7 +49,7 @@ impl Places {
     }
 
     /// The apply worker of a region that this worker has.
-    pub fn applier_beside(&self, worker: usize, region: RegionId) -> usize {
+    pub fn applier_of(&self, worker: usize, region: RegionId) -> usize {
         let first = worker % self.appliers;
         // Where there are more of them than workers, each worker has several.
         let its = (self.appliers - first).div_ceil(self.workers);
@@ -87,10 +87,10 @@ mod tests {
     #[test]
     fn regions_are_spread_whatever_the_distance_of_their_ids() {
         for distance in 1..=64 {
-            let places = Places::new(4, 2);
+            let routing = WorkerRouting::new(4, 2);
             let mut counts = [0; 4];
             for number in 0..1_000 {
-                counts[places.of(RegionId(7 + number * distance))] += 1;
+                counts[routing.of(RegionId(7 + number * distance))] += 1;
             }
             assert!(
                 counts.iter().all(|count| (150..350).contains(count)),
@@ -101,23 +101,23 @@ mod tests {
 
     #[test]
     fn a_region_is_found_where_it_was_put_and_the_others_stay() {
-        let places = Places::new(4, 2);
-        let before: Vec<usize> = (0..20).map(|id| places.of(RegionId(id))).collect();
+        let routing = WorkerRouting::new(4, 2);
+        let before: Vec<usize> = (0..20).map(|id| routing.of(RegionId(id))).collect();
         let next = (before[7] + 1) % 4;
-        places.put(RegionId(7), next);
+        routing.put(RegionId(7), next);
         for (id, before) in (0..20).zip(before) {
             let expected = if id == 7 { next } else { before };
-            assert_eq!(places.of(RegionId(id)), expected);
+            assert_eq!(routing.of(RegionId(id)), expected);
         }
     }
 
     #[test]
     fn every_apply_worker_has_regions_however_many_there_are() {
         for (workers, appliers) in [(1, 1), (2, 1), (2, 2), (2, 3), (2, 8), (5, 3)] {
-            let places = Places::new(workers, appliers);
+            let routing = WorkerRouting::new(workers, appliers);
             let mut counts = vec![0; appliers];
             for region in (0..1_000).map(RegionId) {
-                counts[places.applier_beside(places.of(region), region)] += 1;
+                counts[routing.applier_of(routing.of(region), region)] += 1;
             }
             let least = 1_000 / appliers / 4;
             assert!(counts.iter().all(|count| *count >= least), "{workers} workers: {counts:?}");
@@ -126,11 +126,11 @@ mod tests {
 
     #[test]
     fn the_idlest_worker_is_the_one_that_did_least_lately() {
-        let places = Places::new(3, 3);
-        places.count(0, 50, Time(100));
-        places.count(1, 20, Time(100));
-        places.count(2, 90, Time(40));
-        assert_eq!(places.idlest(Time(10)), (1, 20));
-        assert_eq!(places.idlest(Time(50)), (2, 0), "it had nothing to count");
+        let routing = WorkerRouting::new(3, 3);
+        routing.count(0, 50, Time(100));
+        routing.count(1, 20, Time(100));
+        routing.count(2, 90, Time(40));
+        assert_eq!(routing.idlest(Time(10)), (1, 20));
+        assert_eq!(routing.idlest(Time(50)), (2, 0), "it had nothing to count");
     }
 }

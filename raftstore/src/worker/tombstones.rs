@@ -65,7 +65,7 @@ impl Tombstone {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Departed {
+pub struct Tombstones {
     /// At most [`MAX_TOMBSTONES`].
     tombstones: HashMap<RegionId, Tombstone>,
     /// Tombstones up to this peer may be missing above.
@@ -74,12 +74,12 @@ pub struct Departed {
     /// data when the process ended, which were at most [`MAX_EMPTY_PEERS`] each time.
     ///
     /// [`MAX_EMPTY_PEERS`]: crate::config::MAX_EMPTY_PEERS
-    promises: HashMap<RegionId, RaftState>,
+    raft_states: HashMap<RegionId, RaftState>,
 }
 
-impl Departed {
+impl Tombstones {
     /// A peer has left.
-    pub fn bury(&mut self, region: RegionId, tombstone: Tombstone) {
+    pub fn insert(&mut self, region: RegionId, tombstone: Tombstone) {
         self.tombstones.insert(region, tombstone);
         if self.tombstones.len() > MAX_TOMBSTONES {
             self.forget_oldest();
@@ -107,18 +107,18 @@ impl Departed {
     }
 
     /// What an earlier peer of the region has promised, in this store's log.
-    pub fn promised(&self, region: RegionId) -> Option<&RaftState> {
-        self.promises.get(&region)
+    pub fn raft_state_of(&self, region: RegionId) -> Option<&RaftState> {
+        self.raft_states.get(&region)
     }
 
     /// The same, for a peer that comes and keeps it from now on.
-    pub fn take_promise(&mut self, region: RegionId) -> Option<RaftState> {
-        self.promises.remove(&region)
+    pub fn take_raft_state(&mut self, region: RegionId) -> Option<RaftState> {
+        self.raft_states.remove(&region)
     }
 
     /// The log keeps the state of a peer that has left.
-    pub fn keep_promise(&mut self, region: RegionId, state: RaftState) {
-        self.promises.insert(region, state);
+    pub fn keep_raft_state(&mut self, region: RegionId, state: RaftState) {
+        self.raft_states.insert(region, state);
     }
 }
 
@@ -126,27 +126,27 @@ impl Departed {
 ///
 /// # Errors
 /// When the disk fails, or a record cannot be read.
-pub(crate) fn recall(shared: &Shared, workers: &mut [Worker]) -> Result<(), StoreError> {
-    let Shared { kv, log, places, .. } = shared;
+pub(crate) fn load_tombstones(shared: &Shared, workers: &mut [Worker]) -> Result<(), StoreError> {
+    let Shared { kv, log, routing, .. } = shared;
     let forgotten = collected(kv)?;
     for worker in workers.iter_mut() {
-        worker.departed.forgotten = forgotten;
+        worker.tombstones.forgotten = forgotten;
     }
     for (region, state) in region_states(kv)? {
         if let Some(tombstone) = Tombstone::of(&state) {
-            workers[places.of(region)].departed.bury(region, tombstone);
+            workers[routing.of(region)].tombstones.insert(region, tombstone);
         }
     }
     let mut left = Vec::new();
     log.states(|group, _| {
         let region = RegionId(group);
-        if !workers[places.of(region)].peers.contains_key(&region) {
+        if !workers[routing.of(region)].peers.contains_key(&region) {
             left.push(region);
         }
     })?;
     for region in left {
         if let Some(state) = raft_state(log, region)? {
-            workers[places.of(region)].departed.keep_promise(region, state);
+            workers[routing.of(region)].tombstones.keep_raft_state(region, state);
         }
     }
     Ok(())
@@ -168,17 +168,20 @@ mod tests {
 
     #[test]
     fn a_peer_that_left_is_known_or_as_old_as_one_that_was_forgotten() {
-        let mut departed = Departed::default();
+        let mut tombstones = Tombstones::default();
         let left = 3 * MAX_TOMBSTONES as u64;
         for number in 1..=left {
-            departed.bury(RegionId(number), tombstone(number));
-            assert!(departed.tombstones.len() <= MAX_TOMBSTONES);
+            tombstones.insert(RegionId(number), tombstone(number));
+            assert!(tombstones.tombstones.len() <= MAX_TOMBSTONES);
         }
         for number in 1..=left {
-            let is_known = departed.tombstone(RegionId(number)).is_some();
-            assert!(is_known != departed.may_have_left(PeerId(number)), "peer {number}");
+            let is_known = tombstones.tombstone(RegionId(number)).is_some();
+            assert!(is_known != tombstones.may_have_left(PeerId(number)), "peer {number}");
         }
-        assert!(!departed.may_have_left(PeerId(left + 1)), "it is new");
-        assert!(departed.tombstones.len() >= MAX_TOMBSTONES / 2, "more are forgotten than needed");
+        assert!(!tombstones.may_have_left(PeerId(left + 1)), "it is new");
+        assert!(
+            tombstones.tombstones.len() >= MAX_TOMBSTONES / 2,
+            "more are forgotten than needed"
+        );
     }
 }

@@ -51,7 +51,7 @@ fn write_large_to(cluster: &mut Cluster, region: &Region, count: usize) -> Vec<W
 fn outcomes(writing: Vec<Writing>) -> (usize, usize) {
     let (mut done, mut busy) = (0, 0);
     for one in writing {
-        match one.and_then(|mut answer| answer.try_recv().expect("it is answered")) {
+        match one.and_then(|mut response| response.try_recv().expect("it is answered")) {
             Ok(_) => done += 1,
             Err(RequestError::ServerIsBusy { .. }) => busy += 1,
             Err(other) => panic!("{other}"),
@@ -61,7 +61,7 @@ fn outcomes(writing: Vec<Writing>) -> (usize, usize) {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_keeps_its_lease_and_hands_over_no_more_than_there_is_room_for() {
+fn a_leader_whose_disk_hangs_keeps_its_lease_and_its_backlog_limit() {
     let mut cluster = Cluster::replicated_with(config());
     cluster.transfer(1, 1);
     cluster.put("b", "1");
@@ -98,7 +98,7 @@ fn writes_that_wait_for_a_disk_that_hangs_are_refused_when_their_leader_is_depos
 }
 
 #[test]
-fn writes_that_wait_leave_room_for_the_entries_of_other_stores() {
+fn waiting_writes_leave_capacity_for_the_entries_of_other_stores() {
     let limits = StoreConfig { log_backlog: 8 * VALUE, region_log_backlog: 64 * VALUE, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
     let parts = cluster.split(1, &["m"]);
@@ -122,9 +122,9 @@ fn writes_that_wait_leave_room_for_the_entries_of_other_stores() {
 }
 
 #[test]
-fn a_store_takes_no_more_writes_than_its_budget_and_takes_others_when_these_are_answered() {
-    let budget = 8 * VALUE;
-    let mut cluster = Cluster::replicated_with(StoreConfig { write_quota: budget, ..config() });
+fn writes_beyond_the_quota_are_refused_until_others_complete() {
+    let quota = 8 * VALUE;
+    let mut cluster = Cluster::replicated_with(StoreConfig { write_quota: quota, ..config() });
     cluster.transfer(1, 1);
     stick_disk(&mut cluster, 1, true);
     let writing = write_large(&mut cluster, 20);
@@ -144,7 +144,7 @@ fn a_store_takes_no_more_writes_than_its_budget_and_takes_others_when_these_are_
 }
 
 #[test]
-fn a_follower_whose_disk_hangs_takes_no_more_than_there_is_room_for_and_gets_the_rest_later() {
+fn a_follower_whose_disk_hangs_keeps_its_backlog_limit_and_catches_up_later() {
     let mut cluster = Cluster::replicated_with(config());
     cluster.transfer(1, 1);
     stick_disk(&mut cluster, 2, true);
@@ -158,7 +158,7 @@ fn a_follower_whose_disk_hangs_takes_no_more_than_there_is_room_for_and_gets_the
 }
 
 #[test]
-fn a_store_without_room_for_messages_gets_entries_one_after_another_and_keeps_its_leader() {
+fn a_store_without_message_quota_gets_entries_singly_and_keeps_its_leader() {
     let mut cluster = Cluster::replicated_with(StoreConfig { message_quota: 1, ..config() });
     cluster.transfer(1, 1);
     let region = cluster.region_of(b"a");
@@ -182,7 +182,7 @@ fn a_store_without_room_for_messages_gets_entries_one_after_another_and_keeps_it
 }
 
 #[test]
-fn a_heartbeat_is_taken_although_entries_have_used_up_the_room_for_messages() {
+fn a_heartbeat_is_accepted_when_the_message_quota_is_exhausted() {
     let mut cluster = Cluster::replicated_with(StoreConfig { message_quota: 1, ..config() });
     cluster.transfer(1, 1);
     cluster.carried = Some(Vec::new());
@@ -230,7 +230,7 @@ fn a_heartbeat_is_taken_although_entries_have_used_up_the_room_for_messages() {
 }
 
 #[test]
-fn what_an_apply_worker_has_no_room_for_stays_in_the_log() {
+fn entries_beyond_the_apply_backlog_stay_in_the_log() {
     let mut cluster = Cluster::replicated_with(config());
     cluster.transfer(1, 1);
     stick_apply(&mut cluster, 2, true);
@@ -279,7 +279,7 @@ fn regions_keep_little_of_their_logs_in_memory_when_they_are_many() {
 }
 
 #[test]
-fn a_write_that_waits_for_room_while_its_region_is_split_does_not_land_in_another_region() {
+fn a_write_held_back_across_a_split_does_not_land_in_another_region() {
     let mut cluster = Cluster::replicated_with(config());
     cluster.transfer(1, 1);
     let before = cluster.region_of(b"z");
@@ -310,12 +310,12 @@ fn a_write_that_waits_for_room_while_its_region_is_split_does_not_land_in_anothe
 }
 
 #[test]
-fn the_logs_keep_to_their_room_although_a_follower_is_away_and_it_comes_back() {
-    const ROOM: usize = 16 * VALUE;
+fn logs_keep_their_quota_while_a_follower_is_down_and_it_recovers() {
+    const QUOTA_BYTES: usize = 16 * VALUE;
     const ROUND: usize = 10;
     // No log is shortened because it has many entries.
     let (log_gc_threshold, log_gc_max_lag) = (1_000_000, 2_000_000);
-    let log_bytes = ROOM as u64;
+    let log_bytes = QUOTA_BYTES as u64;
     let limits = StoreConfig { log_bytes, log_gc_threshold, log_gc_max_lag, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
     cluster.transfer(1, 1);
@@ -327,7 +327,7 @@ fn the_logs_keep_to_their_room_although_a_follower_is_away_and_it_comes_back() {
         for store in [1, 2] {
             let log = cluster.status(store, 1).unwrap();
             let kept = (log.last.next().0 - log.first.0) as usize * VALUE;
-            assert!(kept <= ROOM + ROUND * VALUE, "store {store} keeps {kept} bytes");
+            assert!(kept <= QUOTA_BYTES + ROUND * VALUE, "store {store} keeps {kept} bytes");
         }
     }
     let before = cluster.snapshots_carried;
@@ -337,7 +337,7 @@ fn the_logs_keep_to_their_room_although_a_follower_is_away_and_it_comes_back() {
 }
 
 #[test]
-fn a_region_that_is_slowed_leaves_the_others_their_room_for_writes() {
+fn a_throttled_region_leaves_write_quota_for_the_others() {
     let (log_bytes, write_quota) = (16 * VALUE as u64, 32 * VALUE);
     let mut cluster = Cluster::replicated_with(StoreConfig { log_bytes, write_quota, ..config() });
     for part in cluster.split(1, &["m"]) {
@@ -345,12 +345,12 @@ fn a_region_that_is_slowed_leaves_the_others_their_room_for_writes() {
         cluster.transfer(part.id.0, 1);
     }
     // Its log has used up the room after a dozen of them. The others wait.
-    let _unanswered = write_large(&mut cluster, 60);
+    let _pending = write_large(&mut cluster, 60);
     let other = cluster.region_of(b"z");
     let value = "v".repeat(VALUE);
-    let mut answer = cluster.start_put(1, &other, "z", &value).expect("the store has room");
+    let mut response = cluster.start_put(1, &other, "z", &value).expect("the store has room");
     cluster.settle();
-    assert!(matches!(answer.try_recv(), Ok(Ok(_))));
+    assert!(matches!(response.try_recv(), Ok(Ok(_))));
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn a_log_full_of_what_nobody_committed_takes_the_entries_of_the_next_leader() {
     let mut cluster = Cluster::replicated_with(limits);
     cluster.transfer(1, 1);
     cluster.isolate(1);
-    let _unanswered = write_large(&mut cluster, 14);
+    let _pending = write_large(&mut cluster, 14);
     let log = cluster.status(1, 1).unwrap();
     assert!(log.last.0 - log.commit.0 > 10, "it takes so much of the room that writes are slowed");
     cluster.run(Duration::from_secs(3));
@@ -369,11 +369,11 @@ fn a_log_full_of_what_nobody_committed_takes_the_entries_of_the_next_leader() {
 }
 
 #[test]
-fn a_log_that_has_no_more_room_gets_some_though_hardly_anything_is_written() {
-    const ROOM: usize = 16 * VALUE;
+fn a_log_over_its_quota_is_truncated_though_little_is_written() {
+    const QUOTA_BYTES: usize = 16 * VALUE;
     // What is applied is flushed only when the log has grown.
     let flush_after = Duration::from_secs(3600);
-    let limits = StoreConfig { log_bytes: ROOM as u64, flush_after, ..config() };
+    let limits = StoreConfig { log_bytes: QUOTA_BYTES as u64, flush_after, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
     cluster.transfer(1, 1);
     // A flush comes when the log has grown enough since the oldest write that is not durable. So all of them
@@ -391,7 +391,7 @@ fn a_log_that_has_no_more_room_gets_some_though_hardly_anything_is_written() {
         let log = cluster.status(store, 1).unwrap();
         // The entries that shorten the log count here like large ones.
         let kept = (log.last.next().0 - log.first.0) as usize * VALUE;
-        assert!(kept <= ROOM / 4 * 3, "store {store} keeps {kept} bytes");
+        assert!(kept <= QUOTA_BYTES / 4 * 3, "store {store} keeps {kept} bytes");
     }
     let writing = write_large(&mut cluster, 2);
     assert_eq!(outcomes(writing), (2, 0), "the region is not slowed any more");
@@ -399,9 +399,9 @@ fn a_log_that_has_no_more_room_gets_some_though_hardly_anything_is_written() {
 
 #[test]
 fn the_log_of_a_follower_that_applies_nothing_stays_within_bounds_and_it_comes_back() {
-    const ROOM: usize = 16 * VALUE;
+    const QUOTA_BYTES: usize = 16 * VALUE;
     let (log_gc_threshold, log_gc_max_lag) = (1_000_000, 2_000_000);
-    let log_bytes = ROOM as u64;
+    let log_bytes = QUOTA_BYTES as u64;
     let limits = StoreConfig { log_bytes, log_gc_threshold, log_gc_max_lag, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
     cluster.transfer(1, 1);
@@ -412,7 +412,7 @@ fn the_log_of_a_follower_that_applies_nothing_stays_within_bounds_and_it_comes_b
         assert_eq!(outcomes(writing), (10, 0), "the other two are a majority");
         let log = cluster.status(2, 1).unwrap();
         let kept = (log.last.next().0 - log.first.0) as usize * VALUE;
-        assert!(kept <= 2 * ROOM, "store 2 keeps {kept} bytes");
+        assert!(kept <= 2 * QUOTA_BYTES, "store 2 keeps {kept} bytes");
     }
     stick_apply(&mut cluster, 2, false);
     cluster.await_agreement(&[1, 2, 3]);

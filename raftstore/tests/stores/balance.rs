@@ -46,18 +46,23 @@ fn regions_leave_a_worker_that_has_too_much_to_do_and_nothing_is_lost() {
         let region = cluster.region_of(key.as_bytes()).id;
         cluster.store(1).handle.worker_of(region)
     };
-    let crowded = usize::from(KEYS.iter().filter(|key| place(&cluster, key) == 1).count() >= 8);
-    let busy: Vec<&str> = KEYS.into_iter().filter(|key| place(&cluster, key) == crowded).collect();
+    let busiest_worker_load =
+        usize::from(KEYS.iter().filter(|key| place(&cluster, key) == 1).count() >= 8);
+    let busy: Vec<&str> =
+        KEYS.into_iter().filter(|key| place(&cluster, key) == busiest_worker_load).collect();
     assert!(busy.len() >= 8);
     write_to(&mut cluster, &busy, true);
     let places: BTreeSet<usize> = busy.iter().map(|key| place(&cluster, key)).collect();
     assert_eq!(places.len(), 2, "both workers have some");
     // What the other worker was given counts there, too.
     let given: Vec<&str> =
-        busy.iter().copied().filter(|key| place(&cluster, key) != crowded).collect();
+        busy.iter().copied().filter(|key| place(&cluster, key) != busiest_worker_load).collect();
     assert!(given.len() >= 3, "{given:?}");
     write_to(&mut cluster, &given, false);
-    assert!(given.iter().any(|key| place(&cluster, key) == crowded), "one has come back");
+    assert!(
+        given.iter().any(|key| place(&cluster, key) == busiest_worker_load),
+        "one has come back"
+    );
     for key in given {
         assert_eq!(cluster.get(key).as_deref(), Some("399"));
     }

@@ -50,7 +50,7 @@ enum Writers {
     /// He goes on to the next.
     Hasty,
     /// He sends it again, under the same tag.
-    Patient,
+    Retrying,
     /// He sends it again, and the store cannot know that it is the same.
     Careless,
 }
@@ -75,7 +75,7 @@ impl Register {
 /// A write that is not over.
 struct Writing {
     number: u64,
-    answer: Option<ResponseReceiver<WriteResult>>,
+    response: Option<ResponseReceiver<WriteResult>>,
     /// The region that it was sent to last.
     region: u64,
     tag: Option<WriteTag>,
@@ -94,7 +94,7 @@ struct HeldBack {
 struct Read {
     key: usize,
     floor: u64,
-    answer: ResponseReceiver<RegionSnapshot>,
+    response: ResponseReceiver<RegionSnapshot>,
 }
 
 struct Chaos {
@@ -228,7 +228,7 @@ impl Chaos {
 
     fn write(&mut self, key: usize) {
         if self.writers != Writers::Hasty {
-            return self.write_patiently(key);
+            return self.write_with_retries(key);
         }
         if self.registers[key].writing.is_some() {
             return;
@@ -236,11 +236,12 @@ impl Chaos {
         let region = self.cluster.region_of(name(key).as_bytes());
         let Some(store) = self.likely_leader(region.id.0) else { return };
         let number = self.registers[key].issued + 1;
-        if let Ok(answer) = self.cluster.start_put(store, &region, &name(key), &number.to_string())
+        if let Ok(response) =
+            self.cluster.start_put(store, &region, &name(key), &number.to_string())
         {
             let writing = Writing {
                 number,
-                answer: Some(answer),
+                response: Some(response),
                 region: region.id.0,
                 tag: None,
                 unknown: false,
@@ -252,7 +253,7 @@ impl Chaos {
     }
 
     /// Begins a write, or sends again what is not answered.
-    fn write_patiently(&mut self, key: usize) {
+    fn write_with_retries(&mut self, key: usize) {
         let region = self.cluster.region_of(name(key).as_bytes());
         let Some(store) = self.likely_leader(region.id.0) else { return };
         let tired = self.rng.random_bool(0.3);
@@ -263,29 +264,29 @@ impl Chaos {
                 *self.counts.entry("writes").or_default() += 1;
                 register.writing.insert(Writing {
                     number: register.issued,
-                    answer: None,
+                    response: None,
                     region: region.id.0,
                     tag: None,
                     unknown: false,
                 })
             }
-            Some(writing) if writing.answer.is_none() => writing,
+            Some(writing) if writing.response.is_none() => writing,
             Some(writing) if tired => {
                 // Nobody waits for that attempt any more, but it is not undone.
-                writing.answer = None;
+                writing.response = None;
                 writing.unknown = true;
                 writing
             }
             Some(_) => return,
         };
-        if self.writers == Writers::Patient && writing.region != region.id.0 && writing.unknown {
+        if self.writers == Writers::Retrying && writing.region != region.id.0 && writing.unknown {
             // Another log: what this one applied is not known there.
             let number = writing.number;
             register.writing = None;
             register.abandoned.insert(number);
             return self.count("abandoned");
         }
-        if self.writers == Writers::Patient
+        if self.writers == Writers::Retrying
             && (writing.tag.is_none() || writing.region != region.id.0)
         {
             self.next_tag += 1;
@@ -305,8 +306,8 @@ impl Chaos {
         let HeldBack { region, number, .. } = &request;
         let sent =
             self.cluster.start_put_with(store, region, context, &name(key), &number.to_string());
-        if let Ok(answer) = sent {
-            writing.answer = Some(answer);
+        if let Ok(response) = sent {
+            writing.response = Some(response);
             if luck < 40 {
                 // The same arrives once more, some day.
                 self.hold_back(request);
@@ -336,25 +337,25 @@ impl Chaos {
         let replica_read = self.rng.random_bool(0.3);
         let context = RequestContext { replica_read, ..Cluster::context(&region) };
         let floor = self.registers[key].floor;
-        let answer = self.cluster.start_read(store, &region, context);
-        self.reads.push(Read { key, floor, answer });
+        let response = self.cluster.start_read(store, &region, context);
+        self.reads.push(Read { key, floor, response });
     }
 
     /// Takes what has been answered.
     fn collect(&mut self) {
         for register in &mut self.registers {
             let Some(writing) = &mut register.writing else { continue };
-            let Some(answer) = &mut writing.answer else { continue };
-            let answer = match answer.try_recv() {
+            let Some(response) = &mut writing.response else { continue };
+            let response = match response.try_recv() {
                 Err(TryRecvError::Empty) => continue,
                 Err(TryRecvError::Closed) => {
                     Err(RequestError::Undetermined(RegionId(writing.region)))
                 }
-                Ok(answer) => answer,
+                Ok(response) => response,
             };
-            writing.answer = None;
+            writing.response = None;
             let horizon = self.horizons.entry(writing.region).or_default();
-            match answer {
+            match response {
                 Ok(done) => {
                     *horizon = done.index.max(*horizon);
                     register.floor = register.floor.max(writing.number);
@@ -378,7 +379,7 @@ impl Chaos {
         }
         let mut waiting = Vec::new();
         for mut read in std::mem::take(&mut self.reads) {
-            match read.answer.try_recv() {
+            match read.response.try_recv() {
                 Ok(Ok(snapshot)) => {
                     let key = name(read.key);
                     let found = value(&snapshot, &key).map_or(0, |text| text.parse().unwrap());
@@ -471,15 +472,15 @@ impl Chaos {
         }
         let handle = self.cluster.store(from).handle.clone();
         let admin = Admin::Merge { into: other.id };
-        if let Ok(answer) = handle.admin(region.id, region.epoch, admin).start() {
-            self.merged.push((region.id, answer));
+        if let Ok(response) = handle.admin(region.id, region.epoch, admin).start() {
+            self.merged.push((region.id, response));
         }
     }
 
     /// Counts the merges that were begun, and those that came to their end.
     fn count_merges(&mut self) {
-        for (region, mut answer) in std::mem::take(&mut self.merged) {
-            if !matches!(answer.try_recv(), Ok(Ok(_))) {
+        for (region, mut response) in std::mem::take(&mut self.merged) {
+            if !matches!(response.try_recv(), Ok(Ok(_))) {
                 continue;
             }
             self.count("merges begun");
@@ -586,19 +587,18 @@ impl Chaos {
                 let Some(leader) = cluster.leader(region.id.0) else { return false };
                 let expected = cluster.local(leader, &key);
                 let settled = |role| matches!(role, Role::Voter | Role::Learner);
-                let remembered = |cluster: &Cluster, store| {
+                let dedup = |cluster: &Cluster, store| {
                     let kv = cluster.store(store).handle.engine().clone();
                     dedup_records(&kv, region.id).unwrap()
                 };
-                let known = remembered(cluster, leader);
+                let known = dedup(cluster, leader);
                 region.peers.iter().all(|peer| {
                     let store = peer.store.0;
-                    let (local, remembers) =
-                        (cluster.local(store, &key), remembered(cluster, store));
+                    let (local, dedup_tables) = (cluster.local(store, &key), dedup(cluster, store));
                     let is_right = if peer.witness {
-                        local.is_none() && remembers.is_empty()
+                        local.is_none() && dedup_tables.is_empty()
                     } else {
-                        local == expected && remembers == known
+                        local == expected && dedup_tables == known
                     };
                     settled(peer.role)
                         && cluster.region_on(store, region.id.0).as_ref() == Some(&region)
@@ -655,18 +655,18 @@ fn hasty_histories(count: u64) {
 }
 
 #[test]
-fn histories_whose_writes_are_sent_again_and_arrive_late_are_so_too() {
-    patient_histories(FEW_SEEDS);
+fn histories_with_retried_and_delayed_writes_are_linearizable() {
+    retrying_histories(FEW_SEEDS);
 }
 
 #[test]
 #[ignore = "long"]
 fn many_histories_with_retried_writes_are_linearizable() {
-    patient_histories(SEEDS);
+    retrying_histories(SEEDS);
 }
 
-fn patient_histories(count: u64) {
-    let totals = histories(Writers::Patient, count);
+fn retrying_histories(count: u64) {
+    let totals = histories(Writers::Retrying, count);
     assert!(totals["acknowledged"] * 2 > totals["writes"], "most writes failed: {totals:?}");
     let whole = seeds(count).count() as u64 >= SEEDS;
     for fault in ["held back", "doubled", "late arrivals", "forgotten", "abandoned"] {
@@ -700,20 +700,20 @@ fn merging_histories(count: u64) {
 }
 
 #[test]
-fn no_history_makes_a_replica_look_damaged() {
+fn no_history_makes_a_replica_appear_corrupt() {
     checked_histories(FEW_SEEDS / 2);
 }
 
 #[test]
 #[ignore = "long"]
-fn none_of_many_histories_makes_a_replica_look_damaged() {
+fn none_of_many_histories_makes_a_replica_appear_corrupt() {
     checked_histories(20);
 }
 
 fn checked_histories(count: u64) {
     let mut compared = 0;
     for seed in seeds(count) {
-        let mut chaos = Chaos::new(seed, Writers::Patient);
+        let mut chaos = Chaos::new(seed, Writers::Retrying);
         let mut checks = Vec::new();
         for action in 0..ACTIONS {
             chaos.act();

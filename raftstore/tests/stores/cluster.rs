@@ -73,14 +73,14 @@ pub struct Cluster {
     /// Whether the files of snapshots are lost when they have been received.
     pub lost_files: bool,
     /// What happens to the next snapshots on their way.
-    pub damage: VecDeque<Damage>,
+    pub corruption: VecDeque<Corruption>,
     /// What the network carried and to whom, where a test wants to know.
     pub carried: Option<Vec<Envelope>>,
 }
 
 /// What may happen to a snapshot on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// A block does not arrive.
     Missing,
     /// Two blocks arrive in the wrong order.
@@ -93,18 +93,18 @@ pub enum Damage {
 fn receive(
     mut receiver: SnapshotReceiver,
     source: &mut RegionSnapshotSource,
-    damage: Option<Damage>,
+    corruption: Option<Corruption>,
 ) -> Option<ReceivedSnapshot> {
     let mut blocks = Vec::new();
     while let Some(block) = source.next_block().ok()? {
         blocks.push(block);
     }
     let pairs: u64 = blocks.iter().map(|block| block.count).sum();
-    match damage {
+    match corruption {
         None => {}
-        Some(Damage::Missing) => drop(blocks.remove(0)),
-        Some(Damage::OutOfOrder) => blocks.swap(0, 1),
-        Some(Damage::Truncated) => {
+        Some(Corruption::Missing) => drop(blocks.remove(0)),
+        Some(Corruption::OutOfOrder) => blocks.swap(0, 1),
+        Some(Corruption::Truncated) => {
             let last = blocks.last_mut()?;
             last.pairs.truncate(last.pairs.len() - 1);
         }
@@ -157,7 +157,7 @@ impl Cluster {
             snapshots_carried: 0,
             slow_snapshots: BTreeSet::new(),
             lost_files: false,
-            damage: VecDeque::new(),
+            corruption: VecDeque::new(),
             carried: None,
         };
         for id in 1..=stores {
@@ -292,13 +292,13 @@ impl Cluster {
             for (message, mut source) in sent.take_snapshots(&self.slow_snapshots) {
                 busy = true;
                 let Address { region, to, .. } = message.address;
-                let damage = self.damage.pop_front();
+                let corruption = self.corruption.pop_front();
                 let delivered = match self.reachable(from, to.store) {
                     Some(store) => {
                         let stem = format!("{region}-{}-{}", source.meta.term, source.meta.index);
                         let kv = store.handle.engine().clone();
                         let receiver = SnapshotReceiver::new(kv, Path::new("/snap"), stem);
-                        receive(receiver, &mut source, damage).is_some_and(|mut files| {
+                        receive(receiver, &mut source, corruption).is_some_and(|mut files| {
                             if self.lost_files {
                                 let directory = Path::new("/snap");
                                 let lost = ReceivedSnapshot::from_record(directory, "lost:0");
@@ -383,9 +383,9 @@ impl Cluster {
 
     #[track_caller]
     pub fn run_until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
-        const PATIENCE: u32 = 3000;
+        const TIMEOUT: u32 = 3000;
         self.settle();
-        for _ in 0..PATIENCE {
+        for _ in 0..TIMEOUT {
             if holds(self) {
                 return;
             }
@@ -394,7 +394,7 @@ impl Cluster {
         let state = self.describe();
         panic!(
             "{} s of virtual time were not enough for: {what}\n{state}",
-            (TICK * PATIENCE).as_secs()
+            (TICK * TIMEOUT).as_secs()
         );
     }
 
@@ -445,9 +445,9 @@ impl Cluster {
     }
 
     pub fn status(&mut self, store: u64, region: u64) -> Option<RegionStatus> {
-        let mut answer = self.store(store).handle.status(RegionId(region)).start().unwrap();
+        let mut response = self.store(store).handle.status(RegionId(region)).start().unwrap();
         self.settle();
-        answer.try_recv().ok()?.ok()
+        response.try_recv().ok()?.ok()
     }
 
     /// The store that leads a region in the highest term.
@@ -531,10 +531,10 @@ impl Cluster {
                 let mutations = vec![mutation.clone()];
                 let context = Self::context(&region);
                 let handle = self.store(leader).handle.clone();
-                let mut answer = handle.write(region.id, context, mutations).start().unwrap();
+                let mut response = handle.write(region.id, context, mutations).start().unwrap();
                 for _ in 0..100 {
                     self.settle();
-                    match answer.try_recv() {
+                    match response.try_recv() {
                         Ok(Ok(_)) => return,
                         Ok(Err(error)) => {
                             last = Some(error);
@@ -565,9 +565,9 @@ impl Cluster {
         for _ in 0..500 {
             let region = self.region_of(key.as_bytes());
             if let Some(leader) = self.leader(region.id.0) {
-                let mut answer = self.start_read(leader, &region, Self::context(&region));
+                let mut response = self.start_read(leader, &region, Self::context(&region));
                 self.settle();
-                if let Ok(Ok(snapshot)) = answer.try_recv() {
+                if let Ok(Ok(snapshot)) = response.try_recv() {
                     return value(&snapshot, key);
                 }
             }
@@ -603,11 +603,11 @@ impl Cluster {
             if let Some(leader) = self.leader(region) {
                 let epoch = self.region_on(leader, region).unwrap().epoch;
                 let handle = self.store(leader).handle.clone();
-                let mut answer =
+                let mut response =
                     handle.admin(RegionId(region), epoch, admin.clone()).start().unwrap();
                 for _ in 0..100 {
                     self.settle();
-                    match answer.try_recv() {
+                    match response.try_recv() {
                         Ok(Ok(result)) => return result,
                         Ok(Err(error)) => {
                             last = Some(error);

@@ -33,10 +33,10 @@ fn alter(cluster: &Cluster, store: u64, key: &str) {
 #[track_caller]
 fn check(cluster: &mut Cluster, region: u64) -> Vec<(u64, Finding)> {
     let leader = cluster.await_leader(region);
-    let mut answer = cluster.store(leader).handle.check_region(RegionId(region)).start().unwrap();
+    let mut response = cluster.store(leader).handle.check_region(RegionId(region)).start().unwrap();
     let mut found = None;
     cluster.run_until("the check is over", |_| {
-        found = answer.try_recv().ok();
+        found = response.try_recv().ok();
         found.is_some()
     });
     let found = found.unwrap().unwrap();
@@ -55,9 +55,9 @@ fn replicas_are_equal_whichever_way_they_came_by_their_data() {
         let tag = Some(cluster.tag(n, LogIndex(0)));
         let context = RequestContext { tag, ..Cluster::context(&region) };
         let key = format!("key-{n:02}");
-        let mut answer = cluster.start_put_with(1, &region, context, &key, "tagged").unwrap();
+        let mut response = cluster.start_put_with(1, &region, context, &key, "tagged").unwrap();
         cluster.run(TICK);
-        assert!(answer.try_recv().unwrap().is_ok());
+        assert!(response.try_recv().unwrap().is_ok());
     }
     cluster.split(1, &["key-10"]);
     // One gets everything by a snapshot, and one applies a part of its log again.
@@ -90,7 +90,7 @@ fn a_replica_whose_data_was_altered_is_named_serves_nobody_and_is_replaced() {
 }
 
 #[test]
-fn a_leader_whose_data_was_altered_hands_over_and_serves_no_read() {
+fn a_corrupt_leader_transfers_leadership_and_serves_no_read() {
     let mut cluster = quiet();
     alter(&cluster, 1, "key-07");
     let region = cluster.region_on(1, 1).unwrap();
@@ -107,30 +107,30 @@ fn a_leader_whose_data_was_altered_hands_over_and_serves_no_read() {
 }
 
 #[test]
-fn a_damaged_leader_that_missed_a_checksum_learns_of_its_damage_all_the_same() {
+fn a_corrupt_leader_that_missed_a_checksum_still_learns_of_it() {
     let mut cluster = quiet();
     alter(&cluster, 1, "key-07");
     // Nothing from store 3 arrives. Store 2 alone does not show which of the two is right.
     cluster.cut.insert((StoreId(3), StoreId(1)));
-    let mut answer = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
     cluster.run(Duration::from_millis(500));
-    assert!(answer.try_recv().is_err() && cluster.leader(1) == Some(1), "it cannot know yet");
+    assert!(response.try_recv().is_err() && cluster.leader(1) == Some(1), "it cannot know yet");
     cluster.heal();
     cluster.run_until("another replica leads", |cluster| matches!(cluster.leader(1), Some(2 | 3)));
     assert_eq!(cluster.get("key-07").as_deref(), Some("kept"));
 }
 
 #[test]
-fn a_replica_that_applies_the_check_together_with_earlier_writes_is_not_taken_for_damaged() {
+fn a_check_applied_in_a_batch_with_writes_finds_no_corruption() {
     let mut cluster = quiet();
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
     cluster.put("key-07", "newer");
-    let mut answer = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
     cluster.run(Duration::from_secs(1));
-    assert!(answer.try_recv().is_err(), "store 3 has not applied it");
+    assert!(response.try_recv().is_err(), "store 3 has not applied it");
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = false;
     cluster.run(TICK);
-    assert_eq!(answer.try_recv().unwrap().unwrap().worst(), Same);
+    assert_eq!(response.try_recv().unwrap().unwrap().worst(), Same);
     assert!(cluster.region_on(3, 1).is_some());
 }
 
@@ -171,7 +171,7 @@ fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waite
     cluster.run_until("a snapshot is under way", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
     });
-    let mut answer = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
     cluster.run(TICK);
     // The snapshot from before the check is lost, and the next one has its entry.
     cluster.machines[&StoreId(1)].sent.take_snapshots(&BTreeSet::new());
@@ -179,13 +179,13 @@ fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waite
     cluster.slow_snapshots.clear();
     cluster.run(Duration::from_secs(5));
     assert!(cluster.region_on(4, 1).is_some_and(|region| region.is_initialized()));
-    let found = answer.try_recv().expect("the check is over").unwrap();
+    let found = response.try_recv().expect("the check is over").unwrap();
     let found: Vec<_> = found.replicas.iter().map(|replica| replica.finding).collect();
     assert_eq!(found, [Same, Same, Same, Missing]);
 }
 
 #[test]
-fn each_region_is_checked_once_in_each_round_and_damage_is_found_without_an_operator() {
+fn periodic_checks_cover_each_region_once_and_find_corruption() {
     const ROUND: Duration = Duration::from_secs(30);
     let mut cluster = Cluster::replicated_with(StoreConfig {
         check_round: ROUND,

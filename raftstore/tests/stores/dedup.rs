@@ -51,18 +51,18 @@ impl Attempt {
     }
 
     fn finish(&self, cluster: &mut Cluster) -> Result<WriteResult, RequestError> {
-        let answer = self.start(cluster);
-        await_answer(cluster, answer)
+        let response = self.start(cluster);
+        await_response(cluster, response)
     }
 }
 
-fn await_answer(
+fn await_response(
     cluster: &mut Cluster,
-    mut answer: ResponseReceiver<WriteResult>,
+    mut response: ResponseReceiver<WriteResult>,
 ) -> Result<WriteResult, RequestError> {
     let mut found = None;
     cluster.run_until("an answer", |_| {
-        found = answer.try_recv().ok();
+        found = response.try_recv().ok();
         found.is_some()
     });
     found.unwrap()
@@ -100,10 +100,10 @@ fn both_attempts_with_anothers_write_between_take_effect_once() {
         let tag = fenced.then(|| cluster.tag(1, LogIndex(0)));
         let first = Attempt::new(&cluster, "k", "A", tag);
         // It reaches the logs of others, and its leader dies before it can say so.
-        let mut answer = first.start(&mut cluster);
+        let mut response = first.start(&mut cluster);
         cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
         cluster.settle();
-        assert!(answer.try_recv().is_err(), "the outcome is unknown");
+        assert!(response.try_recv().is_err(), "the outcome is unknown");
         cluster.crash(1);
         let leader = cluster.await_leader(1);
         cluster.run_until("the new leader serves", |cluster| {
@@ -126,15 +126,15 @@ fn attempts_that_share_an_entry_take_effect_once_and_the_untagged_beside_them_al
     let attempt = Attempt::new(&cluster, "k", "A", Some(tag));
     let untagged = |value| Attempt::new(&cluster, "k", value, None);
     let between = [untagged("B"), untagged("C")];
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     // All of them wait for the worker's next turn.
     let leader = cluster.await_leader(1);
     for each in [&between[0], &attempt, &between[1], &attempt] {
-        answers.push(each.start_at(&cluster, leader));
+        responses.push(each.start_at(&cluster, leader));
     }
     let mut indexes = Vec::new();
-    for answer in answers {
-        indexes.push(await_answer(&mut cluster, answer).expect("done").index);
+    for response in responses {
+        indexes.push(await_response(&mut cluster, response).expect("done").index);
     }
     assert!(indexes.iter().all(|index| *index == indexes[0]), "one entry: {indexes:?}");
     assert_eq!(cluster.get("k").as_deref(), Some("C"));
@@ -189,7 +189,7 @@ fn a_restart_forgets_nothing_whether_the_engine_was_flushed_or_the_log_is_applie
 }
 
 #[test]
-fn what_a_region_cannot_know_any_more_it_refuses_without_effect_and_says_how_far_it_is() {
+fn a_write_behind_the_horizon_is_refused_with_the_applied_index() {
     let mut cluster = Cluster::replicated_with(StoreConfig { dedup_capacity: 4, ..config() });
     let late = early_and_later(&mut cluster, true);
     let mut last = LogIndex(0);
@@ -214,7 +214,7 @@ fn what_a_region_cannot_know_any_more_it_refuses_without_effect_and_says_how_far
 }
 
 #[test]
-fn what_is_old_is_forgotten_and_refused_and_takes_no_space() {
+fn expired_tags_are_refused_and_take_no_space() {
     let mut cluster = Cluster::replicated();
     let late = early_and_later(&mut cluster, true);
     cluster.run(Duration::from_secs(40));
@@ -274,8 +274,8 @@ fn a_write_of_nothing_is_one_with_a_tag_too() {
     for _ in 0..2 {
         let leader = cluster.await_leader(1);
         let handle = cluster.store(leader).handle.clone();
-        let answer = handle.write(region.id, context, Vec::new()).start().unwrap();
-        await_answer(&mut cluster, answer).expect("nothing was written");
+        let response = handle.write(region.id, context, Vec::new()).start().unwrap();
+        await_response(&mut cluster, response).expect("nothing was written");
     }
     cluster.put("k", "served");
     cluster.await_agreement(&[1, 2, 3]);
@@ -292,8 +292,8 @@ fn a_range_is_deleted_once() {
         let range = KeyRange::new(bytes("a"), Some(bytes("z"))).unwrap();
         let range = Mutation::DeleteRange { cf: Cf::Default, range };
         let handle = cluster.store(leader).handle.clone();
-        let answer = handle.write(region.id, context, vec![range]).start().unwrap();
-        await_answer(cluster, answer).expect("deleted")
+        let response = handle.write(region.id, context, vec![range]).start().unwrap();
+        await_response(cluster, response).expect("deleted")
     };
     cluster.put("k", "old");
     delete(&mut cluster);
@@ -319,8 +319,8 @@ fn a_compare_and_swap_that_is_repeated_happens_once_and_its_result_is_not_made_u
             now_s: 0,
         });
         let handle = cluster.store(leader).handle.clone();
-        let answer = handle.write(region.id, context, vec![swap]).start().unwrap();
-        await_answer(cluster, answer)
+        let response = handle.write(region.id, context, vec![swap]).start().unwrap();
+        await_response(cluster, response)
     };
     assert!(swap(&mut cluster).expect("done").swap.expect("a result").swapped);
     cluster.delete("k");
@@ -330,7 +330,7 @@ fn a_compare_and_swap_that_is_repeated_happens_once_and_its_result_is_not_made_u
 }
 
 #[test]
-fn a_replica_that_leaves_takes_what_it_remembers_with_it() {
+fn a_removed_replica_deletes_its_dedup_table() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     early_and_later(&mut cluster, true);

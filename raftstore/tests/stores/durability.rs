@@ -67,23 +67,23 @@ fn a_voter_that_nobody_has_filled_yet_keeps_its_vote_over_a_restart() {
     let mut cluster = with_a_tombstone_on_store_3();
     let region = cluster.region_on(1, 1).unwrap();
     let on = |store| *region.peer_on(StoreId(store)).unwrap();
-    let newcomer = peer(cluster.allocate(), 3);
+    let new_peer = peer(cluster.allocate(), 3);
     // From here on only the requests below reach it.
     cluster.isolate(3);
-    let first = vote_request(&cluster, on(1), newcomer, 50);
+    let first = vote_request(&cluster, on(1), new_peer, 50);
     assert_eq!(asks(&mut cluster, first), Some(true), "an empty voter votes");
     cluster.crash(3);
     cluster.start(StoreId(3));
     // It stays loyal for an election timeout after a start.
     cluster.run(Duration::from_secs(3));
-    let second = vote_request(&cluster, on(2), newcomer, 50);
+    let second = vote_request(&cluster, on(2), new_peer, 50);
     assert_eq!(asks(&mut cluster, second), Some(false), "it voted twice in term 50");
-    let again = vote_request(&cluster, on(1), newcomer, 50);
+    let again = vote_request(&cluster, on(1), new_peer, 50);
     assert_eq!(asks(&mut cluster, again), Some(true), "it forgot whom it voted for");
 }
 
 #[test]
-fn a_removal_and_an_addition_on_one_store_in_one_change_let_the_newcomer_in() {
+fn a_removal_and_an_addition_on_one_store_in_one_change_admit_the_new_peer() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     cluster.put("a", "1");
@@ -91,15 +91,15 @@ fn a_removal_and_an_addition_on_one_store_in_one_change_let_the_newcomer_in() {
     let learner = Peer { role: Role::Learner, ..old };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(learner.into())]));
     cluster.await_agreement(&[1, 2, 3]);
-    let newcomer = Peer { role: Role::Learner, ..peer(cluster.allocate(), 3) };
-    let both = vec![PeerChange::Remove(learner.into()), PeerChange::AddLearner(newcomer.into())];
+    let new_peer = Peer { role: Role::Learner, ..peer(cluster.allocate(), 3) };
+    let both = vec![PeerChange::Remove(learner.into()), PeerChange::AddLearner(new_peer.into())];
     cluster.admin(1, &Admin::ChangePeers(both));
     cluster.run_until("the newcomer holds the data", |cluster| {
         let here = cluster.region_on(3, 1).and_then(|region| region.peer_on(StoreId(3)).copied());
-        here.is_some_and(|here| here.id == newcomer.id) && cluster.local(3, "a").is_some()
+        here.is_some_and(|here| here.id == new_peer.id) && cluster.local(3, "a").is_some()
     });
     // It is a member like any other: it can be promoted, and outlives a restart.
-    let voter = Peer { role: Role::Voter, ..newcomer };
+    let voter = Peer { role: Role::Voter, ..new_peer };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddVoter(voter.into())]));
     cluster.crash(3);
     cluster.start(StoreId(3));
@@ -109,7 +109,7 @@ fn a_removal_and_an_addition_on_one_store_in_one_change_let_the_newcomer_in() {
 
 /// The end of a log is seen from its entries: what another leader has replaced must not come back.
 #[test]
-fn what_another_leader_replaced_by_less_is_not_in_the_log_after_a_restart() {
+fn a_truncated_log_suffix_stays_truncated_after_restart() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     cluster.put("a", "1");

@@ -31,9 +31,9 @@ fn try_put(cluster: &mut Cluster, key: &str, value: &str) -> Result<WriteResult,
     let leader = cluster.await_leader(region.id.0);
     let put = Mutation::Put { cf: Cf::Default, key: bytes(key), value: bytes(value) };
     let handle = cluster.store(leader).handle.clone();
-    let answer = handle.write(region.id, Cluster::context(&region), vec![put]).start();
+    let response = handle.write(region.id, Cluster::context(&region), vec![put]).start();
     cluster.run(SECOND);
-    answer?.try_recv().expect("it is answered")
+    response?.try_recv().expect("it is answered")
 }
 
 fn full(stores: &[u64]) -> RequestError {

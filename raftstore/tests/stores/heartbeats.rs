@@ -23,9 +23,9 @@ fn a_new_leader_reports_what_was_written_and_read_since_it_leads() {
     }
     let region = cluster.region_of(b"key-00");
     let context = RequestContext { replica_read: true, ..Cluster::context(&region) };
-    let mut answer = cluster.start_read(2, &region, context);
+    let mut response = cluster.start_read(2, &region, context);
     cluster.settle();
-    assert!(value(&answer.try_recv().unwrap().unwrap(), "key-00").is_some());
+    assert!(value(&response.try_recv().unwrap().unwrap(), "key-00").is_some());
     cluster.await_agreement(&[1, 2, 3]);
     assert!(reported(&cluster, 2).is_none(), "store 2 has never led");
     cluster.transfer(1, 2);
@@ -108,7 +108,7 @@ fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_aw
     let new = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     cluster.slow_snapshots.insert(RegionId(1));
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(new)]));
-    let is_told = |cluster: &mut Cluster, is_pending: bool| {
+    let is_reported = |cluster: &mut Cluster, is_pending: bool| {
         // The region does not come to rest meanwhile, which would be told.
         cluster.put("key", "value");
         let reports = cluster.machines[&StoreId(1)].sent.reports.lock();
@@ -117,11 +117,11 @@ fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_aw
             pending.contains(&away) && pending.contains(&new.peer) == is_pending
         })
     };
-    cluster.run_until("both are told to be pending", |cluster| is_told(cluster, true));
+    cluster.run_until("both are told to be pending", |cluster| is_reported(cluster, true));
     cluster.slow_snapshots.clear();
     // Some seconds later the leader would tell that store 3 is down, and the rest with it.
     for _ in 0..200 {
-        if is_told(&mut cluster, false) {
+        if is_reported(&mut cluster, false) {
             return;
         }
         cluster.run(TICK);

@@ -52,9 +52,9 @@ fn a_store_that_crashes_before_its_log_write_has_promised_nothing() {
         cluster.machines.get_mut(&StoreId(id)).unwrap().stuck_disk = true;
     }
     let region = cluster.region_of(b"a");
-    let mut answer = cluster.start_put(1, &region, "a", "2").unwrap();
+    let mut response = cluster.start_put(1, &region, "a", "2").unwrap();
     cluster.run(Duration::from_millis(200));
-    assert!(answer.try_recv().is_err(), "acknowledged with one durable copy of three");
+    assert!(response.try_recv().is_err(), "acknowledged with one durable copy of three");
     cluster.crash(2);
     cluster.crash(3);
     cluster.crash(1);
@@ -69,7 +69,7 @@ fn a_store_that_crashes_before_its_log_write_has_promised_nothing() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_the_crash_of_every_store_at_once() {
+fn acknowledged_writes_survive_the_crash_of_every_store_at_once() {
     let mut cluster = Cluster::replicated();
     for n in 0..100 {
         cluster.put(&format!("k{n:03}"), &n.to_string());
@@ -137,16 +137,16 @@ fn a_snapshot_has_the_entries_that_are_applied_in_the_same_turn_as_it_is_taken()
     leave_store_3_behind_the_log(&mut cluster);
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
     let region = cluster.region_of(b"a");
-    let mut answer = cluster.start_put(1, &region, "last", "z").unwrap();
+    let mut response = cluster.start_put(1, &region, "last", "z").unwrap();
     cluster.run(TICK * 5);
-    assert!(answer.try_recv().is_err(), "it is committed, and waits to be applied");
+    assert!(response.try_recv().is_err(), "it is committed, and waits to be applied");
     cluster.heal();
     cluster.run(Duration::from_secs(1));
     assert_eq!(cluster.leader(1), Some(1));
     let carried = cluster.snapshots_carried;
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = false;
     cluster.settle();
-    assert!(answer.try_recv().unwrap().is_ok());
+    assert!(response.try_recv().unwrap().is_ok());
     cluster.await_agreement(&[1, 2, 3]);
     assert!(cluster.snapshots_carried > carried, "it came back without a snapshot");
 }
@@ -167,7 +167,7 @@ fn a_store_that_crashes_when_a_snapshot_is_installed_and_the_log_does_not_know_s
 }
 
 #[test]
-fn a_leader_does_not_hand_over_to_a_store_that_does_not_answer() {
+fn leadership_is_not_transferred_to_a_silent_store() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     cluster.put("a", "1");
@@ -178,10 +178,10 @@ fn a_leader_does_not_hand_over_to_a_store_that_does_not_answer() {
     let gone = region.peer_on(StoreId(3)).unwrap().id;
     let handle = cluster.store(1).handle.clone();
     let transfer = Admin::TransferLeader(Some(gone));
-    let mut answer = handle.admin(region.id, region.epoch, transfer).start().unwrap();
+    let mut response = handle.admin(region.id, region.epoch, transfer).start().unwrap();
     let mut write = cluster.start_put(1, &region, "a", "2").unwrap();
     cluster.settle();
-    let refused = answer.try_recv().unwrap();
+    let refused = response.try_recv().unwrap();
     assert!(matches!(refused, Err(RequestError::Transfer { .. })), "{refused:?}");
     assert!(write.try_recv().unwrap().is_ok(), "the region takes writes all the time");
 }
@@ -208,9 +208,9 @@ fn a_write_to_a_region_that_was_split_meanwhile_is_refused_with_the_new_regions(
     cluster.transfer(1, 1);
     let before = cluster.region_of(b"a");
     cluster.split(1, &["m"]);
-    let mut answer = cluster.start_put(1, &before, "a", "1").unwrap();
+    let mut response = cluster.start_put(1, &before, "a", "1").unwrap();
     cluster.settle();
-    match answer.try_recv().unwrap() {
+    match response.try_recv().unwrap() {
         Err(RequestError::EpochNotMatch { current, .. }) => assert_eq!(current[0].id, RegionId(1)),
         other => panic!("{other:?}"),
     }
@@ -234,10 +234,10 @@ fn a_write_that_is_proposed_before_a_split_and_applied_after_it_is_refused_on_ev
     // end of the same turn, under the epoch of before.
     let handle = cluster.store(1).handle.clone();
     let mut done = handle.admin(RegionId(1), region.epoch, split).start().unwrap();
-    let mut answer = cluster.start_put(1, &region, "z", "lost").unwrap();
+    let mut response = cluster.start_put(1, &region, "z", "lost").unwrap();
     cluster.run(TICK * 20);
     assert!(done.try_recv().unwrap().is_ok());
-    let refused = answer.try_recv().unwrap();
+    let refused = response.try_recv().unwrap();
     assert!(matches!(refused, Err(RequestError::EpochNotMatch { .. })), "{refused:?}");
     for store in [1, 2, 3] {
         assert_eq!(cluster.local(store, "z"), None);
@@ -251,17 +251,17 @@ fn a_deposed_leaders_write_is_never_acknowledged_and_its_caller_learns_that_it_i
     cluster.put("a", "1");
     cluster.isolate(1);
     let region = cluster.region_of(b"a");
-    let mut answer = cluster.start_put(1, &region, "a", "lost").unwrap();
+    let mut response = cluster.start_put(1, &region, "a", "lost").unwrap();
     cluster.run_until("another leader", |cluster| {
         [2, 3]
             .iter()
             .any(|id| cluster.status(*id, 1).is_some_and(|s| s.role == ReplicaRole::Leader))
     });
     cluster.put("a", "2");
-    assert!(answer.try_recv().is_err());
+    assert!(response.try_recv().is_err());
     cluster.heal();
     cluster.await_agreement(&[1, 2, 3]);
-    assert!(matches!(answer.try_recv().unwrap(), Err(RequestError::StaleCommand(_))));
+    assert!(matches!(response.try_recv().unwrap(), Err(RequestError::StaleCommand(_))));
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
 }
 
@@ -275,9 +275,9 @@ fn a_split_at_a_bound_of_the_region_or_outside_of_it_is_refused_with_its_reason(
         let id = RegionId(cluster.allocate());
         let regions = vec![NewRegion { id, peers: vec![PeerId(cluster.allocate())] }];
         let split = Admin::Split { keys: vec![bytes(key)], regions };
-        let mut answer = handle.admin(middle.id, middle.epoch, split).start().unwrap();
+        let mut response = handle.admin(middle.id, middle.epoch, split).start().unwrap();
         cluster.settle();
-        let why = answer.try_recv().expect("an answer").expect_err(key).to_string();
+        let why = response.try_recv().expect("an answer").expect_err(key).to_string();
         assert!(why.contains("is not inside the region"), "{key}: {why}");
     }
     assert_eq!(cluster.region_of(b"h"), middle);

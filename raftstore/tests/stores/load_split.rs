@@ -55,7 +55,7 @@ fn ask(
 }
 
 #[test]
-fn a_region_with_most_requests_is_cut_where_they_divide_and_its_parts_are_not() {
+fn a_hot_region_is_split_by_load_and_its_parts_are_not() {
     let mut cluster = alone();
     let hot = ask(&mut cluster, Duration::from_secs(20), any);
     let [hot] = &hot[..] else { panic!("one region is to be cut, once: {hot:?}") };
@@ -73,7 +73,7 @@ fn a_region_with_most_requests_is_cut_where_they_divide_and_its_parts_are_not() 
 }
 
 #[test]
-fn a_region_with_one_hot_key_is_never_cut() {
+fn a_region_with_one_hot_key_is_never_split() {
     let mut cluster = alone();
     let hot = |request: usize| if request.is_multiple_of(5) { any(request) } else { KEYS / 2 };
     let cut = ask(&mut cluster, Duration::from_secs(100), hot);
@@ -81,7 +81,7 @@ fn a_region_with_one_hot_key_is_never_cut() {
 }
 
 #[test]
-fn a_region_whose_load_moves_on_is_not_cut_behind_it() {
+fn a_region_with_moving_load_is_not_split() {
     let mut cluster = alone();
     // Keys in the order of the time, as many clients write them.
     let rising = |request: usize| request / 100;
@@ -106,7 +106,7 @@ fn a_quiet_region_and_one_of_many_are_left_alone() {
 }
 
 #[test]
-fn a_region_with_a_part_of_the_requests_is_cut_when_placement_wants_that_and_only_then() {
+fn a_warm_region_is_split_only_when_placement_requests_it() {
     let mut cluster = alone();
     let keys: Vec<String> = (1..4).map(|part| key(part * KEYS / 4)).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();

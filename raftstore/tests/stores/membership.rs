@@ -70,7 +70,7 @@ fn unflushed() -> Cluster {
 }
 
 #[test]
-fn a_removal_that_is_made_good_after_a_crash_takes_no_data_of_what_came_later() {
+fn a_removal_redone_after_a_crash_keeps_the_data_of_a_later_replica() {
     let mut cluster = unflushed();
     cluster.store(3).handle.engine().persist().unwrap();
     // The replica leaves store 3, and comes back under another id with a snapshot.
@@ -154,8 +154,8 @@ fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_it_is_t
     cluster.start(StoreId(3));
     cluster.run(Duration::from_secs(60));
     assert!(cluster.region_on(3, 1).is_some(), "nobody that it knows has seen its removal");
-    let strays = |store| cluster.machines[&StoreId(store)].sent.strays.lock().len();
-    assert_eq!([3, 4, 5].map(strays), [3, 0, 0], "after about 10, 20 and 40 s");
+    let stale = |store| cluster.machines[&StoreId(store)].sent.stale.lock().len();
+    assert_eq!([3, 4, 5].map(stale), [3, 0, 0], "after about 10, 20 and 40 s");
 
     // A member is none the worse for asking.
     for store in [3, 5] {
@@ -191,12 +191,12 @@ fn a_region_that_was_split_off_one_that_left_the_store_survives_a_crash() {
 }
 
 #[test]
-fn a_message_that_was_long_under_way_brings_no_removed_replica_back() {
+fn a_delayed_message_revives_no_removed_replica() {
     hear_of_a_region_that_left(config(), false);
 }
 
 #[test]
-fn a_message_that_was_long_under_way_brings_no_removed_replica_back_after_a_restart() {
+fn a_delayed_message_revives_no_removed_replica_after_a_restart() {
     hear_of_a_region_that_left(config(), true);
 }
 
@@ -381,7 +381,7 @@ fn a_split_that_a_follower_applies_late_loses_neither_data_nor_its_first_electio
 
 /// Region 1 on stores 1 and 2. Store 3 is to have it, too: the snapshot for it was taken, and is
 /// long under way. Then the region is split. Returns the new region.
-fn split_while_a_snapshot_is_under_way(cluster: &mut Cluster) -> u64 {
+fn split_while_a_snapshot_is_in_flight(cluster: &mut Cluster) -> u64 {
     cluster.await_leader(1);
     cluster.add_replica(1, 2);
     cluster.transfer(1, 1);
@@ -411,7 +411,7 @@ fn apply_the_split_on_store_3(cluster: &mut Cluster) {
 #[test]
 fn a_split_that_is_applied_late_does_not_bring_back_a_replica_that_has_left() {
     let mut cluster = Cluster::new(3);
-    let child = split_while_a_snapshot_is_under_way(&mut cluster);
+    let child = split_while_a_snapshot_is_in_flight(&mut cluster);
     cluster.heal();
     cluster
         .run_until("store 3 has the new region", |cluster| cluster.region_on(3, child).is_some());
@@ -439,13 +439,13 @@ fn a_split_that_is_applied_late_does_not_bring_back_a_replica_that_has_left() {
 #[test]
 fn a_split_that_is_applied_late_does_not_take_the_place_of_a_later_replica_and_of_its_vote() {
     let mut cluster = Cluster::new(3);
-    let child = split_while_a_snapshot_is_under_way(&mut cluster);
+    let child = split_while_a_snapshot_is_in_flight(&mut cluster);
     cluster.transfer(child, 1);
     // Store 3 never hears of its first peer of the new region.
     remove(&mut cluster, child, 3);
     cluster.slow_snapshots.insert(RegionId(child));
-    let newcomer = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
-    cluster.admin(child, &Admin::ChangePeers(vec![PeerChange::AddVoter(newcomer)]));
+    let new_peer = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
+    cluster.admin(child, &Admin::ChangePeers(vec![PeerChange::AddVoter(new_peer)]));
     cluster.heal();
     cluster.run(Duration::from_secs(1));
     cluster.transfer(child, 2);
@@ -459,13 +459,13 @@ fn a_split_that_is_applied_late_does_not_take_the_place_of_a_later_replica_and_o
     let record = raft_state(&log, RegionId(child)).unwrap().expect("the newcomer has voted");
     kv.close_like_a_crash();
     drop(log);
-    assert_eq!(record.peer, newcomer.peer, "an earlier peer took its place");
+    assert_eq!(record.peer, new_peer.peer, "an earlier peer took its place");
     assert_eq!((record.hard_state.term, record.hard_state.vote), (term, Some(leads.id)));
     cluster.start(StoreId(3));
     cluster.slow_snapshots.clear();
     cluster.await_agreement(&[1, 2, 3]);
     let region = cluster.region_on(3, child).unwrap();
-    assert_eq!(region.peer_on(StoreId(3)).unwrap().id, newcomer.peer);
+    assert_eq!(region.peer_on(StoreId(3)).unwrap().id, new_peer.peer);
 }
 
 #[test]

@@ -73,7 +73,7 @@ impl Pair {
     }
 
     /// Until the source's replica on this store was told by another store that it is to go.
-    fn run_until_told(&mut self, store: u64) {
+    fn run_until_reported(&mut self, store: u64) {
         let told = (RegionId(self.source), StoreId(store));
         self.cluster.carried = Some(Vec::new());
         self.cluster.run_until(&format!("store {store} is told"), |cluster| {
@@ -366,7 +366,7 @@ fn a_replica_that_was_merged_stays_until_its_neighbours_has_taken_it_over() {
         (region, to.store) == (target, StoreId(3))
     });
     pair.await_end(&[1, 2]);
-    pair.run_until_told(3);
+    pair.run_until_reported(3);
     pair.cluster.heal();
     pair.cluster.put("a", "3");
     pair.await_end(&[1, 2, 3]);
@@ -435,7 +435,7 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
     pair.cluster.slow_snapshots.clear();
     pair.cluster.run_until("it has come", |cluster| cluster.snapshots_carried > carried);
     pair.cluster.heal();
-    pair.run_until_told(3);
+    pair.run_until_reported(3);
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_installer = false;
     pair.cluster.await_agreement(&[1, 2, 3]);
     assert_eq!(pair.cluster.local(3, "a").as_deref(), Some("3"));
@@ -451,10 +451,10 @@ fn a_merge_that_cannot_be_is_refused_with_its_reason() {
     let refused = |cluster: &mut Cluster, source: u64, into: RegionId| {
         let region = cluster.region_on(1, source).unwrap();
         let handle = cluster.store(1).handle.clone();
-        let mut answer =
+        let mut response =
             handle.admin(region.id, region.epoch, Admin::Merge { into }).start().unwrap();
         cluster.settle();
-        answer.try_recv().unwrap().unwrap_err().to_string()
+        response.try_recv().unwrap().unwrap_err().to_string()
     };
     let reason = refused(&mut pair.cluster, pair.source, far);
     assert!(reason.contains("no neighbours"), "{reason}");

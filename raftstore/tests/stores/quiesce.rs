@@ -8,7 +8,7 @@ use esker_raftstore::{Admin, StoreConfig};
 
 use super::cluster::{Cluster, config};
 
-fn resting() -> StoreConfig {
+fn quiescent() -> StoreConfig {
     StoreConfig { quiesce_idle_regions: true, ..config() }
 }
 
@@ -20,12 +20,12 @@ fn carried(cluster: &mut Cluster) -> usize {
     cluster.carried = Some(Vec::new());
     cluster.run(LONG);
     let carried = cluster.carried.take().unwrap();
-    carried.iter().filter(|message| !matches!(message.content, Content::Beat(_))).count()
+    carried.iter().filter(|message| !matches!(message.content, Content::Liveness(_))).count()
 }
 
 /// A region that was written to, and its leader's store.
-fn at_rest() -> (Cluster, u64) {
-    let mut cluster = Cluster::replicated_with(resting());
+fn quiescent() -> (Cluster, u64) {
+    let mut cluster = Cluster::replicated_with(quiescent());
     cluster.put("a", "1");
     let leader = cluster.leader(1).unwrap();
     cluster.run(Duration::from_secs(2));
@@ -35,7 +35,7 @@ fn at_rest() -> (Cluster, u64) {
 
 #[test]
 fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
-    let (mut cluster, leader) = at_rest();
+    let (mut cluster, leader) = quiescent();
     let region = cluster.region_on(leader, 1).unwrap();
     let mut read = cluster.start_read(leader, &region, Cluster::context(&region));
     assert!(matches!(read.try_recv(), Ok(Ok(_))), "the lease went on");
@@ -66,7 +66,7 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
 
 #[test]
 fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seconds() {
-    let (mut cluster, leader) = at_rest();
+    let (mut cluster, leader) = quiescent();
     let follower = (1..=3).find(|store| *store != leader).unwrap();
     let removed = *cluster.region_on(leader, 1).unwrap().peer_on(StoreId(follower)).unwrap();
     cluster.isolate(follower);
@@ -87,8 +87,8 @@ fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seco
 }
 
 #[test]
-fn a_store_with_a_worker_that_hangs_loses_its_regions_that_rest() {
-    let (mut cluster, leader) = at_rest();
+fn a_store_with_a_hung_worker_loses_its_quiescent_regions() {
+    let (mut cluster, leader) = quiescent();
     cluster.machines.get_mut(&StoreId(leader)).unwrap().hung_worker = Some(1);
     cluster.run(Duration::from_secs(5));
     let leads =
@@ -98,16 +98,16 @@ fn a_store_with_a_worker_that_hangs_loses_its_regions_that_rest() {
 
 #[test]
 fn regions_that_a_lost_store_only_followed_sleep_on() {
-    let (mut cluster, leader) = at_rest();
+    let (mut cluster, leader) = quiescent();
     let followers: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
     let counts = |cluster: &Cluster| {
         [leader, followers[1]].map(|store| {
-            let rests = cluster.store(store).handle.quiesce_counts();
-            (rests.quiescent(), rests.woken())
+            let quiescence = cluster.store(store).handle.quiesce_counts();
+            (quiescence.quiescent(), quiescence.woken())
         })
     };
     let before = counts(&cluster);
-    assert_eq!(before.map(|(resting, _)| resting), [1, 1]);
+    assert_eq!(before.map(|(quiescent, _)| quiescent), [1, 1]);
     cluster.crash(followers[0]);
     cluster.run(LONG);
     assert_eq!(counts(&cluster), before, "nobody woke");
@@ -127,7 +127,7 @@ fn regions_that_a_lost_store_only_followed_sleep_on() {
 fn placement_hears_that_a_replica_is_down_whenever_its_store_was_lost() {
     // Before, between and after the two reports that say that nobody uses the region.
     for waited in [4, 12, 20].map(Duration::from_secs) {
-        let mut cluster = Cluster::replicated_with(resting());
+        let mut cluster = Cluster::replicated_with(quiescent());
         cluster.put("a", "1");
         cluster.run(waited);
         let leader = cluster.leader(1).unwrap();
@@ -141,7 +141,7 @@ fn placement_hears_that_a_replica_is_down_whenever_its_store_was_lost() {
 
 #[test]
 fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_started() {
-    let (mut cluster, leader) = at_rest();
+    let (mut cluster, leader) = quiescent();
     let followers: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
     cluster.crash(followers[0]);
     cluster.run(Duration::from_secs(2));
@@ -162,8 +162,8 @@ fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_starte
 }
 
 #[test]
-fn a_new_leader_of_placement_is_told_twice_of_a_region_that_rests() {
-    let (mut cluster, leader) = at_rest();
+fn a_quiescent_region_is_reported_twice_to_a_new_placement_leader() {
+    let (mut cluster, leader) = quiescent();
     cluster.run(LONG);
     let sent = cluster.machines[&StoreId(leader)].sent.clone();
     assert!(sent.reports.lock()[&1].rests, "it is reported seldom");
@@ -179,7 +179,7 @@ fn a_new_leader_of_placement_is_told_twice_of_a_region_that_rests() {
 /// Regions at rest whose leaders' store was lost, at the moment when the first of them notices it. Returns the
 /// regions, and the stores that are left.
 fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
-    let (mut cluster, leader) = at_rest();
+    let (mut cluster, leader) = quiescent();
     let keys: Vec<String> = (1..600).map(|number| format!("k{number:03}")).collect();
     for part in keys.chunks(100) {
         cluster.split(1, &part.iter().map(String::as_str).collect::<Vec<_>>());
@@ -201,8 +201,8 @@ fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
 #[test]
 fn the_regions_of_a_lost_store_elect_their_leaders_one_after_another() {
     let (mut cluster, regions, left) = many_without_their_leader();
-    let resting = cluster.store(left[0]).handle.quiesce_counts().quiescent();
-    assert!(resting > regions.len() / 2, "only {resting} wait for their turn");
+    let quiescent = cluster.store(left[0]).handle.quiesce_counts().quiescent();
+    assert!(quiescent > regions.len() / 2, "only {quiescent} wait for their turn");
     cluster.run(Duration::from_millis(1_500));
     let led: usize = left.iter().map(|store| cluster.store(*store).handle.leases()).sum();
     assert_eq!(led, regions.len());

@@ -14,22 +14,22 @@ use esker_rpc::proto::esker::RaftMessage;
 use crate::cluster::{Cluster, bytes, config, value};
 
 #[test]
-fn a_leader_with_a_lease_answers_at_once_and_without_one_asks_its_followers() {
+fn a_leader_serves_reads_locally_only_under_a_lease() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     assert!(cluster.store(1).handle.holds_lease(RegionId(1)));
     // Not one turn is taken: the answer comes on this thread.
-    let mut answer = cluster.start_read(1, &region, Cluster::context(&region));
-    assert_eq!(value(&answer.try_recv().unwrap().unwrap(), "a").as_deref(), Some("1"));
+    let mut response = cluster.start_read(1, &region, Cluster::context(&region));
+    assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("1"));
 
     // Longer than any lease, and nobody had a turn.
     cluster.isolate(1);
     cluster.run(Duration::from_millis(960));
     assert!(!cluster.store(1).handle.holds_lease(RegionId(1)));
-    let mut answer = cluster.start_read(1, &region, Cluster::context(&region));
-    assert!(answer.try_recv().is_err());
+    let mut response = cluster.start_read(1, &region, Cluster::context(&region));
+    assert!(response.try_recv().is_err());
 }
 
 #[test]
@@ -45,9 +45,9 @@ fn a_deposed_leader_serves_no_reads() {
             .any(|id| cluster.status(*id, 1).is_some_and(|s| s.role == ReplicaRole::Leader))
     });
     cluster.put("a", "2");
-    let mut answer = cluster.start_read(1, &region, Cluster::context(&region));
+    let mut response = cluster.start_read(1, &region, Cluster::context(&region));
     cluster.run(Duration::from_secs(3));
-    if let Ok(Ok(snapshot)) = answer.try_recv() {
+    if let Ok(Ok(snapshot)) = response.try_recv() {
         panic!("stale read: {:?}", value(&snapshot, "a"));
     }
 }
@@ -78,14 +78,14 @@ fn a_read_that_waits_while_its_leader_is_deposed_is_not_confirmed_by_the_next_on
     let region = given.unwrap();
     cluster.isolate(1);
     let next = cluster.await_leader(region.id.0);
-    let mut answer = cluster.start_read(1, region, Cluster::context(region));
+    let mut response = cluster.start_read(1, region, Cluster::context(region));
     cluster.settle();
     cluster.heal();
     cluster.run(Duration::from_millis(500));
-    assert!(answer.try_recv().is_err(), "it waits for the worker");
+    assert!(response.try_recv().is_err(), "it waits for the worker");
     cluster.machines.get_mut(&StoreId(1)).unwrap().hung_worker = None;
     cluster.run(Duration::from_millis(500));
-    match answer.try_recv().unwrap() {
+    match response.try_recv().unwrap() {
         Err(RequestError::NotLeader { leader: Some(leader), .. }) => {
             assert_eq!(leader.store, StoreId(next))
         }
@@ -106,12 +106,12 @@ fn a_new_leader_serves_no_lease_reads_before_it_has_applied_what_its_predecessor
     cluster.transfer(1, 2);
     cluster.run(Duration::from_millis(500));
     assert!(!cluster.store(2).handle.holds_lease(RegionId(1)));
-    let mut answer = cluster.start_read(2, &region, Cluster::context(&region));
+    let mut response = cluster.start_read(2, &region, Cluster::context(&region));
     cluster.settle();
-    assert!(answer.try_recv().is_err(), "answered from what is applied so far");
+    assert!(response.try_recv().is_err(), "answered from what is applied so far");
     cluster.machines.get_mut(&StoreId(2)).unwrap().stuck_apply = false;
     cluster.settle();
-    assert_eq!(value(&answer.try_recv().unwrap().unwrap(), "a").as_deref(), Some("2"));
+    assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("2"));
     assert!(cluster.store(2).handle.holds_lease(RegionId(1)));
 }
 
@@ -134,9 +134,9 @@ fn a_lease_does_not_outlive_a_transfer() {
     assert_eq!(cluster.leader(1), Some(2), "the transfer is over at once");
     assert!(!cluster.store(1).handle.holds_lease(RegionId(1)));
     cluster.put("a", "2");
-    let mut answer = cluster.start_read(1, &region, Cluster::context(&region));
+    let mut response = cluster.start_read(1, &region, Cluster::context(&region));
     cluster.settle();
-    assert!(!matches!(answer.try_recv(), Ok(Ok(_))), "a stale read");
+    assert!(!matches!(response.try_recv(), Ok(Ok(_))), "a stale read");
 }
 
 /// What a reader gets that has looked at store 1's lease of region 1, and is held up while
@@ -252,12 +252,12 @@ fn a_leader_that_has_not_applied_a_split_serves_no_lease_reads_of_what_it_gave_a
     let mut written = cluster.start_put(leader.unwrap(), &child, "a", "2").unwrap();
     cluster.run(Duration::from_millis(100));
     assert!(written.try_recv().unwrap().is_ok(), "the new region takes writes");
-    let mut answer = cluster.start_read(1, &region, Cluster::context(&region));
+    let mut response = cluster.start_read(1, &region, Cluster::context(&region));
     cluster.settle();
-    assert!(!matches!(answer.try_recv(), Ok(Ok(_))), "a stale read after a split");
+    assert!(!matches!(response.try_recv(), Ok(Ok(_))), "a stale read after a split");
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = false;
     cluster.settle();
-    assert!(matches!(answer.try_recv(), Ok(Err(RequestError::EpochNotMatch { .. }))));
+    assert!(matches!(response.try_recv(), Ok(Err(RequestError::EpochNotMatch { .. }))));
 }
 
 #[test]
@@ -293,18 +293,18 @@ fn a_leader_whose_split_is_refused_when_it_is_applied_reads_under_its_lease_agai
 }
 
 #[test]
-fn a_follower_answers_a_replica_read_after_asking_the_leader() {
+fn a_follower_serves_a_replica_read_after_asking_the_leader() {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     let context = RequestContext { replica_read: true, ..Cluster::context(&region) };
-    let mut answer = cluster.start_read(2, &region, context);
+    let mut response = cluster.start_read(2, &region, context);
     cluster.settle();
-    assert_eq!(value(&answer.try_recv().unwrap().unwrap(), "a").as_deref(), Some("1"));
-    let mut answer = cluster.start_read(2, &region, Cluster::context(&region));
+    assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("1"));
+    let mut response = cluster.start_read(2, &region, Cluster::context(&region));
     cluster.settle();
-    match answer.try_recv().unwrap() {
+    match response.try_recv().unwrap() {
         Err(RequestError::NotLeader { leader: Some(leader), .. }) => {
             assert_eq!(leader.store, StoreId(1))
         }
@@ -346,12 +346,12 @@ fn a_request_for_another_peer_or_region_is_told_so() {
     cluster.transfer(1, 1);
     let region = cluster.region_of(b"a");
     let context = RequestContext { peer: Some(PeerId(77)), ..Cluster::context(&region) };
-    let mut answer = cluster.start_read(1, &region, context);
+    let mut response = cluster.start_read(1, &region, context);
     cluster.settle();
-    assert!(matches!(answer.try_recv().unwrap(), Err(RequestError::PeerNotMatch { .. })));
-    let mut answer = cluster.store(1).handle.status(RegionId(999)).start().unwrap();
+    assert!(matches!(response.try_recv().unwrap(), Err(RequestError::PeerNotMatch { .. })));
+    let mut response = cluster.store(1).handle.status(RegionId(999)).start().unwrap();
     cluster.settle();
-    assert_eq!(answer.try_recv().unwrap(), Err(RequestError::RegionNotFound(RegionId(999))));
+    assert_eq!(response.try_recv().unwrap(), Err(RequestError::RegionNotFound(RegionId(999))));
 }
 
 /// A clock during whose reading a message arrives.
@@ -410,18 +410,18 @@ fn a_store_with_a_full_inbox_says_that_it_is_busy_and_goes_on() {
     cluster.transfer(1, 1);
     let region = cluster.region_of(b"a");
     // Nobody takes a turn meanwhile.
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let refused = loop {
         match cluster.start_put(1, &region, "a", "1") {
-            Ok(answer) => answers.push(answer),
+            Ok(response) => responses.push(response),
             Err(refused) => break refused,
         }
     };
     assert!(matches!(refused, RequestError::ServerIsBusy { .. }), "{refused}");
-    assert_eq!(answers.len(), MAX_INBOX_MESSAGES);
+    assert_eq!(responses.len(), MAX_INBOX_MESSAGES);
     cluster.run(Duration::from_millis(500));
-    for mut answer in answers {
-        assert!(answer.try_recv().unwrap().is_ok(), "what was taken is carried out");
+    for mut response in responses {
+        assert!(response.try_recv().unwrap().is_ok(), "what was taken is carried out");
     }
     cluster.put("a", "2");
 }

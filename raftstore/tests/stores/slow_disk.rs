@@ -47,7 +47,7 @@ pub fn await_that_the_first_leads_none(cluster: &mut Cluster, regions: &[u64]) -
 }
 
 #[test]
-fn a_leader_whose_disk_does_not_answer_hands_all_its_regions_over_within_two_seconds() {
+fn a_store_with_a_stalled_disk_sheds_all_leaders_within_two_seconds() {
     let (mut cluster, regions) = led_by_the_first();
     stick(&mut cluster, 1, true);
     // One write is enough to notice. It is not lost: the two other stores have it.
@@ -55,7 +55,7 @@ fn a_leader_whose_disk_does_not_answer_hands_all_its_regions_over_within_two_sec
     let written = cluster.start_put(1, &region, "a", "1").expect("it is taken");
     let waited = await_that_the_first_leads_none(&mut cluster, &regions);
     assert!(waited <= 2 * SECOND, "{waited:?}");
-    assert!(cluster.store(1).handle.gives_way());
+    assert!(cluster.store(1).handle.is_shedding_leaders());
     cluster.put("b", "2");
     assert_eq!(cluster.get("a").as_deref(), Some("1"));
     drop(written);
@@ -64,10 +64,10 @@ fn a_leader_whose_disk_does_not_answer_hands_all_its_regions_over_within_two_sec
     cluster.run(30 * SECOND);
     stick(&mut cluster, 1, false);
     cluster.run(5 * SECOND);
-    assert!(cluster.store(1).handle.gives_way());
+    assert!(cluster.store(1).handle.is_shedding_leaders());
     assert!(leaders(&mut cluster, &regions).iter().all(|leader| *leader != Some(1)));
     cluster.run(10 * SECOND);
-    assert!(!cluster.store(1).handle.gives_way(), "it has answered for ten seconds");
+    assert!(!cluster.store(1).handle.is_shedding_leaders(), "it has answered for ten seconds");
     cluster.transfer(regions[0], 1);
     cluster.run(10 * SECOND);
     assert_eq!(cluster.leader(regions[0]), Some(1), "it leads like any other");
@@ -75,7 +75,7 @@ fn a_leader_whose_disk_does_not_answer_hands_all_its_regions_over_within_two_sec
 }
 
 #[test]
-fn a_slow_store_hands_every_other_store_its_share() {
+fn a_slow_store_spreads_its_leaders_evenly() {
     let (mut cluster, regions) = led_by_the_first();
     stick(&mut cluster, 1, true);
     let region = cluster.region_of(b"a");
@@ -88,11 +88,11 @@ fn a_slow_store_hands_every_other_store_its_share() {
 }
 
 #[test]
-fn a_leader_whose_disk_is_slower_than_the_others_hands_over() {
+fn a_leader_with_a_slower_disk_transfers_leadership() {
     let (mut cluster, regions) = led_by_the_first();
     let mut writes = 0;
     // Each write takes 200 ms to reach the disk of store 1.
-    while !cluster.store(1).handle.gives_way() {
+    while !cluster.store(1).handle.is_shedding_leaders() {
         stick(&mut cluster, 1, true);
         let region = cluster.region_of(b"a");
         let _ = cluster.start_put(1, &region, "a", &writes.to_string());
@@ -106,7 +106,7 @@ fn a_leader_whose_disk_is_slower_than_the_others_hands_over() {
 }
 
 #[test]
-fn a_follower_whose_disk_does_not_answer_moves_no_leader() {
+fn a_follower_with_a_stalled_disk_moves_no_leader() {
     let (mut cluster, regions) = led_by_the_first();
     stick(&mut cluster, 2, true);
     for n in 0..100 {
@@ -132,7 +132,7 @@ fn a_disk_that_is_as_slow_as_the_others_is_no_reason() {
         (1..=3).for_each(|store| stick(&mut cluster, store, false));
         cluster.run(TICK);
     }
-    assert!(!cluster.store(1).handle.gives_way());
+    assert!(!cluster.store(1).handle.is_shedding_leaders());
     assert_eq!(leaders(&mut cluster, &regions), [Some(1); 3]);
 }
 
@@ -160,7 +160,7 @@ fn a_slow_store_campaigns_after_the_others() {
             assert_ne!(role, ReplicaRole::Leader, "region {region}");
         }
     }
-    assert!(cluster.store(1).handle.gives_way());
+    assert!(cluster.store(1).handle.is_shedding_leaders());
     for region in &regions {
         let role = cluster.status(3, *region).expect("it has a replica").role;
         assert_eq!(role, ReplicaRole::Leader, "region {region}");

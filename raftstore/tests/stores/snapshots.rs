@@ -8,7 +8,7 @@ use esker_raftstore::{Admin, StoreConfig};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::cluster::{Cluster, Damage, config, value};
+use crate::cluster::{Cluster, Corruption, config, value};
 
 /// Region 1 on stores 1 and 2, led by the first, with these keys.
 fn with_keys(config: StoreConfig, keys: &[&str], value: &str) -> Cluster {
@@ -76,21 +76,21 @@ fn a_new_replicas_files_land_at_the_lowest_level_and_nothing_is_deleted_for_them
 }
 
 #[test]
-fn a_snapshot_that_is_damaged_on_its_way_is_dropped_and_sent_again() {
+fn a_snapshot_corrupted_in_flight_is_dropped_and_sent_again() {
     // Two blocks of a snapshot.
     let value = "v".repeat(400 << 10);
-    for damage in [Damage::Missing, Damage::OutOfOrder, Damage::Truncated] {
+    for corruption in [Corruption::Missing, Corruption::OutOfOrder, Corruption::Truncated] {
         let mut cluster = with_keys(config(), &["a", "b", "c", "d"], &value);
         let before = cluster.snapshots_carried;
-        cluster.damage.push_back(damage);
+        cluster.corruption.push_back(corruption);
         add_learner(&mut cluster);
-        cluster.run_until("it has come", |cluster| cluster.damage.is_empty());
-        assert_eq!(cluster.region_on(3, 1), None, "{damage:?}");
-        assert!(cluster.contents(3).is_empty(), "{damage:?}: a part was taken");
+        cluster.run_until("it has come", |cluster| cluster.corruption.is_empty());
+        assert_eq!(cluster.region_on(3, 1), None, "{corruption:?}");
+        assert!(cluster.contents(3).is_empty(), "{corruption:?}: a part was taken");
         cluster.run_until("the next one is whole", |cluster| {
             cluster.contents(3) == cluster.contents(1)
         });
-        assert_eq!(cluster.snapshots_carried, before + 1, "{damage:?}");
+        assert_eq!(cluster.snapshots_carried, before + 1, "{corruption:?}");
     }
 }
 
@@ -193,9 +193,9 @@ fn the_data_of_a_region_that_leaves_goes_with_its_files_where_nobody_reads_it() 
 
 #[test]
 fn a_log_that_was_large_gives_its_space_back() {
-    const ROOM: u64 = 16 << 20;
+    const QUOTA_BYTES: u64 = 16 << 20;
     const VALUE: usize = 1 << 20;
-    let mut cluster = with_keys(StoreConfig { log_bytes: ROOM, ..config() }, &[], "");
+    let mut cluster = with_keys(StoreConfig { log_bytes: QUOTA_BYTES, ..config() }, &[], "");
     // What compresses would take little.
     let mut random = ChaCha8Rng::seed_from_u64(7);
     for _ in 0..30 {
@@ -207,6 +207,6 @@ fn a_log_that_was_large_gives_its_space_back() {
     cluster.run(Duration::from_secs(10));
     for store in [1, 2] {
         let taken = cluster.store(store).log_disk_bytes().unwrap();
-        assert!(taken <= ROOM, "store {store} has {taken} bytes of logs on its disk");
+        assert!(taken <= QUOTA_BYTES, "store {store} has {taken} bytes of logs on its disk");
     }
 }

@@ -22,7 +22,7 @@ fn thaw(cluster: &mut Cluster, store: u64) {
 }
 
 #[test]
-fn a_store_that_stood_still_is_not_given_its_regions_back_at_once() {
+fn a_paused_store_does_not_get_its_leaders_back_at_once() {
     let (mut cluster, regions) = led_by_the_first();
     cluster.put("a", "1");
     freeze(&mut cluster, 1);
@@ -34,7 +34,7 @@ fn a_store_that_stood_still_is_not_given_its_regions_back_at_once() {
     cluster.settle();
     assert!(cluster.store(1).handle.wants_no_leaders(), "it is to be seen what it has lost");
     cluster.run(3 * SECOND);
-    assert!(cluster.store(1).handle.gives_way(), "it has lost all");
+    assert!(cluster.store(1).handle.is_shedding_leaders(), "it has lost all");
     cluster.run(5 * SECOND);
     assert!(leaders(&mut cluster, &regions).iter().all(|leader| *leader != Some(1)));
 
@@ -47,11 +47,11 @@ fn a_store_that_stood_still_is_not_given_its_regions_back_at_once() {
 }
 
 #[test]
-fn a_leader_that_stood_still_shows_nothing_that_others_have_changed() {
-    for rests in [false, true] {
+fn a_paused_leader_serves_no_stale_reads() {
+    for quiescence in [false, true] {
         let (mut cluster, regions) = led_by_the_first();
         cluster.put("a", "1");
-        if rests {
+        if quiescence {
             cluster.run(5 * SECOND);
         }
         let region = cluster.region_of(b"a");
@@ -70,7 +70,7 @@ fn a_leader_that_stood_still_shows_nothing_that_others_have_changed() {
 }
 
 #[test]
-fn stores_that_stood_still_together_do_not_give_way_while_nobody_leads_their_regions() {
+fn stores_paused_together_shed_no_leaders_while_their_regions_are_leaderless() {
     let (mut cluster, regions) = led_by_the_first();
     (1..=3).for_each(|store| freeze(&mut cluster, store));
     cluster.run(3 * SECOND);
@@ -100,7 +100,7 @@ fn a_store_that_has_lost_nothing_goes_on_as_before() {
 }
 
 #[test]
-fn a_store_that_led_since_a_moment_ago_gives_way_after_a_stall_too() {
+fn a_store_with_new_leaders_also_sheds_them_after_a_stall() {
     let (mut cluster, regions) = led_by_the_first();
     let is_on_the_second_worker =
         |region: &&u64| cluster.store(1).handle.worker_of(RegionId(**region)) == 1;
@@ -120,13 +120,13 @@ fn a_store_that_led_since_a_moment_ago_gives_way_after_a_stall_too() {
     cluster.settle();
     cluster.machines.get_mut(&StoreId(1)).unwrap().hung_worker = None;
     cluster.run(3 * SECOND);
-    assert!(cluster.store(1).handle.gives_way(), "it has lost all that it led");
+    assert!(cluster.store(1).handle.is_shedding_leaders(), "it has lost all that it led");
 }
 
 #[test]
-fn stores_that_stood_still_one_after_another_do_not_hand_their_regions_on_and_on() {
+fn stores_paused_in_turn_do_not_transfer_leaders_forever() {
     let (mut cluster, regions) = led_by_the_first();
-    let stand_still = |cluster: &mut Cluster, store: u64| {
+    let pause_store = |cluster: &mut Cluster, store: u64| {
         for region in &regions {
             cluster.transfer(*region, store);
         }
@@ -135,21 +135,23 @@ fn stores_that_stood_still_one_after_another_do_not_hand_their_regions_on_and_on
         cluster.run_until("others lead", |cluster| !leaders(cluster, &regions).contains(&None));
         cluster.run(SECOND / 2);
         thaw(cluster, store);
-        cluster.run_until("it gives way", |cluster| cluster.store(store).handle.gives_way());
+        cluster
+            .run_until("it gives way", |cluster| cluster.store(store).handle.is_shedding_leaders());
     };
     // The second time each gives way for twenty seconds.
     for store in 1..=3 {
-        stand_still(&mut cluster, store);
-        cluster.run_until("it is well", |cluster| !cluster.store(store).handle.gives_way());
+        pause_store(&mut cluster, store);
+        cluster
+            .run_until("it is well", |cluster| !cluster.store(store).handle.is_shedding_leaders());
     }
-    (1..=3).for_each(|store| stand_still(&mut cluster, store));
+    (1..=3).for_each(|store| pause_store(&mut cluster, store));
     let terms = |cluster: &mut Cluster| -> Vec<_> {
         regions.iter().map(|region| cluster.status(1, *region).unwrap().term).collect()
     };
     let before = terms(&mut cluster);
-    assert!((1..=3).all(|store| cluster.store(store).handle.gives_way()));
+    assert!((1..=3).all(|store| cluster.store(store).handle.is_shedding_leaders()));
     cluster.run_until("all are well", |cluster| {
-        (1..=3).all(|store| !cluster.store(store).handle.gives_way())
+        (1..=3).all(|store| !cluster.store(store).handle.is_shedding_leaders())
     });
     assert_eq!(terms(&mut cluster), before, "leaders have changed");
     cluster.put("a", "1");

@@ -15,11 +15,11 @@ pub struct Sent {
     /// Regions that are to be cut because of their load.
     pub hot: Mutex<Vec<HotRegion>>,
     /// Regions whose replicas here have long had no leader, once for each time that it was said.
-    pub strays: Mutex<Vec<RegionId>>,
+    pub stale: Mutex<Vec<RegionId>>,
     /// What was sent since a test began to listen.
     heard: Mutex<Option<Vec<Envelope>>>,
     /// Stores that the cluster does not know.
-    pub strangers: Mutex<BTreeSet<StoreId>>,
+    pub unknown_stores: Mutex<BTreeSet<StoreId>>,
 }
 
 impl Sent {
@@ -79,12 +79,12 @@ impl Outbox for Sent {
     }
 
     fn replica_may_be_stale(&self, region: RegionId) {
-        self.strays.lock().push(region);
+        self.stale.lock().push(region);
     }
 
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 
     fn knows_store(&self, store: StoreId) -> bool {
-        !self.strangers.lock().contains(&store)
+        !self.unknown_stores.lock().contains(&store)
     }
 }

@@ -11,7 +11,7 @@ use esker_raftstore::{Admin, RecoverError};
 use crate::cluster::{Cluster, bytes, peer};
 
 /// More turns than any command needs.
-const PATIENCE: usize = 1_000;
+const TIMEOUT: usize = 1_000;
 
 /// Gives the stores so many turns while an operator's command waits for one of them. Returns the
 /// command's outcome, or `None` if it was killed before.
@@ -45,7 +45,7 @@ fn recover_for(
 /// Has a region go on from the first of the survivors.
 #[track_caller]
 fn recover(cluster: &mut Cluster, region: u64, survivors: &[u64]) -> Region {
-    recover_for(cluster, PATIENCE, region, survivors).expect("the command ends")
+    recover_for(cluster, TIMEOUT, region, survivors).expect("the command ends")
 }
 
 /// What store 1 was asked for goes to the other members, and is committed. `store` has the entry,
@@ -80,9 +80,9 @@ fn ask(cluster: &Cluster, change: Admin) {
 fn survivor() -> Cluster {
     let mut cluster = three();
     let region = cluster.region_on(1, 1).unwrap();
-    let mut answer = cluster.start_put(1, &region, "b", "2").unwrap();
+    let mut response = cluster.start_put(1, &region, "b", "2").unwrap();
     commit_without_telling(&mut cluster, 3);
-    assert!(matches!(answer.try_recv(), Ok(Ok(_))), "the write is acknowledged");
+    assert!(matches!(response.try_recv(), Ok(Ok(_))), "the write is acknowledged");
     assert_eq!(cluster.local(3, "b"), None);
     lose(&mut cluster, &[1, 2]);
     cluster
@@ -197,7 +197,7 @@ fn a_survivor_in_the_middle_of_a_joint_change_leaves_it() {
 }
 
 #[test]
-fn a_split_that_was_under_way_takes_effect_and_both_parts_go_on() {
+fn a_split_in_flight_takes_effect_and_both_parts_recover() {
     let mut cluster = three();
     let child = cluster.allocate();
     let peers = (0..3).map(|_| PeerId(cluster.allocate())).collect();
@@ -231,7 +231,7 @@ fn a_region_that_has_a_leader_is_left_alone() {
     let handle = cluster.store(2).handle.clone();
     let survivors = [1, 2].map(StoreId);
     let command = handle.recover_region(RegionId(1), &survivors, &survivors, &[]);
-    let outcome = drive(&mut cluster, PATIENCE, command).expect("the command ends");
+    let outcome = drive(&mut cluster, TIMEOUT, command).expect("the command ends");
     assert!(matches!(outcome, Err(RecoverError::Led { store: StoreId(1), .. })), "{outcome:?}");
     assert_eq!(cluster.region_on(2, 1).unwrap().peers.len(), 3);
 }
@@ -251,7 +251,7 @@ fn keys_of_which_nothing_is_left_get_an_empty_region() {
     let create = |cluster: &mut Cluster, region: &Region| {
         let handle = cluster.store(2).handle.clone();
         let command = handle.create_region(region, PeerId(51));
-        drive(cluster, PATIENCE, command).expect("the command ends")
+        drive(cluster, TIMEOUT, command).expect("the command ends")
     };
     create(&mut cluster, &region).unwrap();
     assert_eq!(cluster.get("a"), None);
@@ -304,7 +304,7 @@ fn a_survivor_that_lacks_what_the_witness_has_forgotten_goes_on_without_the_witn
     });
     lose(&mut cluster, &[1, 2, 3]);
     let handle = cluster.store(5).handle.clone();
-    let removed = drive(&mut cluster, PATIENCE, handle.remove_witnesses(&[RegionId(1)]));
+    let removed = drive(&mut cluster, TIMEOUT, handle.remove_witnesses(&[RegionId(1)]));
     removed.expect("the command ends").unwrap();
     recover(&mut cluster, 1, &[4]);
     assert_eq!(cluster.get("a").as_deref(), Some("1"));
@@ -349,11 +349,11 @@ fn a_witness_that_is_left_alone_makes_place_for_an_empty_region() {
         peers: vec![peer(52, 3)],
     };
     let handle = cluster.store(3).handle.clone();
-    let outcome = drive(&mut cluster, PATIENCE, handle.create_region(&region, PeerId(51)));
+    let outcome = drive(&mut cluster, TIMEOUT, handle.create_region(&region, PeerId(51)));
     assert!(matches!(outcome, Some(Err(RecoverError::Taken { .. }))), "{outcome:?}");
-    let removed = drive(&mut cluster, PATIENCE, handle.remove_witnesses(&[RegionId(1)]));
+    let removed = drive(&mut cluster, TIMEOUT, handle.remove_witnesses(&[RegionId(1)]));
     removed.expect("the command ends").unwrap();
-    let outcome = drive(&mut cluster, PATIENCE, handle.create_region(&region, PeerId(51)));
+    let outcome = drive(&mut cluster, TIMEOUT, handle.create_region(&region, PeerId(51)));
     outcome.expect("the command ends").unwrap();
     assert_eq!(cluster.get("a"), None);
     cluster.put("a", "2");

@@ -374,22 +374,23 @@ fn a_term_of_two_to_the_63_ends_no_region() {
 #[test]
 fn a_store_that_nobody_knows_is_not_heard() {
     let mut cluster = quiet();
-    let stranger = peer(999, 66);
+    let unknown = peer(999, 66);
     for machine in cluster.machines.values() {
-        machine.sent.strangers.lock().insert(StoreId(66));
+        machine.sent.unknown_stores.lock().insert(StoreId(66));
     }
     let region = cluster.region_on(1, 1).unwrap();
     let to = *region.peer_on(StoreId(2)).unwrap();
     let term = term(&mut cluster);
     // As a member that store 2 has not heard of, and for a region that it has not.
     let newer = Region { epoch: Epoch { conf_ver: 1_000, ..region.epoch }, ..region.clone() };
-    let beat = || MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
-    cluster.store(2).handle.raft_message(said(&newer, stranger, to, term + 5, beat()));
+    let liveness_message =
+        || MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
+    cluster.store(2).handle.raft_message(said(&newer, unknown, to, term + 5, liveness_message()));
     let other = Region { id: RegionId(5_000), ..newer.clone() };
-    let first = said(&other, stranger, peer(5_001, 2), 9, beat());
+    let first = said(&other, unknown, peer(5_001, 2), 9, liveness_message());
     let first = creating(first, bytes("zz"), Bytes::new());
     cluster.store(2).handle.raft_message(first);
-    let gone = address(&newer, stranger, to).with(Content::Gone);
+    let gone = address(&newer, unknown, to).with(Content::Gone);
     cluster.store(2).handle.raft_message(gone);
     cluster.run(Duration::from_millis(100));
     assert_eq!(cluster.status(2, 1).unwrap().term.0, term);
@@ -397,19 +398,25 @@ fn a_store_that_nobody_knows_is_not_heard() {
     // Nor is it where it says to be a member, whose store is known.
     let member = *region.peer_on(StoreId(3)).unwrap();
     let elsewhere = Peer { store: StoreId(66), ..member };
-    cluster.store(2).handle.raft_message(said(&region, elsewhere, to, term + 5, beat()));
+    cluster.store(2).handle.raft_message(said(
+        &region,
+        elsewhere,
+        to,
+        term + 5,
+        liveness_message(),
+    ));
     cluster.run(Duration::from_millis(100));
     assert_eq!(cluster.status(2, 1).unwrap().term.0, term);
     // A store that is known may be a member that was not heard of.
-    let newcomer = peer(999, 4);
-    cluster.store(2).handle.raft_message(said(&newer, newcomer, to, term + 5, beat()));
+    let new_peer = peer(999, 4);
+    cluster.store(2).handle.raft_message(said(&newer, new_peer, to, term + 5, liveness_message()));
     cluster.settle();
     assert_eq!(cluster.status(2, 1).unwrap().term.0, term + 5);
     is_unharmed(&mut cluster);
 }
 
 #[test]
-fn who_is_no_member_of_the_region_has_no_say_in_it() {
+fn messages_of_non_members_are_ignored() {
     let mut cluster = quiet();
     let region = cluster.region_on(1, 1).unwrap();
     let term = term(&mut cluster);
@@ -437,13 +444,14 @@ fn a_removal_that_cannot_have_been_removes_no_peer() {
     let region = cluster.region_on(1, 1).unwrap();
     let term = term(&mut cluster);
     let from = *region.peer_on(StoreId(3)).unwrap();
-    let beat = || MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
+    let liveness_message =
+        || MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
     let at = |conf_ver| Region { epoch: Epoch { conf_ver, ..region.epoch }, ..region.clone() };
     let told = |to: u64, conf_ver: u64| {
         let to = *region.peer_on(StoreId(to)).unwrap();
         let gone = address(&at(conf_ver), from, to).with(Content::Gone);
         let later = Peer { id: PeerId(1 << 40), ..to };
-        let later = said(&at(conf_ver), from, later, term, beat());
+        let later = said(&at(conf_ver), from, later, term, liveness_message());
         [gone, later]
     };
     let now = region.epoch.conf_ver;
@@ -467,7 +475,7 @@ fn checksums_that_cannot_be_are_not_compared() {
         }
     };
     let_apply(&mut cluster, false);
-    let mut answer = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
+    let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
     cluster.settle();
     let region = cluster.region_on(1, 1).unwrap();
     let to = *region.peer_on(StoreId(1)).unwrap();
@@ -494,10 +502,10 @@ fn checksums_that_cannot_be_are_not_compared() {
         cluster.store(1).handle.raft_message(message);
     }
     cluster.settle();
-    assert!(answer.try_recv().is_err(), "one of them was taken");
+    assert!(response.try_recv().is_err(), "one of them was taken");
     let_apply(&mut cluster, true);
     cluster.run(Duration::from_secs(1));
-    assert_eq!(answer.try_recv().unwrap().unwrap().worst(), Finding::Same);
+    assert_eq!(response.try_recv().unwrap().unwrap().worst(), Finding::Same);
     is_unharmed(&mut cluster);
 }
 
@@ -510,8 +518,9 @@ fn messages_before_a_split_that_never_comes_harm_nothing() {
     let first = cluster.region_of(b"key-00").id;
     for id in 10_000..30_000 {
         let made_up = Region { id: RegionId(id), ..region.clone() };
-        let beat = MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
-        let message = said(&made_up, peer(id + 1, 3), peer(id + 2, 2), 9, beat);
+        let liveness_message =
+            MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
+        let message = said(&made_up, peer(id + 1, 3), peer(id + 2, 2), 9, liveness_message);
         // Its range is taken here: kept for a split that may come.
         let message = creating(message, bytes("a"), bytes("b"));
         cluster.store(2).handle.raft_message(message);
@@ -522,17 +531,18 @@ fn messages_before_a_split_that_never_comes_harm_nothing() {
 }
 
 #[test]
-fn regions_that_nobody_fills_take_no_more_than_their_room() {
+fn the_number_of_empty_peers_is_bounded() {
     let mut cluster = Cluster::new(2);
     cluster.await_leader(1);
-    let room = cluster.config.workers * MAX_EMPTY_PEERS;
-    let ids: Vec<u64> = (10_000..).take(room + room / 2).collect();
+    let capacity = cluster.config.workers * MAX_EMPTY_PEERS;
+    let ids: Vec<u64> = (10_000..).take(capacity + capacity / 2).collect();
     cluster.carried = Some(Vec::new());
     for ids in ids.chunks(64) {
         for id in ids.iter().copied() {
             let region = Region { id: RegionId(id), ..cluster.region_on(1, 1).unwrap() };
-            let beat = MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
-            let message = said(&region, peer(id + 1, 1), peer(id + 2, 2), 9, beat);
+            let liveness_message =
+                MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
+            let message = said(&region, peer(id + 1, 1), peer(id + 2, 2), 9, liveness_message);
             let message = creating(message, Bytes::new(), Bytes::new());
             cluster.store(2).handle.raft_message(message);
         }
@@ -540,12 +550,12 @@ fn regions_that_nobody_fills_take_no_more_than_their_room() {
     }
     // A peer that was made answers the one that it takes for its leader.
     let carried = cluster.carried.take().unwrap_or_default();
-    let answers = carried.iter().map(|answer| answer.address);
-    let made: BTreeSet<u64> = answers
+    let responses = carried.iter().map(|response| response.address);
+    let made: BTreeSet<u64> = responses
         .filter(|address| address.to.store == StoreId(1) && ids.contains(&address.region.0))
         .map(|address| address.region.0)
         .collect();
-    assert_eq!(made.len(), room);
+    assert_eq!(made.len(), capacity);
 }
 
 /// The head of a snapshot of region 1 for the peer on store 3, and the region in it.

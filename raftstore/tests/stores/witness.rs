@@ -64,9 +64,9 @@ fn location(cluster: &Cluster, region: u64, store: u64) -> PeerLocation {
 fn refusal(cluster: &mut Cluster, region: u64, asked: Admin) -> String {
     let epoch = cluster.region_on(1, region).unwrap().epoch;
     let handle = cluster.store(1).handle.clone();
-    let mut answer = handle.admin(RegionId(region), epoch, asked).start().unwrap();
+    let mut response = handle.admin(RegionId(region), epoch, asked).start().unwrap();
     cluster.settle();
-    answer.try_recv().expect("it is answered at once").expect_err("it is refused").to_string()
+    response.try_recv().expect("it is answered at once").expect_err("it is refused").to_string()
 }
 
 /// Gives the witness's place on one store to a new witness on another.
@@ -342,12 +342,12 @@ fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it()
     let _asked = cluster.store(1).handle.admin(REGION, epoch, split).start().unwrap();
     cluster.run_until("store 1 has stepped down", |cluster| cluster.leader(1).is_none());
     // It is elected only when the witness hands over to it, and applies the split before that.
-    let is_lost = |message: &Envelope, hands_over: bool| {
+    let is_lost = |message: &Envelope, transfers_leadership: bool| {
         let Content::Consensus(consensus) = &message.content else { return false };
         let Address { region, from, .. } = message.address;
         match consensus.message.body {
             MessageBody::PreVote { .. } => region == REGION && from.store == StoreId(1),
-            MessageBody::TimeoutNow => !hands_over,
+            MessageBody::TimeoutNow => !transfers_leadership,
             _ => false,
         }
     };
@@ -450,7 +450,7 @@ fn a_region_is_split_when_who_needs_a_snapshot_of_it_has_got_that() {
 }
 
 #[test]
-fn the_log_that_a_witness_keeps_leaves_the_other_regions_of_its_store_their_room() {
+fn a_witness_log_uses_no_quota_of_other_regions() {
     const PART: usize = 1 << 20;
     let config = StoreConfig { log_bytes: 16 * PART as u64, ..config() };
     let mut cluster = pair_with(3, config);
@@ -470,10 +470,10 @@ fn the_log_that_a_witness_keeps_leaves_the_other_regions_of_its_store_their_room
     // More than its share of the room, at once.
     let region = cluster.region_on(3, left).unwrap();
     for n in 0..6 {
-        let mut answer = cluster.start_put(3, &region, &format!("a{n}"), &value).unwrap();
+        let mut response = cluster.start_put(3, &region, &format!("a{n}"), &value).unwrap();
         cluster.settle();
-        let answer = answer.try_recv().expect("it does not wait");
-        assert!(answer.is_ok(), "{answer:?}");
+        let response = response.try_recv().expect("it does not wait");
+        assert!(response.is_ok(), "{response:?}");
     }
 }
 
@@ -615,15 +615,15 @@ fn a_witness_whose_log_began_anew_before_a_crash_starts_again() {
 #[test]
 fn replicas_are_compared_without_the_witness() {
     let mut cluster = with_witness(3);
-    let mut answer = cluster.store(1).handle.check_region(REGION).start().unwrap();
+    let mut response = cluster.store(1).handle.check_region(REGION).start().unwrap();
     cluster.run(Duration::from_secs(1));
-    let found = answer.try_recv().expect("the check is over").unwrap();
+    let found = response.try_recv().expect("the check is over").unwrap();
     let found: Vec<_> = found.replicas.iter().map(|one| (one.peer.store.0, one.finding)).collect();
     assert_eq!(found, [(1, Finding::Same), (2, Finding::Same)]);
 }
 
 #[test]
-fn a_region_with_a_witness_rests_and_wakes_when_its_leader_is_lost() {
+fn a_region_with_a_witness_quiesces_and_wakes_when_its_leader_is_lost() {
     let config = StoreConfig { quiesce_idle_regions: true, ..config() };
     let mut cluster = pair_with(3, config);
     cluster.add_witness(1, 3);
@@ -632,8 +632,8 @@ fn a_region_with_a_witness_rests_and_wakes_when_its_leader_is_lost() {
     cluster.carried = Some(Vec::new());
     cluster.run(Duration::from_secs(20));
     let carried = cluster.carried.take().unwrap();
-    let is_beat = |content: &Content| matches!(content, Content::Beat(_));
-    assert!(carried.iter().all(|message| is_beat(&message.content)), "it does not rest");
+    let is_liveness = |content: &Content| matches!(content, Content::Liveness(_));
+    assert!(carried.iter().all(|message| is_liveness(&message.content)), "it does not rest");
     cluster.crash(1);
     cluster.put("a", "2");
     assert_eq!(cluster.leader(1), Some(2));

@@ -24,7 +24,7 @@ const IDS: RangeInclusive<u64> = 1..=MAX_ID;
 
 /// The keys that the entries of one message speak of.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reach(Option<Keyed>);
+pub struct KeySpan(Option<Keyed>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Keyed {
@@ -38,20 +38,20 @@ struct Keyed {
     is_open: bool,
 }
 
-impl Reach {
+impl KeySpan {
     /// Checks all entries.
     ///
     /// # Errors
     /// What cannot be applied.
-    pub(super) fn of(entries: &Entries) -> Result<Reach, ValidationError> {
-        let mut reach = Reach::default();
+    pub(super) fn of(entries: &Entries) -> Result<KeySpan, ValidationError> {
+        let mut span = KeySpan::default();
         for entry in entries {
-            check_entry(entry, &mut reach).map_err(|fault| match fault {
+            check_entry(entry, &mut span).map_err(|fault| match fault {
                 fault @ (ValidationError::Format { .. } | ValidationError::Entry { .. }) => fault,
                 fault => ValidationError::Entry { index: entry.index, why: fault.to_string() },
             })?;
         }
-        Ok(reach)
+        Ok(span)
     }
 
     /// Whether all keys lie in `region`, as far as that can be told: if all entries are of its present
@@ -99,17 +99,17 @@ impl Reach {
     }
 }
 
-fn check_entry(entry: &Entry, reach: &mut Reach) -> Result<(), ValidationError> {
+fn check_entry(entry: &Entry, span: &mut KeySpan) -> Result<(), ValidationError> {
     match &entry.payload {
         Payload::Noop => Ok(()),
         Payload::Command(command) => {
             let Command { epoch, body } = decode(entry.index, command)?;
             match body {
-                Body::Write(write) => check_mutations(epoch, &write.mutations, reach),
+                Body::Write(write) => check_mutations(epoch, &write.mutations, span),
                 Body::Split(split) => {
                     check_split(&split)?;
                     for key in &split.keys {
-                        reach.take(epoch.version, Keys::One(key));
+                        span.take(epoch.version, Keys::One(key));
                     }
                     Ok(())
                 }
@@ -137,10 +137,10 @@ fn check_entry(entry: &Entry, reach: &mut Reach) -> Result<(), ValidationError> 
 fn check_merge(step: &MergeStep) -> Result<(), ValidationError> {
     match step {
         MergeStep::Prepare { into, .. } => check_ids([into.0].into_iter()),
-        MergeStep::Absorb(source) if !source.is_initialized() || source.in_joint() => {
+        MergeStep::Commit(source) if !source.is_initialized() || source.in_joint() => {
             Err(ValidationError::Contradiction("the peers of the region that it takes over"))
         }
-        MergeStep::Absorb(source) => check_ids([source.id.0].into_iter()),
+        MergeStep::Commit(source) => check_ids([source.id.0].into_iter()),
         MergeStep::Refuse | MergeStep::RollBack => Ok(()),
     }
 }
@@ -158,7 +158,7 @@ fn decode(index: LogIndex, command: &Bytes) -> Result<Command, ValidationError> 
 fn check_mutations(
     epoch: Epoch,
     mutations: &[Mutation],
-    reach: &mut Reach,
+    span: &mut KeySpan,
 ) -> Result<(), ValidationError> {
     for mutation in mutations {
         let keys = mutation.keys();
@@ -168,7 +168,7 @@ fn check_mutations(
             }
             check_key(key)?;
         }
-        reach.take(epoch.version, keys);
+        span.take(epoch.version, keys);
     }
     Ok(())
 }

@@ -1,3 +1,5 @@
+//! Tests of message validation.
+
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::limits::MAX_EPOCH_JUMP;
@@ -84,17 +86,17 @@ fn region(start: &'static [u8], end: &'static [u8], version: u64) -> Region {
 }
 
 #[test]
-fn what_a_correct_store_sends_is_taken_and_names_its_keys() {
+fn a_valid_message_is_accepted_with_its_key_span() {
     let message = puts(&[b"m", b"c", b"p"]);
-    let Checked::Raft(_, reach) = Arrived::check(HERE, message).unwrap().content else {
+    let Checked::Raft(_, span) = ValidatedMessage::check(HERE, message).unwrap().content else {
         panic!("it is for the group");
     };
-    assert!(reach.lies_in(&region(b"c", b"q", 3)));
-    assert!(!reach.lies_in(&region(b"d", b"q", 3)));
-    assert!(!reach.lies_in(&region(b"", b"p", 3)));
-    assert!(reach.lies_in(&region(b"", b"", 3)));
+    assert!(span.lies_in(&region(b"c", b"q", 3)));
+    assert!(!span.lies_in(&region(b"d", b"q", 3)));
+    assert!(!span.lies_in(&region(b"", b"p", 3)));
+    assert!(span.lies_in(&region(b"", b"", 3)));
     // Made for what the region was before: not carried out, wherever it lies.
-    assert!(reach.lies_in(&region(b"x", b"", 4)));
+    assert!(span.lies_in(&region(b"x", b"", 4)));
 }
 
 #[test]
@@ -120,7 +122,7 @@ fn an_envelope_that_lacks_or_contradicts_something_is_refused_with_the_reason() 
     for (change, reason) in cases {
         let mut message = puts(&[b"k"]);
         change(&mut message);
-        let said = Arrived::check(HERE, message).unwrap_err().to_string();
+        let said = ValidatedMessage::check(HERE, message).unwrap_err().to_string();
         assert!(said.starts_with(reason), "{said}, not {reason}");
     }
 }
@@ -170,8 +172,8 @@ proptest! {
             bytes.truncate(cut.index(bytes.len()).max(1));
         }
         inside(&mut message).message = bytes.into();
-        let _ = Arrived::check_snapshot(HERE, message.clone());
-        let Ok(arrived) = Arrived::check(HERE, message) else { return Ok(()) };
+        let _ = ValidatedMessage::check_snapshot(HERE, message.clone());
+        let Ok(arrived) = ValidatedMessage::check(HERE, message) else { return Ok(()) };
         let Checked::Raft(consensus, _) = arrived.content else { return Ok(()) };
         if let MessageBody::Append { entries, .. } = consensus.message.body {
             for entry in &entries {
@@ -187,7 +189,7 @@ proptest! {
 /// `cargo test -p esker-raftstore the_door_costs -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, which shows nothing on a busy machine"]
-fn the_door_costs_a_follower_little() {
+fn validation_costs_a_follower_little() {
     use esker_engine::{EngineOptions, KvBatch, KvEngine, LogBatch, LogEngine, MemoryEnv};
     const ROUNDS: u32 = 2_000;
     // 16 entries of 8 puts of 128 bytes, as a loaded leader sends them.
@@ -211,7 +213,8 @@ fn the_door_costs_a_follower_little() {
     let kv = KvEngine::open("/kv".as_ref(), &options).unwrap();
     let log = LogEngine::open("/log".as_ref(), &options).unwrap();
     let decoding = time(Box::new(|| drop(Message::decode(encoded.clone()).unwrap())));
-    let checking = time(Box::new(|| drop(Arrived::check(HERE, envelope.clone()).unwrap())));
+    let checking =
+        time(Box::new(|| drop(ValidatedMessage::check(HERE, envelope.clone()).unwrap())));
     let logging = time(Box::new(|| {
         let mut batch = LogBatch::new();
         for entry in &entries {

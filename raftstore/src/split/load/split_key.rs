@@ -5,7 +5,7 @@ use esker_model::KeyRange;
 use esker_mutants::bug;
 
 /// With fewer requests chance would decide.
-const ENOUGH: usize = 128;
+const MIN_SAMPLED_REQUESTS: usize = 128;
 
 /// The key at which to cut a region, if both parts get a fair share of its requests. Of these there
 /// are some, in the order in which they came, each as the range of its keys.
@@ -13,8 +13,8 @@ const ENOUGH: usize = 128;
 /// No part may have more than two thirds. A scan over the cut counts for both parts, since it becomes
 /// two requests. So one key with more than that is left alone, and so is a region that is always
 /// scanned as a whole.
-pub fn divide(requests: &[KeyRange]) -> Option<Bytes> {
-    if requests.len() < ENOUGH {
+pub fn split_key(requests: &[KeyRange]) -> Option<Bytes> {
+    if requests.len() < MIN_SAMPLED_REQUESTS {
         return None;
     }
     // No key between two of these divides better than the upper one.
@@ -63,14 +63,14 @@ mod tests {
                 3 => (0..keys).prop_map(get),
                 1 => (0..keys, 1..=keys).prop_map(|(start, keys)| scan(start, keys)),
             ];
-            proptest::collection::vec(one, ENOUGH..4 * ENOUGH)
+            proptest::collection::vec(one, MIN_SAMPLED_REQUESTS..4 * MIN_SAMPLED_REQUESTS)
         })
     }
 
     proptest! {
         #[test]
         fn neither_part_has_more_than_two_thirds_of_the_requests(requests in requests()) {
-            if let Some(cut) = divide(&requests) {
+            if let Some(cut) = split_key(&requests) {
                 let left = requests.iter().filter(|request| **request.start() < *cut).count();
                 let right = requests.iter().filter(|request| request.is_above(&cut)).count();
                 prop_assert!(left.max(right) * 3 <= requests.len() * 2, "{left} and {right}");
@@ -79,11 +79,11 @@ mod tests {
         }
 
         #[test]
-        fn requests_for_many_keys_divide_near_the_middle(
+        fn uniform_requests_split_near_the_middle(
             keys in Just((0..400).collect::<Vec<u16>>()).prop_shuffle()
         ) {
             let requests: Vec<_> = keys.into_iter().map(get).collect();
-            prop_assert_eq!(divide(&requests), Some(key(200)));
+            prop_assert_eq!(split_key(&requests), Some(key(200)));
         }
 
         #[test]
@@ -94,32 +94,32 @@ mod tests {
             for (at, other) in others.into_iter().enumerate() {
                 requests.insert(at * 3, get(other));
             }
-            prop_assert_eq!(divide(&requests), None);
+            prop_assert_eq!(split_key(&requests), None);
         }
 
         #[test]
-        fn scans_of_everything_are_not_cut_in_two(
+        fn full_scans_prevent_a_split(
             others in proptest::collection::vec(0_u16..1_000, 0..200)
         ) {
             let mut requests = vec![KeyRange::all(); 200];
             for (at, other) in others.into_iter().enumerate() {
                 requests.insert(at * 2, get(other));
             }
-            prop_assert_eq!(divide(&requests), None);
+            prop_assert_eq!(split_key(&requests), None);
         }
     }
 
     #[test]
-    fn short_scans_divide_where_few_of_them_are_cut() {
+    fn the_split_key_crosses_few_short_scans() {
         let requests: Vec<_> = (0..300).map(|n| scan(n * 7 % 10 * 10, 10)).collect();
-        assert_eq!(divide(&requests), Some(key(50)));
+        assert_eq!(split_key(&requests), Some(key(50)));
     }
 
     #[test]
     fn load_that_moves_on_is_not_followed() {
         let rising: Vec<_> = (0..400).map(get).collect();
-        assert_eq!(divide(&rising), None);
+        assert_eq!(split_key(&rising), None);
         let falling: Vec<_> = (0..400).rev().map(get).collect();
-        assert_eq!(divide(&falling), None);
+        assert_eq!(split_key(&falling), None);
     }
 }

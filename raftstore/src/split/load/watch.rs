@@ -7,10 +7,10 @@ use bytes::Bytes;
 use esker_model::{Epoch, RegionId};
 use esker_raft::Time;
 
-use super::split_key::divide;
+use super::split_key::split_key;
 use crate::config::{
-    LOAD_LOOK, LOAD_SETTLES, LoadLimits, QUIET_LOOK, QUIET_LOOKS, REQUESTS_KEPT_FOR,
-    UNDIVIDED_RESTS,
+    IDLE_AFTER_SAMPLES, IDLE_LOAD_SAMPLE_INTERVAL, KEY_SAMPLING_TIME, LOAD_SAMPLE_INTERVAL,
+    LOAD_SPLIT_COOLDOWN, LoadLimits, SKIPPED_SPLIT_COOLDOWN,
 };
 use crate::read::{ReadDelegate, ReadDelegates};
 
@@ -33,14 +33,14 @@ pub(crate) struct LoadWatch {
     delegates: Arc<ReadDelegates>,
     limits: LoadLimits,
     /// The last look.
-    looked: Time,
+    sampled_at: Time,
     /// The region of which requests are kept.
     watched: Option<Watched>,
     /// No region is watched before that.
     next: Time,
     /// Regions whose requests did not divide, and until when they are left alone. Each was watched for
     /// some time, so there are few.
-    undivided: Vec<(RegionId, Time)>,
+    skipped: Vec<(RegionId, Time)>,
     /// Looks in a row at which no region had any requests to speak of.
     quiet: u32,
     /// Regions that have requests again, and of which placement hears seldom.
@@ -69,10 +69,10 @@ impl LoadWatch {
         LoadWatch {
             delegates,
             limits,
-            looked: Time(0),
+            sampled_at: Time(0),
             watched: None,
             next: Time(0),
-            undivided: Vec::new(),
+            skipped: Vec::new(),
             quiet: 0,
             used: Vec::new(),
         }
@@ -85,14 +85,18 @@ impl LoadWatch {
 
     /// Looks at the loads when it is time. Returns a region that is to be cut.
     pub fn turn(&mut self, now: Time) -> Option<HotRegion> {
-        let since = now - self.looked;
+        let since = now - self.sampled_at;
         // There may be many thousands of regions to look at.
-        let every = if self.quiet < QUIET_LOOKS { LOAD_LOOK } else { QUIET_LOOK };
+        let every = if self.quiet < IDLE_AFTER_SAMPLES {
+            LOAD_SAMPLE_INTERVAL
+        } else {
+            IDLE_LOAD_SAMPLE_INTERVAL
+        };
         if since < every {
             return None;
         }
-        self.looked = now;
-        let hot = self.look(since);
+        self.sampled_at = now;
+        let hot = self.poll(since);
         match self.watched.take() {
             Some(watched) => self.decide(now, watched, &hot),
             None => {
@@ -104,7 +108,7 @@ impl LoadWatch {
 
     /// The regions that are led here and have so many requests, and such a part of the store's; and those
     /// of which placement wants to know whether they divide.
-    fn look(&mut self, since: Duration) -> Vec<Hot> {
+    fn poll(&mut self, since: Duration) -> Vec<Hot> {
         let LoadLimits { requests: least, percent: least_percent } = self.limits;
         let (mut all, mut busy) = (0_u64, Vec::new());
         // It is looked at to the end, also if placement does not ask again.
@@ -112,13 +116,13 @@ impl LoadWatch {
         let asked = asked.map(|watched| watched.region.clone());
         let used = &mut self.used;
         self.delegates.for_each(|region| {
-            let requests = region.load().look(since).unwrap_or(0);
+            let requests = region.load().poll(since).unwrap_or(0);
             all += requests;
-            if requests > 0 && region.load().takes_up() {
+            if requests > 0 && region.load().take_reported_seldom() {
                 used.push(region.descriptor().id);
             }
             let is_watched = asked.as_ref().is_some_and(|asked| Arc::ptr_eq(asked, region));
-            let is_asked = region.load().takes_question() || is_watched;
+            let is_asked = region.load().take_split_request() || is_watched;
             if (requests >= least || is_asked) && region.leads() {
                 busy.push((region.clone(), requests, is_asked));
             }
@@ -133,18 +137,18 @@ impl LoadWatch {
 
     /// Begins to keep requests of the hottest region that may be cut.
     fn choose(&mut self, now: Time, hot: Vec<Hot>) {
-        self.undivided.retain(|(_, until)| now < *until);
+        self.skipped.retain(|(_, until)| now < *until);
         if now < self.next {
             return;
         }
-        let may_be_cut = |hot: &Hot| {
+        let may_be_split = |hot: &Hot| {
             let region = hot.region.descriptor();
-            !region.in_joint() && !self.undivided.iter().any(|(id, _)| *id == region.id)
+            !region.in_joint() && !self.skipped.iter().any(|(id, _)| *id == region.id)
         };
-        let hottest = hot.into_iter().filter(may_be_cut).max_by_key(|hot| hot.requests);
+        let hottest = hot.into_iter().filter(may_be_split).max_by_key(|hot| hot.requests);
         self.watched = hottest.map(|Hot { region, is_asked, .. }| {
             region.load().begin_keeping();
-            let (epoch, until) = (region.descriptor().epoch, now + REQUESTS_KEPT_FOR);
+            let (epoch, until) = (region.descriptor().epoch, now + KEY_SAMPLING_TIME);
             Watched { region, epoch, until, is_asked }
         });
     }
@@ -163,7 +167,7 @@ impl LoadWatch {
             return None;
         }
         let (region, requests, percent) = (region.id, hot.requests, hot.percent);
-        let Some(key) = divide(&load.end_keeping()) else {
+        let Some(key) = split_key(&load.end_keeping()) else {
             metrics::counter!("esker_regions_load_splits_skipped_total").increment(1);
             // The name that earlier releases gave it.
             metrics::counter!("esker_regions_undivided_total").increment(1);
@@ -171,11 +175,11 @@ impl LoadWatch {
                 %region, requests, percent,
                 "has many of its store's requests, and is not cut, because they do not divide"
             );
-            self.undivided.push((region, now + UNDIVIDED_RESTS));
+            self.skipped.push((region, now + SKIPPED_SPLIT_COOLDOWN));
             return None;
         };
         // Its parts may go to other stores, and then this one has another load.
-        self.next = now + LOAD_SETTLES;
+        self.next = now + LOAD_SPLIT_COOLDOWN;
         Some(HotRegion { region, epoch: watched.epoch, key, requests, percent })
     }
 }
