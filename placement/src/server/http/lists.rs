@@ -30,7 +30,7 @@ const DEFAULT_HISTOGRAM_STEP_KEYS: u64 = 1_000;
 pub fn routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/pd/api/v1/regions", get(all))
-        .route("/pd/api/v1/regions/{sort_by}", get(top))
+        .route("/pd/api/v1/regions/{order}", get(top))
         .route("/pd/api/v1/regions/count", get(count))
         .route("/pd/api/v1/regions/store/{id}", get(of_store))
         .route("/pd/api/v1/regions/keyspace/id/{id}", get(of_keyspace))
