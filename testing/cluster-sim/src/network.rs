@@ -146,7 +146,7 @@ impl Network {
         self.0.lock().suspended.remove(&host);
     }
 
-    /// Until when the host's process is paused, if it does.
+    /// Until when the host's process is paused, if it is.
     pub fn suspended_until(&self, host: Host) -> Option<Instant> {
         self.0.lock().suspended_until(host)
     }

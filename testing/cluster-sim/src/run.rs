@@ -26,7 +26,7 @@ use crate::{disk, entropy, scenario, transactions};
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between checks for convergence.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long an operation may take when it has converged.
+/// How long an operation may take after convergence.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between checks that removed data has gone.
 const CLEANUP_POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! Where `surrealdb-tikv-client` 0.5 differs from `tikv-client` 0.4: it waits until a lock has
+//! Tests of the differences between `surrealdb-tikv-client` 0.5 and `tikv-client` 0.4: it waits until a lock has
 //! expired, and then asks for its transaction with `KvCleanup`, not `KvCheckTxnStatus`.
 
 use tikv_client::transaction::ResolveLocksOptions;
