@@ -1,10 +1,9 @@
-//! Applying: committed entries become writes of the key-value engine.
+//! The apply workers: committed entries in, writes of the key-value engine and responses out.
 //!
-//! An apply worker takes what waits for all its regions and merges it into few
-//! engine writes. Each entry is applied exactly once: the applied index is
-//! written in the batch that holds the entry's effects. Whoever waits for a
-//! command is answered when that batch is written and not before, and every
-//! command is checked again against the region as it is at this entry.
+//! An apply worker takes what waits for all its regions and merges it into few engine writes. Each
+//! entry is applied exactly once: the applied index is written in the batch that holds the entry's
+//! effects. Whoever waits for a command is served when that batch is written and not before, and
+//! every command is checked again against the region as it is at this entry.
 
 mod admin;
 pub(crate) mod dedup;
@@ -68,11 +67,11 @@ pub(crate) struct Progress {
     pub(crate) dedup: Option<Box<DedupTable>>,
     /// The turn in which that was last needed.
     pub(crate) dedup_used_in: u64,
-    /// The place of the region's notice among those of a turn.
+    /// The place of the region's result among those of a turn.
     pub(crate) outcome: Option<(u64, usize)>,
 }
 
-/// Answers that wait for the batch to be written.
+/// Responses that wait for the batch to be written.
 pub(crate) enum PendingResponse {
     Write(Reply<WriteResult>, Result<WriteResult, RequestError>),
     Admin(Reply<AdminResult>, Result<AdminResult, RequestError>),
@@ -103,7 +102,7 @@ pub struct Applier {
     pub(crate) journal: Arc<Journal>,
     /// Held by whoever decides between a region that is to be merged and its neighbour.
     pub(crate) merges: Arc<Mutex<()>>,
-    /// What the journal is told before the answers and notices leave. It is in the engine, or in
+    /// What the journal is told before the responses and events leave. It is in the engine, or in
     /// the batch.
     pub(crate) records: Vec<JournalRecord>,
     pub(crate) responses: Vec<PendingResponse>,
@@ -269,7 +268,7 @@ impl Applier {
         let _ = self.events[self.routing.of(region)].send(outcome);
     }
 
-    /// Writes the batch, and the journal where regions changed; then answers, and tells the
+    /// Writes the batch, and the journal where regions changed; then responds, and tells the
     /// workers.
     fn flush(&mut self) -> Result<(), StoreError> {
         self.write_batch()?;
@@ -284,8 +283,8 @@ impl Applier {
         Ok(())
     }
 
-    /// The same where there are no notes, and without waiting for the engine. Returns whether that was
-    /// possible. If not, a flush is due.
+    /// The same where there are no records, and without waiting for the engine. Returns whether
+    /// that was possible. If not, a flush is due.
     fn flush_quickly(&mut self) -> bool {
         self.record_applied();
         if !self.batch.is_empty() {
@@ -305,7 +304,7 @@ impl Applier {
     fn finish(&mut self) {
         assert!(self.batch.is_empty(), "a response must not precede its write");
         for response in self.responses.drain(..) {
-            // A caller who has gone needs no answer.
+            // A caller who has gone needs no response.
             match response {
                 PendingResponse::Write(reply, result) => {
                     let _ = reply.send(result);
@@ -331,8 +330,8 @@ impl Applier {
         self.turns += 1;
     }
 
-    /// Lets go of what regions remember that have had no tagged command for longest. All of it is
-    /// in the engine: the batch was just written.
+    /// Lets go of the deduplication tables of regions that have had no tagged command for longest.
+    /// All of it is in the engine: the batch was just written.
     fn unload(&mut self) {
         let mut loaded: Vec<&mut Progress> =
             self.regions.values_mut().filter(|progress| progress.dedup.is_some()).collect();
@@ -346,7 +345,7 @@ impl Applier {
         }
     }
 
-    /// What a region remembers, to be put back; from the engine where it is not in memory.
+    /// A region's deduplication table, to be put back; from the engine where it is not in memory.
     fn take_dedup(&mut self, progress: &mut Progress) -> Result<Box<DedupTable>, StoreError> {
         progress.dedup_used_in = self.turns;
         let known = match progress.dedup.take() {
@@ -489,7 +488,7 @@ impl Applier {
         self.write_batch()
     }
 
-    /// Applies entries that were applied before a crash. Returns what they did to the shape of
+    /// Applies entries that were applied before a crash. Returns what they did to the metadata of
     /// regions. Nobody waits for them, and the journal has them.
     pub(crate) fn replay(
         &mut self,

@@ -1,4 +1,4 @@
-//! What a region's log entries hold, as types, and how they are written.
+//! Commands: the content of a region's log entries, as types and in its encoded form.
 //!
 //! Entries outlive a process and travel between stores of different ages: `command.proto` is their
 //! form, and [`Command::decode`] the only way to read it. What it returns can be carried out: each
@@ -179,7 +179,7 @@ pub enum Body {
     /// Travels as the context of a change of members.
     ChangePeers(Vec<PeerChange>),
     Merge(MergeStep),
-    /// Every replica computes the checksum of what it holds as of this entry: see `check.rs`.
+    /// Every replica computes the checksum of what it holds as of this entry: see `consistency.rs`.
     Checksum,
 }
 
@@ -193,7 +193,7 @@ pub struct Write {
     pub now_s: u64,
 }
 
-/// Cuts a region at `keys` into one region more than there are keys.
+/// Splits a region at `keys` into one region more than there are keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Split {
     pub keys: Vec<Bytes>,

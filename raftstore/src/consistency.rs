@@ -1,4 +1,4 @@
-//! The consistency check: do all replicas of a region hold the same?
+//! The consistency check: a comparison of the checksums of a region's replicas.
 //!
 //! They apply the same log, so as of one entry they must. Data that differs was changed behind the
 //! store's back: by a fault of the memory before the data had its checksum, by a tool, or by a bug.
@@ -7,9 +7,9 @@
 //! 2. Each replica takes a view of its data as of this very entry. The store's [`Checker`] reads the
 //!    view and computes the checksum.
 //! 3. The replicas send each other their checksums, and each compares them ([`Check`]). So a leader
-//!    learns that its own data is damaged, and its successor knows it, too.
+//!    learns that its own data is corrupt, and its successor knows it, too.
 //! 4. What a majority has is right. A replica that has something else serves nobody from then on, and
-//!    the leader removes it from the region (`peer/check.rs`). Placement makes a new one.
+//!    the leader removes it from the region (`consistency/peer.rs`). Placement makes a new one.
 //!
 //! Where there is no such majority, nobody knows which replica is right. Then the leader says that
 //! they differ, and nothing else happens.
@@ -94,7 +94,7 @@ pub(crate) struct Check {
     reply: Option<Reply<RegionCheck>>,
     /// When it is over, whatever is missing. Until then this replica can repeat what it has said.
     pub until: Time,
-    /// When this replica looks at it again.
+    /// When this replica checks it again.
     pub check_at: Time,
 }
 
@@ -123,7 +123,7 @@ impl Check {
         self.reply.is_some()
     }
 
-    /// Whether the result is waited for, or shows that a replica is damaged.
+    /// Whether the result is waited for, or shows that a replica is corrupt.
     pub fn is_open(&self) -> bool {
         self.is_awaited() || !self.corrupt().is_empty()
     }
@@ -133,7 +133,7 @@ impl Check {
         self.found.iter().find(|(known, _)| *known == peer).map(|(_, sum)| *sum)
     }
 
-    /// Takes the checksum of a replica. Returns the replicas that it shows to be damaged.
+    /// Takes the checksum of a replica. Returns the replicas that it shows to be corrupt.
     pub fn add(&mut self, of: PeerId, sum: RegionChecksum) -> Vec<Peer> {
         let known = self.corrupt();
         self.found.retain(|(peer, _)| *peer != of);

@@ -1,4 +1,4 @@
-//! Why a request was not carried out, in the terms that clients act on.
+//! Errors of requests and of the store, in the terms that clients act on.
 
 use bytes::Bytes;
 use esker_model::{KeyRange, LogIndex, Peer, PeerId, Region, RegionId, StoreId, Timestamp};
@@ -224,7 +224,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the disk has no room.
+    /// Whether the disk has no capacity.
     pub fn is_no_space(&self) -> bool {
         matches!(self, StoreError::Engine(error) if error.is_no_space())
     }

@@ -1,4 +1,8 @@
-//! Store health: slow disks, full disks and stalls.
+//! Store health: the detection of slow disks, full disks and process pauses, and the responses to
+//! them.
+//!
+//! In: write latencies, free space and missed timers. Out: leader transfers, refused writes and
+//! paused replication. None of it bears on safety.
 
 pub(crate) mod disk_full;
 pub(crate) mod leader_count;

@@ -6,13 +6,13 @@
 //! data, serves linearizable reads, splits regions, changes their members, and
 //! brings followers back by log or by snapshot.
 //!
-//! In: requests and messages, through a [`StoreHandle`]. Out: answers to the requests, and
+//! In: requests and messages, through a [`StoreHandle`]. Out: responses to the requests, and
 //! messages and reports through the [`Outbox`] that the store was given.
 //!
 //! ```text
 //!  requests, messages ──▶ inbox ──▶ worker ──▶ log writer ──▶ log engine (one fsync)
 //!                                   │  ▲  └──▶ outbox (appends leave beside the write)
-//!                                   │  └────── notices: persisted, applied
+//!                                   │  └────── events: persisted, applied
 //!                                   └────────▶ apply worker ──▶ kv engine, answers
 //!                                                   └──▶ installer ──▶ kv engine: whole regions
 //!  reads under a lease ──▶ ReadDelegates ──▶ kv snapshot (no worker involved)
@@ -20,10 +20,25 @@
 //!
 //! It promises:
 //!
-//! - a write that was answered is synced in the logs of a majority, and visible to every read that
-//!   begins afterwards;
-//! - a read is answered by a peer that leads at that moment, or after such a peer was asked;
+//! - a write that was acknowledged is synced in the logs of a majority, and visible to every read
+//!   that begins afterwards;
+//! - a read is served by a peer that leads at that moment, or after such a peer was asked;
 //! - an outcome that is unknown is reported as unknown.
+//!
+//! | folder | component |
+//! |---|---|
+//! | `store` | opening, threads, crash recovery, durable state, settings |
+//! | `router` | the handle, requests, retries, message validation |
+//! | `worker` | the event loop that drives many peers |
+//! | `peer` | one replica: proposals, `Ready` handling, region heartbeats, witnesses |
+//! | `log` | writing, fetching and truncating the Raft logs |
+//! | `apply` | applying entries, deduplication |
+//! | `read` | lease reads and ReadIndex |
+//! | `snapshot` | sending and installing snapshots |
+//! | `quiesce` | idle regions and store liveness |
+//! | `split`, `merge` | changes of a region's range |
+//! | `health` | slow disks, full disks, stalls |
+//! | `consistency` | comparing replicas |
 //!
 //! The parts have no threads and no clock of their own: see [`store::Store`] for how they are
 //! driven.

@@ -1,4 +1,7 @@
 //! The Raft logs of a store: writing, reading back, truncating and reclaiming.
+//!
+//! In: each worker's appends, and the entries that groups want again. Out: events that say what is
+//! durable, and fetched entries. A log is truncated only behind data that is durable.
 
 pub(crate) mod fetcher;
 pub(crate) mod flusher;

@@ -1,10 +1,10 @@
-//! Merging a region into its neighbour.
+//! The merge protocol: one region takes over the range of its neighbour.
 //!
-//! The *source* goes, and the *target* takes over its range. Both have their replicas on the same stores,
-//! so no data is copied. Each region has a log of its own, and the two must agree on one outcome
-//! whatever crashes or is cut off. So only one of them decides: **the first change of the target's epoch
-//! after the merge was prepared.** If that change takes the source over, the source is gone. If it is
-//! any other, the source stays, and no later entry can take it over.
+//! The *source* goes, and the *target* takes over its range. Both have their replicas on the same
+//! stores, so no data is copied. Each region has a log of its own, and the two must agree on one
+//! outcome whatever crashes or is cut off. So only one of them decides: **the first change of the
+//! target's epoch after the merge was prepared.** If that change takes the source over, the source
+//! is gone. If it is any other, the source stays, and no later entry can take it over.
 //!
 //! 1. The source's leader proposes [`MergeStep::Prepare`] with the target's epoch. From that entry on
 //!    the source takes no requests, and its leader has no lease.
@@ -15,10 +15,10 @@
 //! 4. Each store applies that entry when it is there. Its replica of the source has everything by then,
 //!    and ends.
 //!
-//! If a replica does not answer, the source's leader gives up after [`MERGE_TIMEOUT`]. It has the target
-//! propose [`MergeStep::Refuse`], which changes the target's epoch and nothing else. When the leader of the
-//! source finds that another change has decided, it proposes [`MergeStep::RollBack`], and the source takes
-//! requests again.
+//! If a replica does not respond, the source's leader gives up after [`MERGE_TIMEOUT`]. It has the
+//! target propose [`MergeStep::Refuse`], which changes the target's epoch and nothing else. When
+//! the leader of the source finds that another change has decided, it proposes
+//! [`MergeStep::RollBack`], and the source takes requests again.
 //!
 //! **Who may say that the merge was refused?** Only a store whose replica of the target went from the one
 //! epoch to the other by its log. It would have seen the source being taken over. A replica that got
@@ -26,10 +26,10 @@
 //! store lead. If all of them have skipped it, the source stays as it is, because to go on could
 //! give its keys to two regions.
 //!
-//! Other systems carry the end of the source's log along in the target's, for replicas that lack it. Here
-//! the merge waits until none does. So to take a region over needs nothing but what is on the store, and a
-//! store that does not answer costs the source two seconds. Placement merges no regions that lack a replica
-//! anyway.
+//! Other systems carry the end of the source's log along in the target's, for replicas that lack
+//! it. Here the merge waits until none does. So to take a region over needs nothing but what is on
+//! the store, and a store that does not respond costs the source two seconds. Placement merges no
+//! regions that lack a replica anyway.
 //!
 //! [`MergeStep::Prepare`]: crate::command::MergeStep::Prepare
 //! [`MergeStep::Commit`]: crate::command::MergeStep::Commit

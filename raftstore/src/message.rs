@@ -1,4 +1,4 @@
-//! What the parts of a store say to each other.
+//! The messages between the parts of a store.
 //!
 //! [`Input`]s come from outside (clients, the network, placement) through a bounded
 //! inbox that refuses when full. [`Event`]s come from the store's own log writer
@@ -46,12 +46,12 @@ pub struct RequestContext {
     pub peer: Option<PeerId>,
     /// The term in which a write must be proposed and committed; any, where none is named.
     pub term: Option<Term>,
-    /// A follower may answer too, after asking the leader for the index to wait for.
+    /// A follower may respond too, after asking the leader for the index to wait for.
     pub replica_read: bool,
     /// For a write that may be sent again: what the region shall know it by.
     pub tag: Option<WriteTag>,
     /// The write is taken on a full disk, although it adds data: it ends what was begun before, or
-    /// makes room in the end.
+    /// frees space in the end.
     pub uses_reserve: bool,
 }
 
@@ -84,10 +84,11 @@ pub struct SwapResult {
     pub previous: Option<RawValue>,
 }
 
-/// A value that lives until a request is answered: see [`Request::with_guard`](crate::Request::with_guard).
+/// A value that lives until a request is served: see
+/// [`Request::with_guard`](crate::Request::with_guard).
 pub(crate) type Guard = Arc<dyn Any + Send + Sync>;
 
-/// Where the answer to a request goes.
+/// Where the response to a request goes.
 #[derive(Debug)]
 pub struct Reply<T> {
     to: oneshot::Sender<Result<T, RequestError>>,
@@ -96,7 +97,7 @@ pub struct Reply<T> {
     _guard: Option<Guard>,
 }
 
-/// Where it comes out: to be awaited, or looked at from time to time.
+/// Where it comes out: to be awaited, or checked from time to time.
 pub type ResponseReceiver<T> = oneshot::Receiver<Result<T, RequestError>>;
 
 impl<T> Reply<T> {
@@ -108,11 +109,11 @@ impl<T> Reply<T> {
         Reply { to, kept: kept.map_or_else(Weak::new, Arc::downgrade), _guard: guard }
     }
 
-    /// Answers. From now on the caller keeps no more of its write than the store has room for, also
-    /// if it never looks at the answer.
+    /// Responds. From now on the caller keeps no more of its write than the store has capacity for,
+    /// also if it never checks the response.
     ///
     /// # Errors
-    /// The answer, when the caller has gone.
+    /// The response, when the caller has gone.
     pub fn send(self, response: Result<T, RequestError>) -> Result<(), Result<T, RequestError>> {
         if let Some(kept) = self.kept.upgrade() {
             kept.on_response(response.as_ref().err());
@@ -136,12 +137,12 @@ pub struct WriteRequest {
     pub mutations: Vec<Mutation>,
     /// Size of the mutations' keys and values.
     pub bytes: usize,
-    /// What it has of the store's budget, until it is answered.
+    /// What it has of the store's quota, until it is served.
     pub taken: Permit,
     pub reply: Reply<WriteResult>,
 }
 
-/// A read that cannot be answered under a lease on the caller's thread.
+/// A read that cannot be served under a lease on the caller's thread.
 #[derive(Debug)]
 pub struct ReadRequest {
     pub region: RegionId,
@@ -152,8 +153,8 @@ pub struct ReadRequest {
 /// What an operator or placement asks of a region.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Admin {
-    /// Cuts the region at `keys`; one new region (its id, its peers' ids in the
-    /// order of the region's peers) for each key.
+    /// Splits the region at `keys`; one new region (its id, its peers' ids in the order of the
+    /// region's peers) for each key.
     Split {
         keys: Vec<Bytes>,
         regions: Vec<NewRegion>,
@@ -240,11 +241,11 @@ pub enum Input {
     Write(WriteRequest),
     Read(ReadRequest),
     Admin(AdminRequest),
-    /// With what the message has of the store's budget until the worker has taken it.
+    /// With what the message has of the store's quota until the worker has taken it.
     Raft(Box<ValidatedMessage>, Permit),
     /// A snapshot whose blocks are all here.
     Snapshot(Box<ValidatedMessage>, ReceivedSnapshot),
-    /// A store did not answer.
+    /// A store did not respond.
     Unreachable(StoreId),
     Status {
         region: RegionId,
@@ -335,19 +336,19 @@ pub enum Event {
         descriptor: Region,
         campaign: bool,
     },
-    /// The log writer or an apply worker has room again.
+    /// The log writer or an apply worker has capacity again.
     Wake,
     /// Placement knows nothing yet, and is to hear of all regions that are led here.
     ReportAll,
-    /// A beat on its way through all workers, from when it began.
+    /// A store-liveness heartbeat on its way through all workers, from when it began.
     LivenessHeartbeat(Time),
-    /// A promise of or to that store was broken, or it is back: see `liveness.rs`.
+    /// A promise of or to that store was broken, or it is back: see `quiesce/liveness.rs`.
     SupportChanged(StoreId),
     /// This region had no requests for long, and has some again.
     Used {
         region: RegionId,
     },
-    /// Another worker hands a region over.
+    /// Another worker moves a region here.
     Adopt(Adopted),
     /// This region has a part of the range of another, which is to come.
     RangeConflict {
@@ -360,14 +361,13 @@ pub enum Event {
     },
     /// What came to another worker for a region that this one has by now.
     PassedOn(Box<Input>),
-    /// The store's data was found damaged: its regions are handed over, and it serves no
-    /// more.
+    /// The store's data was found corrupt: its leaders are transferred, and it serves no more.
     Corruption,
     Stop,
 }
 
 impl Event {
-    /// The region of a notice that is about one alone.
+    /// The region of an event that is about one alone.
     pub(crate) fn region(&self) -> Option<RegionId> {
         match self {
             Event::Fetched { region, .. }
@@ -487,14 +487,14 @@ pub struct Waiter {
     pub reply: Reply<WriteResult>,
     /// Which of the entry's tagged commands it is.
     pub tagged: Option<usize>,
-    /// What the command has of the store's budget.
+    /// What the command has of the store's quota.
     pub taken: Permit,
 }
 
 impl Waiters {
     pub fn fail(self, error: &RequestError) {
         match self {
-            // A caller that is gone needs no answer.
+            // A caller that is gone needs no response.
             Waiters::Write(waiters) => {
                 for waiter in waiters {
                     let _ = waiter.reply.send(Err(error.clone()));
@@ -552,7 +552,7 @@ pub enum ApplyTask {
         generation: u64,
         meta: SnapshotMeta,
         descriptor: Region,
-        /// The tagged commands that the region remembers.
+        /// The tagged commands in the region's deduplication table.
         dedup: Box<SnapshotData>,
         files: ReceivedSnapshot,
     },

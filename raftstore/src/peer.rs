@@ -1,26 +1,25 @@
 //! One replica of one region: the Raft group, what waits for it, and the region it describes.
 //!
-//! In: requests, messages and notices, called by the worker that owns the peer.
-//! Out: everything gathers in the [`Outputs`] of the worker's turn. A peer touches no
-//! socket, and reads the disk only when it is created. The time is an argument; only the rate limit
-//! of a log line reads the clock. Log entries that the group no longer holds in memory are read by
-//! the store's fetcher (`log_reader.rs`).
+//! In: requests, messages and events, called by the worker that owns the peer. Out: everything
+//! gathers in the [`Outputs`] of the worker's turn. A peer touches no socket, and reads the disk
+//! only when it is created. The time is an argument; only the rate limit of a log line reads the
+//! clock. Log entries that the group no longer holds in memory are read by the store's fetcher
+//! (`log/reader.rs`).
 //!
-//! What a peer holds is kept in rooms: [`Writes`], [`Reads`], the [`StoredLog`], [`IncomingSnapshot`],
-//! [`SnapshotTargets`], [`Reports`] and [`Members`]. A room does not know the peer. It states
-//! beside its fields what is always true of them, and changes them. What happens, and in which
-//! order, is decided here, in the parts of the `impl Peer`:
+//! Each component owns its part of a peer's state in a struct with private fields, which states its
+//! invariants. The component's `impl Peer` decides what happens, and in which order:
 //!
 //! ```text
-//!  requests, admin   requests, checked against the region as it is now
-//!  messages          messages of the region's other peers, and messages to them
-//!  ready             what the group wants after a turn
-//!  notices           what was done of it
-//!  upkeep            what is done when it is time
-//!  check             whether the region's replicas hold the same
-//!  merge             what is due while the region waits to be merged
-//!  full disks        what a leader refuses and does not send while disks are full
-//!  witnesses         what a region with witnesses needs besides
+//!  propose, admin    requests, validated against the current region
+//!  messages          Raft messages from and to the region's other peers
+//!  ready, events     what the group wants after a turn, and what was done of it
+//!  tick              timers
+//!  witness           the rules of a region with witnesses
+//!  split/propose     splits
+//!  merge/leader      merges
+//!  quiesce/peer      quiescing and waking
+//!  health/peer       slow and full disks
+//!  consistency/peer  the consistency check
 //! ```
 
 mod admin;
@@ -73,7 +72,7 @@ pub struct PeerSeed {
     pub raft_state: RaftState,
     pub last_term: Term,
     pub applied: Applied,
-    /// Tells notices for this peer from notices for an earlier one of the same region.
+    /// Tells events for this peer from events for an earlier one of the same region.
     pub generation: u64,
     /// It never ran before, here or anywhere.
     pub fresh: bool,
@@ -88,7 +87,7 @@ const CORRUPT_PRIORITY: i32 = i32::MIN;
 pub(crate) enum Lifecycle {
     /// It serves as its role allows.
     Serving,
-    /// It serves nobody, because what it reads may be damaged, and takes part in its group so that
+    /// It serves nobody, because what it reads may be corrupt, and takes part in its group so that
     /// others can: see [`Peer::mark_corrupt`].
     Corrupt,
     /// Its data is being removed: see [`Peer::begin_destroy`]. Its group is not driven any more,
@@ -132,7 +131,7 @@ pub struct Peer {
     pub(crate) check: Option<Box<Check>>,
     /// While the region waits to be merged.
     pub(crate) merging: Option<Box<Merging>>,
-    /// While this peer rests, as of the end of its last turn.
+    /// While this peer is quiescent, as of the end of its last turn.
     pub(crate) quiescent: Option<QuiescentGuard>,
 }
 
@@ -268,7 +267,8 @@ impl Peer {
         self.group.role() == RoleKind::Leader
     }
 
-    /// Whether this peer leads for clients and for placement. A witness leads only until it has handed over.
+    /// Whether this peer leads for clients and for placement. A witness leads only until it has
+    /// transferred leadership.
     pub fn leads(&self) -> bool {
         self.is_leader() && !self.me.witness
     }
@@ -334,8 +334,8 @@ impl Peer {
         }
     }
 
-    /// From now on this peer serves nobody: what it reads may be damaged. It hands its
-    /// leadership over where it has one, and does not seek another.
+    /// From now on this peer serves nobody: what it reads may be corrupt. It transfers its
+    /// leadership where it has one, and does not seek another.
     pub fn mark_corrupt(&mut self, now: Time) {
         self.lifecycle = self.lifecycle.max(Lifecycle::Corrupt);
         self.delegate.withdraw_lease();
@@ -345,7 +345,7 @@ impl Peer {
         let error = self.not_leader();
         self.reads.fail_all(&error);
         if self.is_leader() {
-            // Nobody to hand over to: then nobody else could serve, either.
+            // No transferee: then nobody else could serve, either.
             let _ = self.group.transfer_leader(now, None);
         }
     }
@@ -391,7 +391,7 @@ impl Peer {
         tombstone
     }
 
-    /// Answers everybody who waits. Proposals may still be committed by others.
+    /// Responds to everybody who waits. Proposals may still be committed by others.
     pub fn fail_all(&mut self, error: &RequestError) {
         self.writes.fail_all(error);
         self.reads.fail_all(error);

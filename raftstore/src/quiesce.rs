@@ -1,4 +1,9 @@
-//! Quiescence: idle regions send no heartbeats.
+//! Quiescence: an idle region sends no Raft heartbeats, and store-liveness heartbeats sustain its
+//! lease.
+//!
+//! A replica quiesces and wakes in [`peer`]. [`liveness`] exchanges the heartbeats, and [`worker`]
+//! sends them and wakes the regions whose support has changed. The lease's proof is in
+//! `docs/design/quiescence.md`.
 
 pub(crate) mod count;
 pub(crate) mod elections;

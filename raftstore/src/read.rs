@@ -1,4 +1,5 @@
-//! Reads: under a lease, by ReadIndex, and at a known log position.
+//! Reads: under a lease on the caller's thread ([`lease`]), by ReadIndex through the worker
+//! ([`read_index`]), and at a known log position ([`position`]). The first two are linearizable.
 
 mod delegates;
 mod lease;

@@ -1,4 +1,4 @@
-//! How a region's descriptor and the consensus core's view of its members belong together.
+//! The mapping between a region's descriptor and its Raft configuration.
 //!
 //! The roles of a region's peers carry the whole Raft configuration: in a joint configuration an
 //! incoming voter votes only in the new majority, a demoting voter only in the old one. Whether a voter
@@ -66,7 +66,7 @@ pub enum ChangeError {
     )]
     DataBehind { region: RegionId, store: StoreId },
     #[error(
-        "region {region} could not decide before the new witness on store {store} answers: wait until more of its other voters do"
+        "region {region} could not decide before the new witness on store {store} responds: wait until more of its other voters do"
     )]
     NeedsNewWitness { region: RegionId, store: StoreId },
     #[error(

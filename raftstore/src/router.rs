@@ -1,6 +1,7 @@
-//! The way into a store: finds the worker that owns a region, refuses what it cannot take.
+//! The router: the entry to a store. It finds the worker that owns a region, and refuses what the
+//! store cannot take.
 //!
-//! A request is sent and answered in `request`, and held in `hold` while it is refused for a
+//! A request is sent and responded to in `request`, and held in `retry` while it is refused for a
 //! reason that is over soon.
 
 pub mod envelope;
@@ -62,13 +63,13 @@ pub struct StoreHandle {
     pub(crate) log: LogEngine,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) stopped: Arc<AtomicBool>,
-    /// What was found damaged.
+    /// What was found corrupt.
     pub(crate) corruption: Arc<SetOnce<String>>,
     pub(crate) held: Arc<RetryPools>,
-    /// Bytes of writes that are not answered, and of messages that no worker has taken.
+    /// Bytes of writes that are not completed, and of messages that no worker has taken.
     pub(crate) writes: Arc<Quota>,
     pub(crate) messages: Arc<Quota>,
-    /// The places of the snapshots that are received.
+    /// The permits of the snapshots that are received.
     pub(crate) receiving: Arc<Quota>,
     pub(crate) disk: Arc<SlowDiskDetector>,
     pub(crate) space: Arc<DiskFullTracker>,
@@ -103,26 +104,27 @@ impl StoreHandle {
         &*self.clock
     }
 
-    /// What of the store's data was found damaged, by file or entry. Such a store hands its
-    /// regions over and serves nobody; whoever runs it stops it soon.
+    /// What of the store's data was found corrupt, by file or entry. Such a store transfers its
+    /// leaders and serves nobody; whoever runs it stops it soon.
     pub fn corruption(&self) -> Option<&str> {
         self.corruption.get().map(String::as_str)
     }
 
-    /// Completes when something is found damaged. Whoever waits does not keep the store's directory in use.
+    /// Completes when something is found corrupt. Whoever waits does not keep the store's directory
+    /// in use.
     pub fn wait_for_corruption(&self) -> impl Future<Output = String> + Send + use<> {
         let corruption = self.corruption.clone();
         async move { corruption.wait().await.clone() }
     }
 
-    /// Whether this store hands its regions over and seeks to lead none, because the disk of its log is
-    /// slower than those of other stores, or because it is about to stop.
+    /// Whether this store transfers its leaders and seeks to lead none, because the disk of its log
+    /// is slower than those of other stores, or because it is about to stop.
     pub fn is_shedding_leaders(&self) -> bool {
         self.disk.is_shedding_leaders()
     }
 
-    /// Whether this store is to be given no regions to lead, because it [gives way](Self::is_shedding_leaders), or
-    /// because it stood still and may be about to.
+    /// Whether this store is to be given no regions to lead, because it [sheds its
+    /// leaders](Self::is_shedding_leaders), or because it was paused and may be about to.
     pub fn wants_no_leaders(&self) -> bool {
         self.disk.wants_no_leaders()
     }
@@ -133,8 +135,9 @@ impl StoreHandle {
         self.disk.latency(self.clock.now())
     }
 
-    /// Has a region that this store leads cut where its requests divide, if they do. It takes some seconds
-    /// to see that. Nothing is done where the region is not here, or has changed.
+    /// Has a region that this store leads split where its requests balance, if there is such a key.
+    /// It takes some seconds to see that. Nothing is done where the region is not here, or has
+    /// changed.
     pub fn request_load_split(&self, region: RegionId, epoch: Epoch) {
         let known = self.delegates.get(region);
         if let Some(known) = known.filter(|known| known.descriptor().epoch == epoch) {
@@ -142,8 +145,8 @@ impl StoreHandle {
         }
     }
 
-    /// Hands over what this store leads, and seeks to lead nothing from now on. Returns when there is
-    /// nothing left that another store would take and all writes are answered, or after two seconds.
+    /// Transfers this store's leaders, and seeks to lead nothing from now on. Returns when there is
+    /// nothing left that another store would take and all writes are served, or after two seconds.
     pub async fn prepare_shutdown(&self) {
         /// How long that may take at most, and how long without any progress: a disk may be slow.
         const TIMEOUT: Duration = Duration::from_secs(2);
@@ -151,7 +154,7 @@ impl StoreHandle {
         const POLL_INTERVAL: Duration = Duration::from_millis(2);
         self.disk.begin_shutdown();
         for worker in &*self.events {
-            // It looks at the disk in every turn.
+            // It checks the disk in every turn.
             let _ = worker.send(Event::Wake);
         }
         let began = Instant::now();
@@ -187,7 +190,7 @@ impl StoreHandle {
                 reserve >> 20
             ),
             Some(Change::Recovered) => tracing::warn!(
-                %store, "the disk has room again, {left} MiB: this store takes data"
+                %store, "the disk has free space again, {left} MiB: this store takes data"
             ),
             None => {}
         }
@@ -196,8 +199,9 @@ impl StoreHandle {
         }
     }
 
-    /// Asks the other stores for their beats, when this one has started and can be reached. So they know at once
-    /// that it is back. They may have ceased to try it often, and the next store that stops needs it for a majority.
+    /// Asks the other stores for their store-liveness heartbeats, when this one has started and can
+    /// be reached. So they know at once that it is back. They may have ceased to try it often, and
+    /// the next store that stops needs it for a majority.
     pub fn announce_start(&self) {
         self.broadcast(LivenessMessage::Missed);
     }
@@ -211,7 +215,7 @@ impl StoreHandle {
         }
     }
 
-    /// Whether writes of the engines wait for room when the disk has none.
+    /// Whether writes of the engines wait for capacity when the disk has none.
     pub(crate) fn await_space(&self, is_awaited: bool) {
         self.kv.disk_full_policy().set_wait_for_space(is_awaited);
         self.log.disk_full_policy().set_wait_for_space(is_awaited);
@@ -232,7 +236,7 @@ impl StoreHandle {
         self.routing.of(region)
     }
 
-    /// How many of the store's regions rest, with which nobody does anything.
+    /// How many of the store's regions are quiescent.
     pub fn quiesce_counts(&self) -> &QuiesceCounts {
         &self.quiesce_counts
     }
@@ -293,8 +297,8 @@ impl StoreHandle {
         RequestError::Stopped { store: self.store, region }
     }
 
-    /// Carries out `mutations` on one region, all or nothing; they have happened
-    /// on a majority's logs and are visible here when they are answered.
+    /// Carries out `mutations` on one region, all or nothing; they have happened on a majority's
+    /// logs and are visible here when they are served.
     ///
     /// # Errors
     /// [`RequestError::Undetermined`] when the outcome is unknown; any other error
@@ -316,7 +320,7 @@ impl StoreHandle {
 
     /// The value of one key, linearizable, where this store can tell it at once: while it leads the
     /// region under a lease, and if the key is in the region. Otherwise `None`, and a
-    /// [`snapshot`](Self::snapshot) has the answer, or tells why there is none.
+    /// [`snapshot`](Self::snapshot) has the response, or tells why there is none.
     pub fn lease_get(
         &self,
         region: RegionId,
@@ -332,8 +336,8 @@ impl StoreHandle {
         found
     }
 
-    /// Splits, changes members, or moves the leadership; answered when it has
-    /// taken effect here (a transfer: when it has begun).
+    /// Splits, changes members, or moves the leadership; completes when it has taken effect here (a
+    /// transfer: when it has begun).
     pub fn admin(&self, region: RegionId, epoch: Epoch, admin: Admin) -> Request<'_, Administer> {
         Request::new(self, region, Administer { epoch, admin })
     }
@@ -343,8 +347,8 @@ impl StoreHandle {
         Request::new(self, region, Status)
     }
 
-    /// Compares what the region's replicas hold, if this store leads it. Answered when all replicas
-    /// that live have read their data, after 5 minutes at most.
+    /// Compares what the region's replicas hold, if this store leads it. Completes when all
+    /// replicas that live have read their data, after 5 minutes at most.
     pub fn check_region(&self, region: RegionId) -> Request<'_, Check> {
         Request::new(self, region, Check)
     }
@@ -400,8 +404,8 @@ impl StoreHandle {
         }
     }
 
-    /// Heartbeats and votes are bounded by the inbox alone: entries that find no room must not cost
-    /// leases.
+    /// Heartbeats and votes are bounded by the inbox alone: entries that find no capacity must not
+    /// cost leases.
     fn acquire_message_permit(&self, bytes: usize) -> Option<Permit> {
         if bytes <= SMALL_MESSAGE_BYTES {
             Some(Permit::default())
@@ -410,7 +414,7 @@ impl StoreHandle {
         }
     }
 
-    /// A message as the worker of its region takes it, where there is room for it.
+    /// A message as the worker of its region takes it, where there is capacity for it.
     fn check(&self, from: StoreId, message: RaftMessage) -> Option<(RegionId, Input)> {
         let said = StoreId(message.from.map_or(0, |from| from.store_id));
         if said != from {
@@ -502,15 +506,16 @@ impl StoreHandle {
         let _ = self.events[worker].send(Event::SnapshotSent { region, to, delivered });
     }
 
-    /// Another store did not answer: its followers are asked more gently.
+    /// Another store did not respond: its followers are asked more gently.
     pub fn unreachable(&self, store: StoreId) {
         for inbox in self.raft_inboxes.iter() {
             let _ = inbox.try_send(Input::Unreachable(store));
         }
     }
 
-    /// Has the replica of a region ask these peers whether it still is a member: the answer to
-    /// [`Outbox::replica_may_be_stale`](crate::Outbox::replica_may_be_stale). Any peers will do no harm.
+    /// Has the replica of a region ask these peers whether it still is a member: the response to
+    /// [`Outbox::replica_may_be_stale`](crate::Outbox::replica_may_be_stale). Any peers will do no
+    /// harm.
     pub fn ask_for_membership(&self, region: RegionId, others: Vec<Peer>) {
         let _ = self.events[self.routing.of(region)].send(Event::AskPeers { region, others });
     }
@@ -518,8 +523,8 @@ impl StoreHandle {
     /// Placement knows nothing (it is new, or has a new leader): leaders report soon.
     pub fn report_all(&self) {
         for worker in &*self.events {
-            // Not dropped like a message when there are many: regions that rest report by themselves only
-            // after minutes.
+            // Not dropped like a message when there are many: quiescent regions report by
+            // themselves only after minutes.
             let _ = worker.send(Event::ReportAll);
         }
     }

@@ -1,4 +1,4 @@
-//! A store put together: its engines, its workers, log writer and apply workers.
+//! The assembly of a store: its engines, workers, log writer and apply workers.
 //!
 //! [`Store::open`] restores every region from disk and returns the parts without
 //! running them. [`Store::start`] gives each a thread; a test that wants to decide
@@ -98,7 +98,7 @@ impl Store {
         let workers = config.workers.max(1);
         let (inbox_senders, inboxes): (Vec<_>, Vec<_>) =
             (0..workers).map(|_| bounded::<Input>(config.inbox)).unzip();
-        // Of their own: however many requests come, the heartbeats find room.
+        // Of their own: however many requests come, the heartbeats find capacity.
         let (raft_senders, raft_inboxes): (Vec<_>, Vec<_>) =
             (0..workers).map(|_| bounded::<Input>(MAX_INBOX_MESSAGES)).unzip();
         bug!(ShareInboxWithClients, raft_senders = inbox_senders.clone());
@@ -118,7 +118,7 @@ impl Store {
         let (installs, jobs) = unbounded();
         let routing = Arc::new(WorkerRouting::new(workers, apply_tasks.len()));
         let log_backlog = Backlog::new(config.log_backlog, workers);
-        // Else writes that are held here would take all room from entries that are sent once.
+        // Else writes that are held here would take all capacity from entries that are sent once.
         let log_backlog = Arc::new(log_backlog.with_reserve(config.log_backlog / 4));
         let apply = ApplyQueues::new(apply_tasks, config.apply_backlog, workers);
         let (journal, records_left) = Journal::open(log.clone())?;
@@ -226,7 +226,7 @@ impl Store {
             let (workers, found) = (shared.events.clone(), handle.corruption.clone());
             corruption.on_found(move |what| {
                 if found.set(what.to_owned()).is_ok() {
-                    tracing::error!(store = %store, "this store stops serving, its data is damaged: {what}");
+                    tracing::error!(store = %store, "this store stops serving, its data is corrupt: {what}");
                     metrics::gauge!("esker_store_damaged").set(1.0);
                     for worker in &workers {
                         let _ = worker.send(Event::Corruption);

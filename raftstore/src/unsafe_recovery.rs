@@ -1,4 +1,4 @@
-//! Recovery of a region that has lost the majority of its voters for good.
+//! Unsafe recovery of a region that has permanently lost the majority of its voters.
 //!
 //! Such a group decides nothing any more, not even that the lost peers are no longer its members.
 //! Only an operator can know that they never come back, so nothing here runs by itself. One of the
@@ -11,7 +11,7 @@
 //! at any moment leaves a region that has come no further, or a part of the way, and the operator
 //! asks again.
 //!
-//! This is right only if the callers see to three things:
+//! This is right only if the callers ensure three things:
 //!
 //! - **Only one survivor is told**, the one whose log ends last ([`LogEnd`]). The others' logs may
 //!   lack acknowledged entries that it has.
@@ -51,7 +51,7 @@ use crate::store::recovery::term_at;
 
 /// How long one region may take. Most take milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// How often the region is looked at meanwhile.
+/// How often the region is checked meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How much higher each message's term is than the last that the survivor knows. No lost peer has
 /// been in such a term. So none of its entries is taken for one of these, and should a single one
@@ -191,7 +191,7 @@ impl StoreHandle {
     /// the replica. Reads the disk.
     ///
     /// # Errors
-    /// When the disk fails, or the log is damaged.
+    /// When the disk fails, or the log is corrupt.
     pub fn log_end(&self, status: &RegionStatus) -> Result<LogEnd, StoreError> {
         let (id, me, log) = (status.region.id, status.peer.id, &self.log);
         let missing = || StoreError::Corrupt {
@@ -228,10 +228,11 @@ impl StoreHandle {
     }
 
     /// Has a region go on from the replica here, without its replicas on other stores than the
-    /// `survivors`, which are lost for good. `living` are all stores that are not lost: where one of them
-    /// leads the region, nothing is done. `writes` are applied before the lost ones are removed. Returns
-    /// the region as it is then. Its leader is elected a little later. See the module for what the
-    /// caller has to see to. Must run to its end. After an error the call may be repeated.
+    /// `survivors`, which are lost permanently. `living` are all stores that are not lost: where
+    /// one of them leads the region, nothing is done. `writes` are applied before the lost ones are
+    /// removed. Returns the region as it is then. Its leader is elected a little later. See the
+    /// module for what the caller has to ensure. Must run to its end. After an error the call may
+    /// be repeated.
     ///
     /// # Errors
     /// See [`RecoverError`].

@@ -1,11 +1,10 @@
 //! One of a store's workers: it owns some of the regions and drives their peers.
 //!
-//! A turn takes what waits in the inbox and among the notices, lets each touched
-//! peer say what it wants, and then hands over the appends of all of them as one
-//! task for the log writer, the committed entries to the apply workers (or applies
-//! them itself, where that is quick), and the messages to the outbox. The production
-//! shell calls [`Worker::turn`] from a thread, a test from its own loop: there is no
-//! other difference.
+//! A turn takes what waits in the inbox and among the events, lets each touched peer say what it
+//! wants, and then submits the appends of all of them as one task for the log writer, the committed
+//! entries to the apply workers (or applies them itself, where that is quick), and the messages to
+//! the outbox. The production shell calls [`Worker::turn`] from a thread, a test from its own loop:
+//! there is no other difference.
 
 pub(crate) mod backlog;
 pub(crate) mod backpressure;
@@ -65,9 +64,9 @@ pub struct Worker {
     pub(crate) touched: BTreeSet<RegionId>,
     pub(crate) out: Outputs,
     stopping: bool,
-    /// The store's data is damaged: no peer of this worker serves any more.
+    /// The store's data is corrupt: no peer of this worker serves any more.
     is_corrupt: bool,
-    /// While the store gives way to others, because its disk is slow.
+    /// While the store sheds its leaders to others, because its disk is slow.
     pub(crate) shedding: Option<shed_leaders::LeaderShedding>,
 }
 
@@ -160,7 +159,7 @@ impl Worker {
         self.drop_merged_logs();
         self.collect(now)?;
         self.balance(now);
-        // Something is to be done at once if there is room by now for what was held.
+        // Something is to be done at once if there is capacity by now for what was held.
         Ok(taken > 0 || self.wait_for_capacity())
     }
 

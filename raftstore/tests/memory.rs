@@ -1,4 +1,4 @@
-//! What a store holds in memory of messages that came in large batches.
+//! Tests of the memory that a store retains of messages that came in large batches.
 //!
 //! The bytes of a message are slices of the batch that it came in, and a single one of them holds
 //! all of the batch. The counter belongs to the process, so there is one test.
@@ -65,7 +65,7 @@ impl Outbox for Nowhere {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-/// It stands still: nobody campaigns.
+/// It is paused: nobody campaigns.
 struct Noon;
 
 impl Clock for Noon {

@@ -1,4 +1,4 @@
-//! A store that cannot serve for the moment: what a client is told, and when.
+//! Tests of transient refusals: which error a client gets, and when.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -73,7 +73,7 @@ fn full() -> Store {
     let store = store(0);
     for _ in 0..MAX_INBOX_MESSAGES {
         // Whatever becomes of it, it takes a place.
-        drop(store.handle.status(REGION).start().expect("there is room"));
+        drop(store.handle.status(REGION).start().expect("there is capacity"));
     }
     store
 }
@@ -87,7 +87,7 @@ fn ask(store: &Store) -> impl Future<Output = Result<(), RequestError>> + Send +
 async fn a_request_to_a_busy_store_is_retried_until_it_fits() {
     let store = full();
     let refused = store.handle.write(REGION, RequestContext::default(), Vec::new()).start();
-    assert!(matches!(refused, Err(RequestError::ServerIsBusy { .. })), "there is room");
+    assert!(matches!(refused, Err(RequestError::ServerIsBusy { .. })), "there is capacity");
     let mut asking = Box::pin(ask(&store));
     // It has tried once, and waits.
     assert!(futures_util::poll!(&mut asking).is_pending(), "it was told at once");
@@ -140,7 +140,7 @@ async fn a_completed_write_is_released_although_its_response_is_unread() {
     let memory = Arc::new(vec![7; 10_000]);
     let mut unread = put(handle, Bytes::from_owner(Memory(memory.clone())));
     let _ = futures_util::poll!(&mut unread);
-    assert!(put(handle, Bytes::new()).await.is_ok(), "it is answered after the one before");
+    assert!(put(handle, Bytes::new()).await.is_ok(), "it is served after the one before");
     assert_eq!(Arc::strong_count(&memory), 1, "the value is held");
     assert!(unread.await.is_ok());
     running.stop();
@@ -166,7 +166,7 @@ async fn large_writes_are_retried_within_a_quota_and_others_fail_at_once() {
     let running = store.start().expect("threads");
     let written = futures_util::future::join_all(waiting).await;
     assert!(written.iter().any(Result::is_ok), "{written:?}");
-    assert!(put(running.handle(), value).await.is_ok(), "there is room again");
+    assert!(put(running.handle(), value).await.is_ok(), "there is capacity again");
     running.stop();
 }
 

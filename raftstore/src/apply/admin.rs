@@ -1,6 +1,7 @@
-//! Entries and tasks that change the regions themselves. Each is in the synced
-//! [journal](crate::store::journal) before anybody acts on it: what a crash undoes is data,
-//! which the log brings back, never the shape of a region.
+//! Admin entries and tasks: those that change a region itself. Each is in the synced
+//! [journal](crate::store::journal) before anybody acts on it. A crash undoes only data, which the
+//! log brings back, and never a region's metadata. Splits are applied in [`crate::split`], merges
+//! in [`crate::merge`].
 
 use esker_model::{Epoch, PeerChange, Region, RegionId};
 use esker_raft::{ConfChange, PeerId, SnapshotMeta};
@@ -63,7 +64,7 @@ impl Applier {
             index: at.index,
             view: self.kv.snapshot(),
         };
-        // Where too many wait already, this replica counts as one that did not answer.
+        // Where too many wait already, this replica counts as one that did not respond.
         let _ = self.checksums.try_send(task);
         Ok(())
     }

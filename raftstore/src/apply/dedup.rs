@@ -1,5 +1,5 @@
-//! What a region remembers of the tagged commands that it applied, so that each takes effect once
-//! however often it is in the log.
+//! The deduplication table of a region: the tagged commands that it applied, so that each takes
+//! effect once however often it is in the log.
 //!
 //! A client that does not learn what became of a write sends it again. Both attempts may be
 //! applied, the first of them long after the second and after what others, or the client itself,
@@ -8,15 +8,15 @@
 //! index that the region's log had applied before the first attempt was sent. The write can be
 //! nowhere in the log up to its horizon. When an entry is applied, each of its tagged commands is
 //!
-//! - a **duplicate**, if the region remembers its client and sequence. It changes nothing and is
-//!   answered as what it repeats was;
-//! - **forgotten**, if the region no longer remembers everything behind the command's horizon. It
-//!   may have been applied and may not have been, so it changes nothing and is refused;
+//! - a **duplicate**, if the table has its client and sequence. It changes nothing and is served as
+//!   what it repeats was;
+//! - **forgotten**, if the table no longer has everything behind the command's horizon. It may have
+//!   been applied and may not have been, so it changes nothing and is refused;
 //! - otherwise **new**: everything applied since its horizon is known, and it is not among that.
 //!
-//! The third is exact, not likely: it asks no clock. How much is remembered decides only how often
-//! the second is the answer. It is bounded by number, and by age as told by the clock readings that
-//! travel in the entries.
+//! The third is exact, not likely: it asks no clock. How much is recorded decides only how often
+//! the second is the response. It is bounded by number, and by age as told by the clock readings
+//! that travel in the entries.
 //!
 //! All of it is a function of the log and of two constants, so that every replica decides alike: it is written in the
 //! batch with the entry's effects and the applied index, it is restored with them, and it travels
@@ -74,7 +74,7 @@ struct Entry {
     commands: Vec<CommandId>,
 }
 
-/// A region's memory of tagged commands as of its applied index.
+/// A region's deduplication table as of its applied index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DedupTable {
     /// Commands applied at this index or before it may be forgotten; those after it are known.
@@ -99,15 +99,15 @@ fn end(region: RegionId) -> [u8; KEY_BYTES] {
     end
 }
 
-/// Where the records are of what a region remembers, in the family `meta`. They are equal on all
-/// replicas that have applied the same entries.
+/// Where the records are of a region's deduplication table, in the family `meta`. They are equal on
+/// all replicas that have applied the same entries.
 pub(crate) fn bounds(region: RegionId) -> ([u8; KEY_BYTES], [u8; KEY_BYTES]) {
     (key(region, LogIndex(0)), end(region))
 }
 
 fn corrupt(region: RegionId, why: impl ToString) -> StoreError {
     StoreError::Corrupt {
-        what: format!("the memory of writes of region {region}"),
+        what: format!("the deduplication table of region {region}"),
         why: why.to_string(),
     }
 }
@@ -131,7 +131,7 @@ fn decode(mut stored: &[u8]) -> Option<Vec<CommandId>> {
 }
 
 impl DedupTable {
-    /// What the region remembers as of this view of the engine.
+    /// The region's deduplication table as of this view of the engine.
     pub(crate) fn load(kv: &KvSnapshot, region: RegionId) -> Result<Self, StoreError> {
         let mut dedup = DedupTable::default();
         if let Some(stored) = kv.get(Cf::Meta, &key(region, LogIndex(0)))? {
@@ -153,7 +153,7 @@ impl DedupTable {
             check_format(region, format)?;
             let at_s = stored.try_get_u64().map_err(|e| corrupt(region, e))?;
             let commands =
-                decode(stored).ok_or_else(|| corrupt(region, "a record of it is cut short"))?;
+                decode(stored).ok_or_else(|| corrupt(region, "a record of it is truncated"))?;
             let index = LogIndex(u64::from_be_bytes(index));
             dedup.push(Entry { index, at_s, commands });
             iter.next();
@@ -166,15 +166,16 @@ impl DedupTable {
         self.entries.push_back(entry);
     }
 
-    /// How many commands are remembered.
+    /// How many commands are recorded.
     pub(crate) fn len(&self) -> usize {
         self.known.len()
     }
 
     /// What a tagged command in the entry at `index` is, if it is applied next.
     ///
-    /// Its horizon lies before the entry, unless a majority of the region was lost for good, and the client
-    /// had learnt how far the lost log was. The horizon says nothing about the log that goes on.
+    /// Its horizon lies before the entry, unless a majority of the region was lost permanently, and
+    /// the client had learnt how far the lost log was. The horizon says nothing about the log that
+    /// goes on.
     pub(crate) fn judge(&self, index: LogIndex, tagged: &TaggedCommand) -> Verdict {
         let is_known = self.known.contains(&(tagged.client, tagged.sequence));
         if is_known {
@@ -186,7 +187,7 @@ impl DedupTable {
         }
     }
 
-    /// Remembers that the entry at `index`, which is being applied, has applied this command too.
+    /// Records that the entry at `index`, which is being applied, has applied this command too.
     pub(crate) fn add(&mut self, index: LogIndex, at_s: u64, tagged: &TaggedCommand) {
         let id = (tagged.client, tagged.sequence);
         self.known.insert(id);
@@ -267,19 +268,19 @@ fn check_format(region: RegionId, found: u8) -> Result<(), StoreError> {
         return Ok(());
     }
     Err(StoreError::Format {
-        what: format!("the memory of writes of region {region}"),
+        what: format!("the deduplication table of region {region}"),
         found: found.into(),
         known: FORMAT.into(),
     })
 }
 
-/// Removes what a region remembers: it leaves this store.
+/// Removes a region's deduplication table: it leaves this store.
 pub(crate) fn delete(batch: &mut KvBatch, region: RegionId) {
     batch.delete_range(Cf::Meta, &key(region, LogIndex(0)), Some(&end(region)));
 }
 
-/// The same for a region of which nothing waits to be written. Where it remembers nothing, as a new one
-/// does, nothing is deleted.
+/// The same for a region of which nothing waits to be written. Where the table is empty, as a new
+/// one does, nothing is deleted.
 pub(crate) fn delete_if_any(
     kv: &KvEngine,
     batch: &mut KvBatch,
@@ -298,13 +299,13 @@ pub(crate) fn empty_snapshot(region: &Region) -> SnapshotData {
     DedupTable::default().snapshot_data(region)
 }
 
-/// What the message of a snapshot for a witness carries: the region as of this entry. A witness applies no
-/// writes, and so it remembers none.
+/// What the message of a snapshot for a witness carries: the region as of this entry. A witness
+/// applies no writes, and so it records none.
 pub(crate) fn witness_snapshot(region: &Region, shaped: LogIndex) -> SnapshotData {
     SnapshotData { format: WITNESS_SNAPSHOT_FORMAT, shaped: shaped.0, ..empty_snapshot(region) }
 }
 
-/// What a snapshot's message carries, checked: the region, and what it remembers.
+/// What a snapshot's message carries, checked: the region, and its deduplication table.
 pub(crate) fn decode_snapshot(data: Bytes) -> Result<(Region, SnapshotData), String> {
     let mut data = SnapshotData::decode(data).map_err(|e| e.to_string())?;
     let expected = if data.shaped == 0 { SNAPSHOT_FORMAT } else { WITNESS_SNAPSHOT_FORMAT };
@@ -312,20 +313,20 @@ pub(crate) fn decode_snapshot(data: Bytes) -> Result<(Region, SnapshotData), Str
         return Err(format!("it has format {}, not {expected}", data.format));
     }
     if data.shaped != 0 && (data.forgotten, data.remembered.len()) != (0, 0) {
-        return Err("it is for a witness, and remembers writes".into());
+        return Err("it is for a witness, and has a deduplication table".into());
     }
     let region = convert::region(data.region.take()).map_err(|e| e.to_string())?;
     let mut last = data.forgotten;
     for entry in &data.remembered {
         if entry.index <= last || decode(&entry.commands).is_none() {
-            return Err("the writes that it remembers are malformed".into());
+            return Err("its deduplication table is malformed".into());
         }
         last = entry.index;
     }
     Ok((region, data))
 }
 
-/// Puts what came with a snapshot in the place of what was remembered.
+/// Puts what came with a snapshot in the place of the deduplication table.
 pub(crate) fn replace(
     kv: &KvEngine,
     batch: &mut KvBatch,
@@ -349,8 +350,8 @@ pub(crate) fn replace(
 /// Keys and values, as they are stored.
 pub type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The records of what a region remembers, as they are stored: equal on all replicas that have
-/// applied the same entries.
+/// The records of a region's deduplication table, as they are stored: equal on all replicas that
+/// have applied the same entries.
 pub fn records(kv: &KvEngine, region: RegionId) -> Result<Records, StoreError> {
     let mut iter = kv.snapshot().iter(Cf::Meta, &key(region, LogIndex(0)), Some(&end(region)));
     iter.seek_to_first();

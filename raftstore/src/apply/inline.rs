@@ -1,4 +1,4 @@
-//! Small writes are applied by the worker that has them, where the apply worker has nothing to do.
+//! Inline apply: a worker applies small writes itself while their apply worker is idle.
 //!
 //! To wake another thread takes longer than to apply a small write. But a worker keeps leases, and
 //! must not wait. So it applies nothing that may read the disk, and where the engine holds up
@@ -53,7 +53,7 @@ impl SharedApplier {
             Err(TryRecvError::Disconnected) => return Ok(false),
         };
         applier.apply_with(first).inspect_err(|_| {
-            // Those who wait for what is in the queue learn that nobody will answer.
+            // Those who wait for what is in the queue learn that nobody will respond.
             self.has_ended.store(true, Ordering::Release);
             self.tasks.try_iter().for_each(drop);
         })?;

@@ -1,4 +1,4 @@
-//! How a raw value is stored: one byte of flags, an optional expiry, the user's bytes.
+//! The stored form of a raw value: one byte of flags, an optional expiry, the user's bytes.
 //!
 //! ```text
 //! flags: u8 | expires_at: u64 big-endian, seconds since the epoch (only if flags & 1) | value

@@ -1,4 +1,5 @@
-//! What the writes of clients do when their entry is applied, and what their callers are answered.
+//! The application of client writes: an entry's mutations in, a write batch and one response for
+//! each caller out.
 
 use esker_model::Epoch;
 use esker_mutants::bug;
@@ -77,7 +78,7 @@ impl Applier {
                 Some((Verdict::Forgotten, _)) => {
                     Err(RequestError::Forgotten { region: id, applied: index })
                 }
-                // It has happened, but what it found is not remembered.
+                // It has happened, but what it found is not recorded.
                 Some((Verdict::Duplicate, tagged)) if is_swap(tagged) => {
                     Err(RequestError::Undetermined(id))
                 }

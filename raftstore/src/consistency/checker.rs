@@ -1,4 +1,4 @@
-//! Computes the checksums that the log asks for, and begins the checks that nobody asks for.
+//! The checker: it computes the checksums that the log asks for, and starts the periodic checks.
 //!
 //! To read a whole region takes the disk and the processor for a while, and other regions must not
 //! notice. So this part has a thread of its own, and reads one region at a time, a little at once.
@@ -61,7 +61,7 @@ impl Checker {
     /// Returns whether anything was read.
     ///
     /// # Errors
-    /// When the disk fails, or its data is damaged: the store must stop.
+    /// When the disk fails, or its data is corrupt: the store must stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         let now = self.store.clock.now();
         self.rounds.go_on(now, &self.store);
@@ -109,8 +109,8 @@ struct Reading {
 }
 
 impl Reading {
-    /// Everything that must be equal on all replicas: the region's descriptor, its data, and what it
-    /// remembers of tagged writes. Another selection, or another form of any of it, is another
+    /// Everything that must be equal on all replicas: the region's descriptor, its data, and its
+    /// deduplication table. Another selection, or another form of any of it, is another
     /// [format](crate::envelope::CHECKSUM_FORMAT).
     fn new(task: ChecksumTask) -> Reading {
         let ChecksumTask { region, generation, index, view } = task;
@@ -155,7 +155,7 @@ impl Reading {
 
 /// Begins the checks that nobody asks for, one after another.
 ///
-/// Each region has a moment in each round, which follows from its id and the time of day. So it is
+/// Each region has a slot in each round, which follows from its id and the time of day. So it is
 /// checked once in each round, whichever store leads it then and however often that store starts.
 struct Rounds {
     /// In milliseconds; zero where there are none.
@@ -206,7 +206,7 @@ impl Rounds {
     }
 }
 
-/// Whether the region's moment in a round of so many milliseconds lies between two times of day.
+/// Whether the region's slot in a round of so many milliseconds lies between two times of day.
 fn is_due(region: RegionId, round: u64, since: u64, until: u64) -> bool {
     let slot = (u64::from(mixed(region)) * round) >> 32;
     let rounds = |time: u64| (time + slot) / round;

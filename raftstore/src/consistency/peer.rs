@@ -1,5 +1,5 @@
-//! Whether this replica holds what the region's others hold, and what follows where one does not: see
-//! [`crate::consistency`].
+//! A peer's side of the consistency check: it exchanges checksums, and takes a corrupt replica out
+//! of service. See [`crate::consistency`].
 
 use esker_model::{Peer as PeerMeta, PeerChange};
 use esker_mutants::bug;
@@ -111,26 +111,26 @@ impl Peer {
             .increment(1);
             tracing::error!(
                 region = %self.id, %store, %peer, index = %sum.applied,
-                "the data of this replica is damaged: it differs from what most of the others hold"
+                "the data of this replica is corrupt: it differs from what most of the others hold"
             );
         }
         self.check = Some(check);
         self.drive_check(now);
     }
 
-    /// Looks again at a check that is not over, when it is time.
+    /// Checks again at a check that is not over, when it is time.
     pub(crate) fn poll_check(&mut self, now: Time, out: &mut Outputs) {
         let Some(check) = self.check.as_ref().filter(|check| now >= check.check_at) else { return };
-        // Messages are lost at times. A leader gets what it lacks as the answer to this. A damaged one
-        // that does not know of its damage hears it from those that do.
+        // Messages are lost at times. A leader gets what it lacks as the response to this. A
+        // corrupt one that does not know of its corruption hears it from those that do.
         if let Some(own) = check.of(self.me.id).filter(|_| now < check.until) {
             self.broadcast(&Content::Checksum(own), out);
         }
         self.drive_check(now);
     }
 
-    /// Answers whoever waits, when there is nothing left to wait for. Sees to damaged replicas until
-    /// they have left the region.
+    /// Responds to whoever waits, when there is nothing left to wait for. Handles corrupt replicas
+    /// until they have left the region.
     fn drive_check(&mut self, now: Time) {
         let Some(mut check) = self.check.take() else { return };
         let is_over = now >= check.until;
@@ -161,7 +161,7 @@ impl Peer {
         }
     }
 
-    /// Whether the peer answers, as far as is known here. Only a leader knows.
+    /// Whether the peer responds, as far as is known here. Only a leader knows.
     fn is_heard(&self, peer: PeerId) -> bool {
         let mut progress = self.group.progress();
         // One on a full disk gets no entries, and not the one that asks for its checksum.
@@ -184,8 +184,8 @@ impl Peer {
         let _ = reply.send(Ok(result));
     }
 
-    /// Takes a damaged replica out of the region, if this peer leads and the others can decide without
-    /// it. It could lead, and pass on its data by snapshots. Placement makes another one.
+    /// Takes a corrupt replica out of the region, if this peer leads and the others can decide
+    /// without it. It could lead, and pass on its data by snapshots. Placement makes another one.
     fn remove_corrupt(&mut self, now: Time, corrupt: &PeerMeta) {
         // A region that waits to be merged keeps its members. The merge is given up for this one.
         if !self.leads() || self.lifecycle == Lifecycle::Corrupt || self.merging.is_some() {
@@ -203,9 +203,9 @@ impl Peer {
         }
         tracing::warn!(
             region = %self.id, store = %corrupt.store, peer = %corrupt.id,
-            "this replica is removed from its region, because its data is damaged"
+            "this replica is removed from its region, because its data is corrupt"
         );
-        // Where another change is under way, it is tried again at the next look.
+        // Where another change is in flight, it is tried again at the next check.
         let nobody = oneshot::channel().0.into();
         self.change_peers(now, &[PeerChange::Remove(corrupt.into())], nobody);
     }

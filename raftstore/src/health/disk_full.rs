@@ -1,17 +1,18 @@
-//! Whether the disks of this store and of the others have room for more data.
+//! Disk-full tracking: whether the disks of this store and of the others have space for more data.
 //!
 //! A part of each disk is kept for what must go on when the rest is full: deletes, changes of members,
 //! elections, and the flushes and compactions that give space back. While less than this reserve is
 //! free, the disk counts as *full*. Then
 //!
 //! - the leaders on this store take no writes that add data, and refuse them with `DiskFull`;
-//! - the other stores hear of it, in a [beat](crate::quiesce::liveness) each second. Their leaders send this store no
-//!   entries as long as the others are a majority without it. Where they are none, the leaders take no
-//!   data either, so that the little that is left to commit still reaches a majority.
+//! - the other stores hear of it, in a [heartbeat](crate::quiesce::liveness) each second. Their
+//!   leaders send this store no entries as long as the others are a majority without it. Where they
+//!   are none, the leaders take no data either, so that the little that is left to commit still
+//!   reaches a majority.
 //!
-//! In: how much is free, as the node sees it, and what other stores say. Out: the answers to the peers'
-//! questions. A disk that another program fills to the last byte is dealt with in the engine, whose
-//! writes wait for room.
+//! In: how much is free, as the node sees it, and what other stores say. Out: the responses to the
+//! peers' questions. A disk that another program fills to the last byte is dealt with in the
+//! engine, whose writes wait for capacity.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! How many regions a store leads. It is counted as it changes, so that nobody has to look at all of them.
+//! The count of the regions that a store leads. It is kept as it changes, so that nobody has to
+//! scan all regions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

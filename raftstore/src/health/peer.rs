@@ -1,5 +1,6 @@
-//! What a leader does while the disk of its own store, or of others of its region, is full: see
-//! [`crate::health::disk_full`].
+//! A peer's side of store health. A leader compares its disk with its followers', transfers
+//! leadership off a slow store, and refuses data or pauses replication while disks are full: see
+//! [`super::slow_disk`] and [`super::disk_full`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,15 +18,16 @@ use crate::health::disk_full::DiskFullTracker;
 use crate::peer::{Lifecycle, Outputs, Peer};
 use crate::read::StoreLeaders;
 
-/// Where a leader takes no data, a follower on a full disk gets what it lacks if that is no more than so
-/// many entries. They take little room, and the follower may then be made the leader.
+/// Where a leader takes no data, a follower on a full disk gets what it lacks if that is no more
+/// than so many entries. They take little capacity, and the follower may then be made the leader.
 const MAX_LAG_ENTRIES: u64 = 128;
 
-/// So does a follower of a region to which nobody writes any more: then the region can rest.
+/// So does a follower of a region to which nobody writes any more: then the region can quiesce.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
-/// A follower that lacks more is needed only when others have been away for this long. It would have to get
-/// all that it lacks first, which its disk has no room for, and they may be back sooner.
+/// A follower that lacks more is needed only when others have been away for this long. It would
+/// have to get all that it lacks first, which its disk has no capacity for, and they may be back
+/// sooner.
 const ABSENT_AFTER: Duration = Duration::from_secs(60);
 /// The same where it lacks little.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
@@ -38,12 +40,12 @@ const SLOW_PRIORITY: i32 = -1;
 pub struct PeerHealth {
     /// While the worker was told last that this peer leads.
     leading: Option<LeaderGuard>,
-    /// The store to which this peer has handed its region over, until it is known who leads.
+    /// The store to which this peer has transferred its leadership, until it is known who leads.
     transferee: Option<StoreId>,
     /// What the followers had made durable that is not durable here, and since when: see
     /// [`crate::health::slow_disk`]. Only a leader knows.
     behind: Option<(LogIndex, Time)>,
-    /// The last index that was durable here at the last look.
+    /// The last index that was durable here at the last check.
     was_durable: LogIndex,
     /// Followers on full disks that get no entries from this leader.
     paused_followers: Box<[PeerId]>,
@@ -84,8 +86,8 @@ impl PeerHealth {
 }
 
 impl Peer {
-    /// Whether there is room for what the mutations add: on this store, and on enough others to commit
-    /// it without those that are full.
+    /// Whether there is capacity for what the mutations add: on this store, and on enough others to
+    /// commit it without those that are full.
     ///
     /// # Errors
     /// Which stores have none.
@@ -171,7 +173,7 @@ impl Peer {
             && self.decides_without(&full, |progress| progress.recently_active)
     }
 
-    /// Whether this leader and the followers that answer are a majority without these peers.
+    /// Whether this leader and the followers that respond are a majority without these peers.
     fn decides_without(&self, left_out: &[PeerId], responds: impl Fn(&Progress) -> bool) -> bool {
         let responds = |peer: PeerId| {
             let mut all = self.group.progress();
@@ -205,7 +207,7 @@ impl Peer {
         }
     }
 
-    /// Whether this peer does not lead, or hands its leadership over already.
+    /// Whether this peer does not lead, or transfers its leadership already.
     pub fn is_transferring(&self) -> bool {
         !self.is_leader() || self.group.transfer_target().is_some()
     }
@@ -217,21 +219,22 @@ impl Peer {
         }
     }
 
-    /// Gives way to the peers of other stores: see [`crate::health::slow_disk`]. `led` is how many regions each
-    /// store leads. Returns whether this peer leads, and hands over.
+    /// Sheds its leaders to the peers of other stores: see [`crate::health::slow_disk`]. `led` is
+    /// how many regions each store leads. Returns whether this peer leads, and transfers
+    /// leadership.
     pub fn shed_leader(
         &mut self,
         now: Time,
         led: &mut HashMap<Option<StoreId>, StoreLeaders>,
     ) -> bool {
         self.yield_elections(true);
-        // A leader at rest may not know yet which followers are gone.
+        // A quiescent leader may not know yet which followers are gone.
         self.group.advance_clock(now);
         if self.lifecycle != Lifecycle::Serving || !self.is_leader() {
             return false;
         }
         let successor = self.successor(led);
-        // Where there is nobody to hand over to, a slow leader is better than none.
+        // Where there is no transferee, a slow leader is better than none.
         let Ok(successor) = self.group.transfer_leader(now, successor) else { return false };
         let store = self.meta_of(successor).map(|peer| peer.store);
         if store.is_some() {

@@ -1,5 +1,6 @@
-//! What a worker does while its store gives way to others, because its disk is slower than theirs (see
-//! [`crate::health::slow_disk`]), because it stood still ([`super::stalls`]), or because it is about to stop.
+//! Leader shedding: a worker transfers its leaders away because the store's disk is slower than the
+//! others' ([`super::slow_disk`]), because the process was paused ([`super::stalls`]), or because
+//! the store is about to stop.
 
 use esker_raft::Time;
 use esker_rpc::backoff::Backoff;
@@ -10,17 +11,17 @@ use crate::config::{
 use crate::health::slow_disk::Change;
 use crate::worker::Worker;
 
-/// What a worker has still to do while its store gives way.
+/// What a worker has still to do while its store sheds its leaders.
 pub(crate) struct LeaderShedding {
     /// When it looks for regions that it still leads, or leads again because nobody else could.
     transfer_at: Time,
     /// How long it waits after that.
     again: Backoff,
-    /// When it looks what has changed.
+    /// When it checks what has changed.
     check_at: Time,
     /// The store is about to stop: everything goes at once.
     is_stopping: bool,
-    /// It has been through all regions that it led when the store began to give way.
+    /// It has been through all regions that it led when the store began to shed leaders.
     has_transferred_all: bool,
 }
 
@@ -32,7 +33,7 @@ impl LeaderShedding {
 }
 
 impl Worker {
-    /// Follows what is known of the disk: hands over this worker's regions where the disk is slow.
+    /// Follows what is known of the disk: transfers this worker's leaders where the disk is slow.
     pub(crate) fn watch_disk(&mut self, now: Time) {
         let seen = std::mem::take(&mut self.out.disk);
         if let Some(change) = self.shared.health.disk().observe(now, seen) {
@@ -81,8 +82,9 @@ impl Worker {
         if now < shedding.transfer_at {
             return;
         }
-        // A store that runs well again keeps what it gets all the same. No better one was there for these
-        // regions: the others may have stood still as well, and all would hand each region on and on.
+        // A store that runs well again keeps what it gets all the same. No better one was there for
+        // these regions: the others may have was paused as well, and all would hand each region on
+        // and on.
         let keeps = shedding.has_transferred_all
             && !shedding.is_stopping
             && self.shared.health.disk().was_only_paused(now);
@@ -108,18 +110,18 @@ impl Worker {
         if given > 0 {
             let store = self.shared.store;
             if self.shared.health.disk().is_stopping() {
-                tracing::info!(%store, regions = given, "regions are handed over before the store stops");
+                tracing::info!(%store, regions = given, "leaders are transferred before the store stops");
             } else {
                 tracing::warn!(
-                    %store, regions = given, "regions are handed over, because this store gives way"
+                    %store, regions = given, "leaders are transferred, because this store sheds its leaders"
                 );
             }
             metrics::counter!("esker_store_leaders_given_up_total").increment(given as u64);
         }
     }
 
-    /// Writes what is in the log already, if the log writer has nothing to do: a store that gives way
-    /// has perhaps nothing else to write, and how long its disk takes must be seen.
+    /// Writes what is in the log already, if the log writer has nothing to do: a store that sheds
+    /// its leaders has perhaps nothing else to write, and how long its disk takes must be seen.
     fn probe_disk(&mut self) {
         let disk = self.shared.health.disk();
         if let Some((region, peer)) = self.peers.iter().next() {
@@ -138,20 +140,20 @@ impl Worker {
         match change {
             Change::Stalled(since) => tracing::warn!(
                 %store,
-                "the disk of the log has not answered for {since:?}, and those of other stores have: \
-                 this store leads no regions until its disk is well"
+                "the disk of the log has not responded for {since:?}, and those of other stores have: \
+                 this store leads no regions until its disk is healthy"
             ),
             Change::Slow(takes) => tracing::warn!(
                 %store,
                 "a write of the log takes {takes:?} here, and less on other stores: this store leads no \
-                 regions until its disk is well"
+                 regions until its disk is healthy"
             ),
             Change::Paused(lasted) => tracing::warn!(
                 %store,
-                "this store stood still for {lasted:?}, and others lead its regions: it leads none until it has \
+                "this store was paused for {lasted:?}, and others lead its regions: it leads none until it has \
                  run well for a while"
             ),
-            Change::Healthy => tracing::warn!(%store, "the disk of the log is well again"),
+            Change::Healthy => tracing::warn!(%store, "the disk of the log is healthy again"),
         }
     }
 }

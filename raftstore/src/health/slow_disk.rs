@@ -1,18 +1,20 @@
-//! Whether the disk of this store's log keeps up with those of the other stores.
+//! Slow-disk detection: whether the disk of this store's log keeps up with those of the other
+//! stores.
 //!
 //! A leader needs no disk of its own to commit: its followers' disks are enough. So a leader knows
-//! best that its disk is slow, or does not answer: what the others have made durable is not durable
-//! here. Then its store gives way: it hands over the regions that it leads, and does not seek to lead
-//! until its disk is well again.
+//! best that its disk is slow, or does not respond: what the others have made durable is not
+//! durable here. Then its store sheds its leaders: it transfers its leaders, and does not seek to
+//! lead until its disk is healthy again.
 //!
 //! Two things have to come together. The log's writes themselves take long here: a thread that waits
 //! for a processor, or a queue, is no slow disk. And regions that this store leads come later here
 //! than on the others: where the others' disks are as slow, nobody would do better.
 //!
-//! A store whose threads stood still gives way in the same manner (`worker/stalls.rs`).
+//! A store whose threads was paused sheds its leaders in the same manner (`health/stalls.rs`).
 //!
 //! In: when the log writer has something to do and when it has done it, and what the workers see of
-//! their regions. Out: whether the store gives way, which workers, placement and the log are told.
+//! their regions. Out: whether the store sheds its leaders, which workers, placement and the log
+//! are told.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -31,7 +33,7 @@ const IDLE: u64 = u64::MAX;
 /// For so long after the last write placement is told how long writes take.
 const LATENCY_TTL: Duration = Duration::from_secs(15);
 
-/// Turns of workers that are looked at before the regions are said to be late.
+/// Turns of workers that are checked before the regions are said to be late.
 const MIN_SAMPLES: u32 = 4;
 
 /// What one turn of a worker saw of the regions that it leads.
@@ -65,7 +67,7 @@ pub struct SlowDiskDetector {
     is_slow: AtomicBool,
     /// The store is about to stop.
     is_stopping: AtomicBool,
-    /// The store stood still, and it is not decided whether it gives way for that.
+    /// The store was paused, and it is not decided whether it sheds its leaders for that.
     is_in_doubt: AtomicBool,
     changed: Notify,
     /// Since when the log writer has something to do, or [`IDLE`].
@@ -84,11 +86,11 @@ struct State {
     seen_at: Time,
     /// Since when no write has been slow, or since when the store has run again.
     healthy_since: Time,
-    /// The store gave way last because it stood still. How fast its disk is does not matter then: the others'
-    /// may be as slow.
+    /// The store shed its leaders last because it was paused. How fast its disk is does not matter
+    /// then: the others' may be as slow.
     was_paused: bool,
-    /// How long it must stay so. Longer with each time that the store gave way, and back to the first
-    /// after an hour.
+    /// How long it must stay so. Longer with each time that the store shed its leaders, and back to
+    /// the first after an hour.
     recovery_time: Backoff,
     shed_at: Option<Time>,
 }
@@ -96,11 +98,11 @@ struct State {
 /// What changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The store gives way from now on, because a write has not been answered for so long.
+    /// The store sheds its leaders from now on, because a write has not been served for so long.
     Stalled(Duration),
     /// The same, because writes take so long on average.
     Slow(Duration),
-    /// The same, because the store stood still for so long, and lost what it led.
+    /// The same, because the store was paused for so long, and lost what it led.
     Paused(Duration),
     /// It does not any more.
     Healthy,
@@ -130,12 +132,13 @@ impl SlowDiskDetector {
         }
     }
 
-    /// Whether the store hands its regions over, and does not seek to lead.
+    /// Whether the store transfers its leaders, and does not seek to lead.
     pub fn is_shedding_leaders(&self) -> bool {
         self.is_stopping() || self.is_slow()
     }
 
-    /// Whether the store is to be given no regions to lead: it gives way, or perhaps will at once.
+    /// Whether the store is to be given no regions to lead: it sheds its leaders, or perhaps will
+    /// at once.
     pub fn wants_no_leaders(&self) -> bool {
         self.is_shedding_leaders() || self.is_in_doubt.load(Ordering::Acquire)
     }
@@ -145,7 +148,7 @@ impl SlowDiskDetector {
         self.is_stopping.load(Ordering::Acquire)
     }
 
-    /// The store is about to stop: it gives way from now on, whatever its disk does.
+    /// The store is about to stop: it sheds its leaders from now on, whatever its disk does.
     pub fn begin_shutdown(&self) {
         self.is_stopping.store(true, Ordering::Release);
         self.changed.notify_one();
@@ -155,15 +158,15 @@ impl SlowDiskDetector {
         self.is_slow.load(Ordering::Acquire)
     }
 
-    /// The store stood still, or it has been decided what follows from that.
+    /// The store was paused, or it has been decided what follows from that.
     pub fn set_in_doubt(&self, is_in_doubt: bool) {
         if self.is_in_doubt.swap(is_in_doubt, Ordering::AcqRel) != is_in_doubt {
             self.changed.notify_one();
         }
     }
 
-    /// The store stood still for so long, and others lead most of what it led. It gives way from now on,
-    /// until it has been well for a while.
+    /// The store was paused for so long, and others lead most of what it led. It sheds its leaders
+    /// from now on, until it has been well for a while.
     pub fn on_pause(&self, now: Time, lasted: Duration) -> Option<Change> {
         let mut state = self.state.lock();
         if self.is_slow() {
@@ -174,7 +177,7 @@ impl SlowDiskDetector {
         Some(Change::Paused(lasted))
     }
 
-    /// Whether the store gave way because it stood still, and its disk is well.
+    /// Whether the store shed its leaders because it was paused, and its disk is healthy.
     pub fn was_only_paused(&self, now: Time) -> bool {
         let waits = self.waits(now);
         let state = self.state.lock();
@@ -216,7 +219,7 @@ impl SlowDiskDetector {
         }
     }
 
-    /// How long the disk has not answered.
+    /// How long the disk has not completed.
     fn waits(&self, now: Time) -> Duration {
         match self.busy_since.load(Ordering::Acquire) {
             IDLE => Duration::ZERO,
@@ -261,7 +264,7 @@ impl SlowDiskDetector {
             self.begin(&mut state, now);
             return Some(change);
         }
-        // A disk that does not answer has kept `healthy_since` up to now.
+        // A disk that does not respond has kept `healthy_since` up to now.
         if now < state.healthy_since + state.recovery_time.delay()
             || now >= state.wrote_at + state.recovery_time.delay()
         {
@@ -272,7 +275,7 @@ impl SlowDiskDetector {
         Some(Change::Healthy)
     }
 
-    /// The store gives way from now on.
+    /// The store sheds its leaders from now on.
     fn begin(&self, state: &mut State, now: Time) {
         let again = state.shed_at.is_some_and(|at| now < at + BACKOFF_RESET_TIME);
         if again {
@@ -324,7 +327,7 @@ impl SlowDiskDetector {
     }
 }
 
-/// After so long without, the store gives way for as short as the first time.
+/// After so long without, the store sheds its leaders for as short as the first time.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(3_600);
 
 #[cfg(test)]
@@ -360,7 +363,7 @@ mod tests {
             self.now += ms;
         }
 
-        /// Writes of so long, as the others' or not, until the store gives way; the time.
+        /// Writes of so long, as the others' or not, until the store sheds its leaders; the time.
         fn until_it_sheds(&mut self, takes: u64, behind: u32) -> Option<u64> {
             let began = self.now;
             while self.now < began + 60_000 {
@@ -396,7 +399,7 @@ mod tests {
         assert_eq!(bench.disk.latency(at(bench.now + 15_000)), None, "it is long ago");
         bench.disk.on_write_queued(at(bench.now));
         bench.idle(40_000);
-        assert_eq!(bench.disk.latency(at(bench.now)), Some(40_000 * MS), "it does not answer");
+        assert_eq!(bench.disk.latency(at(bench.now)), Some(40_000 * MS), "it does not respond");
     }
 
     #[test]

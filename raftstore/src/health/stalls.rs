@@ -1,13 +1,14 @@
-//! What a store does when its threads stood still: its process was suspended, or its machine was.
+//! Stall detection: a store's response to a pause of its process or its machine.
 //!
-//! Its leases have run out by then, and the other stores have elected other leaders. This store follows
-//! them like any other, and might be given its regions back at once. Then their clients would wait again
-//! with the next stall. So a store that has lost most of what it led gives way for a while, as with a slow
-//! disk ([`crate::health::slow_disk`]).
+//! Its leases have run out by then, and the other stores have elected other leaders. This store
+//! follows them like any other, and might be given its regions back at once. Then their clients
+//! would wait again with the next stall. So a store that has lost most of what it led sheds its
+//! leaders for a while, as with a slow disk ([`crate::health::slow_disk`]).
 //!
-//! Where all stores stood still together, as those of one process do, each leads about as many regions
-//! afterwards as before. Then there is no reason to prefer one to another. Nor is there where nobody has taken
-//! its regions over: otherwise all would give way, and hand each region on and on.
+//! Where all stores was paused together, as those of one process do, each leads about as many
+//! regions afterwards as before. Then there is no reason to prefer one to another. Nor is there
+//! where nobody has taken its regions over: otherwise all would shed leaders, and hand each region
+//! on and on.
 
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ const STALL_EVALUATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a worker knows of stalls.
 #[derive(Default)]
 pub(crate) struct Stalls {
-    /// How many regions the store led at the last beat. When it goes on after a stall, they may be gone before
-    /// they can be counted.
+    /// How many regions the store led at the last heartbeat. When it goes on after a stall, they
+    /// may be gone before they can be counted.
     led: usize,
     /// A stall of which it is not known yet what it cost.
     last: Option<Stall>,
@@ -36,8 +37,8 @@ struct Stall {
 }
 
 impl Worker {
-    /// Notices that the first worker, which has something to do with every beat, had no turn for so long
-    /// that others may lead what was led here.
+    /// Notices that the first worker, which has something to do with every heartbeat, had no turn
+    /// for so long that others may lead what was led here.
     pub(crate) fn detect_stall(&mut self, now: Time) {
         let Some(due) = self.liveness_timer.next_heartbeat() else { return };
         if now < due + self.shared.config.election_timeout {

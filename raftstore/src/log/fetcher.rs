@@ -1,4 +1,5 @@
-//! Reads entries back from the log, for a follower or a state machine that lags.
+//! The log fetcher: it reads entries back from the disk, for a follower or a state machine that
+//! lags.
 //!
 //! The disk may take its time. So no worker waits for it, which keeps leases, and no apply worker,
 //! which has clients waiting.
@@ -28,18 +29,18 @@ pub struct Fetcher {
     routing: Arc<WorkerRouting>,
     events: Vec<Sender<Event>>,
     asked: Receiver<FetchTask>,
-    /// One for each answer more that may wait for its worker.
+    /// One for each response more that may wait for its worker.
     free: Receiver<()>,
     freed: Sender<()>,
 }
 
-/// The place of an answer that waits for its worker, given back when this is dropped.
+/// The place of a response that waits for its worker, given back when this is dropped.
 #[derive(Debug)]
 pub struct Slot(Sender<()>);
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        // There is room for all, and without the fetcher nobody needs it.
+        // There is capacity for all, and without the fetcher nobody needs it.
         let _ = self.0.try_send(());
     }
 }
@@ -56,7 +57,7 @@ impl Fetcher {
         Fetcher { log, routing, events, asked, free, freed }
     }
 
-    /// Reads all that is wanted, as far as there is room. Returns whether there was anything.
+    /// Reads all that is wanted, as far as there is capacity. Returns whether there was anything.
     pub fn turn(&mut self) -> bool {
         let mut any = false;
         while !self.free.is_empty()
@@ -73,7 +74,7 @@ impl Fetcher {
         self.asked.recv().ok()
     }
 
-    /// Reads entries for a region, and tells its worker. Waits until there is room.
+    /// Reads entries for a region, and tells its worker. Waits until there is capacity.
     pub(crate) fn read(&self, task: FetchTask) {
         let FetchTask { region, generation, fetch } = task;
         // It has a sender itself.

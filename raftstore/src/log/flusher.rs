@@ -1,13 +1,14 @@
-//! When the key-value engine is flushed, and how much of it is durable.
+//! The flusher: it decides when the key-value engine is flushed, and tracks how much of it is
+//! durable.
 //!
 //! RocksDB flushes a memtable that is full. A store that is written little would keep its data in
 //! memory for long, and with it the Raft log that brings it back after a crash. So the flusher
 //! flushes what has waited for too long, has let the log grow too much, or takes memory in a store
 //! that has become idle: once for all regions.
 //!
-//! To know what is durable it sets a *point* in the order of the engine's writes every second in
-//! which there were any, and looks which points a crash would leave. So no other thread has to read
-//! the disk for it.
+//! To know what is durable it sets a *watermark* in the order of the engine's writes every second
+//! in which there were any, and checks which watermarks a crash would leave. So no other thread has
+//! to read the disk for it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,14 +27,14 @@ use crate::error::StoreError;
 use crate::health::disk_full::DiskFullTracker;
 use crate::store::journal::{Journal, MAX_JOURNAL_RECORDS};
 
-/// The points in the order of the key-value engine's writes.
+/// The watermarks in the order of the key-value engine's writes.
 #[derive(Debug)]
 pub struct Watermarks {
-    /// The newest point that was set, or is about to be.
+    /// The newest watermark that was set, or is about to be.
     newest: AtomicU64,
-    /// The newest point that is durable.
+    /// The newest watermark that is durable.
     durable: AtomicU64,
-    /// The newest point for which a log waits that leaves the others no room.
+    /// The newest watermark for which a log waits that leaves the others no capacity.
     needed: AtomicU64,
 }
 
@@ -44,13 +45,13 @@ impl Watermarks {
         Ok(Watermarks { newest: at(), durable: at(), needed: at() })
     }
 
-    /// The next point. It follows all writes that returned before this call.
+    /// The next watermark. It follows all writes that returned before this call.
     pub fn next(&self) -> u64 {
         self.newest.load(Ordering::SeqCst) + 1
     }
 
-    /// Has the flusher not wait until the logs have grown further. They may not: writes to a region whose
-    /// log has no more room are slowed.
+    /// Has the flusher not wait until the logs have grown further. They may not: writes to a region
+    /// whose log has no more capacity are slowed.
     pub fn need(&self, watermark: u64) {
         self.needed.fetch_max(watermark, Ordering::SeqCst);
     }
@@ -59,19 +60,19 @@ impl Watermarks {
         !self.is_durable(self.needed.load(Ordering::SeqCst))
     }
 
-    /// Whether everything written before the point is durable.
+    /// Whether everything written before the watermark is durable.
     pub fn is_durable(&self, watermark: u64) -> bool {
         watermark <= self.durable.load(Ordering::SeqCst)
     }
 }
 
-/// A point that is not durable yet.
+/// A watermark that is not durable yet.
 struct Waiting {
     watermark: u64,
     since: Time,
     /// How much had been written to the log.
     log_bytes: u64,
-    /// Notes of the journal that speak of earlier writes are below this number.
+    /// Records of the journal that speak of earlier writes are below this number.
     covered: u64,
 }
 
@@ -86,7 +87,7 @@ pub struct Flusher {
     flush_files_after: Duration,
     flush_log_bytes: u64,
     next_check: Time,
-    /// The engine's sequence number behind the newest point.
+    /// The engine's sequence number behind the newest watermark.
     marked: u64,
     /// In their order.
     waiting: VecDeque<Waiting>,
@@ -122,7 +123,7 @@ impl Flusher {
         }
     }
 
-    /// Looks whether it is time, and flushes if there is need. Returns whether it did.
+    /// Checks whether it is time, and flushes if there is need. Returns whether it did.
     ///
     /// # Errors
     /// When the disk fails: the store must stop.
@@ -132,7 +133,7 @@ impl Flusher {
         }
         self.next_check = now + FLUSH_CHECK_INTERVAL;
         self.log.sync_watermark();
-        // A point that was set is a write, too.
+        // A watermark that was set is a write, too.
         if self.kv.sequence() > self.marked && self.waiting.len() < MAX_PENDING_WATERMARKS {
             self.set_watermark(now)?;
         }
@@ -146,20 +147,20 @@ impl Flusher {
 
     fn set_watermark(&mut self, now: Time) -> Result<(), StoreError> {
         let covered = self.journal.covered();
-        // First the number, then the point: whoever saw the number before has written before.
+        // First the number, then the watermark: whoever saw the number before has written before.
         let watermark = self.watermarks.newest.fetch_add(1, Ordering::SeqCst) + 1;
         let log_bytes = self.log.written_bytes();
         let sequence = self.kv.sequence();
         // So that a log that is exchanged for an older copy is found out at the next start.
         let noted = self.kv.record_log_sequence(self.log.sequence())?;
         self.kv.set_flush_watermark(watermark)?;
-        // These are the only changes that need no further point.
+        // These are the only changes that need no further watermark.
         self.marked = sequence + 1 + u64::from(noted);
         self.waiting.push_back(Waiting { watermark, since: now, log_bytes, covered });
         Ok(())
     }
 
-    /// Looks which points are durable, and drops what only they needed.
+    /// Checks which watermarks are durable, and drops what only they needed.
     fn poll(&mut self) -> Result<(), StoreError> {
         if self.waiting.is_empty() {
             return Ok(());

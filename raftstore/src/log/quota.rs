@@ -1,4 +1,4 @@
-//! How much the logs of all regions together take on a store's disk, and of its memory.
+//! The log quotas: the size of all regions' logs together, on a store's disk and in its memory.
 //!
 //! A region keeps the entries that a follower still needs. However many regions a store has, and
 //! however many of their followers are away, that must not fill the disk. So each log's size is
@@ -22,8 +22,9 @@ use esker_rpc::quota::{Permit, Quota};
 
 use crate::config::{MAX_LAG_BYTES, MIN_THROTTLE_DELAY};
 
-/// However many logs there are, one smaller than this is not worth the entry that shortens it. It is little more
-/// than such entries take: logs that nobody shortens must not use up the room, or writes would stay slowed.
+/// However many logs there are, one smaller than this is not worth the entry that shortens it. It
+/// is little more than such entries take: logs that nobody shortens must not use up the quota, or
+/// writes would stay slowed.
 const MIN_SHARE_BYTES: u64 = 512;
 
 /// How often [`MIN_THROTTLE_DELAY`] is doubled at most. A client waits two seconds for a write before it tries again.
@@ -83,7 +84,8 @@ impl LogQuota {
         (self.limit() / 4 / logs).max(MIN_SHARE_BYTES)
     }
 
-    /// With so many bytes, a follower that comes along is waited for however little room there is.
+    /// With so many bytes, a follower that comes along is waited for however little capacity there
+    /// is.
     pub fn close_lag(&self) -> u64 {
         MAX_LAG_BYTES.min(self.limit() / 8)
     }
@@ -130,15 +132,15 @@ impl LogUsage {
         self.kept.is_none() && self.bytes() >= self.space.share()
     }
 
-    /// Whether this log is among those that leave the others no room.
+    /// Whether this log is among those that leave the others no capacity.
     pub fn is_too_large(&self) -> bool {
         self.space.is_full() && self.is_large()
     }
 
-    /// How long to wait between two entries of writes, if this log is among those that leave the others no
-    /// room. The region's followers get snapshots of which so many hundredths are sent; 100 where they get
-    /// none. So a log does not use up its room before the snapshots are there: the more it takes, the slower
-    /// it grows.
+    /// How long to wait between two entries of writes, if this log is among those that leave the
+    /// others no capacity. The region's followers get snapshots of which so many hundredths are
+    /// sent; 100 where they get none. So a log does not use up its quota before the snapshots are
+    /// there: the more it takes, the slower it grows.
     pub fn pause(&self, percent: u64) -> Option<Duration> {
         let over = self.space.limited().saturating_sub(self.space.most(percent));
         if over == 0 || !self.is_large() {
@@ -215,7 +217,7 @@ mod tests {
         let small = LogUsage::new(space.clone(), MIB);
         assert!(large.pause(0) > large.pause(80) && large.pause(80) == Some(MIN_THROTTLE_DELAY));
         assert!(large.pause(82).is_none() && !space.is_exhausted());
-        assert!(small.pause(0).is_none(), "it is not the one that takes the room");
+        assert!(small.pause(0).is_none(), "it is not the one that takes the quota");
         large.set(400 * MIB);
         assert!(large.pause(100) > Some(10 * MIN_THROTTLE_DELAY) && space.is_exhausted());
     }

@@ -1,4 +1,5 @@
-//! Entries that a group no longer keeps in memory, for a follower or a state machine that lags.
+//! The log reader of one group: entries that it no longer caches, for a follower or a state machine
+//! that lags.
 //!
 //! The group runs on a thread that keeps leases, which must not wait for a disk. So this reader only
 //! notes what the group wants. The [fetcher] reads it, and the group asks again when it is there.
@@ -14,7 +15,7 @@ use esker_raft::{Entry, LogIndex, LogReadError, LogReader, Term};
 use crate::error::StoreError;
 use crate::state::decode_entry;
 
-/// Reads of one region that may be under way. The others follow when one has ended.
+/// Reads of one region that may be in flight. The others follow when one has ended.
 const MAX_FETCHES: usize = 16;
 
 /// Entries to be read: from `low` up to and without `high`, as many as fit but at least one.
@@ -31,8 +32,8 @@ impl Fetch {
     /// Reads the entries, on a thread that may wait for the disk.
     ///
     /// # Errors
-    /// When the disk fails, or the entries are not there, because the log was shortened meanwhile or
-    /// is damaged.
+    /// When the disk fails, or the entries are not there, because the log was shortened meanwhile
+    /// or is corrupt.
     pub fn read(&self, log: &LogEngine, region: RegionId) -> Result<Vec<Entry>, StoreError> {
         let stored = log.entries(region.0, self.low.0, self.high.0, self.max_bytes)?;
         stored.into_iter().map(|(index, bytes)| decode_entry(region, index, bytes)).collect()
@@ -50,9 +51,9 @@ pub struct GroupLog {
 
 #[derive(Default)]
 struct Fetches {
-    /// Not handed over yet.
+    /// Not submitted yet.
     wanted: Vec<Fetch>,
-    /// Handed over. What comes for a fetch that is not here any more is out of date.
+    /// Submitted. What comes for a fetch that is not here any more is out of date.
     in_flight: Vec<Fetch>,
     /// Read, until the end of the turn.
     arrived: Vec<(LogIndex, Vec<Entry>)>,

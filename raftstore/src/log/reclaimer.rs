@@ -1,4 +1,4 @@
-//! Gives the disk back what the logs held and do not need any more.
+//! The reclaimer: it frees the disk space of truncated log entries.
 //!
 //! An entry that is dropped stays in RocksDB's files until they are rewritten. RocksDB does that when there
 //! are enough new files, so after a burst of writes it may not do it for days. What counts for the disk is
@@ -30,7 +30,7 @@ impl Reclaimer {
         Reclaimer { store, log, space, next_check: Time(0), rewritten: 0 }
     }
 
-    /// Looks whether it is time, and rewrites the log if there is need. Returns whether it did.
+    /// Checks whether it is time, and rewrites the log if there is need. Returns whether it did.
     ///
     /// # Errors
     /// When the log cannot tell what it takes: the store must stop.

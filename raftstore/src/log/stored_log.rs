@@ -1,4 +1,5 @@
-//! The group's log on disk: what is appended to it, and dropped.
+//! The stored log of one region: the group's appends and truncations in, a batch for the log writer
+//! out. It is truncated only behind data that is durable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -32,7 +33,7 @@ pub struct StoredLog {
     /// for that.
     may_truncate: Option<(LogIndex, Term)>,
     /// How far the key-value engine has the region durably, as far as is known here, and the next
-    /// that will be known: when this point is durable.
+    /// that will be known: when this watermark is durable.
     durable: Option<Applied>,
     next_durable: Option<(u64, Applied)>,
     /// The sizes of the appends that the log writer has, in their order.
@@ -42,9 +43,9 @@ pub struct StoredLog {
     part: LogUsage,
     /// What the group has of the log in memory.
     cached: LogUsage,
-    /// When to look again whether the log may be shortened.
+    /// When to check again whether the log may be shortened.
     next_check: Time,
-    /// The end of the log at the last look.
+    /// The end of the log at the last check.
     checked_at: LogIndex,
     /// The entries up to `old` have been there for long. Those up to `seen` will have been, at `ages_at`.
     old: LogIndex,
@@ -186,7 +187,8 @@ impl StoredLog {
         self.may_truncate = Some((index, term));
     }
 
-    /// Looks how far the key-value engine has the region durably, which is applied up to `applied`.
+    /// Checks how far the key-value engine has the region durably, which is applied up to
+    /// `applied`.
     fn update_durable(&mut self, watermarks: &Watermarks, applied: Applied) {
         if let Some((_, known)) =
             self.next_durable.take_if(|(watermark, _)| watermarks.is_durable(*watermark))
@@ -233,19 +235,19 @@ impl StoredLog {
         assert!(index <= self.state.last, "region {} truncates past its log's end", self.region);
         self.part.set(self.bytes_of(self.state.last.0 - index.0));
         self.state.truncated = (index, term);
-        // With the turn's appends, behind those that are under way: a record
-        // written past them would be replaced by an older one.
+        // With the turn's appends, behind those that are in flight: a record written past them
+        // would be replaced by an older one.
         self.put_state(batch);
         batch.delete_entries(self.region.0, from.0, index.0 + 1);
         Some((index, term))
     }
 
-    /// Looks at the log's length by then at the latest.
+    /// Checks the log's length by then at the latest.
     pub fn check_by(&mut self, time: Time) {
         self.next_check = self.next_check.min(time);
     }
 
-    /// Whether it is time to look at the log's length; then the next time is set.
+    /// Whether it is time to check the log's length; then the next time is set.
     pub fn take_due(&mut self, now: Time, config: &StoreConfig) -> bool {
         let due = now >= self.next_check;
         if due {
@@ -259,9 +261,9 @@ impl StoredLog {
         due
     }
 
-    /// When to look: a leader does when there are new entries, another peer only for what it may forget.
-    /// While the region is awake a leader always does, because its followers may catch up. Later it looks
-    /// again for the entries that are old by then.
+    /// When to check: a leader does when there are new entries, another peer only for what it may
+    /// forget. While the region is awake a leader always does, because its followers may catch up.
+    /// Later it checks again for the entries that are old by then.
     pub fn deadline(&self, leads: bool, is_quiescent: bool) -> Option<Time> {
         let checks = leads && (!is_quiescent || self.checked_at != self.state.last);
         if checks || self.may_truncate.is_some() || self.part.is_too_large() {
@@ -271,8 +273,8 @@ impl StoredLog {
         ages.then_some(self.next_check.max(self.ages_at))
     }
 
-    /// Whether there is no room to keep this log for a follower that gets a snapshot. For one that is silent
-    /// there is less.
+    /// Whether there is no capacity to keep this log for a follower that gets a snapshot. For one
+    /// that is silent there is less.
     pub fn exceeds_quota(&self, is_silent: bool) -> bool {
         let space = self.part.space();
         let is_over = if is_silent { space.is_full() } else { space.is_exhausted() };
@@ -297,8 +299,8 @@ impl StoredLog {
             && self.bytes_of(commit.0.saturating_sub(applied.0)) >= self.part.space().share()
     }
 
-    /// The leader shortens the logs by the room that its own store has. Where this one has less, the
-    /// peer forgets what it has applied by itself.
+    /// The leader shortens the logs by the quota that its own store has. Where this one has less,
+    /// the peer forgets what it has applied by itself.
     pub fn enforce_quota(&mut self, applied: Applied) {
         if self.part.is_too_large() {
             self.may_truncate(applied.index, applied.term);
@@ -342,15 +344,15 @@ pub fn truncation_point(
     Some((behind, group.term_at(behind)?))
 }
 
-/// Whether the log waits for a follower. Where there is no room for everybody, only those are waited for
-/// that come along.
+/// Whether the log waits for a follower. Where there is no capacity for everybody, only those are
+/// waited for that come along.
 fn is_useful(
     group: &Group<GroupLog>,
     stored: &StoredLog,
     progress: &Progress,
     config: &StoreConfig,
 ) -> bool {
-    // A newcomer has nothing, and is yet to be asked what it needs.
+    // A new peer has nothing, and is yet to be asked what it needs.
     let has = progress.match_index.max(group.first_index().prev());
     let lag = group.last_index().0.saturating_sub(has.0);
     lag <= config.log_gc_max_lag

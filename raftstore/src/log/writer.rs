@@ -1,9 +1,9 @@
 //! The log writer: what all regions of all workers want to append becomes one
 //! write with one fsync.
 //!
-//! In: [`LogTask`]s. Out: the messages that only a durable log may send (votes,
-//! acknowledgements), and a notice to each region's worker. While a write is on
-//! its way to the disk the next tasks gather, so that batches grow with load.
+//! In: [`LogTask`]s. Out: the messages that only a durable log may send (votes, acknowledgements),
+//! and an event to each region's worker. While a write is on its way to the disk the next tasks
+//! gather, so that batches grow with load.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;

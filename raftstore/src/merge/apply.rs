@@ -1,4 +1,4 @@
-//! The steps of a merge, as entries of the logs of its two regions: see [`crate::merge`].
+//! The application of merge entries, in the logs of both regions: see [`crate::merge`].
 
 use esker_engine::KvEngine;
 use esker_model::{Epoch, KeyRange, Region, RegionId, StoreId};
@@ -144,8 +144,8 @@ impl Applier {
         Ok(Some(Effect::MergeCommitted { descriptor, source: id }))
     }
 
-    /// Whether a neighbour has taken the region over, whose last entries still come. Only members that
-    /// are lost for good are removed from a region that waits to be merged.
+    /// Whether a neighbour has taken the region over, whose last entries still come. Only members
+    /// that are lost permanently are removed from a region that waits to be merged.
     pub(crate) fn is_over(&self, progress: &Progress) -> Result<bool, StoreError> {
         let state = state::region_state(&self.kv, progress.region.id)?;
         Ok(matches!(state, Some(RegionState::Tombstone { .. })))
@@ -170,7 +170,7 @@ impl Applier {
         Ok(Some(Effect::MergeRefused { descriptor }))
     }
 
-    /// Looks whether this store knows that the region's merge was refused.
+    /// Checks whether this store knows that the region's merge was refused.
     pub(crate) fn check_merge_outcome(
         &self,
         region: RegionId,

@@ -1,5 +1,5 @@
-//! Regions that were merged into others: their peers here end, and their logs go when nothing needs them
-//! any more.
+//! The cleanup after a merge: the source's peer ends, and its log goes when the merged data is
+//! durable.
 
 use std::collections::VecDeque;
 
@@ -8,8 +8,8 @@ use esker_model::RegionId;
 use crate::message::{ApplyTask, Event};
 use crate::worker::Worker;
 
-/// Logs of regions that were merged, and the points that must be durable before they go. In the order
-/// of the points.
+/// Logs of regions that were merged, and the watermarks that must be durable before they go. In the
+/// order of the watermarks.
 #[derive(Default)]
 pub struct MergedLogs(VecDeque<(u64, RegionId)>);
 

@@ -1,4 +1,5 @@
-//! The merge that this region waits for, and what its leader does to have it decided: see [`crate::merge`].
+//! A source peer's side of a merge: the state in which it waits, and how its leader drives the
+//! merge to a decision. See [`crate::merge`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub struct Merging {
     leads: bool,
     /// When this replica began to wait, or won or lost its leadership.
     since: Time,
-    /// When the leader looks again.
+    /// When the leader checks again.
     check_at: Time,
 }
 
@@ -91,7 +92,7 @@ impl Peer {
         } else if shared.ranges.is_merging(into) {
             "that one is being merged itself; try again"
         } else if self.check.as_ref().is_some_and(|check| check.is_open()) {
-            "its replicas are being compared, or one is damaged; try again"
+            "its replicas are being compared, or one is corrupt; try again"
         } else if !are_neighbours(&self.descriptor, &target) {
             "they are no neighbours"
         } else if !is_same(|_| true) {
@@ -103,7 +104,7 @@ impl Peer {
         } else if !here.leads() {
             "they are led by different stores"
         } else if !self.has_all_followers() {
-            "one of its replicas is behind, or does not answer"
+            "one of its replicas is behind, or does not respond"
         } else {
             return Ok(target);
         };
@@ -130,7 +131,7 @@ impl Peer {
         // A replica that is yet to be filled with older data would need the neighbour's for longer than
         // it is there.
         if matches!(step, MergeStep::Commit(_)) && !self.has_all_followers() {
-            let reason = "one of its replicas is behind, or does not answer".into();
+            let reason = "one of its replicas is behind, or does not respond".into();
             let _ = reply.send(Err(RequestError::Merge { region: self.id, reason }));
             return;
         }
@@ -186,7 +187,7 @@ impl Peer {
     pub(crate) fn drive_merge(&mut self, now: Time, delegates: &ReadDelegates, out: &mut Outputs) {
         let is_leader = self.leads();
         if self.lifecycle == Lifecycle::Corrupt {
-            // What it has may be damaged, and the neighbour must not get it.
+            // What it has may be corrupt, and the neighbour must not get it.
             return;
         }
         let Some(merging) = &mut self.merging else { return };
@@ -248,7 +249,7 @@ impl Peer {
         }
         if is_refused {
             let command = self.command(Body::Merge(MergeStep::RollBack));
-            // A refusal is made good at the next look.
+            // A refusal is made good at the next check.
             if let Ok((index, _)) = self.group.propose(now, command.encode()) {
                 self.group.announce_commit(index);
             }

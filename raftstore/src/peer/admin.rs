@@ -1,4 +1,5 @@
-//! What placement and operators ask of a region: splits, changes of members, transfers.
+//! Admin requests to a peer: their validation, membership changes and leader transfers. Splits go
+//! on to [`crate::split`], merges to [`crate::merge`].
 
 use bytes::Bytes;
 use esker_model::{Epoch, PeerChange};
@@ -18,7 +19,7 @@ impl Peer {
             let _ = reply.send(Err(error));
             return;
         }
-        // A leader at rest knows of its followers only what was so when it was last looked at.
+        // A quiescent leader knows of its followers only what was so when it was last checked.
         self.group.tick(now);
         match admin {
             Admin::Split { keys, regions } => self.propose_split(now, keys, regions, reply),
@@ -39,7 +40,7 @@ impl Peer {
         if !self.is_leader() {
             return Err(self.not_leader());
         }
-        // Who leads is no matter of the epoch, and a peer on damaged data is to be succeeded.
+        // Who leads is no matter of the epoch, and a peer on corrupt data is to be succeeded.
         if matches!(admin, Admin::TransferLeader(_)) {
             return Ok(());
         }
@@ -74,7 +75,7 @@ impl Peer {
             }
             ConfChange { steps: Vec::new(), leave: LeaveJoint::Auto, context: Bytes::new() }
         } else {
-            // To know who answers, also where the region rests.
+            // To know who responds, also where the region is quiescent.
             self.group.tick(now);
             let next = region::changed(&self.descriptor, changes);
             if let Err(error) = next.and_then(|next| self.check_witnesses(&next, changes)) {
@@ -109,7 +110,7 @@ impl Peer {
         let mut progress = self.group.progress();
         let silent = progress.find(|(peer, known)| Some(*peer) == to && !known.recently_active);
         if silent.is_some() {
-            return refused("the replica there does not answer".into());
+            return refused("the replica there does not respond".into());
         }
         drop(progress);
         match self.group.transfer_leader(now, to) {
@@ -214,14 +215,14 @@ mod tests {
         fn status(&mut self) -> RegionStatus {
             let mut response = self.store.handle.status(self.region.id).start().expect("sent");
             self.run();
-            response.try_recv().expect("an answer").expect("the region is here")
+            response.try_recv().expect("a response").expect("the region is here")
         }
 
         fn ask(&mut self, admin: Admin) -> Result<AdminResult, RequestError> {
             let Region { id, epoch, .. } = self.region;
             let mut response = self.store.handle.admin(id, epoch, admin).start().expect("sent");
             self.run();
-            response.try_recv().expect("an answer")
+            response.try_recv().expect("a response")
         }
     }
 

@@ -1,4 +1,5 @@
-//! What the store's other parts have done of what the group wanted.
+//! A peer's handlers for completed work: entries that are durable, fetched or applied, and
+//! installed snapshots.
 
 use std::sync::Arc;
 
@@ -36,7 +37,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Entries are applied. Effects on the region's shape are the worker's to carry out first.
+    /// Entries are applied. Effects on the region's metadata are the worker's to carry out first.
     pub fn on_applied(&mut self, outcome: &ApplyResult) {
         assert!(
             self.applied.index <= outcome.applied.index,

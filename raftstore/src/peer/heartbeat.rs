@@ -1,4 +1,4 @@
-//! What placement is told of a region by the peer that leads it, and when.
+//! Region heartbeats: the reports that a leader sends to placement, and their schedule.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::message::ApplyResult;
 use crate::quiesce::timers::{next_second, next_slot};
 use crate::split::size::RegionSize;
 
-/// How soon a leader looks again whether its pending peers have caught up.
+/// How soon a leader checks again whether its pending peers have caught up.
 const PENDING_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The same when none of them answers: they may come back.
-/// While the region is quiescent the interval doubles: the leader's store notices when theirs is back.
+/// The same when none of them responds: they may come back. While the region is quiescent the
+/// interval doubles: the leader's store notices when theirs is back.
 const SILENT_CHECK_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
-/// How soon placement hears of a region that rested, and is read again.
+/// How soon placement hears of a region that was quiescent, and is read again.
 const ACTIVITY_REPORT_DELAY: Duration = Duration::from_secs(10);
 /// A peer is caught up when it lacks no more entries than may be on their way to it.
 const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 256;
@@ -32,14 +32,15 @@ pub struct Reports {
     next: Time,
     /// When it would be due if the region were in use.
     usual: Time,
-    /// When to look whether the peers that were pending at the last look have caught
-    /// up: placement's next step waits for that. `None` when there were none.
+    /// When to check whether the peers that were pending at the last check have caught up:
+    /// placement's next step waits for that. `None` when there were none.
     next_check: Option<Time>,
-    /// How soon to look again if none of them answers.
+    /// How soon to check again if none of them responds.
     backoff: Backoff,
     /// Whether nobody did anything with the region when it was reported last.
     was_idle: bool,
-    /// Whether the next report comes only with the region's moment in the [`QUIESCENT_REPORT_INTERVAL`].
+    /// Whether the next report comes only with the region's slot in the
+    /// [`QUIESCENT_REPORT_INTERVAL`].
     is_quiescent: bool,
     /// Whether placement was told last that a replica is down.
     reported_down: bool,
@@ -63,7 +64,7 @@ pub struct LeaderView<'a> {
     pub descriptor: &'a Region,
     pub applied: LogIndex,
     pub requests_per_second: Option<u64>,
-    /// It rests, and whoever does not rest with it is on a store that does not answer.
+    /// It is quiescent, and whoever does not quiesce with it is on a store that does not respond.
     pub stays_quiescent: bool,
 }
 
@@ -107,7 +108,7 @@ impl Reports {
         self.was_idle = false;
     }
 
-    /// The region has come to rest, perhaps with a replica that was down.
+    /// The region has quiesced, perhaps with a replica that was down.
     pub fn on_quiesced(&mut self, now: Time) {
         if self.reported_down {
             self.report_twice_by(next_second(now));
@@ -119,7 +120,7 @@ impl Reports {
         self.report_by(next_slot(now, self.region, ACTIVITY_REPORT_DELAY));
     }
 
-    /// Looks by then at the latest whether there is something to report.
+    /// Checks by then at the latest whether there is something to report.
     pub fn check_by(&mut self, time: Time) {
         self.next_check = Some(self.next_check.map_or(time, |check| check.min(time)));
         self.backoff.reset();
@@ -144,7 +145,7 @@ impl Reports {
         self.grown_by += outcome.written_bytes;
     }
 
-    /// Whether so much was written that the region's size is to be looked at again. Then the count
+    /// Whether so much was written that the region's size is to be checked again. Then the count
     /// begins again.
     pub fn take_growth(&mut self, by: u64) -> bool {
         let has_grown = self.grown_by >= by;
@@ -154,7 +155,7 @@ impl Reports {
         has_grown
     }
 
-    /// When a leader has a report to make, or has to look whether it has.
+    /// When a leader has a report to make, or has to check whether it has.
     pub fn deadline(&self) -> Time {
         self.next_check.map_or(self.next, |check| check.min(self.next))
     }
@@ -197,7 +198,7 @@ impl Reports {
             && region.stays_quiescent
     }
 
-    /// Peers that are not caught up. Sets when to look at them again.
+    /// Peers that are not caught up. Sets when to check them again.
     fn pending(&mut self, now: Time, region: &LeaderView<'_>) -> Vec<PeerId> {
         let (pending, are_coming) = region.pending();
         self.next_check = match (pending.is_empty(), are_coming) {
@@ -259,7 +260,7 @@ impl LeaderView<'_> {
         peer != self.group.id() && self.descriptor.peer(peer).is_some()
     }
 
-    /// Peers that are not caught up, and whether any of them answers.
+    /// Peers that are not caught up, and whether any of them responds.
     fn pending(&self) -> (Vec<PeerId>, bool) {
         let first = self.group.first_index();
         let (mut pending, mut coming) = (Vec::new(), false);

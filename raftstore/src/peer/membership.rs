@@ -1,5 +1,5 @@
-//! The other peers of the region, as far as the descriptor does not name them: where senders live,
-//! and whether anybody still talks to this one.
+//! Membership tracking beyond the descriptor: where unnamed senders live, and whether anybody still
+//! talks to this peer.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::quiesce::timers::next_slot;
 /// How long a learner hears of nobody before it asks whether it is still a member.
 const MEMBERSHIP_QUERY_DELAY: Duration = Duration::from_secs(10);
 
-/// A thread may be so late for a region's moment, and must not miss the next one for it.
+/// A thread may be so late for a region's slot, and must not miss the next one for it.
 const MAX_TIMER_LAG: Duration = Duration::from_secs(1);
 
-/// Senders that are remembered; past it all are forgotten, and learnt again.
+/// Senders that are recorded; past it all are forgotten, and learnt again.
 const MAX_SENDERS: usize = 16;
 
 pub struct Members {
@@ -28,7 +28,8 @@ pub struct Members {
     last_heard: Time,
     /// When this peer last asked whether it is still a member.
     asked: Time,
-    /// Since when this peer is known to be without a leader, and when it next counts as a stray.
+    /// Since when this peer is known to be without a leader, and when it next is suspected to be
+    /// stale.
     leaderless: Option<(Time, Time)>,
 }
 
@@ -49,7 +50,7 @@ impl Members {
         self.last_heard = now;
     }
 
-    /// This peer leads, or has heard of its leader, or rests with it.
+    /// This peer leads, or has heard of its leader, or is quiescent with it.
     pub fn on_leader_contact(&mut self) {
         self.leaderless = None;
     }
@@ -70,9 +71,9 @@ impl Members {
         self.senders.iter().find(|known| known.id == peer)
     }
 
-    /// When a learner, or a follower that rests, asks next if it hears of nobody until then. A patient one
-    /// is a voter that rests, which is to hear of nobody. Its leader may have woken, and removed it, without
-    /// a message that arrived. So it asks as well, but seldom, and together with others.
+    /// When a learner, or a quiescent follower, asks next if it hears of nobody until then. A
+    /// quiescent voter expects to hear of nobody. Its leader may have woken, and removed it,
+    /// without a message that arrived. So it asks as well, but seldom, and together with others.
     pub fn deadline(&self, is_quiescent_voter: bool) -> Time {
         let last = self.last_heard.max(self.asked);
         if !is_quiescent_voter {

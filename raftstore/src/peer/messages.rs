@@ -1,4 +1,4 @@
-//! Messages of the region's other peers, and messages to them.
+//! Raft messages of a peer: those from the region's other peers, and those to them.
 
 use std::time::Instant;
 
@@ -125,8 +125,8 @@ impl Peer {
         to: PeerId,
         taken: &mut RegionSnapshotSource,
     ) -> Option<Envelope> {
-        // One whose data may be damaged does not pass it on.
-        // Nor does one that waits to be merged: the message has no place for that.
+        // One whose data may be corrupt does not pass it on. Nor does one that waits to be merged:
+        // the message has no place for that.
         let may_give =
             self.leads() && self.lifecycle == Lifecycle::Serving && self.merging.is_none();
         let target = self.meta_of(to).filter(|_| may_give);
@@ -172,7 +172,7 @@ impl Peer {
             MessageBody::Vote { .. } | MessageBody::PreVote { .. } => true,
             _ => false,
         };
-        // A follower that has acknowledged anything exists; should it be gone, then for good.
+        // A follower that has acknowledged anything exists; should it be gone, then permanently.
         let is_known = || {
             let mut followers = self.group.progress();
             followers.any(|(peer, at)| peer == message.to && at.match_index.0 > 0)
@@ -180,8 +180,8 @@ impl Peer {
         may && self.is_initialized() && !is_known()
     }
 
-    /// Another region wants a part of this one's range, which it cannot have while both exist. A peer that
-    /// rests may have missed its removal.
+    /// Another region wants a part of this one's range, which it cannot have while both exist. A
+    /// quiescent peer may have missed its removal.
     pub fn on_range_conflict(&mut self, now: Time, outbox: &dyn Outbox, out: &mut Outputs) {
         if self.group.is_quiescent() && !self.is_leader() && self.members.must_ask(now, false) {
             self.ask_for_membership(out);
@@ -189,8 +189,9 @@ impl Peer {
         }
     }
 
-    /// Tells the members that leave with this change, if this peer leads and they do not have it. They may
-    /// rest, or be spared because their disks are full, and would not hear of it for long.
+    /// Tells the members that leave with this change, if this peer leads and they do not have it.
+    /// They may be quiescent, or have their replication paused because their disks are full, and
+    /// would not hear of it for long.
     pub fn notify_removed(&self, next: &Region, applied: LogIndex, out: &mut Outputs) {
         if bug!(NeverNotifyRemovedPeer) {
             return;

@@ -1,4 +1,4 @@
-//! What a worker's turn puts out.
+//! The outputs of a worker's turn.
 
 use esker_model::RegionId;
 

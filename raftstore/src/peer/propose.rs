@@ -1,5 +1,5 @@
-//! Writes and reads: checked against the region as it is now, gathered, and proposed or confirmed
-//! at the end of the turn.
+//! The proposal path: writes and reads are validated against the current region, batched, and
+//! proposed or confirmed at the end of the turn.
 
 use esker_model::Epoch;
 use esker_mutants::bug;
@@ -58,7 +58,7 @@ impl Peer {
         }
         self.check_range(epoch)?;
         if self.writes.is_full() {
-            let reason = format!("region {} has too many writes under way", self.id);
+            let reason = format!("region {} has too many writes in flight", self.id);
             return Err(RequestError::ServerIsBusy { reason });
         }
         if self.writes.slowed_until().is_some()
@@ -157,7 +157,8 @@ impl Peer {
         RequestError::NotLeader { region: self.id, leader }
     }
 
-    /// Proposes what waits, as far as there is room in the log's backlog besides `beside` bytes.
+    /// Proposes what waits, as far as there is capacity in the log's backlog besides `beside`
+    /// bytes.
     pub(crate) fn propose_waiting(&mut self, now: Time, shared: &Shared, beside: usize) {
         self.writes.set_slowed_until(self.writes.slowed_until().filter(|until| now < *until));
         if !self.writes.is_waiting() {

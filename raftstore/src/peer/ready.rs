@@ -1,5 +1,5 @@
-//! What the group wants after a turn: for each part of it the room that sees to it, in the order
-//! that its promises need.
+//! `Ready` handling: each part of what the group wants after a turn goes to its component, in the
+//! order that Raft's guarantees need.
 
 use std::sync::Arc;
 
@@ -62,13 +62,14 @@ impl Peer {
         Ok(())
     }
 
-    /// What is kept here until there is room for it elsewhere.
+    /// What is kept here until there is capacity for it elsewhere.
     pub fn held(&self, config: &StoreConfig) -> Held {
         if self.is_destroying() {
             return Held::default();
         }
         Held {
-            // Where the region itself has no room, it is touched when its own writes are durable.
+            // Where the region itself has no capacity, it is touched when its own writes are
+            // durable.
             for_log: self.writes.is_waiting()
                 && self.writes.slowed_until().is_none()
                 && self.log.has_capacity_for(0, config),
@@ -150,7 +151,8 @@ impl Peer {
         Ok(())
     }
 
-    /// Has snapshots taken for the followers whose turn it is, as far as there are places for them.
+    /// Has snapshots taken for the followers whose turn it is, as far as there are permits for
+    /// them.
     fn begin_snapshots(&mut self, now: Time, limiter: &Arc<SnapshotLimiter>, out: &mut Outputs) {
         while let Some(to) = self.snapshot_targets.next_due(now) {
             let store = self.meta_of(to).map(|peer| peer.store);
@@ -226,7 +228,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Answers reads for which this replica is far enough, and its leader too.
+    /// Serves reads for which this replica is far enough, and its leader too.
     fn serve_confirmed(&mut self, kv: &KvEngine) {
         if !self.is_installing() {
             self.reads.take_views(kv, self.applied.index);

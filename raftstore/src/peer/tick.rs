@@ -1,5 +1,4 @@
-//! What a peer does without being asked, when it is time: elections and heartbeats, reports,
-//! shortening the log, asking whether it is still a member.
+//! A peer's timers: elections and heartbeats, reports, log truncation and membership queries.
 
 use esker_model::RegionReport;
 use esker_raft::{LogIndex, PeerId, Progress, ProgressState, Time};
@@ -50,7 +49,7 @@ impl Peer {
         self.reports.report_twice_by(time);
     }
 
-    /// Has a leader look by then at the latest whether it has something to report.
+    /// Has a leader check by then at the latest whether it has something to report.
     pub fn check_by(&mut self, time: Time) {
         self.reports.check_by(time);
     }
@@ -117,15 +116,16 @@ impl Peer {
         Some(self.reports.report(now, &region, self.me, read, size))
     }
 
-    /// Has the region's size looked at when it is led here and much was written to it.
+    /// Has the region's size checked when it is led here and much was written to it.
     pub fn watch_growth(&mut self, shared: &Shared) {
         if self.leads() && self.reports.take_growth(shared.config.region_sizes.growth()) {
-            // Where too many are to be looked at already, its next report asks again.
+            // Where too many are to be checked already, its next report asks again.
             let _ = shared.size_scans.try_send(self.delegate.clone());
         }
     }
 
-    /// Looks which followers have caught up that got a snapshot, and for which the log is kept no longer.
+    /// Checks which followers have caught up that got a snapshot, and for which the log is kept no
+    /// longer.
     fn check_snapshot_targets(&mut self, now: Time, config: &StoreConfig) {
         let (group, stored) = (&self.group, &self.log);
         let of =
@@ -173,7 +173,7 @@ impl Peer {
             return;
         }
         let command = self.command(Body::Compact { index, term });
-        // Nobody waits for it; a refusal is made good at the next look.
+        // Nobody waits for it; a refusal is made good at the next check.
         let _ = self.group.propose(now, command.encode());
     }
 }

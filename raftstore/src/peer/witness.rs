@@ -1,15 +1,18 @@
-//! What a leader sees to where its region has witnesses: that every majority of its voters can go on alone.
+//! The witness log rule, by which a leader ensures that every majority of its voters can go on
+//! alone.
 //!
-//! A witness has the log and no data, so it can bring a replica up to date only by entries. Say that one of
-//! two replicas with data is behind, and the other one is lost. Then the witness must have every entry that
-//! the first one lacks. So the logs of such a region are cut only as far as each majority has a replica with
-//! data that is as far (`held_by_every_majority`). The log of a new witness begins where its leader's does.
-//! And the members change only while that leaves each majority such a replica.
+//! A witness has the log and no data, so it can bring a replica up to date only by entries. Say
+//! that one of two replicas with data is behind, and the other one is lost. Then the witness must
+//! have every entry that the first one lacks. So the logs of such a region are truncated only as
+//! far as each majority has a replica with data that is as far (`held_by_every_majority`). The log
+//! of a new witness begins where its leader's does. And the members change only while that leaves
+//! each majority such a replica.
 //!
-//! A replica that is behind may be given a snapshot instead, but none that skips a split. It would take away the
-//! data with which that replica is to begin the new region. If the other one was lost then, the witness's log of
-//! the new region would help nobody. So either this leader's log is cut behind what a replica has, or the
-//! region is split (`Missed`). For the same reason its voters do not change meanwhile (`check_parts`).
+//! A replica that is behind may be given a snapshot instead, but none that skips a split. It would
+//! take away the data with which that replica is to begin the new region. If the other one was lost
+//! then, the witness's log of the new region would help nobody. So either this leader's log is
+//! truncated behind what a replica has, or the region is split (`Missed`). For the same reason its
+//! voters do not change meanwhile (`check_parts`).
 //!
 //! A region has one witness at most. Only while one takes the place of another are there two.
 //!
@@ -62,8 +65,8 @@ fn votes(region: &Region) -> BTreeSet<(StoreId, bool)> {
 
 /// What a peer tracks so that a witness can always bring a lagging replica up to date.
 pub struct WitnessState {
-    /// No witness has a log that begins behind this entry, as far as a leader can know: where its log ended
-    /// when it was elected, or where the logs were cut since.
+    /// No witness has a log that begins behind this entry, as far as a leader can know: where its
+    /// log ended when it was elected, or where the logs were truncated since.
     logs_begin_by: LogIndex,
     /// What a witness could not make up for if another replica got a snapshot now.
     missed: Missed,
@@ -99,7 +102,8 @@ impl Peer {
         known.map_or(LogIndex(0), |(_, progress)| progress.match_index)
     }
 
-    /// How far the logs of the region may be cut: no witness may need to help a replica with what is gone.
+    /// How far the logs of the region may be truncated: no witness may need to help a replica with
+    /// what is gone.
     pub(crate) fn truncation_limit(&self) -> LogIndex {
         let members = self.group.configuration();
         if members.witnesses.is_empty() {
@@ -115,9 +119,9 @@ impl Peer {
         }
     }
 
-    /// Whether this replica may forget more of its log than the others, where its store has no room. Whoever
-    /// needs that of it gets a snapshot, which a witness cannot give. And a witness that got one would lose
-    /// its own log, which only another witness could make up for.
+    /// Whether this replica may forget more of its log than the others, where its store has no
+    /// capacity. Whoever needs that of it gets a snapshot, which a witness cannot give. And a
+    /// witness that got one would lose its own log, which only another witness could make up for.
     pub(crate) fn may_truncate_alone(&self) -> bool {
         let may_skip = || {
             !self.writes.is_splitting()
@@ -125,7 +129,7 @@ impl Peer {
         };
         match self.group.configuration().witnesses.len() {
             0 => !self.me.witness,
-            // The leader sees to who is behind.
+            // The leader handles who is behind.
             1 => !self.me.witness && (!self.is_leader() || may_skip()),
             _ => false,
         }
@@ -148,7 +152,8 @@ impl Peer {
 
     /// These regions were split off with this entry.
     pub(crate) fn was_split(&mut self, index: LogIndex, children: &[Region]) {
-        // A split that was proposed here may be committed by a witness, which then hands over to this peer.
+        // A split that was proposed here may be committed by a witness, which then transfers
+        // leadership to this peer.
         let is_others_care = self.leader().is_some_and(|leader| leader.id != self.me.id);
         if !self.me.witness && !is_others_care {
             let earlier = std::mem::take(&mut self.witness.split_off);
@@ -167,7 +172,7 @@ impl Peer {
         let Configuration { voters, witnesses, .. } = self.group.configuration();
         let with_data = voters.iter().filter(|peer| !witnesses.contains(peer)).count();
         match self.leader() {
-            // That one has all that is committed, and sees to the others.
+            // That one has all that is committed, and handles the others.
             Some(leader) if leader.id != self.me.id => {
                 (self.witness.missed, self.witness.split_off) = (Missed::Nothing, Box::default());
             }
@@ -179,8 +184,8 @@ impl Peer {
         }
     }
 
-    /// Has the log count as one that only the disk bounds, if this replica may not cut it alone. Otherwise the
-    /// other regions of the store would pay for it.
+    /// Has the log count as one that only the disk bounds, if this replica may not truncate it
+    /// alone. Otherwise the other regions of the store would pay for it.
     pub(crate) fn count_log(&mut self) {
         let is_kept = !self.may_truncate_alone();
         self.log.keep(is_kept);
@@ -257,7 +262,7 @@ impl Peer {
             let behind = next.peers.iter().find(is_behind).unwrap_or(&self.me);
             return Err(ChangeError::DataBehind { region, store: behind.store });
         }
-        // It has no log yet, and its store may not answer.
+        // It has no log yet, and its store may not respond.
         let added = changes.iter().find_map(|change| match change {
             PeerChange::AddWitness(location) => Some(location.store),
             _ => None,

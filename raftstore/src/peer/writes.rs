@@ -1,5 +1,5 @@
-//! Writes and other commands between their request and the apply worker: what waits for this
-//! turn's entries, and what waits for the outcome of an entry.
+//! Pending writes and proposals: commands between their request and the apply worker. Each gets
+//! exactly one response.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -21,8 +21,8 @@ static COMMANDS_PER_ENTRY: LazyLock<Histogram> =
 pub struct Writes {
     region: RegionId,
     /// Writes that are not proposed yet, each checked against the region when it came, and again
-    /// when it is proposed: it may wait until the log writer has room. Their bytes are taken from
-    /// the store's budget, and their number counts with that of the proposals.
+    /// when it is proposed: it may wait until the log writer has capacity. Their bytes are taken
+    /// from the store's quota, and their number counts with that of the proposals.
     waiting: Vec<WriteRequest>,
     /// The bytes of these.
     waiting_bytes: usize,
@@ -34,15 +34,15 @@ pub struct Writes {
     /// - with a committed entry which shows that it can never be committed;
     /// - when a snapshot covers it, or the peer ends: nobody can tell what became of it.
     ///
-    /// Every waiter is answered once. No more writes are taken when there are
+    /// Every waiter is served once. No more writes are taken when there are
     /// [`MAX_WAITING_PROPOSALS`].
     proposals: VecDeque<Proposal>,
     /// A split that this peer has proposed since it became the leader, and has not applied yet.
     /// Another store may apply it first and let the new region be written there: until it is
-    /// applied here, this leader answers no reads under its lease, and proposes no other split.
+    /// applied here, this leader serves no reads under its lease, and proposes no other split.
     splitting: Option<LogIndex>,
-    /// Until when no more writes are proposed, because the log takes the room of others, or that of a new
-    /// replica. Only while there are writes that wait, or were proposed just before.
+    /// Until when no more writes are proposed, because the log takes the quota of others, or that
+    /// of a new replica. Only while there are writes that wait, or were proposed just before.
     slowed_until: Option<Time>,
 }
 
@@ -88,7 +88,7 @@ impl Writes {
             match why(&request) {
                 None => self.push(request),
                 Some(error) => {
-                    // A caller that is gone needs no answer.
+                    // A caller that is gone needs no response.
                     let _ = request.reply.send(Err(error));
                 }
             }
@@ -105,7 +105,7 @@ impl Writes {
         Batches(std::mem::take(&mut self.waiting).into_iter().peekable())
     }
 
-    /// For what is left there is no room.
+    /// For what is left there is no capacity.
     pub fn put_back(&mut self, left: Batches) {
         left.0.for_each(|request| self.push(request));
     }
@@ -119,7 +119,7 @@ impl Writes {
         self.proposals.push_back(Proposal { index, term, waiters });
     }
 
-    /// The proposals among the committed entries, for the apply worker to answer. Fails those that
+    /// The proposals among the committed entries, for the apply worker to respond. Fails those that
     /// can never be committed any more.
     pub fn take_committed(&mut self, committed: &Entries) -> Vec<Proposal> {
         let mut taken = Vec::new();
@@ -155,7 +155,7 @@ impl Writes {
 
     /// A snapshot, whose last entry is of `term`, takes the place of the log up to `index`. What
     /// became of the proposals there will not be known here. Those behind it that are of an earlier
-    /// term are dead, because terms do not go back in a log. Every proposal is looked at: one of a
+    /// term are dead, because terms do not go back in a log. Every proposal is checked: one of a
     /// later term may wait behind one with a higher index, which another leader has cut off.
     pub fn replaced_up_to(&mut self, index: LogIndex, term: Term) {
         let outcome = RequestError::Undetermined(self.region);
@@ -170,7 +170,7 @@ impl Writes {
         }
     }
 
-    /// Answers everybody who waits. Proposals may still be committed by others.
+    /// Responds to everybody who waits. Proposals may still be committed by others.
     pub fn fail_all(&mut self, error: &RequestError) {
         let unknown = RequestError::Undetermined(self.region);
         for proposal in self.proposals.drain(..) {
@@ -398,7 +398,7 @@ mod tests {
         assert_eq!(writes.take_committed(&committed(7, 3)).len(), 0);
         let taken = writes.take_committed(&committed(8, 3));
         assert_eq!(taken.iter().map(|proposal| proposal.index.0).collect::<Vec<_>>(), [8]);
-        assert!(responses[0].try_recv().is_err(), "the apply worker answers it");
+        assert!(responses[0].try_recv().is_err(), "the apply worker responds");
         // Another leader's entry: what this one had behind it is gone from every log.
         assert_eq!(writes.take_committed(&committed(9, 4)).len(), 0);
         for response in &mut responses[1..] {
@@ -422,7 +422,7 @@ mod tests {
     fn a_snapshot_covers_a_proposal_that_waits_behind_one_with_a_higher_index() {
         let mut writes = Writes::new(REGION);
         // Another leader cut off what this peer had proposed in term 3. Then it led again. Nothing
-        // need be committed for the answer: the region may be idle.
+        // need be committed for the response: the region may be idle.
         let mut lost = propose(&mut writes, 12, 3);
         let mut covered = propose(&mut writes, 9, 5);
         writes.replaced_up_to(LogIndex(10), Term(5));

@@ -1,4 +1,4 @@
-//! How many of a store's regions rest, and how often one of them woke.
+//! Quiescence counters: how many of a store's replicas are quiescent, and how often one woke.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock};
@@ -19,18 +19,18 @@ pub struct QuiesceCounts {
 }
 
 impl QuiesceCounts {
-    /// Replicas that rest now, leaders and followers.
+    /// Replicas that quiesce now, leaders and followers.
     pub fn quiescent(&self) -> usize {
         self.quiescent.load(Relaxed)
     }
 
-    /// Replicas that rested, and do not any more, since the store started.
+    /// Replicas that was quiescent, and do not any more, since the store started.
     pub fn woken(&self) -> u64 {
         self.woken.load(Relaxed)
     }
 }
 
-/// A replica that rests, until this is dropped.
+/// A quiescent replica, until this is dropped.
 #[derive(Debug)]
 pub struct QuiescentGuard(Arc<QuiesceCounts>);
 

@@ -1,10 +1,12 @@
-//! When the regions of a lost store elect other leaders: one after another, and not all at once.
+//! Election pacing: the regions of a lost store elect new leaders in steps, and not all at once.
 //!
-//! A store may have led many thousands of regions that rest. If all of them campaigned together, the requests of
-//! all other regions would wait behind their messages and their writes (tikv#17101). So a worker tells its followers
-//! of the loss in steps. A follower that gets a request or a message does not wait for its step.
+//! A store may have led many thousands of quiescent regions. If all of them campaigned together,
+//! the requests of all other regions would wait behind their messages and their writes
+//! (tikv#17101). So a worker tells its followers of the loss in steps. A follower that gets a
+//! request or a message does not wait for its step.
 //!
-//! Nothing here bears on a lease. A follower that has not been told only stays loyal for longer than it must.
+//! Nothing here bears on a lease. A follower that has not been told only stays in lease for longer
+//! than it must.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,8 @@ use crate::config::{
 };
 use crate::worker::Worker;
 
-/// The followers of one worker that are still to look at their promises, by the stores of their leaders.
+/// The followers of one worker that are still to check their promises, by the stores of their
+/// leaders.
 #[derive(Default)]
 pub(crate) struct ElectionPacer {
     waiting: BTreeMap<StoreId, Waiting>,
@@ -26,7 +29,7 @@ pub(crate) struct ElectionPacer {
 
 #[derive(Default)]
 struct Waiting {
-    /// In an order of this store's own, so that the other followers of a region are mostly spared their campaigns.
+    /// In an order of this store's own, so that the other followers of a region mostly need not campaign.
     regions: Vec<RegionId>,
     /// How many of them are told in one step.
     batch_size: usize,
@@ -43,8 +46,9 @@ impl ElectionPacer {
 }
 
 impl Worker {
-    /// Has these followers look whether they are still bound to their leaders on that store. `share` is how many of
-    /// the elections fall to this worker if the followers on other stores do their part.
+    /// Has these followers check whether they are still supporting their leaders on that store.
+    /// `share` is how many of the elections fall to this worker if the followers on other stores do
+    /// their part.
     pub(crate) fn begin_elections(
         &mut self,
         now: Time,
@@ -81,8 +85,8 @@ impl Worker {
         self.elections.waiting = waiting;
     }
 
-    /// Tells so many of the followers. Those that have woken meanwhile do not count, nor do those that rest again
-    /// with another leader.
+    /// Tells so many of the followers. Those that have woken meanwhile do not count, nor do those
+    /// that quiesce again with another leader.
     fn wake_followers(
         &mut self,
         now: Time,

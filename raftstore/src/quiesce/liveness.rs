@@ -1,8 +1,10 @@
-//! What stores say to each other instead of the heartbeats of regions at rest: see
-//! `docs/design/quiescence.md`. In the same way a store says that its disk is full: see [`crate::health::disk_full`].
+//! Store liveness: the heartbeats that stores exchange in place of those of quiescent regions. See
+//! `docs/design/quiescence.md`. A store announces a full disk in the same way: see
+//! [`crate::health::disk_full`].
 //!
-//! The protocol of regions at rest is in [`SupportTracker`]. Here it gets a clock, a lock and a way to the
-//! other stores. Beats are taken and answered on the thread that received them.
+//! The protocol of quiescent regions is in [`SupportTracker`]. Here it gets a clock, a lock and a
+//! way to the other stores. Store-liveness heartbeats are taken and responded to on the thread that
+//! received them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -26,8 +28,8 @@ pub enum LivenessMessage {
         /// When this was sent, by the sender's clock.
         sent: Time,
     },
-    /// For one election timeout from when the beat came that this answers, no replica here that is bound to
-    /// a leader on the receiver elects another.
+    /// For one election timeout from when the heartbeat came to which this responds, no replica
+    /// here that is supporting a leader on the receiver elects another.
     Supported {
         /// Echoed.
         start: u64,
@@ -36,19 +38,19 @@ pub enum LivenessMessage {
         /// It stays the same for as long as the promise was never broken.
         number: u64,
     },
-    /// Leaders on the receiver would rest with followers here, which have heard no beat.
+    /// Leaders on the receiver would quiesce with followers here, which have heard no heartbeat.
     Missed,
     /// The sender's disk is full.
     Full,
 }
 
-/// The beats of one store.
+/// The store-liveness heartbeats of one store.
 pub struct StoreLiveness {
     store: StoreId,
     clock: Arc<dyn Clock>,
     /// The workers have it. What is left of a store that has ended must not keep it.
     outbox: Weak<dyn Outbox>,
-    /// A beat is on its way through the workers.
+    /// A store-liveness heartbeat is on its way through the workers.
     in_flight: AtomicBool,
     /// With stores that the cluster knows.
     promises: Mutex<SupportTracker>,
@@ -57,7 +59,7 @@ pub struct StoreLiveness {
 
 impl std::fmt::Debug for StoreLiveness {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "the beats of store {}", self.store)
+        write!(f, "the liveness of store {}", self.store)
     }
 }
 
@@ -81,7 +83,8 @@ impl StoreLiveness {
         if !self.outbox.upgrade().is_some_and(|outbox| outbox.knows_store(from)) {
             return;
         }
-        // Not before the beat is here: the promise lasts at least as long as the other store believes.
+        // Not before the heartbeat is here: the promise lasts at least as long as the other store
+        // believes.
         let now = self.clock.now();
         let mut promises = self.promises.lock();
         match heartbeat {
@@ -106,12 +109,13 @@ impl StoreLiveness {
         outbox.send(Envelope { address, content: Content::Liveness(heartbeat) });
     }
 
-    /// Whether a beat may begin its way through the workers: none is on its way.
+    /// Whether a store-liveness heartbeat may begin its way through the workers: none is on its
+    /// way.
     pub fn begin(&self) -> bool {
         !self.in_flight.swap(true, Ordering::AcqRel)
     }
 
-    /// Sends the beat that began at `now` to every store that wants it.
+    /// Sends the heartbeat that began at `now` to every store that wants it.
     pub fn finish(&self, now: Time) {
         let (start, wanted): (u64, Vec<_>) = {
             let promises = self.promises.lock();
@@ -123,8 +127,9 @@ impl StoreLiveness {
         self.in_flight.store(false, Ordering::Release);
     }
 
-    /// Asks for beats that are missed here. Returns the stores of or to which a promise was broken since
-    /// the last call, and those that are back: regions at rest with them are to look whether they still can.
+    /// Asks for store-liveness heartbeats that are missed here. Returns the stores of or to which a
+    /// promise was broken since the last call, and those that are back: quiescent regions with them
+    /// are to check whether they still can.
     pub fn poll(&self, now: Time) -> Vec<StoreId> {
         let news = self.promises.lock().take_changes(now);
         for store in news.missed {
@@ -133,18 +138,19 @@ impl StoreLiveness {
         news.changed.into_iter().map(StoreId).collect()
     }
 
-    /// When [`look`](Self::look) has something to say again, if no store says anything until then. Before
-    /// the next beat, it is that a store has fallen silent.
+    /// When [`poll`](Self::poll) has something to say again, if no store says anything until then.
+    /// Before the next heartbeat, it is that a store has fallen silent.
     pub fn next_check(&self) -> Option<Time> {
         self.promises.lock().next_change()
     }
 
-    /// Whether another store does not answer any more, as of the last look. It is sent beats from now on.
+    /// Whether another store does not respond any more, as of the last check. It is sent
+    /// store-liveness heartbeats from now on.
     pub fn is_silent(&self, now: Time, store: StoreId) -> bool {
         self.promises.lock().check_silence(store.0, now)
     }
 
-    /// The same for a store that is sent beats already.
+    /// The same for a store that is sent store-liveness heartbeats already.
     pub fn has_fallen_silent(&self, store: StoreId) -> bool {
         self.promises.lock().has_fallen_silent(store.0)
     }

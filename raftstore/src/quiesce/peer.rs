@@ -36,7 +36,8 @@ impl Peer {
         self.group.is_quiescent() && !self.is_learner()
     }
 
-    /// The same for a peer that has something to do anyway. A leader that has no reason to wake rests on.
+    /// The same for a peer that has something to do anyway. A leader that has no reason to wake
+    /// stays quiescent.
     pub fn tick_unless_quiescent(&mut self, now: Time, liveness: &StoreLiveness) {
         if self.stays_quiescent(now, liveness) {
             self.group.advance_clock(now)
@@ -45,8 +46,8 @@ impl Peer {
         }
     }
 
-    /// Whether this leader rests, a majority answers, and whoever it has left out is on a store that does
-    /// not. Then there is nobody to wake for.
+    /// Whether this leader is quiescent, a majority responds, and whoever it has left out is on a
+    /// store that does not. Then there is nobody to wake for.
     pub fn stays_quiescent(&self, now: Time, liveness: &StoreLiveness) -> bool {
         let Some(quiescent_lease) = self.group.quiescent_lease() else { return false };
         let is_away = |peer: PeerId| {
@@ -56,12 +57,13 @@ impl Peer {
             && self.group.followers_without_support(now).into_iter().all(is_away)
     }
 
-    /// Whether this peer, which does not lead, may be bound to a leader on that store.
+    /// Whether this peer, which does not lead, may be supporting a leader on that store.
     pub fn may_support(&self, store: StoreId) -> bool {
         self.leader().is_none_or(|leader| leader.store == store)
     }
 
-    /// Has a follower that rests look whether it is still bound to its leader. Returns whether this is one.
+    /// Has a quiescent follower check whether it is still supporting its leader. Returns whether
+    /// this is one.
     pub fn check_support(&mut self, now: Time) -> bool {
         let supports_leader = self.is_quiescent() && !self.is_leader() && !self.is_destroying();
         if supports_leader {

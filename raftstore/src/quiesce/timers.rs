@@ -1,4 +1,4 @@
-//! When something is done for regions with which nobody does anything.
+//! Timer coalescing for idle regions.
 //!
 //! There may be many thousands of them, and each is looked after only from time to time. If each had a
 //! time of its own, threads would wake for every single one. So all of them are looked after at the
@@ -19,7 +19,7 @@ pub fn next_second(time: Time) -> Time {
     Time(time.0.div_ceil(SECOND).saturating_mul(SECOND))
 }
 
-/// The region's first moment that is not before this time, of one in each `round`.
+/// The region's first slot that is not before this time, of one in each `round`.
 pub fn next_slot(time: Time, region: RegionId, round: Duration) -> Time {
     let round = round.as_secs().max(1);
     let (second, slot) = (next_second(time).0 / SECOND, u64::from(mixed(region)) % round);

@@ -1,7 +1,8 @@
-//! A worker's part in the beats of its store: see [`crate::quiesce::liveness`].
+//! A worker's side of store liveness: it relays the heartbeats, and wakes regions when support
+//! changes. See [`super::liveness`].
 //!
-//! A beat says that the leaders on this store live. So it is sent when each worker has taken a notice
-//! since it began: the first begins it, and the last sends it.
+//! A store-liveness heartbeat says that the leaders on this store live. So it is sent when each
+//! worker has taken an event since it began: the first begins it, and the last sends it.
 
 use esker_model::{RegionId, StoreId};
 use esker_raft::Time;
@@ -17,7 +18,7 @@ use crate::worker::Worker;
 /// The store-liveness timers. Only the first worker sets them.
 #[derive(Default)]
 pub struct LivenessTimer {
-    /// When the next beat is due, which the first worker begins.
+    /// When the next heartbeat is due, which the first worker begins.
     heartbeat_at: Option<Time>,
     /// When another store will have been silent for too long, if it says nothing until then.
     silent_at: Option<Time>,
@@ -41,7 +42,8 @@ impl Worker {
         self.number == 0 && self.shared.config.quiesce_idle_regions
     }
 
-    /// Begins a beat when it is time, and tells all workers of stores that fell silent or are back.
+    /// Begins a store-liveness heartbeat when it is time, and tells all workers of stores that fell
+    /// silent or are back.
     pub(crate) fn tick_liveness(&mut self, now: Time) {
         if !self.begins_heartbeats() || now < self.liveness_timer.deadline() {
             return;
@@ -52,7 +54,8 @@ impl Worker {
                 let _ = worker.send(Event::SupportChanged(store));
             }
         }
-        // When a store dies, its regions elect others as soon as that is safe, and not with the next beat.
+        // When a store dies, its regions elect others as soon as that is safe, and not with the
+        // next heartbeat.
         self.liveness_timer.silent_at = liveness.next_check();
         if self.liveness_timer.heartbeat_at.is_some_and(|due| now < due) {
             return;
@@ -71,8 +74,9 @@ impl Worker {
         }
     }
 
-    /// Wakes the regions that rest with this store, unless they can still do so. Those that it only followed
-    /// sleep on while it is away. Otherwise the loss of one store would wake all regions of the cluster.
+    /// Wakes the quiescent regions with this store, unless they can still do so. Those that it only
+    /// followed stay quiescent while it is away. Otherwise the loss of one store would wake all
+    /// regions of the cluster.
     pub(crate) fn on_support_changed(&mut self, now: Time, store: StoreId) {
         let liveness = self.shared.quiescence.liveness().clone();
         let (mut followers, mut share) = (Vec::new(), 0.0);
@@ -87,7 +91,7 @@ impl Worker {
                 }
             } else if !peer.stays_quiescent(now, &liveness) {
                 peer.tick(now);
-                // It may have tried to take somebody along, and rest again.
+                // It may have tried to take somebody along, and quiesce again.
                 self.touched.insert(*region);
             }
         }
@@ -100,8 +104,8 @@ impl Worker {
         }
     }
 
-    /// Has the leaders of regions with a replica on that store look at what they tell placement, from this
-    /// time on, and not all at once.
+    /// Has the leaders of regions with a replica on that store check what they tell placement, from
+    /// this time on, and not all at once.
     fn spread_reports(&mut self, from: Time, store: StoreId, check: fn(&mut Peer, Time)) {
         let is_concerned =
             |peer: &Peer| peer.is_leader() && peer.descriptor().peer_on(store).is_some();

@@ -1,4 +1,4 @@
-//! The delegates of all regions of a store, and what readers must know of the store as a whole.
+//! The read delegates of all regions of a store, and the store-wide state that readers need.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -137,9 +137,9 @@ impl ReadDelegates {
             .collect()
     }
 
-    /// The region's data under its leader's lease, or nothing where only the
-    /// region's worker can answer. `now` must have been taken by the caller for
-    /// this request, on the clock that the workers run on.
+    /// The region's data under its leader's lease, or nothing where only the region's worker can
+    /// respond. `now` must have been taken by the caller for this request, on the clock that the
+    /// workers run on.
     pub fn lease_read(
         &self,
         kv: &KvEngine,

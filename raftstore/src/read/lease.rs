@@ -1,10 +1,9 @@
-//! Reads under a leader's lease, on the caller's thread.
+//! Lease reads: linearizable reads at a leader, on the caller's thread.
 //!
-//! The worker that owns a region publishes until when its leader's lease holds, or, while the region is at
-//! rest, what the lease rests on. A
-//! read takes the time *first*, then looks at the lease, then takes a snapshot of
-//! the engine, then checks that the lease was not withdrawn meanwhile and that the
-//! region's range is still the same:
+//! The worker that owns a region publishes until when its leader's lease holds, or, while the
+//! region is quiescent, what the lease depends on. A read takes the time *first*, then checks the
+//! lease, then takes a snapshot of the engine, then checks that the lease was not withdrawn
+//! meanwhile and that the region's range is still the same:
 //!
 //! - Time before lease: a lease that is withdrawn (transfer, split, step-down) is
 //!   withdrawn before anybody else may lead, so a lease that is seen after the
@@ -40,7 +39,7 @@ pub struct ReadDelegate {
     lease_until: AtomicU64,
     /// The term in which that lease was won.
     lease_term: AtomicU64,
-    /// While the leader rests.
+    /// While the leader is quiescent.
     pub(super) quiescent_lease: ArcSwapOption<CachedQuiescentLease>,
     peer: AtomicU64,
     /// The store that leads the region, or is about to, as far as its replica here knows; 0 for none.
@@ -53,15 +52,15 @@ pub struct ReadDelegate {
     load: RegionLoad,
     size: RegionSize,
     pub(super) position: Position,
-    /// Of changes of the descriptor, the rest, the leader and the commit index.
+    /// Of changes of the descriptor, the quiescent lease, the leader and the commit index.
     pub(super) notifier: ChangeNotifier,
 }
 
-/// The lease of a leader at rest, which goes on without its worker.
+/// The lease of a quiescent leader, which goes on without its worker.
 #[derive(Debug)]
 pub(super) struct CachedQuiescentLease {
     pub(super) quiescent_lease: QuiescentLease,
-    /// The end of the lease at the last look. Nanoseconds on the store's clock.
+    /// The end of the lease at the last check. Nanoseconds on the store's clock.
     until: AtomicU64,
 }
 
@@ -198,7 +197,7 @@ impl ReadDelegate {
         self.set_quiescent_lease(None);
     }
 
-    /// What the lease rests on besides, from now on. Only the region's worker calls this.
+    /// What the lease depends on besides, from now on. Only the region's worker calls this.
     pub fn set_quiescent_lease(&self, quiescent_lease: Option<QuiescentLease>) {
         let before = self.quiescent_lease.load();
         let is_same = match (&*before, &quiescent_lease) {
@@ -248,8 +247,8 @@ impl ReadDelegate {
     /// left, and the data left after the lease was withdrawn. So the reader sees the withdrawal,
     /// or the lease of a later term.
     ///
-    /// What the stores say to each other counts for a leader at rest only. So one that woke meanwhile may
-    /// have had no such lease.
+    /// What the stores say to each other counts for a quiescent leader only. So one that woke
+    /// meanwhile may have had no such lease.
     fn kept_lease(&self, lease: &Lease, term: u64) -> bool {
         let is_there = match lease {
             Lease::Published => self.lease_until.load(Ordering::Acquire) != 0,
@@ -325,7 +324,7 @@ impl CachedQuiescentLease {
         if now.0 < self.until.load(Ordering::Relaxed) {
             return true;
         }
-        // Once for all reads until the next beat.
+        // Once for all reads until the next heartbeat.
         let until = self.quiescent_lease.lease_until();
         self.until.fetch_max(until.0, Ordering::Relaxed);
         now < until
@@ -507,8 +506,8 @@ pub(super) mod tests {
         (kv, delegate, RequestContext { epoch, ..RequestContext::default() })
     }
 
-    /// What happens while readers are held up between their look at the lease and at the data.
-    /// Returns whether they answered.
+    /// What happens while readers are held up between their check the lease and at the data.
+    /// Returns whether they returned data.
     fn read_while(happens: impl Fn(&ReadDelegate)) -> bool {
         let (kv, delegate, context) = led();
         let snapshot = || {

@@ -1,4 +1,4 @@
-//! How far a replica is in its region's log, for reads that ask no leader.
+//! A replica's log position, for reads that ask no leader.
 //!
 //! Such a read has learnt elsewhere which entry it must see. It is no linearizable one.
 
@@ -22,7 +22,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// No write that was answered here is in a later entry.
+    /// No write that was acknowledged here is in a later entry.
     pub fn committed(&self) -> LogIndex {
         LogIndex(self.committed.load(SeqCst))
     }
@@ -36,7 +36,7 @@ impl Position {
         self.applied.store(index.0, SeqCst);
     }
 
-    /// Before the data is replaced or removed, and when it is found damaged.
+    /// Before the data is replaced or removed, and when it is found corrupt.
     pub(crate) fn withdraw(&self) {
         self.applied.store(0, SeqCst);
         self.withdrawals.fetch_add(1, SeqCst);
@@ -51,8 +51,8 @@ impl ReadDelegate {
         }
     }
 
-    /// The region, and an entry up to which it has every write that was answered before `now`, if it
-    /// is led here under a lease at that time.
+    /// The region, and an entry up to which it has every write that was acknowledged before `now`,
+    /// if it is led here under a lease at that time.
     pub(super) fn leader_position(&self, now: Time) -> Option<LeaderPosition> {
         self.led(now, None, |region| (region.clone(), self.position.committed()))
     }

@@ -1,7 +1,7 @@
-//! Reads that were not answered under a lease on the caller's thread, from the request until the
-//! answer.
+//! ReadIndex reads: those that no lease served on the caller's thread, from the request until the
+//! response.
 //!
-//! A read passes through four places: it waits for the end of the turn, then for the leader's
+//! A read passes through four queues: it waits for the end of the turn, then for the leader's
 //! confirmation, then for this replica to be far enough, then for the leader to be as far as the
 //! view that was taken for it.
 
@@ -25,18 +25,18 @@ pub struct Reads {
     next_number: u64,
     /// The last entry that the apply worker was given. No view is further.
     given: LogIndex,
-    /// How far the leader of the latest term is known to have applied. An earlier leader may have been
-    /// further, and only a majority that was lost for good had that.
+    /// How far the leader of the latest term is known to have applied. An earlier leader may have
+    /// been further, and only a majority that was lost permanently had that.
     leader_applied: (Term, LogIndex),
 }
 
-/// Every read is in one of the four places, and all together are at most [`MAX_WAITING_READS`].
-/// Each is answered once.
+/// Every read is in one of the four queues, and all together are at most [`MAX_WAITING_READS`].
+/// Each is served once.
 #[derive(Default)]
 struct PendingReads {
     /// Reads of this turn, which one confirmation will serve. Empty after every `collect`.
     waiting: Vec<ReadRequest>,
-    /// Reads whose confirmation is under way, by the number under which the group was asked. The
+    /// Reads whose confirmation is in flight, by the number under which the group was asked. The
     /// group names each number once: confirmed, or failed.
     confirming: BTreeMap<u64, Vec<ReadRequest>>,
     /// Reads with the index that they must see, in the order of their confirmation. After a
@@ -154,7 +154,7 @@ impl Reads {
         }
     }
 
-    /// Answers reads whose view is no further than the leader, which this peer may be.
+    /// Serves reads whose view is no further than the leader, which this peer may be.
     ///
     /// It matters on a follower, which may have applied more than its leader has. A
     /// reader who saw that here and then asked the leader, who reads under a lease

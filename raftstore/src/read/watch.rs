@@ -1,11 +1,13 @@
-//! Which regions a store leads under a lease, and how far, at no cost for a region at rest.
+//! The leader watch: which regions a store leads under a lease, and how far, at no cost for a
+//! quiescent region.
 //!
-//! A leader at rest is looked at once. What was found then holds for as long as its worker changes
-//! nothing, and the promises hold on which its lease rests. A worker says when it changes something,
-//! before anybody else can learn of it. And there is one promise for each other store, however many
-//! regions rest on it.
+//! A quiescent leader is checked once. What was found then holds for as long as its worker changes
+//! nothing, and the promises hold on which its lease depends. A worker says when it changes
+//! something, before anybody else can learn of it. And there is one promise for each other store,
+//! however many regions depend on it.
 //!
-//! A look has the order of a read under a lease: the time, then the promises, then what has changed.
+//! A check has the order of a read under a lease: the time, then the promises, then what has
+//! changed.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,13 +58,13 @@ impl ChangeNotifier {
         }
     }
 
-    /// Before the replica is looked at.
+    /// Before the replica is checked.
     fn reset(&self) {
         self.has_notified.swap(false, AcqRel);
     }
 }
 
-/// A region, and an entry up to which it has every write that was answered before a look.
+/// A region, and an entry up to which it has every write that was acknowledged before a check.
 pub type LeaderPosition = (Arc<Region>, LogIndex);
 
 /// Follows the leaders of one store's regions. Every call must be given that store's delegates.
@@ -70,10 +72,11 @@ pub type LeaderPosition = (Arc<Region>, LogIndex);
 pub struct LeaderWatch {
     /// From the first call on.
     unheard: Option<Arc<Unheard>>,
-    /// What the next look is at: regions that have changed, and leaders that do not rest.
+    /// What the next check is at: regions that have changed, and leaders that do not quiesce.
     awake: BTreeSet<RegionId>,
     quiescent: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
-    /// The regions that rest on each promise, and the rest of any of them, which knows how long it counts.
+    /// The quiescent regions on each promise, and the quiescent lease of any of them, which knows
+    /// how long it counts.
     promises: BTreeMap<Support, (QuiescentLease, BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
     /// How many of those each store leads.
@@ -93,9 +96,9 @@ impl LeaderWatch {
         self.successions
     }
 
-    /// For each region that may have changed since the last look: how far it is, if it is led here under
-    /// a lease at `now` and holds none of the sorted keys `except`. For all others, what the last look
-    /// at them said holds at `now`, too.
+    /// For each region that may have changed since the last check: how far it is, if it is led here
+    /// under a lease at `now` and holds none of the sorted keys `except`. For all others, what the
+    /// last check them said holds at `now`, too.
     pub fn poll(
         &mut self,
         delegates: &ReadDelegates,
@@ -211,7 +214,7 @@ mod tests {
 
     const NOW: Time = Time(1_000);
 
-    /// A region of the one key `id`, whose only voter rests.
+    /// A region of the one key `id`, whose only voter is quiescent.
     fn quiescent(delegates: &ReadDelegates, id: u8) -> Arc<ReadDelegate> {
         let range = KeyRange::new(vec![id].into(), Some(vec![id + 1].into())).unwrap();
         let region = Region { id: RegionId(id.into()), range, epoch: Epoch::FIRST, peers: vec![] };

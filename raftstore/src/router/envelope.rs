@@ -1,4 +1,4 @@
-//! What one peer of a region, or one store, sends to another: an address, and one of a few kinds of
+//! Envelopes: the messages between peers or stores, each an address and one of a few kinds of
 //! content.
 //!
 //! On the wire it is a `RaftMessage`. [`Envelope::from_wire`] is the only way to read one. It refuses
@@ -40,7 +40,7 @@ pub enum Content {
     Consensus(Box<Consensus>),
     /// The receiver has been removed from the region: it is to destroy itself.
     Gone,
-    /// Is the sender still a member? Answered, by [`Content::Gone`], only if it is not.
+    /// Is the sender still a member? It gets a response, [`Content::Gone`], only if it is not.
     Question,
     /// The sender has applied the entry that prepared the region's merge.
     MergePrepared(LogIndex),
@@ -50,8 +50,8 @@ pub enum Content {
     Checksum(RegionChecksum),
 }
 
-/// What is in a [`Content::Checksum`]: see `check/checker.rs`. The replicas of two releases must not
-/// take each other for damaged because they read other things.
+/// What is in a [`Content::Checksum`]: see `consistency/checker.rs`. The replicas of two releases must
+/// not take each other for corrupt because they read other things.
 pub(crate) const CHECKSUM_FORMAT: u32 = 1;
 
 /// A message of the consensus core, and what the store adds to it.

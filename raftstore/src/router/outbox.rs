@@ -1,5 +1,5 @@
-//! Where a store's messages and reports go. It is a trait, because the sockets are outside of this
-//! crate.
+//! The outbox, through which a store's messages and reports leave. It is a trait, because the
+//! sockets are outside this crate.
 
 use esker_model::{Peer, Region, RegionId, RegionReport, StoreId, Term};
 
@@ -25,11 +25,11 @@ pub trait Outbox: Send + Sync + 'static {
     fn report_region(&self, report: RegionReport);
     /// Regions as they are after a split, from the store of their leader.
     fn report_split(&self, regions: Vec<Region>);
-    /// A region that this store leads has more data than a region is to have. Said again with each look
-    /// at its size for as long as that is so.
+    /// A region that this store leads has more data than a region is to have. Said again with each
+    /// check its size for as long as that is so.
     fn region_oversized(&self, _region: RegionId) {}
-    /// A region that this store leads has most of its requests, and is to be cut. Said again some time
-    /// later if that is still so.
+    /// A region that this store leads has most of its requests, and is to be split. Said again some
+    /// time later if that is still so.
     fn region_hot(&self, _hot: HotRegion) {}
     /// A replica has long had no leader. It may have been removed, after all the members that it knows. Whoever
     /// knows others names them by [`StoreHandle::ask_for_membership`](crate::StoreHandle::ask_for_membership).

@@ -1,4 +1,4 @@
-//! One request of one region: what can be asked, and the way to the answer.
+//! Requests to one region: their kinds, and the future that yields the response.
 
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -23,20 +23,20 @@ use crate::message::{
 use crate::read::RegionSnapshot;
 use crate::router::validation::check_request;
 
-/// Kept, because a look into the registry of the metrics costs more than the rest of a short read.
+/// Kept, because a check into the registry of the metrics costs more than the rest of a short read.
 pub(super) static LEASE_READS: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_reads_total", "path" => "lease"));
 
 /// Something that a region can be asked.
 pub trait Call: Unpin {
     type Response;
-    /// Whether the region may be another afterwards: then the outcome is unknown where no answer
+    /// Whether the region may be another afterwards: then the outcome is unknown where no response
     /// comes.
     const CHANGES: bool;
     /// Whether the request is held and sent again while its refusal is one that is over soon.
     const IS_RETRIED: bool;
 
-    /// What can be answered on the caller's thread, without the region's worker.
+    /// What can be served on the caller's thread, without the region's worker.
     fn serve_locally(&self, _store: &StoreHandle, _region: RegionId) -> Option<Self::Response> {
         None
     }
@@ -46,8 +46,8 @@ pub trait Call: Unpin {
         None
     }
 
-    /// The message to the region's worker, if it is one that may be sent, and if there is room for
-    /// it in the store.
+    /// The message to the region's worker, if it is one that may be sent, and if there is capacity
+    /// for it in the store.
     fn input(
         &self,
         store: &StoreHandle,
@@ -85,14 +85,14 @@ impl<'a, C: Call> Request<'a, C> {
         Request { store, region, call, retry: Retry::default(), at: At::New, guard: None }
     }
 
-    /// Keeps `guard` alive while the request can still take effect on this store: until the region has answered it,
-    /// also if the caller is cancelled before.
+    /// Keeps `guard` alive while the request can still take effect on this store: until the region
+    /// has responded, also if the caller is cancelled before.
     pub fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
         let guard: Guard = Arc::new(guard);
         Request { guard: Some(guard), ..self }
     }
 
-    /// Sends the request once. The answer comes through the channel, which the store closes when
+    /// Sends the request once. The response comes through the channel, which the store closes when
     /// it stops.
     ///
     /// # Errors

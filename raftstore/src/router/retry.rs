@@ -1,10 +1,10 @@
-//! Requests that are refused for a reason that is over soon, as a rule: they are held and tried
-//! again for a while before their client is told.
+//! Retries of transient refusals: a request is held and sent again for a while before its client
+//! gets the error.
 //!
 //! A write that is held is in memory. While it is with the region's worker, its bytes are in the
-//! store's budget for writes. While it is refused, they are in a room of their own, or else the write
-//! is not kept. That is decided when the answer is given, and not when the caller looks at it: a
-//! client that has stopped reading its answers must neither keep memory nor use up a budget.
+//! store's quota for writes. While it is refused, they are in a pool of their own, or else the
+//! write is not kept. That is decided when the response is given, and not when the caller checks
+//! it: a client that has stopped reading its responses must neither keep memory nor use up a quota.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::config::{
 };
 use crate::error::{RequestError, Transient};
 
-/// Room for requests that wait until the store is less busy, and for those that wait until a
+/// The pools of requests that wait until the store is less busy, and for those that wait until a
 /// region has a leader.
 #[derive(Debug)]
 pub struct RetryPools {
@@ -59,7 +59,7 @@ impl RetryPools {
     }
 }
 
-/// What a write keeps to be sent again. Its caller has it, and its [`Reply`] sees to it.
+/// What a write keeps to be sent again. Its caller has it, and its [`Reply`] handles it.
 ///
 /// [`Reply`]: crate::message::Reply
 #[derive(Debug)]
@@ -73,7 +73,7 @@ pub struct RetainedWrite {
 #[derive(Debug)]
 struct Payload {
     mutations: Vec<Mutation>,
-    /// While it is refused: why, and its part of the bytes of that room.
+    /// While it is refused: why, and its part of the bytes of that pool.
     waits: Option<(Transient, Permit)>,
 }
 
@@ -88,7 +88,7 @@ impl RetainedWrite {
         self.load.lock().is_some()
     }
 
-    /// The mutations, to be sent. From now on they are in the store's budget.
+    /// The mutations, to be sent. From now on they are in the store's quota.
     pub fn mutations(&self) -> Option<Vec<Mutation>> {
         let mut load = self.load.lock();
         let load = load.as_mut()?;
@@ -96,7 +96,7 @@ impl RetainedWrite {
         Some(load.mutations.clone())
     }
 
-    /// The write is answered, or refused for this reason.
+    /// The write is served, or refused for this reason.
     pub fn on_response(&self, error: Option<&RequestError>) {
         let mut load = self.load.lock();
         let Some(kept) = load.as_mut() else { return };
@@ -123,9 +123,9 @@ pub(super) struct Retry {
     slot: Option<RetrySlot>,
 }
 
-/// A place in one of the two rooms.
+/// A slot in one of the two pools.
 struct RetrySlot {
-    /// The first refusal, in whichever room.
+    /// The first refusal, in whichever pool.
     since: Instant,
     transient: Transient,
     /// Between the next two attempts.
@@ -140,7 +140,7 @@ impl Retry {
         if self.slot.as_ref().is_none_or(|slot| slot.transient != transient) {
             let permit = Arc::clone(&pools.of(transient).slots).try_acquire_owned().ok()?;
             let (since, wait) = match &self.slot {
-                // In the other room by now, and for no longer in all.
+                // In the other pool by now, and for no longer in all.
                 Some(slot) => (slot.since, slot.wait.clone()),
                 None => {
                     metrics::counter!("esker_requests_held_total").increment(1);
@@ -187,13 +187,13 @@ mod tests {
         assert_eq!(
             others.len(),
             MAX_LEADERLESS_RETRY_BYTES / VALUE,
-            "they have a room of their own"
+            "they have a pool of their own"
         );
         // One is tried again, and refused again, before it was sent.
         held[0].on_response(Some(&busy));
         assert!(held[0].is_here());
         assert_eq!(refuse(&pools, 100, &busy).len(), 0);
-        // It is sent, and makes room for another.
+        // It is sent, and frees quota for another.
         assert!(held[0].mutations().is_some());
         assert_eq!(refuse(&pools, 100, &busy).len(), 1);
         drop(held);

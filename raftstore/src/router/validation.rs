@@ -1,4 +1,4 @@
-//! Checks what other stores send, before any part of this store uses it.
+//! Validation of what other stores send, before any part of this store uses it.
 //!
 //! In: bytes from the network, on the thread that received them. Out: an [`ValidatedMessage`], whose ids,
 //! keys, sizes and entries are all possible, or a [`ValidationError`]. A message that a correct store of this
@@ -6,7 +6,7 @@
 //! such a message got further, it could become a log that no start can read any more.
 //!
 //! Some checks need the region as it is here: which peers are its members, what lies in its range,
-//! how far terms and indexes may be ahead. Those are in `worker/arrivals.rs` and in the consensus
+//! how far terms and indexes may be ahead. Those are in `worker/inbox.rs` and in the consensus
 //! core.
 
 mod entries;

@@ -1,5 +1,5 @@
-//! Snapshots of the region: one that takes the place of this peer's data, and the message that
-//! goes with one to a follower.
+//! A peer's incoming snapshot, from its arrival until it is installed, and the message that goes
+//! with an outgoing one.
 
 use bytes::Bytes;
 use esker_model::RegionId;

@@ -1,4 +1,4 @@
-//! What takes the place of a region's data: a snapshot, or nothing.
+//! The replacement of a region's data: by a snapshot, or by nothing.
 //!
 //! It may take long, so no apply worker does it: see [`crate::snapshot::installer`]. All of it can be done again
 //! after it was interrupted anywhere. The store's journal says so, and by whom.

@@ -1,9 +1,9 @@
-//! Puts snapshots in the place of regions' data, and removes the data of replicas that leave.
+//! The installer: it replaces regions' data by snapshots, and deletes the data of removed replicas.
 //!
-//! Both may take long: files are taken in and deleted, memtables are flushed for them, and each step is
-//! noted durably before. So an apply worker hands such a region over, after it has written what it had of
-//! it, and goes on with its other regions. What comes for the region meanwhile waits there, in its order,
-//! until the region is back.
+//! Both may take long: files are taken in and deleted, memtables are flushed for them, and each
+//! step is noted durably before. So an apply worker passes such a region to the installer, after it
+//! has written what it had of it, and goes on with its other regions. What comes for the region
+//! meanwhile waits there, in its order, until the region is back.
 //!
 //! Nobody else touches the keys in question: the store's [`RangeIndex`] keep them for the region until its
 //! worker has heard that all is done. In: [`Job`]s of the apply workers. Out: the regions, back to them.
@@ -52,7 +52,7 @@ pub(crate) struct Install {
     pub before: Region,
     pub meta: SnapshotMeta,
     pub descriptor: Region,
-    /// The tagged commands that the region remembers.
+    /// The tagged commands in the region's deduplication table.
     pub dedup: Box<SnapshotData>,
     pub files: ReceivedSnapshot,
 }
@@ -210,8 +210,8 @@ impl Installer {
         Ok(())
     }
 
-    /// Regions that gave way to a snapshot of this one must still wait to be merged into it, because their
-    /// data goes.
+    /// Regions that shed its leaders to a snapshot of this one must still wait to be merged into
+    /// it, because their data goes.
     fn require_merging_into(
         &self,
         target: RegionId,

@@ -1,8 +1,9 @@
-//! The snapshots that a store sends: how many at once, how far each of them is, and which are not wanted
-//! any more.
+//! The limiter of outgoing snapshots: how many are in flight, how far each is, and which are
+//! cancelled.
 //!
-//! A leader asks for a place here before it has a snapshot taken. So no snapshot waits for others with a
-//! view of the engine, which keeps deleted data on the disk, while the log grows from where it ends.
+//! A leader asks for a permit here before it has a snapshot taken. So no snapshot waits for others
+//! with a view of the engine, which keeps deleted data on the disk, while the log grows from where
+//! it ends.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,14 +13,14 @@ use esker_model::StoreId;
 use esker_rpc::transport::{MAX_CONCURRENT_SNAPSHOTS, MAX_CONCURRENT_SNAPSHOTS_PER_STORE};
 use parking_lot::Mutex;
 
-/// The places of all snapshots that a store sends.
+/// The permits of all snapshots that a store sends.
 #[derive(Debug, Default)]
 pub struct SnapshotLimiter {
     /// How many each store gets. Stores that get none are not in it.
     to_stores: Mutex<HashMap<StoreId, usize>>,
 }
 
-/// The place of one snapshot, which is on its way. To drop this gives the place back, and ends the
+/// The permit of one snapshot, which is on its way. To drop this releases the permit, and ends the
 /// snapshot where it is.
 #[derive(Debug)]
 pub struct Transfer {
@@ -47,7 +48,7 @@ pub struct SnapshotProgress {
 }
 
 impl SnapshotLimiter {
-    /// A place for a snapshot to this store, if there is one. One store never gets all places.
+    /// A permit for a snapshot to this store, if there is one. One store never gets all permits.
     pub fn begin(self: &Arc<Self>, to: StoreId) -> Option<Transfer> {
         let mut to_stores = self.to_stores.lock();
         let all: usize = to_stores.values().sum();
@@ -120,7 +121,7 @@ mod tests {
         assert!(!state.is_over());
         drop(ended);
         assert!(state.is_over(), "whoever reads it goes on");
-        let _third = limiter.begin(StoreId(3)).expect("there is a place again");
+        let _third = limiter.begin(StoreId(3)).expect("there is a permit again");
         assert!(limiter.begin(StoreId(1)).is_none());
         drop((first, second));
         assert_eq!(limiter.to_stores.lock().len(), 1, "stores without snapshots are forgotten");

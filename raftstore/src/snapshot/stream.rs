@@ -1,4 +1,4 @@
-//! A region's data on its way to another store.
+//! The snapshot stream: a region's data on its way to another store.
 //!
 //! The sender reads a view of its engine as of one applied index and streams it
 //! as blocks of sorted pairs, straight from the engine: nothing is written on its
@@ -57,7 +57,7 @@ pub struct RegionSnapshotSource {
     pub descriptor: Region,
     pub meta: SnapshotMeta,
     /// What the message that goes with the pairs carries: the descriptor, and the tagged commands
-    /// that the region remembers.
+    /// in the region's deduplication table.
     pub data: Bytes,
     kv: KvSnapshot,
     /// Column families still to be sent.
@@ -257,7 +257,7 @@ pub struct SnapshotReceiver {
     check: PairCheck,
     /// See [`FILE_BYTES`].
     file_bytes: u64,
-    /// Its place among the snapshots that the store receives, given back when this is dropped.
+    /// Its permit among the snapshots that the store receives, given back when this is dropped.
     _permit: Permit,
 }
 
@@ -277,7 +277,7 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Holds this place until all is here, or nothing more comes.
+    /// Holds this permit until all is here, or nothing more comes.
     #[must_use]
     pub(crate) fn holding(mut self, permit: Permit) -> Self {
         self._permit = permit;
@@ -356,7 +356,7 @@ fn refused(why: impl ToString) -> StoreError {
 }
 
 fn take(pairs: &mut Bytes) -> Result<Bytes, StoreError> {
-    let short = || refused("it is cut short");
+    let short = || refused("it is truncated");
     let length = pairs.try_get_u32().map_err(|_| short())? as usize;
     if pairs.len() < length {
         return Err(short());

@@ -1,11 +1,12 @@
-//! Followers that get the whole region, because the log has no longer what they lack.
+//! Snapshot targets: followers that get the whole region, because the log no longer has what they
+//! lack.
 //!
-//! Each waits for a place among the snapshots that the store sends. It gets a snapshot, and then the log
-//! from where the snapshot ends. Until it has caught up, its leader keeps the log from there on. Without
-//! that, a large region that is written to would never get its new replica: when a snapshot had arrived,
-//! the entries behind it would be gone. The log is not kept for a follower that does not come along, nor
-//! for longer than a while, nor when there is no room left for it. Then the follower begins anew, after
-//! a pause that grows with each attempt.
+//! Each waits for a permit among the snapshots that the store sends. It gets a snapshot, and then
+//! the log from where the snapshot ends. Until it has caught up, its leader keeps the log from
+//! there on. Without that, a large region that is written to would never get its new replica: when
+//! a snapshot had arrived, the entries behind it would be gone. The log is not kept for a follower
+//! that does not come along, nor for longer than a while, nor when there is no capacity left for
+//! it. Then the follower begins anew, after a pause that grows with each attempt.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::snapshot::limiter::{SnapshotProgress, Transfer};
 /// How long a follower waits after an attempt that came to nothing, at first and at most.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
-/// How often it is looked for a place where there was none.
+/// How often a permit is requested again where there was none.
 const PERMIT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Those of one region. Most have none.
@@ -98,14 +99,14 @@ impl SnapshotTargets {
         self.0.iter().filter_map(SnapshotTarget::due).min()
     }
 
-    /// There is no place for its snapshot.
+    /// There is no permit for its snapshot.
     pub fn postpone(&mut self, now: Time, peer: PeerId) {
         if let Some(SnapshotTarget { stage: Stage::Waits { until, .. }, .. }) = self.find(peer) {
             *until = now + PERMIT_RETRY_INTERVAL;
         }
     }
 
-    /// Its snapshot has a place.
+    /// Its snapshot has a permit.
     pub fn begin(&mut self, now: Time, peer: PeerId, transfer: Transfer) {
         if let Some(target) = self.find(peer) {
             target.stage = Stage::Receives { transfer, from: None, since: now };
@@ -174,8 +175,8 @@ impl SnapshotTargets {
         percent.min().unwrap_or(100)
     }
 
-    /// Looks at each follower. One that has caught up is like any other from now on. One for which the log
-    /// is kept no longer begins anew.
+    /// Checks each follower. One that has caught up is like any other from now on. One for which
+    /// the log is kept no longer begins anew.
     pub fn poll(
         &mut self,
         now: Time,
@@ -227,7 +228,7 @@ mod tests {
     const START: Time = Time(1_000_000_000);
 
     fn transfer(limiter: &Arc<SnapshotLimiter>) -> Transfer {
-        limiter.begin(StoreId(2)).expect("there is a place")
+        limiter.begin(StoreId(2)).expect("there is a permit")
     }
 
     #[test]

@@ -1,10 +1,11 @@
-//! How many requests a region has, and where to cut one that has most of its store's.
+//! Load tracking: a region's request rate, and the key at which to split one that has most of its
+//! store's requests.
 //!
-//! The [`RegionLoad`] of a region counts its requests where they are answered, on many threads. The
-//! [`LoadWatch`] looks at the counts of all regions every few seconds. Of a region that has most of
+//! The [`RegionLoad`] of a region counts its requests where they are served, on many threads. The
+//! [`LoadWatch`] checks the counts of all regions every few seconds. Of a region that has most of
 //! the store's requests it has some kept, for a few seconds. By these it decides at which key the
-//! region is to be cut, if at any (`split_key.rs`). Only then does a request take a lock, and few do. A
-//! request of any other region costs an addition and a comparison.
+//! region is to be split, if at any (`split_key.rs`). Only then does a request take a lock, and few
+//! do. A request of any other region costs an addition and a comparison.
 
 mod split_key;
 mod watch;
@@ -34,13 +35,13 @@ pub struct RegionLoad {
     /// The first request that reaches this count is kept. [`NEVER`] while none are.
     keep_at: AtomicU64,
     kept: Mutex<Samples>,
-    /// The count at the last look. [`NEVER`] before the first.
+    /// The count at the last check. [`NEVER`] before the first.
     seen: AtomicU64,
-    /// On average over the last looks. [`NEVER`] while that is not known.
+    /// On average over the last checks. [`NEVER`] while that is not known.
     per_second: AtomicU64,
     /// Placement hears of the region seldom, because there are none.
     is_reported_seldom: AtomicBool,
-    /// Placement wants the region cut where its requests divide, however few they are.
+    /// Placement wants the region split where its requests balance, however few they are.
     split_requested: AtomicBool,
 }
 
@@ -66,13 +67,13 @@ impl RegionLoad {
         }
     }
 
-    /// Has the region looked at next, whether it has most of its store's requests or not. What was asked
-    /// for holds until the next look, so that nothing is cut long after it was wanted.
+    /// Has the region checked next, whether it has most of its store's requests or not. What was
+    /// asked for holds until the next check, so that nothing is split long after it was wanted.
     pub fn request_split(&self) {
         self.split_requested.store(true, Relaxed);
     }
 
-    /// Whether that was asked for since the last look.
+    /// Whether that was asked for since the last check.
     fn take_split_request(&self) -> bool {
         self.split_requested.load(Relaxed) && self.split_requested.swap(false, Relaxed)
     }
@@ -87,7 +88,7 @@ impl RegionLoad {
         self.is_reported_seldom.load(Relaxed) && self.is_reported_seldom.swap(false, Relaxed)
     }
 
-    /// Another range, or another leader: its load is not known for two looks.
+    /// Another range, or another leader: its load is not known for two checks.
     pub fn forget(&self) {
         self.seen.store(NEVER, Relaxed);
         self.per_second.store(NEVER, Relaxed);
@@ -144,7 +145,7 @@ impl RegionLoad {
         std::mem::take(&mut kept.requests)
     }
 
-    /// Looks at the count, the last time so long ago. Returns the requests a second as they are known
+    /// Checks the count, the last time so long ago. Returns the requests a second as they are known
     /// then.
     fn poll(&self, since: Duration) -> Option<u64> {
         let count = self.requests.load(Relaxed);

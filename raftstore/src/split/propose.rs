@@ -60,7 +60,7 @@ impl Peer {
     }
 }
 
-/// A split of the region as it is, if it can be cut so.
+/// A split of the region as it is, if it can be split so.
 fn checked_split(
     region: &Region,
     keys: Vec<Bytes>,

@@ -1,4 +1,4 @@
-//! How much data a region has on this store.
+//! The size estimate of a region on this store.
 //!
 //! The engine's estimate costs little. It counts values that were written over until they are
 //! compacted, and is coarse for what is still in memory. So it only says when the region's pairs are
@@ -80,7 +80,7 @@ impl RegionSize {
         self.written.fetch_add(bytes, Relaxed);
     }
 
-    /// The pairs were counted, and the region is not cut. So much had been written when that
+    /// The pairs were counted, and the region is not split. So much had been written when that
     /// began.
     pub fn set_counted(&self, bytes: u64, written_before: u64, sizes: &RegionSizes) {
         let before = self.counted.swap(bytes.max(1), Relaxed);

@@ -1,4 +1,4 @@
-//! What a store finds out about the data of one region: its size, where to cut it, its checksum.
+//! Scans of one region's data: its size, its split keys and its checksum.
 //!
 //! [`StoreHandle::checksum`], [`StoreHandle::middle_keys`] and [`StoreHandle::size_keys`] read a great
 //! deal and block the calling thread meanwhile.
@@ -25,7 +25,7 @@ use crate::split::load::LoadWatch;
 use crate::state::{applied_in, bounds};
 use crate::worker::routing::WorkerRouting;
 
-/// The most parts that one request may cut a region into.
+/// The most parts that one request may split a region into.
 pub const MAX_PARTS: u32 = 128;
 
 /// The sum over all that a replica holds of a region. Equal on every replica that has applied the
@@ -73,7 +73,7 @@ impl ChecksumBuilder {
     }
 }
 
-/// Finds the sizes of regions, for their next reports, and those that are to be cut.
+/// Finds the sizes of regions, for their next reports, and those that are to be split.
 pub struct SizeScanner {
     pub(crate) kv: KvEngine,
     pub(crate) asked: Receiver<Arc<ReadDelegate>>,
@@ -86,7 +86,7 @@ pub struct SizeScanner {
 }
 
 impl SizeScanner {
-    /// Looks at all regions that wait for it, and at the loads of all. Returns whether any waited.
+    /// Checks all regions that wait for it, and at the loads of all. Returns whether any waited.
     ///
     /// # Errors
     /// When the engine cannot tell: the store must stop.
@@ -135,11 +135,11 @@ impl StoreHandle {
         self.kv.approximate_size(start, end)
     }
 
-    /// Keys that cut the region into so many parts of about equal size, in ascending order. Fewer
+    /// Keys that split the region into so many parts of about equal size, in ascending order. Fewer
     /// where the region has too few keys.
     ///
     /// # Errors
-    /// When that many parts are not possible, or the region holds too few keys to be cut at all.
+    /// When that many parts are not possible, or the region holds too few keys to be split at all.
     pub fn middle_keys(&self, region: &Region, parts: u32) -> Result<Vec<Bytes>, SizeScanError> {
         let refused = |reason: String| RequestError::Split { region: region.id, reason };
         if !(2..=MAX_PARTS).contains(&parts) {
@@ -149,13 +149,13 @@ impl StoreHandle {
         let spread = self.kv.size_distribution(start, end, &|| !self.is_stopped())?;
         let keys = spread.map_or(Vec::new(), |spread| spread.split_keys_by_count(parts));
         if keys.is_empty() {
-            return Err(refused("it holds too few keys to be cut into parts".into()).into());
+            return Err(refused("it holds too few keys to be split into parts".into()).into());
         }
         Ok(keys.into_iter().map(Bytes::from).collect())
     }
 
-    /// Keys that cut a region which this store leads and which has outgrown its size. None where it has
-    /// not, and where it has too few keys.
+    /// Keys that split a region which this store leads and which has outgrown its size. None where
+    /// it has not, and where it has too few keys.
     ///
     /// # Errors
     /// When the engine cannot tell.
@@ -172,7 +172,7 @@ impl StoreHandle {
         };
         let keys = match spread.bytes() {
             bytes if bytes < sizes.max => Vec::new(),
-            // Each of so many is cut again.
+            // Each of so many is split again.
             bytes if bytes / sizes.target.max(1) >= MAX_PARTS.into() => {
                 spread.split_keys_by_count(MAX_PARTS)
             }
@@ -211,12 +211,12 @@ impl StoreHandle {
         Ok(sum.finish(applied.map_or(LogIndex(0), |applied| applied.index)))
     }
 
-    /// Cuts a region that this store leads at keys that lie inside it, in any order, and returns
+    /// Splits a region that this store leads at keys that lie inside it, in any order, and returns
     /// the regions that cover the old range then, in key order. `ids` is asked for as many ids of
     /// new regions as there are keys, once it is known that the region is led here.
     ///
     /// # Errors
-    /// When the region is not led here, has changed, or cannot be cut there.
+    /// When the region is not led here, has changed, or cannot be split there.
     pub async fn split(
         &self,
         region: RegionId,
@@ -241,7 +241,7 @@ impl StoreHandle {
     }
 }
 
-/// Why a region was not surveyed.
+/// Why a region was not scanned.
 #[derive(Debug, thiserror::Error)]
 pub enum SizeScanError {
     #[error(transparent)]

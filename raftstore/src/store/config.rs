@@ -18,7 +18,7 @@ pub const MAX_BATCHED_ENTRY_BYTES: usize = 1 << 20;
 /// that the store is busy, and messages are dropped.
 pub const MAX_INBOX_MESSAGES: usize = 8 << 10;
 /// Requests that a worker takes in one turn before it lets its outputs go; as many messages of
-/// other stores; and as many notices of the store's own parts.
+/// other stores; and as many events of the store's own parts.
 pub const MAX_INPUTS_PER_TURN: usize = 2 << 10;
 /// How long a request is held and tried again before its client is told that the store is busy, or
 /// that nobody leads the region. There are clients that take the first as final, and most queues
@@ -31,7 +31,7 @@ pub const REQUEST_RETRY_BACKOFF: Backoff =
 /// Requests that are held so at the same time because the store is busy; past it callers are told
 /// at once.
 pub const MAX_BUSY_RETRIES: usize = 4 << 10;
-/// Bytes of the writes among them. While they are held they are in no other budget.
+/// Bytes of the writes among them. While they are held they are in no other quota.
 pub const MAX_BUSY_RETRY_BYTES: usize = 64 << 20;
 /// The same for regions without a leader. Of their own, and fewer than one stream may have: a store
 /// that is cut off, or a region that has lost its majority, must not use up what the others need.
@@ -44,17 +44,19 @@ pub const MAX_APPLY_TASKS_PER_TURN: usize = 512;
 pub const APPLY_BATCH_BYTES: usize = 4 << 20;
 /// Requests for confirmed reads that may wait in one region.
 pub const MAX_WAITING_READS: usize = 4 << 10;
-/// A follower is waited for with so many bytes of the log where the logs have no more room: about
-/// twice what may be on its way to it. But never more than an eighth of what the logs may take.
+/// A follower is waited for with so many bytes of the log where the logs have no more capacity:
+/// about twice what may be on its way to it. But never more than an eighth of what the logs may
+/// take.
 pub const MAX_LAG_BYTES: u64 = 32 << 20;
 /// So many entries that have been in a log for long are worth the entry that shortens it.
 pub const MIN_AGED_ENTRIES: u64 = 64;
-/// How long a region waits between two entries of writes while its log takes the room of others, at first.
+/// How long a region waits between two entries of writes while its log takes the quota of others,
+/// at first.
 pub const MIN_THROTTLE_DELAY: Duration = Duration::from_millis(100);
 /// Bytes of writes that may wait in a region which waits so. They count in [`StoreConfig::write_quota`], and
 /// the other regions of the store need that, too.
 pub const MAX_SLOWED_BYTES: usize = 16 << 20;
-/// How often a store looks what its log takes on the disk.
+/// How often a store checks what its log takes on the disk.
 pub const RECLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Snapshots that a store receives at the same time. Others are refused, and come again.
 pub const MAX_RECEIVED_SNAPSHOTS: usize = 4;
@@ -67,15 +69,15 @@ pub const MAX_EARLY_MESSAGES: usize = 8;
 /// What all of them together hold in memory, at most. What is kept of a message has no part whose
 /// size its sender decides, so that the compiler can check this.
 pub const MAX_EARLY_BYTES: usize = 2 << 20;
-/// Tagged writes that a region remembers, so that each takes effect once (see
-/// `apply::dedup`). A client repeats a write after two seconds without an answer: up to
-/// thirty thousand writes a second in one region the repetition is still recognised.
+/// Tagged writes in the region's deduplication table, so that each takes effect once (see
+/// `apply::dedup`). A client repeats a write after two seconds without a response: up to thirty
+/// thousand writes a second in one region the repetition is still recognised.
 ///
 /// Another number, here or in [`DEDUP_TTL_SECONDS`], is another format of entries: replicas that
 /// forget at different places decide differently what is a repetition.
 pub const MAX_DEDUP_WRITES: usize = 64 << 10;
-/// They are forgotten after this long, so that what a store remembers follows from the writes of
-/// so many seconds and not from how many regions it has. Longer than a client's deadline.
+/// They are forgotten after this long, so that the size of a store's tables follows from the writes
+/// of so many seconds and not from how many regions it has. Longer than a client's deadline.
 pub const DEDUP_TTL_SECONDS: u64 = 30;
 /// Tagged writes that one apply worker holds in memory, for all its regions.
 /// The regions whose last write is longest ago are read again when they need it.
@@ -92,21 +94,22 @@ pub const MAX_FETCHED_BATCHES: usize = 16;
 
 /// Regions whose size is to be found for their next report. Past it a later report has it.
 pub const MAX_PENDING_SIZE_SCANS: usize = 16 << 10;
-/// How often a store looks how many requests each of its regions has.
+/// How often a store checks how many requests each of its regions has.
 pub const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same after so many looks in a row at which none had any.
+/// The same after so many checks in a row at which none had any.
 pub const IDLE_LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// See [`IDLE_LOAD_SAMPLE_INTERVAL`].
 pub const IDLE_AFTER_SAMPLES: u32 = 5;
-/// Of a region that has most of them, some requests are kept for so long, to see where they divide.
+/// Of a region that has most of them, some requests are kept for so long, to see where they
+/// balance.
 pub const KEY_SAMPLING_TIME: Duration = Duration::from_secs(6);
 /// How many, at most. No other region's are kept at the same time.
 pub const MAX_SAMPLED_REQUESTS: usize = 512;
 /// A request counts for one more with each so many bytes that it reads or writes.
 pub const LARGE_REQUEST_BYTES: u64 = 16 << 10;
-/// How long no region is cut because of its load when one was.
+/// How long no region is split because of its load when one was.
 pub const LOAD_SPLIT_COOLDOWN: Duration = Duration::from_secs(20);
-/// The same for a region whose requests did not divide.
+/// The same for a region whose requests had no balanced split key.
 pub const SKIPPED_SPLIT_COOLDOWN: Duration = Duration::from_secs(60);
 
 /// Within this time a worker reports all regions that it leads to a new leader of placement, which
@@ -117,8 +120,8 @@ pub const MAX_REPORT_STEPS: u32 = 40;
 /// Reports in one step, where that takes no more steps.
 pub const MIN_REPORTS_PER_STEP: usize = 64;
 
-/// When a store is lost, the regions at rest that it led begin their elections within about this time, in
-/// steps, so that the requests of other regions come in between.
+/// When a store is lost, the quiescent regions that it led begin their elections within about this
+/// time, in steps, so that the requests of other regions come in between.
 pub const ELECTION_SPREAD_TIME: Duration = Duration::from_millis(1_400);
 /// Between two such steps.
 pub const ELECTION_STEP_INTERVAL: Duration = Duration::from_millis(10);
@@ -127,67 +130,68 @@ pub const MAX_UNPACED_ELECTIONS: usize = 64;
 /// Regions of one worker in one step, where that takes no longer than [`ELECTION_SPREAD_TIME`].
 pub const MIN_ELECTIONS_PER_STEP: usize = 4;
 
-/// When a store is back, the leaders of regions with a replica there look what has changed for placement
-/// after so long: then they have heard of it.
+/// When a store is back, the leaders of regions with a replica there check what has changed for
+/// placement after so long: then they have heard of it.
 pub const REPORT_DELAY_AFTER_RETURN: Duration = Duration::from_secs(1);
 /// How long a replica is silent before its region's leader tells placement that it is down.
 pub const DOWN_AFTER: Duration = Duration::from_secs(10);
-/// A region that rests is reported once in this time, because nothing changes. Much longer than the others'
-/// interval: there may be many thousands of them.
+/// A quiescent region is reported once in this time, because nothing changes. Much longer than the
+/// others' interval: there may be many thousands of them.
 pub const QUIESCENT_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a replica that applies a removal tells the removed replica, one election timeout apart.
 pub const REMOVAL_NOTICE_REPEATS: u8 = 3;
 /// Removed replicas that one worker is still to tell. Further ones find out by their own membership questions.
 pub const MAX_REMOVAL_NOTICES: usize = 4096;
 
-/// Messages of other stores up to this size do not count in the budget for messages. They are
+/// Messages of other stores up to this size do not count in the quota for messages. They are
 /// bounded by [`MAX_INBOX_MESSAGES`]. Those that keep leases and elect leaders are smaller.
 pub const SMALL_MESSAGE_BYTES: usize = 1 << 10;
 
 /// Writes of the log that take at least so long on average keep a slow disk from being well again.
 pub const HEALTHY_DISK_LATENCY: Duration = Duration::from_millis(50);
-/// How long they may not have done so until a store that gave way seeks to lead again, the first time
-/// and at most.
+/// How long they may not have done so until a store that shed its leaders seeks to lead again, the
+/// first time and at most.
 pub const DISK_RECOVERY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 /// Over how long a disk is judged.
 pub const DISK_LATENCY_WINDOW: Duration = Duration::from_millis(2_500);
-/// How often a store that gave way writes its log for no other reason than to see how long it takes.
+/// How often a store that shed its leaders writes its log for no other reason than to see how long
+/// it takes.
 pub const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a store that gave way waits before it tries again to hand over regions that nobody took,
-/// at first and at most.
+/// How long a store that shed its leaders waits before it tries again to transfer leaders that
+/// nobody took, at first and at most.
 pub const SHED_RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
-/// Regions that one worker hands over at once. The next follow a little later.
+/// Leaders that one worker transfers at once. The next follow a little later.
 pub const MAX_TRANSFERS_PER_BATCH: usize = 1_024;
 /// See [`MAX_TRANSFERS_PER_BATCH`].
 pub const TRANSFER_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long the leader of a region that is to be merged waits for its followers before it gives up.
 pub const MERGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often it looks what is due.
+/// How often it checks what is due.
 pub const MERGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long it waits for the effect of what it asked for.
 pub const MERGE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a leader tells placement of a region that it took over: longer than placement holds an old
-/// report against it, also one of a region that rested.
+/// How long a leader tells placement of a region that it took over: longer than placement holds an
+/// old report against it, also one of a region that was quiescent.
 pub const MERGE_REPORT_TTL: Duration = Duration::from_millis(QUIESCENT_REPORT_TTL_MS + 60_000);
 /// How many of them at most.
 pub const MAX_REPORTED_MERGES: usize = 256;
 
 /// How long the consistency check of a region waits for the checksums of replicas that live.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often its leader looks whether they still do.
+/// How often its leader checks whether they still do.
 pub const CHECK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How fast a store reads regions for their checksums.
 pub const CHECKED_BYTES_PER_SECOND: u64 = 32 << 20;
 /// Regions that wait for that. Each holds a snapshot of the engine. Past it a replica counts as one
-/// that did not answer.
+/// that did not respond.
 pub const MAX_WAITING_CHECKSUMS: usize = 8;
-/// How often a store looks which of its regions are due for a check.
+/// How often a store checks which of its regions are due for a check.
 pub const CHECK_SCHEDULE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often the flusher looks whether there is need for a flush.
+/// How often the flusher checks whether there is need for a flush.
 pub const FLUSH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same as [`StoreConfig::flush_after`] while the disk is full: what was deleted gives its space back
 /// when it is flushed and compacted, and so does the log of what is durable.
@@ -196,7 +200,8 @@ pub const FLUSH_FULL_AFTER: Duration = Duration::from_secs(10);
 pub const FLUSH_QUIET_AFTER: Duration = Duration::from_secs(20);
 /// But only where its memtables hold so many bytes, so that seldom writes make no small files.
 pub const FLUSH_QUIET_BYTES: u64 = 4 << 20;
-/// Looks whose writes may wait for a flush: past it, the next writes count with the last of them.
+/// Watermarks whose writes may wait for a flush: past it, the next writes count with the last of
+/// them.
 pub const MAX_PENDING_WATERMARKS: usize = 4 << 10;
 
 /// What an operator may tune.
@@ -209,8 +214,8 @@ pub struct StoreConfig {
     pub workers: usize,
     /// Threads that apply committed entries.
     pub apply_workers: usize,
-    /// A worker hands regions over when it had so much more to do in a second than another, counted
-    /// in requests, messages and turns.
+    /// A worker moves regions when it had so much more to do in a second than another, counted in
+    /// requests, messages and turns.
     pub worker_excess: usize,
     /// A follower that hears nothing for this long, to one and a half times as long, campaigns.
     pub election_timeout: Duration,
@@ -229,9 +234,9 @@ pub struct StoreConfig {
     pub check_round: Duration,
     /// How large regions get.
     pub region_sizes: RegionSizes,
-    /// Which regions are cut because of their load.
+    /// Which regions are split because of their load.
     pub load_limits: LoadLimits,
-    /// How often a region looks at whether its log may be shortened.
+    /// How often a region checks whether its log may be shortened.
     pub log_gc_interval: Duration,
     /// Entries kept behind the slowest useful follower before the log is shortened.
     pub log_gc_threshold: u64,
@@ -241,14 +246,14 @@ pub struct StoreConfig {
     /// few they are.
     pub log_gc_age: Duration,
     /// Bytes that the logs of all regions together may take on the disk. Past a half of it they are
-    /// shortened although followers that are away need them, which will get snapshots. See `log_space`.
+    /// shortened although followers that are away need them, which will get snapshots. See `log::quota`.
     pub log_bytes: u64,
     /// How long a leader keeps the log for a follower that gets a snapshot, from when it was taken until the
     /// follower has caught up.
     pub log_kept_for_snapshot: Duration,
     /// See [`MAX_INBOX_MESSAGES`]. Not to be tuned: tests make it small.
     pub inbox: usize,
-    /// Bytes of writes that are not answered yet. Past it clients are told that the store is busy.
+    /// Bytes of writes that are not completed yet. Past it clients are told that the store is busy.
     pub write_quota: usize,
     /// Bytes of other stores' messages that no worker has taken yet. Past it those that are not
     /// small are dropped: see [`SMALL_MESSAGE_BYTES`].
@@ -264,12 +269,12 @@ pub struct StoreConfig {
     /// Bytes of the regions' logs that stay in memory, besides what is not durable or committed. Past
     /// it older entries are read back from the disk where they are needed.
     pub log_cache: usize,
-    /// A store gives way (see `disk`) when its writes of the log take so long on average, and come
-    /// later than those of the other stores.
+    /// A store sheds its leaders (see `health::slow_disk`) when its writes of the log take so long on average,
+    /// and come later than those of the other stores.
     pub slow_disk: Duration,
-    /// And when one has not been answered for so long that the others have.
+    /// And when one has not been served for so long that the others have.
     pub stalled_disk: Duration,
-    /// Bytes of the disk that are kept for what must go on when the rest is full (see `space`). Zero
+    /// Bytes of the disk that are kept for what must go on when the rest is full (see `health::disk_full`). Zero
     /// is a share of the disk.
     pub reserve_space: u64,
     /// Data that was applied so long ago is flushed, so that the log need not bring it back.
@@ -294,14 +299,14 @@ pub struct StoreConfig {
 /// How large regions get, in bytes of data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RegionSizes {
-    /// What a region is cut into has about this size.
+    /// What a region is split into has about this size.
     pub target: u64,
-    /// A region with at least so much is cut.
+    /// A region with at least so much is split.
     pub max: u64,
 }
 
 impl RegionSizes {
-    /// A region's size is looked at again after so many bytes were written to it.
+    /// A region's size is checked again after so many bytes were written to it.
     pub(crate) fn growth(&self) -> u64 {
         self.target / 8
     }
@@ -313,7 +318,7 @@ impl Default for RegionSizes {
     }
 }
 
-/// A region with so many requests is cut where they divide.
+/// A region with so many requests is split where they balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadLimits {
     /// In a second. See [`LARGE_REQUEST_BYTES`].

@@ -1,4 +1,5 @@
-//! The journal of shapes: what a store has acted on, and its key-value engine may still lose.
+//! The admin journal: changes of region metadata that a store has acted on, and its key-value
+//! engine may still lose.
 //!
 //! The key-value engine has no WAL, so a crash takes its newest writes back. What was data comes
 //! back from the Raft log. But a split, a change of members, an installed snapshot and a removed
@@ -7,8 +8,9 @@
 //! That costs the fsync of one small record, and no flush of the key-value engine.
 //!
 //! After a crash the key-value engine holds the state after some prefix of its writes, and perhaps
-//! files that were ingested later. [`crate::store::recovery`] carries out again, in their order, the notes
-//! that are not in that state. A note is dropped when a flush has made durable what it speaks of.
+//! files that were ingested later. [`crate::store::recovery`] carries out again, in their order,
+//! the records that are not in that state. A record is dropped when a flush has made durable what
+//! it speaks of.
 
 use std::collections::BTreeSet;
 
@@ -33,21 +35,21 @@ const REMOVED: u8 = 2;
 /// carry out.
 const INSTALLING_WITH_WITNESSES: u8 = 3;
 
-/// Notes that may wait for a flush before one is asked for.
+/// Records that may wait for a flush before one is asked for.
 pub const MAX_JOURNAL_RECORDS: u64 = 1 << 10;
 
-/// What happened to the shape of a store's regions.
+/// What happened to the metadata of a store's regions.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JournalRecord {
-    /// The region's shape changed with this entry, which is committed and in the log. What leads
+    /// The region's metadata changed with this entry, which is committed and in the log. What leads
     /// there is in the log, too.
     Committed { region: RegionId, index: LogIndex },
-    /// A snapshot takes the place of the region's data. Its files stay until the note is dropped.
+    /// A snapshot takes the place of the region's data. Its files stay until the record is dropped.
     Installing {
         region: Region,
         applied: Applied,
         files: String,
-        /// What the region remembers of tagged writes, as the snapshot's message carried it.
+        /// The region's deduplication table, as the snapshot's message carried it.
         dedup: Bytes,
     },
     /// The region's peer left the store.
@@ -73,7 +75,7 @@ impl JournalRecord {
 
     fn encode(&self) -> Vec<u8> {
         fn put(out: &mut Vec<u8>, part: &[u8]) {
-            out.put_u32(u32::try_from(part.len()).expect("a part of a note is short"));
+            out.put_u32(u32::try_from(part.len()).expect("a part of a record is short"));
             out.put_slice(part);
         }
         let put_region = |out: &mut Vec<u8>, region: &Region| {
@@ -108,9 +110,9 @@ impl JournalRecord {
     }
 
     fn decode(number: u64, mut stored: Bytes) -> Result<JournalRecord, StoreError> {
-        let what = || format!("note {number} of the store's journal");
+        let what = || format!("record {number} of the store's journal");
         let corrupt = |why: String| StoreError::Corrupt { what: what(), why };
-        let short = |_| corrupt("it is cut short".into());
+        let short = |_| corrupt("it is truncated".into());
         let format = stored.try_get_u8().map_err(short)?;
         if format != FORMAT {
             let (found, known) = (format.into(), FORMAT.into());
@@ -121,7 +123,7 @@ impl JournalRecord {
             (stored.len() >= length).then(|| stored.split_to(length))
         }
         let bytes =
-            |stored: &mut Bytes| part(stored).ok_or_else(|| corrupt("it is cut short".into()));
+            |stored: &mut Bytes| part(stored).ok_or_else(|| corrupt("it is truncated".into()));
         let region = |stored: &mut Bytes| {
             let region =
                 metapb::Region::decode(bytes(stored)?).map_err(|e| corrupt(e.to_string()))?;
@@ -163,18 +165,18 @@ pub struct Journal {
 
 #[derive(Default)]
 struct Inner {
-    /// The number of the next note.
+    /// The number of the next record.
     next: u64,
-    /// The first note that was not dropped.
+    /// The first record that was not dropped.
     first: u64,
-    /// Notes that are not written yet, or whose changes of the key-value engine are not all made
+    /// Records that are not written yet, or whose changes of the key-value engine are not all made
     /// yet. No flush makes them durable.
     open: BTreeSet<u64>,
-    /// Files of installed snapshots, by the note of the installation.
+    /// Files of installed snapshots, by the record of the installation.
     files: Vec<(u64, ReceivedSnapshot)>,
 }
 
-/// A note whose change of the key-value engine is yet to be made.
+/// A record whose change of the key-value engine is yet to be made.
 #[must_use]
 pub struct Intent(u64);
 
@@ -182,7 +184,7 @@ impl Journal {
     /// The journal as it is on the disk, with what it holds.
     ///
     /// # Errors
-    /// When the disk fails, or a note cannot be read.
+    /// When the disk fails, or a record cannot be read.
     pub fn open(log: LogEngine) -> Result<(Journal, Vec<JournalRecord>), StoreError> {
         let mut stored = Vec::new();
         log.journal_records(|number, record| {
@@ -212,14 +214,14 @@ impl Journal {
         Ok(self.log.write(&batch)?)
     }
 
-    /// Notes what was written to the key-value engine before this call, durably.
+    /// Records what was written to the key-value engine before this call, durably.
     pub fn write(&self, records: &[JournalRecord]) -> Result<(), StoreError> {
         let numbers = {
             let mut inner = self.inner.lock();
             let first = inner.next;
             inner.next += records.len() as u64;
             let numbers = first..inner.next;
-            // A note that is yet to be written must not be dropped before.
+            // A record that is yet to be written must not be dropped before.
             inner.open.extend(numbers.clone());
             numbers
         };
@@ -228,7 +230,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Notes durably what is about to be done to the key-value engine.
+    /// Records durably what is about to be done to the key-value engine.
     pub fn intend(&self, record: JournalRecord) -> Result<Intent, StoreError> {
         let number = {
             let mut inner = self.inner.lock();
@@ -253,19 +255,19 @@ impl Journal {
         inner.files.push((intent.0, files));
     }
 
-    /// The notes below this number speak of what a flush that begins now makes durable.
+    /// The records below this number speak of what a flush that begins now makes durable.
     pub fn covered(&self) -> u64 {
         let inner = self.inner.lock();
         inner.open.first().copied().unwrap_or(inner.next)
     }
 
-    /// How many notes wait for a flush, and whether files wait with them.
+    /// How many records wait for a flush, and whether files wait with them.
     pub fn waiting(&self) -> (u64, bool) {
         let inner = self.inner.lock();
         (inner.next - inner.first, !inner.files.is_empty())
     }
 
-    /// Drops the notes below a number, and the files that they needed.
+    /// Drops the records below a number, and the files that they needed.
     pub fn forget(&self, covered: u64) -> Result<(), StoreError> {
         let (first, files) = {
             let mut inner = self.inner.lock();
@@ -325,7 +327,7 @@ mod tests {
         let (again, left) = Journal::open(log.clone()).unwrap();
         assert_eq!(left, [committed(7), committed(8)]);
         assert_eq!(again.waiting().0, 2);
-        // The files go with the note that needs them.
+        // The files go with the record that needs them.
         assert!(journal.waiting().1);
         journal.forget(journal.covered()).unwrap();
         assert_eq!(journal.waiting(), (0, false));
@@ -366,8 +368,9 @@ mod tests {
             let stored = Bytes::from(record.encode());
             assert_eq!(JournalRecord::decode(1, stored.clone()).unwrap(), record);
             for length in 0..stored.len() {
-                let cut = JournalRecord::decode(1, stored.slice(..length)).unwrap_err().to_string();
-                assert!(cut.contains("note 1 of the store's journal"), "{cut}");
+                let refusal =
+                    JournalRecord::decode(1, stored.slice(..length)).unwrap_err().to_string();
+                assert!(refusal.contains("record 1 of the store's journal"), "{refusal}");
             }
             let mut other = stored.to_vec();
             other[0] = 9;

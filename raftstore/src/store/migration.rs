@@ -1,4 +1,4 @@
-//! Converts the content of a store's engines from format 1, which release `1db0ae6` wrote.
+//! The conversion of a store's engines from format 1, which release `1db0ae6` wrote.
 //!
 //! In: the old log, and a copy of the key-value engine. Out: that copy converted, and a new log. The
 //! caller discards both after an error, so no step here has to survive a crash.
@@ -161,8 +161,9 @@ impl Conversion<'_> {
         if log_has_applied || applied == Applied::INITIAL {
             state::put_applied(&mut batch, id, applied);
         } else {
-            // The crash came between a snapshot's installation and the log's record of it. Format 1 did
-            // not note installations, and without the note the start would find a log that lost entries.
+            // The crash came between a snapshot's installation and the log's record of it. Format 1
+            // did not note installations, and without the record the start would find a log that
+            // lost entries.
             state::put_installed(&mut batch, id, applied);
         }
         Ok(self.kv.write(&batch)?)

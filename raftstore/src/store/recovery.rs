@@ -1,9 +1,9 @@
-//! What a store does when it opens: brings its two engines and its journal into agreement.
+//! Crash recovery: a store that opens brings its two engines and its journal into agreement.
 //!
-//! The key-value engine holds the state after some prefix of its writes. First the notes of the
-//! [journal](crate::store::journal) that it lacks are carried out again, in their order, so that no region
-//! is behind what this store acted on. Then every region's descriptor, applied index and Raft state
-//! are compared. What does not fit, and cannot be the work of a crash, stops the store.
+//! The key-value engine holds the state after some prefix of its writes. First the records of the
+//! [journal](crate::store::journal) that it lacks are carried out again, in their order, so that no
+//! region is behind what this store acted on. Then every region's descriptor, applied index and
+//! Raft state are compared. What does not fit, and cannot be the work of a crash, stops the store.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -28,17 +28,17 @@ use crate::state::{self, Applied, RaftState, RegionState, decode_entry};
 use crate::store::journal::JournalRecord;
 use crate::store::shared::Shared;
 
-/// Carries out again what the notes say and the key-value engine has lost. Afterwards all of it is
-/// durable there, and the journal is empty.
+/// Carries out again what the records say and the key-value engine has lost. Afterwards all of it
+/// is durable there, and the journal is empty.
 fn redo(shared: &Shared, records: Vec<JournalRecord>, snapshots: &Path) -> Result<(), StoreError> {
     if records.is_empty() {
         return Ok(());
     }
     let kv = &shared.kv;
-    // Where a region's log was dropped later, the log no longer leads to an earlier note, and the
+    // Where a region's log was dropped later, the log no longer leads to an earlier record, and the
     // key-value engine has the splits of that region.
     let mut dropped: HashMap<RegionId, usize> = HashMap::new();
-    // The places of each region's snapshots, and how far they bring the region.
+    // The positions of each region's snapshots, and how far they bring the region.
     let mut installed: HashMap<RegionId, Vec<(usize, LogIndex)>> = HashMap::new();
     for (position, record) in records.iter().enumerate() {
         if !matches!(record, JournalRecord::Committed { .. }) {
@@ -136,12 +136,12 @@ fn must_install(shared: &Shared, region: &Region, snapshot: Applied) -> Result<b
 
 fn decode_dedup(region: RegionId, stored: Bytes) -> Result<SnapshotData, StoreError> {
     SnapshotData::decode(stored).map_err(|error| StoreError::Corrupt {
-        what: format!("the note of a snapshot of region {region}"),
+        what: format!("the journal record of a snapshot of region {region}"),
         why: error.to_string(),
     })
 }
 
-/// Applies the region's log up to an entry that changed its shape.
+/// Applies the region's log up to an entry that changed its metadata.
 fn catch_up(
     shared: &Shared,
     applier: &mut Applier,
@@ -154,7 +154,7 @@ fn catch_up(
     loop {
         let region = match state::region_state(kv, id)? {
             Some(RegionState::Normal(region)) => region,
-            // The peer of the note left, and what it did is durable.
+            // The peer of the record left, and what it did is durable.
             Some(RegionState::Tombstone { .. }) => return Ok(()),
             None => return Err(corrupt("the journal has it, and the data has not".into())),
         };
@@ -231,11 +231,12 @@ pub fn restore(
     Ok(seeds)
 }
 
-/// Of too many tombstones, removes those of the peers that were made first. One number takes their place:
-/// ids are given one after another, so no peer up to that id is a newcomer, and none is let in again.
+/// Of too many tombstones, removes those of the peers that were made first. One number takes their
+/// place: ids are given one after another, so no peer up to that id is a new peer, and none is let
+/// in again.
 ///
-/// This is the moment for it, because the journal is empty, the logs of these peers are gone, and no other
-/// thread looks at the records.
+/// This is the moment for it, because the journal is empty, the logs of these peers are gone, and
+/// no other thread checks the records.
 fn collect_tombstones(
     shared: &Shared,
     mut tombstones: Vec<(PeerId, RegionId)>,
@@ -320,8 +321,8 @@ fn restore_peer(
         last_term,
         applied,
         generation: 0,
-        // Even without a record: it may have answered a heartbeat, and so promised its leader not
-        // to vote for another, before its first record was written.
+        // Even without a record: it may have acknowledged a heartbeat, and so promised its leader
+        // not to vote for another, before its first record was written.
         fresh: false,
         merge,
     })

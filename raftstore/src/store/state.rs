@@ -1,4 +1,4 @@
-//! What a store remembers of its regions, and how it is written.
+//! The durable state of a store's regions, and its encoding.
 //!
 //! In the `kv` engine, column family `meta`, beside the data it describes:
 //!
@@ -88,9 +88,9 @@ pub fn bounds(range: &KeyRange) -> (&[u8], Option<&[u8]>) {
 #[derive(Clone, Debug, PartialEq)]
 pub enum RegionState {
     Normal(Region),
-    /// The peer was removed. The record outlives the data, so that a message
-    /// that was long under way does not bring the peer back, and so that a peer
-    /// which waits for the vote of this one learns how far it knew to be committed.
+    /// The peer was removed. The record outlives the data, so that a message that was long in
+    /// flight does not bring the peer back, and so that a peer which waits for the vote of this one
+    /// learns how far it knew to be committed.
     Tombstone {
         region: Region,
         /// The peer that was removed. A region's peers on one store have ever larger ids.
@@ -129,7 +129,7 @@ impl RegionState {
         const WHAT: &str = "descriptor";
         let known = if stored.first() == Some(&FORMAT) { FORMAT } else { WITNESS_FORMAT };
         check_format(WHAT, id, &mut stored, known)?;
-        let short = || corrupt(WHAT, id, "it is cut short");
+        let short = || corrupt(WHAT, id, "it is truncated");
         let kind = stored.try_get_u8().map_err(|_| short())?;
         let mut removed = None;
         if kind == 2 {

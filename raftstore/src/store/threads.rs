@@ -31,7 +31,7 @@ pub struct RunningStore {
     kv: KvEngine,
 }
 
-/// A store by name, and whether its data was found damaged.
+/// A store by name, and whether its data was found corrupt.
 #[derive(Clone)]
 struct Watched {
     name: String,
@@ -45,11 +45,11 @@ impl Watched {
         kv.corruption_latch().found().is_some() || log.corruption_latch().found().is_some()
     }
 
-    /// Nothing when the part must end, because the store's data is damaged: the whole store
-    /// is being stopped then, and the node lives on to say so. Or because the store was told to stop
-    /// while the part waited for room on the disk: what it had to write was promised to nobody. Any
-    /// other error ends the process: a store that could not write, or that found what cannot be, must
-    /// not go on to promise anything.
+    /// Nothing when the part must end, because the store's data is corrupt: the whole store is
+    /// being stopped then, and the node lives on to say so. Or because the store was told to stop
+    /// while the part waited for capacity on the disk: what it had to write was promised to nobody.
+    /// Any other error ends the process: a store that could not write, or that found what cannot
+    /// be, must not go on to promise anything.
     fn must_go_on<T>(&self, outcome: Result<T, StoreError>) -> Option<T> {
         let store = &self.name;
         match outcome {
@@ -97,8 +97,7 @@ impl RunningStore {
             // Linux shows fifteen characters of a thread's name.
             let store = name.clone();
             let guarded = move || {
-                // A part that is gone would leave a store that still leads and
-                // answers nobody.
+                // A part that is gone would leave a store that still leads and serves nobody.
                 if catch_unwind(AssertUnwindSafe(body)).is_err() {
                     eprintln!("esker: {store} stops: an invariant of its own is broken, see above");
                     std::process::abort();
@@ -146,7 +145,7 @@ impl RunningStore {
         )?;
         let (scan_stopped, scan_watched) = (stopped.clone(), watched.clone());
         spawn(
-            "survey".into(),
+            "size-scan".into(),
             Box::new(move || {
                 loop {
                     let region = match size_scanner.asked.recv_timeout(LOAD_SAMPLE_INTERVAL) {
@@ -222,11 +221,11 @@ impl RunningStore {
         &self.handle
     }
 
-    /// Stops the parts one after another, and makes the data durable so that the
-    /// next start has nothing to redo. Returns when the directory can be opened again:
-    /// requests that were under way hold the engines until they have been answered.
+    /// Stops the parts one after another, and makes the data durable so that the next start has
+    /// nothing to redo. Returns when the directory can be opened again: requests that were in
+    /// flight hold the engines until they have been served.
     pub fn stop(mut self) {
-        /// How long they may take, and how often it is looked.
+        /// How long they may take, and how often it is checked.
         const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
         const POLL_INTERVAL: Duration = Duration::from_millis(2);
         self.shut_down();

@@ -1,4 +1,5 @@
-//! Counts the keys of each replica, and compacts those whose files hold much dead data.
+//! The usage checker: it counts the keys of each replica, and compacts those whose files hold much
+//! dead data.
 //!
 //! Both take a scan of the replica. A replica is scanned after the store has started, and again when it
 //! has changed. All scans together get one part in [`SCAN_TIME_SHARE`] of a thread's time, so a small store
@@ -50,7 +51,7 @@ pub struct UsageChecker {
     /// The replicas that this round has yet to scan.
     round: Vec<RegionId>,
     next_round: Time,
-    /// An idle store does not look at its replicas.
+    /// An idle store does not check its replicas.
     idle: Idle,
     /// When the pauses that scans owe are over.
     paid_at: Time,

@@ -1,10 +1,10 @@
-//! How many bytes wait between two parts of a store.
+//! Backlogs: the bytes that wait between two parts of a store.
 //!
 //! A worker never waits for the log writer or for an apply worker: it could not send heartbeats
 //! meanwhile, and every region that it leads would lose its lease. So the queues to them have no
 //! length at which a sender waits. What is in them is bounded by a [`Backlog`]: a worker asks
-//! whether there is room before it hands over anything large. Where there is none, the region
-//! keeps what it has, and its worker is woken when there is room again.
+//! whether there is capacity before it submits anything large. Where there is none, the region
+//! keeps what it has, and its worker is woken when there is capacity again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ pub struct Backlog {
     quota: Arc<Quota>,
     /// So much of the limit is kept for what cannot be held back.
     reserve: usize,
-    /// The workers that wait for room.
+    /// The workers that wait for capacity.
     waiting: Box<[AtomicBool]>,
 }
 
@@ -50,15 +50,16 @@ impl Backlog {
         self.bytes() + more < limit
     }
 
-    /// Something was handed over.
+    /// Something was submitted.
     pub fn add(&self, bytes: usize) {
         self.quota.charge(bytes);
     }
 
-    /// The worker wants to be woken when there is room. Returns whether there is room already.
+    /// The worker wants to be woken when there is capacity. Returns whether there is capacity
+    /// already.
     pub fn wait(&self, worker: usize) -> bool {
         self.waiting[worker].store(true, Ordering::SeqCst);
-        // Looked at again, because nobody wakes it if the last bytes went before.
+        // Checked again, because nobody wakes it if the last bytes went before.
         let has_capacity = self.has_capacity_for(0);
         if has_capacity {
             self.waiting[worker].store(false, Ordering::SeqCst);
@@ -66,7 +67,7 @@ impl Backlog {
         has_capacity
     }
 
-    /// What was handed over is done. Calls `wake` for each worker that waited, if there is room.
+    /// What was submitted is done. Calls `wake` for each worker that waited, if there is capacity.
     pub fn done(&self, bytes: usize, mut wake: impl FnMut(usize)) {
         self.quota.release(bytes);
         if !self.has_capacity_for(0) {
@@ -110,7 +111,7 @@ mod tests {
         assert_eq!(woken(2), [0; 0], "it is still full");
         assert_eq!(woken(1), [1]);
         assert_eq!(woken(1), [0; 0], "it was woken");
-        assert!(backlog.wait(0), "there is room");
+        assert!(backlog.wait(0), "there is capacity");
         assert_eq!(woken(8), [0; 0]);
         assert_eq!(backlog.bytes(), 0);
     }

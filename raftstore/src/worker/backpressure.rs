@@ -13,17 +13,18 @@ use super::backlog::Backlog;
 /// What a region holds back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
-    /// Writes, for which the log writer has no room.
+    /// Writes, for which the log writer has no capacity.
     pub for_log: bool,
-    /// Committed entries, for which the apply worker has no room.
+    /// Committed entries, for which the apply worker has no capacity.
     pub for_apply: bool,
 }
 
 #[derive(Default)]
 pub struct Backpressure {
-    /// Regions that keep something until there is room for it.
+    /// Regions that keep something until there is capacity for it.
     held: BTreeMap<RegionId, Held>,
-    /// The region that comes first when there is room: the first that found none for its writes.
+    /// The region that comes first when there is capacity: the first that found none for its
+    /// writes.
     begin_with: Option<RegionId>,
     /// Bytes of other stores' entries that were taken in this turn.
     appended: usize,
@@ -73,7 +74,7 @@ impl Backpressure {
 }
 
 impl Worker {
-    /// Lets regions go on that had to keep something for which there is room now.
+    /// Lets regions go on that had to keep something for which there is capacity now.
     pub(crate) fn take_up_held(&mut self) {
         for (&region, held) in &self.backpressure.held {
             let has_capacity = |backlog: &Backlog| backlog.has_capacity_for(0);
@@ -85,7 +86,7 @@ impl Worker {
         }
     }
 
-    /// Asks to be woken when there is room for what is held. Returns whether there is already.
+    /// Asks to be woken when there is capacity for what is held. Returns whether there is already.
     pub(crate) fn wait_for_capacity(&mut self) -> bool {
         // A region that is gone holds nothing.
         self.backpressure.held.retain(|region, _| self.peers.contains_key(region));

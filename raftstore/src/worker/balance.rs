@@ -1,9 +1,10 @@
-//! Workers of a store hand regions to each other, so that none has much more to do than another.
+//! Load balancing between a store's workers: regions move so that no worker has much more to do
+//! than another.
 //!
-//! A region goes when nothing of it is being applied: then neither its apply worker nor anybody else
-//! has something under way whose order matters. Its writes of the log may be under way. The old
-//! worker knows where it has gone, and passes on what comes for it, behind the region itself. The new
-//! one makes its place known to all (`routing.rs`).
+//! A region goes when nothing of it is being applied: then neither its apply worker nor anybody
+//! else has something in flight whose order matters. Its writes of the log may be in flight. The
+//! old worker knows where it has gone, and passes on what comes for it, behind the region itself.
+//! The new one makes its place known to all (`routing.rs`).
 //!
 //! A region that is busier than all others together stays, and the others leave it.
 
@@ -24,7 +25,7 @@ const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// What a worker had to do counts for so many nanoseconds. After that it had nothing since.
 const LOAD_TTL_NANOS: u64 = 3 * BALANCE_INTERVAL.as_nanos() as u64;
 
-/// Regions that a worker hands over at once.
+/// Regions that a worker moves at once.
 const MAX_MOVED_REGIONS: usize = 64;
 
 /// How soon placement hears again of a region that has moved: it may have missed a request to report.
@@ -35,7 +36,7 @@ const REPORT_WITHIN: Duration = Duration::from_secs(1);
 pub struct PeerLoad {
     /// It goes to another worker when nothing is being applied, and begins nothing until then.
     is_moving: bool,
-    /// Turns, requests and messages since the worker last looked, as of the last turn.
+    /// Turns, requests and messages since the worker last checked, as of the last turn.
     work: usize,
     /// Requests and messages since then.
     arrived: usize,
@@ -69,8 +70,8 @@ pub struct Balancer {
     moved: HashMap<RegionId, usize>,
     /// Regions that go to another worker as soon as nothing of them is being applied, and which.
     leaving: Vec<(RegionId, usize)>,
-    /// Regions that had something to do since the last look at the workers' loads, and the time of the
-    /// next.
+    /// Regions that had something to do since the last check the workers' loads, and the time of
+    /// the next.
     worked: Vec<RegionId>,
     balance_at: Time,
 }
@@ -86,7 +87,7 @@ impl Balancer {
 }
 
 impl Peer {
-    /// Whether another worker may have this peer, when it is at rest.
+    /// Whether another worker may have this peer, when it is not applying.
     pub fn may_move(&self) -> bool {
         let waits_for_snapshot =
             |(_, progress): (PeerId, Progress)| progress.state == ProgressState::Snapshot;
@@ -96,7 +97,7 @@ impl Peer {
             && !self.group.progress().any(waits_for_snapshot)
     }
 
-    /// Whether nothing is under way whose order matters.
+    /// Whether nothing is in flight whose order matters.
     pub fn is_apply_idle(&self) -> bool {
         !self.group.is_applying()
     }
@@ -111,7 +112,7 @@ impl Worker {
         }
         self.balancer.balance_at = now + BALANCE_INTERVAL;
         for (region, _) in std::mem::take(&mut self.balancer.leaving) {
-            // It did not come to rest.
+            // It did not finish applying.
             self.keep(now, region);
         }
         let mut loads: Vec<(usize, RegionId)> = Vec::with_capacity(self.balancer.worked.len());
@@ -149,7 +150,7 @@ impl Worker {
         self.move_idle_regions(now);
     }
 
-    /// Hands over the regions that have come to rest.
+    /// Moves the regions that have finished applying.
     fn move_idle_regions(&mut self, now: Time) {
         if self.balancer.leaving.is_empty() {
             return;
@@ -244,7 +245,7 @@ impl Worker {
         }
     }
 
-    /// The same for a notice of one region.
+    /// The same for an event of one region.
     pub(crate) fn pass_on(&self, event: Event) -> Option<Event> {
         match event.region().and_then(|region| self.elsewhere(region)) {
             Some(worker) => {

@@ -29,8 +29,8 @@ impl Deadlines {
         Some(region)
     }
 
-    /// Looks at the region at its deadline, or before. Most deadlines move away all the time, as a
-    /// follower's does with every message of its leader: they are looked at when the former one has
+    /// Checks the region at its deadline, or before. Most deadlines move away all the time, as a
+    /// follower's does with every message of its leader: they are checked when the former one has
     /// come.
     pub fn schedule(&mut self, region: RegionId, deadline: Option<Time>) {
         let scheduled = self.scheduled.get(&region).copied();

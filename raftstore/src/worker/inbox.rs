@@ -1,6 +1,5 @@
-//! What comes to a worker from outside: requests for its regions, and messages of
-//! other stores, some of them for regions that are not here, not here yet, or not
-//! here any more.
+//! A worker's inbox: requests for its regions, and messages of other stores, some of them for
+//! regions that are not here, not here yet, or not here any more.
 
 use crossbeam_channel::Receiver;
 use esker_model::limits::MAX_EPOCH_JUMP;
@@ -36,7 +35,7 @@ pub(super) struct Inbox {
     queues: Queues,
     /// Snapshots that other regions are in the way of: they may come again and again.
     range_conflicts: Repeated<Time>,
-    /// Room for what one turn takes, kept from turn to turn.
+    /// Buffers for what one turn takes, kept from turn to turn.
     inputs: Vec<Input>,
     taken_events: Vec<Event>,
 }
@@ -109,7 +108,7 @@ impl Worker {
             Input::Unreachable(store) => {
                 // As long as the store is away, this comes every second or so.
                 for (region, peer) in self.peers.iter_mut() {
-                    // A leader at rest has nothing to send, and there may be thousands of them.
+                    // A quiescent leader has nothing to send, and there may be thousands of them.
                     if peer.is_leader() && peer.unreachable(store) && !peer.is_quiescent() {
                         self.touched.insert(*region);
                     }
@@ -273,8 +272,8 @@ impl Worker {
             return Ok(true);
         }
         if let Some(last) = self.tombstones.tombstone(region) {
-            // One change may have removed that peer and added another one here: the
-            // newcomer's epoch is then the tombstone's own.
+            // One change may have removed that peer and added another one here: the new peer's
+            // epoch is then the tombstone's own.
             let is_new_peer = to.id > last.peer && epoch.conf_ver >= last.epoch.conf_ver;
             if !is_new_peer {
                 let is_vote =
@@ -390,8 +389,8 @@ impl Worker {
         self.shared.outbox.send(Envelope { address, content: Content::Gone });
     }
 
-    /// Another store says that this peer was removed. Peer ids are never used
-    /// twice: a later membership without the peer means that it is gone for good.
+    /// Another store says that this peer was removed. Peer ids are never used twice: a later
+    /// membership without the peer means that it is gone permanently.
     fn on_gone(&mut self, address: &Address) {
         let Address { region, to, epoch, .. } = *address;
         let Some(peer) = self.peers.get(&region) else { return };
@@ -402,8 +401,8 @@ impl Worker {
         }
         if later {
             tracing::info!(%region, store = %self.shared.store, "was removed from the region while away");
-            // In the membership that the answer speaks of this store may have
-            // another peer already: the tombstone must not refuse that one.
+            // In the membership that the response speaks of this store may have another peer
+            // already: the tombstone must not refuse that one.
             self.destroy(region, epoch.conf_ver - 1);
         } else if self.was_merged(peer, epoch) {
             tracing::info!(%region, store = %self.shared.store, "was merged into another region while away");

@@ -1,5 +1,5 @@
-//! How peers come to a worker and how they leave it: made by a split, or empty and filled by a snapshot;
-//! destroyed, and forgotten when their data is gone.
+//! The lifecycle of peers: created by a split, or empty and filled by a snapshot; destroyed, and
+//! dropped when their data is gone.
 
 use esker_model::{Peer as PeerMeta, Region, RegionId};
 use esker_raft::{LogIndex, SnapshotMeta, Term, Time};

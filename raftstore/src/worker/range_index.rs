@@ -1,5 +1,5 @@
-//! Which region of a store holds which keys, which peers wait for their data, and messages that
-//! came too early.
+//! The range index of a store: which region holds which keys, which peers wait for their data, and
+//! messages that came too early.
 //!
 //! Shared by a store's workers and apply workers; touched only when regions come, go or change
 //! their range, never by reads and writes.
@@ -31,10 +31,10 @@ struct Inner {
     by_start: BTreeMap<Bytes, (KeyRange, RegionId)>,
     /// A region has one range, and perhaps more while a snapshot takes the place of its data.
     starts: HashMap<RegionId, Vec<Bytes>>,
-    /// Regions that wait to be merged, and into which. They give way to a snapshot of that one: where it
-    /// has some of their keys, it has taken them over.
+    /// Regions that wait to be merged, and into which. They shed leaders to a snapshot of that one:
+    /// where it has some of their keys, it has taken them over.
     merging: HashMap<RegionId, RegionId>,
-    /// The ranges of those that gave way.
+    /// The ranges of those that shed its leaders.
     displaced: HashMap<RegionId, KeyRange>,
     /// The store's peers without data. They have no range yet. Each came when no other region had
     /// a part of its range. Another may have got it since, by a snapshot from before a split. Then
@@ -117,7 +117,7 @@ impl Inner {
     }
 
     fn insert(&mut self, region: RegionId, range: KeyRange) {
-        // With room for one, as long as it has one: there may be many thousands.
+        // With capacity for one, as long as it has one: there may be many thousands.
         let starts = self.starts.entry(region).or_insert_with(|| Vec::with_capacity(1));
         starts.push(range.start().clone());
         self.by_start.insert(range.start().clone(), (range, region));
@@ -136,8 +136,8 @@ impl Inner {
         self.displaced.remove(&region);
     }
 
-    /// Gives `region` these ranges and no others. What waits to be merged into it gives way where they
-    /// overlap, and comes back where they do not.
+    /// Gives `region` these ranges and no others. What waits to be merged into it sheds its leaders
+    /// where they overlap, and comes back where they do not.
     fn put(&mut self, region: RegionId, ranges: Vec<KeyRange>) {
         self.remove(region);
         let sources: Vec<RegionId> =
@@ -243,7 +243,7 @@ impl RangeIndex {
         self.inner.lock().merging.contains_key(&region)
     }
 
-    /// The regions that gave way to this one.
+    /// The regions that shed its leaders to this one.
     pub fn displaced_by(&self, target: RegionId) -> Vec<RegionId> {
         let inner = self.inner.lock();
         let into = |source: &&RegionId| inner.merging.get(source) == Some(&target);
@@ -259,7 +259,7 @@ impl RangeIndex {
 
     pub fn release(&self, region: RegionId) {
         let mut inner = self.inner.lock();
-        // What gave way to it comes back.
+        // What shed its leaders to it comes back.
         inner.put(region, Vec::new());
         inner.forget(region);
     }

@@ -1,8 +1,9 @@
 //! Repeated notices to replicas that were removed from their regions.
 //!
-//! A quiescent follower does not campaign while its leader's store sends beats. If a network outage is shorter
-//! than an election timeout and the follower is removed during it, the follower loses the leader's only notice and
-//! stays quiescent. It would keep its data until its next membership question, minutes later.
+//! A quiescent follower does not campaign while its leader's store sends store-liveness heartbeats.
+//! If a network outage is shorter than an election timeout and the follower is removed during it,
+//! the follower loses the leader's only notice and stays quiescent. It would keep its data until
+//! its next membership question, minutes later.
 //!
 //! So every replica that applies a removal repeats the notice, one election timeout apart. The worker keeps the
 //! notices, because the replica may lose its leadership or leave in between. A longer outage ends the follower's

@@ -1,7 +1,7 @@
-//! Which of a store's threads works for a region.
+//! Worker routing: which of a store's threads works for a region.
 //!
 //! A region has a worker, which drives its Raft group, and an apply worker. It begins with those
-//! that its id says. When one worker has much more to do than another, it hands regions over (see
+//! that its id says. When one worker has much more to do than another, it moves regions (see
 //! `worker/balance.rs`), and everybody who has something for such a region looks here for its new
 //! place. Who looks a little too early finds the old one, which passes on what comes.
 
@@ -18,7 +18,7 @@ pub fn mixed(region: RegionId) -> u32 {
     (mix::scramble(region.0) >> 32) as u32
 }
 
-/// The places of a store's regions.
+/// The workers of a store's regions.
 #[derive(Debug)]
 pub struct WorkerRouting {
     workers: usize,

@@ -1,5 +1,5 @@
-//! What a worker knows of regions that have no peer here: which peers have left, and what a peer had
-//! promised that lost its place in memory with a restart.
+//! Tombstones: a worker's record of regions that have no peer here. It has the peers that were
+//! removed, and the votes of empty peers that a restart dropped from memory.
 //!
 //! Both are on the disk, because they must outlive the process. A message for a region that is not
 //! here asks for them. But a worker does not wait for a disk, since it keeps the leases of its
@@ -101,7 +101,7 @@ impl Tombstones {
 
     /// Whether a peer that is not here, and whose region has no tombstone above, may have left. Ids
     /// are given once, one after another. So a peer that is as old as those whose tombstones were
-    /// forgotten is no newcomer, and if it is one after all, placement replaces it.
+    /// forgotten is not a new peer, and if it is one after all, placement replaces it.
     pub fn may_have_left(&self, peer: PeerId) -> bool {
         peer <= self.forgotten
     }

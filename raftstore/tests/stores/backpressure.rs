@@ -1,4 +1,5 @@
-//! Disks and apply workers that do not keep up: what waits is bounded, and costs no lease.
+//! Tests of backpressure: with slow disks and apply workers, every queue stays bounded and no lease
+//! is lost.
 
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ fn write_large_to(cluster: &mut Cluster, region: &Region, count: usize) -> Vec<W
 fn outcomes(writing: Vec<Writing>) -> (usize, usize) {
     let (mut done, mut busy) = (0, 0);
     for one in writing {
-        match one.and_then(|mut response| response.try_recv().expect("it is answered")) {
+        match one.and_then(|mut response| response.try_recv().expect("it is served")) {
             Ok(_) => done += 1,
             Err(RequestError::ServerIsBusy { .. }) => busy += 1,
             Err(other) => panic!("{other}"),
@@ -93,7 +94,7 @@ fn writes_that_wait_for_a_disk_that_hangs_are_refused_when_their_leader_is_depos
     let proposed = writing.first_mut().unwrap().as_mut().unwrap();
     assert!(proposed.try_recv().is_err(), "it may still happen");
     let held = writing.last_mut().unwrap().as_mut().unwrap();
-    let refused = held.try_recv().expect("it is answered").expect_err("nobody leads here");
+    let refused = held.try_recv().expect("it is served").expect_err("nobody leads here");
     assert!(matches!(refused, RequestError::NotLeader { .. }), "{refused}");
 }
 
@@ -111,7 +112,7 @@ fn waiting_writes_leave_capacity_for_the_entries_of_other_stores() {
     stick_disk(&mut cluster, 1, true);
     let writing = write_large(&mut cluster, 20);
     let (log, _) = cluster.store(1).backlog_bytes();
-    assert!(log < 8 * VALUE, "there is room for others: {log} bytes");
+    assert!(log < 8 * VALUE, "there is quota for others: {log} bytes");
     let before = cluster.status(1, others).unwrap().last;
     cluster.put("z", "of the other store's region");
     assert_eq!(cluster.status(1, others).unwrap().last, before.next());
@@ -140,7 +141,7 @@ fn writes_beyond_the_quota_are_refused_until_others_complete() {
         cluster.settle();
         writing
     });
-    assert_eq!(again, 7, "there is room again");
+    assert_eq!(again, 7, "there is capacity again");
 }
 
 #[test]
@@ -301,7 +302,7 @@ fn a_write_held_back_across_a_split_does_not_land_in_another_region() {
     stick_disk(&mut cluster, 1, false);
     cluster.settle();
     for one in writing.into_iter().chain([held]) {
-        let refused = one.unwrap().try_recv().expect("it is answered").expect_err("it was split");
+        let refused = one.unwrap().try_recv().expect("it is served").expect_err("it was split");
         assert!(matches!(refused, RequestError::EpochNotMatch { .. }), "{refused}");
     }
     cluster.await_leader(77);
@@ -344,11 +345,11 @@ fn a_throttled_region_leaves_write_quota_for_the_others() {
         cluster.await_leader(part.id.0);
         cluster.transfer(part.id.0, 1);
     }
-    // Its log has used up the room after a dozen of them. The others wait.
+    // Its log has used up the quota after a dozen of them. The others wait.
     let _pending = write_large(&mut cluster, 60);
     let other = cluster.region_of(b"z");
     let value = "v".repeat(VALUE);
-    let mut response = cluster.start_put(1, &other, "z", &value).expect("the store has room");
+    let mut response = cluster.start_put(1, &other, "z", &value).expect("the store has capacity");
     cluster.settle();
     assert!(matches!(response.try_recv(), Ok(Ok(_))));
 }
@@ -361,7 +362,7 @@ fn a_log_full_of_what_nobody_committed_takes_the_entries_of_the_next_leader() {
     cluster.isolate(1);
     let _pending = write_large(&mut cluster, 14);
     let log = cluster.status(1, 1).unwrap();
-    assert!(log.last.0 - log.commit.0 > 10, "it takes so much of the room that writes are slowed");
+    assert!(log.last.0 - log.commit.0 > 10, "it takes so much of the quota that writes are slowed");
     cluster.run(Duration::from_secs(3));
     cluster.heal();
     cluster.put("b", "2");

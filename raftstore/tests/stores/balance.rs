@@ -1,4 +1,4 @@
-//! The workers of a store share its regions by what there is to do for them.
+//! Tests of load balancing between a store's workers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,7 @@ fn write_to(cluster: &mut Cluster, keys: &[&str], with_stalls: bool) {
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = false;
     cluster.run(Duration::from_secs(1));
     for mut write in writing {
-        write.try_recv().expect("it is answered").expect("nobody was deposed");
+        write.try_recv().expect("it is served").expect("nobody was deposed");
     }
 }
 
@@ -46,23 +46,19 @@ fn regions_leave_a_worker_that_has_too_much_to_do_and_nothing_is_lost() {
         let region = cluster.region_of(key.as_bytes()).id;
         cluster.store(1).handle.worker_of(region)
     };
-    let busiest_worker_load =
-        usize::from(KEYS.iter().filter(|key| place(&cluster, key) == 1).count() >= 8);
+    let busy_worker = usize::from(KEYS.iter().filter(|key| place(&cluster, key) == 1).count() >= 8);
     let busy: Vec<&str> =
-        KEYS.into_iter().filter(|key| place(&cluster, key) == busiest_worker_load).collect();
+        KEYS.into_iter().filter(|key| place(&cluster, key) == busy_worker).collect();
     assert!(busy.len() >= 8);
     write_to(&mut cluster, &busy, true);
     let places: BTreeSet<usize> = busy.iter().map(|key| place(&cluster, key)).collect();
     assert_eq!(places.len(), 2, "both workers have some");
     // What the other worker was given counts there, too.
     let given: Vec<&str> =
-        busy.iter().copied().filter(|key| place(&cluster, key) != busiest_worker_load).collect();
+        busy.iter().copied().filter(|key| place(&cluster, key) != busy_worker).collect();
     assert!(given.len() >= 3, "{given:?}");
     write_to(&mut cluster, &given, false);
-    assert!(
-        given.iter().any(|key| place(&cluster, key) == busiest_worker_load),
-        "one has come back"
-    );
+    assert!(given.iter().any(|key| place(&cluster, key) == busy_worker), "one has come back");
     for key in given {
         assert_eq!(cluster.get(key).as_deref(), Some("399"));
     }

@@ -7,10 +7,10 @@
 //! least what was acknowledged, or read, before it began, and at most what was
 //! written at all. At the end everything heals, and all replicas must hold the same.
 //!
-//! In half of the histories the writers are patient: they send a write again until they know what
-//! became of it, as our client does, while attempts that they have given up are still under way
-//! and arrive long after, or twice. Tags keep that from being seen; the same histories without
-//! them must show it, which proves that they would.
+//! In half of the histories the writers retry: they send a write again until they know what became
+//! of it, as our client does, while attempts that they have given up are still in flight and arrive
+//! long after, or twice. Tags keep that from being seen; the same histories without them must show
+//! it, which proves that they would.
 //!
 //! In half of the histories regions have witnesses, which come and go like other members. At the end they
 //! must hold nothing.
@@ -189,7 +189,7 @@ impl Chaos {
                 self.cluster.run(Duration::from_millis(time));
             }
             75..78 => self.crash_or_start(),
-            78..82 => self.cut(),
+            78..82 => self.break_link(),
             82..86 => {
                 self.cluster.heal();
                 for machine in self.cluster.machines.values_mut() {
@@ -252,7 +252,7 @@ impl Chaos {
         }
     }
 
-    /// Begins a write, or sends again what is not answered.
+    /// Begins a write, or sends again what is not completed.
     fn write_with_retries(&mut self, key: usize) {
         let region = self.cluster.region_of(name(key).as_bytes());
         let Some(store) = self.likely_leader(region.id.0) else { return };
@@ -341,7 +341,7 @@ impl Chaos {
         self.reads.push(Read { key, floor, response });
     }
 
-    /// Takes what has been answered.
+    /// Takes what has been served.
     fn collect(&mut self) {
         for register in &mut self.registers {
             let Some(writing) = &mut register.writing else { continue };
@@ -391,7 +391,7 @@ impl Chaos {
                         ));
                     }
                     register.floor = found.max(register.floor);
-                    self.count("answered reads");
+                    self.count("served reads");
                 }
                 Ok(Err(_)) | Err(TryRecvError::Closed) => {}
                 Err(TryRecvError::Empty) => waiting.push(read),
@@ -418,13 +418,13 @@ impl Chaos {
         }
     }
 
-    fn cut(&mut self) {
+    fn break_link(&mut self) {
         let from = StoreId(self.rng.random_range(1..=STORES));
         if self.rng.random_bool(0.3) {
             self.cluster.isolate(from.0);
         } else {
             let to = StoreId(self.rng.random_range(1..=STORES));
-            self.cluster.cut.insert((from, to));
+            self.cluster.broken_links.insert((from, to));
         }
         self.count("cuts");
     }

@@ -43,7 +43,7 @@ pub struct Machine {
     env: MemoryEnv,
     pub store: Option<Store>,
     pub sent: Arc<Sent>,
-    /// The disk answers no log write while it is stuck.
+    /// The disk completes no log write while it is stuck.
     pub stuck_disk: bool,
     /// Committed entries wait, as if the apply worker were slow.
     pub stuck_apply: bool,
@@ -62,13 +62,13 @@ pub struct Cluster {
     pub clock: Arc<VirtualClock>,
     pub machines: BTreeMap<StoreId, Machine>,
     /// Pairs of stores, in one direction, between which nothing passes.
-    pub cut: BTreeSet<(StoreId, StoreId)>,
+    pub broken_links: BTreeSet<(StoreId, StoreId)>,
     /// Which of the messages that would pass are lost.
     is_lost: Box<dyn Fn(&Envelope) -> bool>,
     pub config: StoreConfig,
     next_id: u64,
     pub snapshots_carried: usize,
-    /// Regions whose snapshots are long under way.
+    /// Regions whose snapshots are long in flight.
     pub slow_snapshots: BTreeSet<RegionId>,
     /// Whether the files of snapshots are lost when they have been received.
     pub lost_files: bool,
@@ -85,11 +85,11 @@ pub enum Corruption {
     Missing,
     /// Two blocks arrive in the wrong order.
     OutOfOrder,
-    /// The last block is cut short.
+    /// The last block is truncated.
     Truncated,
 }
 
-/// The files of a snapshot that arrives, unless it ends or is found damaged.
+/// The files of a snapshot that arrives, unless it ends or is found corrupt.
 fn receive(
     mut receiver: SnapshotReceiver,
     source: &mut RegionSnapshotSource,
@@ -150,7 +150,7 @@ impl Cluster {
         let mut cluster = Cluster {
             clock,
             machines: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            broken_links: BTreeSet::new(),
             is_lost: Box::new(|_| false),
             config,
             next_id: 100,
@@ -320,7 +320,7 @@ impl Cluster {
     }
 
     fn reachable(&self, from: StoreId, to: StoreId) -> Option<&Store> {
-        if self.cut.contains(&(from, to)) {
+        if self.broken_links.contains(&(from, to)) {
             return None;
         }
         self.machines.get(&to).and_then(|machine| machine.store.as_ref())
@@ -343,8 +343,8 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until something holds.
-    /// What every store knows of every region, for a person who looks for a cause.
+    /// Lets time pass until something holds. What every store knows of every region, for an
+    /// operator who looks for a cause.
     pub fn describe(&mut self) -> String {
         use std::fmt::Write;
         let mut text = String::new();
@@ -402,8 +402,8 @@ impl Cluster {
     pub fn isolate(&mut self, id: u64) {
         for other in 1..=self.machines.len() as u64 {
             if other != id {
-                self.cut.insert((StoreId(id), StoreId(other)));
-                self.cut.insert((StoreId(other), StoreId(id)));
+                self.broken_links.insert((StoreId(id), StoreId(other)));
+                self.broken_links.insert((StoreId(other), StoreId(id)));
             }
         }
     }
@@ -415,7 +415,7 @@ impl Cluster {
 
     /// The network carries everything again.
     pub fn heal(&mut self) {
-        self.cut.clear();
+        self.broken_links.clear();
         self.lose(|_| false);
     }
 
@@ -573,7 +573,7 @@ impl Cluster {
             }
             self.run(TICK);
         }
-        panic!("no read of {key} was ever answered");
+        panic!("no read of {key} was ever served");
     }
 
     /// What a replica holds on its own, whatever its role.

@@ -1,4 +1,4 @@
-//! Replicas that do not hold the same.
+//! Tests of the consistency check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use esker_raftstore::{Admin, Finding, RequestContext, StoreConfig};
 
 use crate::cluster::{Cluster, TICK, config};
 
-/// Three replicas, led by store 1, with some data and nothing under way.
+/// Three replicas, led by store 1, with some data and nothing in flight.
 fn quiet() -> Cluster {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
@@ -111,7 +111,7 @@ fn a_corrupt_leader_that_missed_a_checksum_still_learns_of_it() {
     let mut cluster = quiet();
     alter(&cluster, 1, "key-07");
     // Nothing from store 3 arrives. Store 2 alone does not show which of the two is right.
-    cluster.cut.insert((StoreId(3), StoreId(1)));
+    cluster.broken_links.insert((StoreId(3), StoreId(1)));
     let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
     cluster.run(Duration::from_millis(500));
     assert!(response.try_recv().is_err() && cluster.leader(1) == Some(1), "it cannot know yet");
@@ -168,7 +168,7 @@ fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waite
     let location = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     cluster.slow_snapshots.insert(RegionId(1));
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
-    cluster.run_until("a snapshot is under way", |cluster| {
+    cluster.run_until("a snapshot is in flight", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
     });
     let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
@@ -207,12 +207,12 @@ fn periodic_checks_cover_each_region_once_and_find_corruption() {
             checks.entry(message.address.region).or_default().insert(sum.applied);
         }
     }
-    // The first and the last round are cut where the test begins and ends.
+    // The first and the last round are split where the test begins and ends.
     let is_right = |of_region: &BTreeSet<LogIndex>| (3..=5).contains(&of_region.len());
     assert!(checks.len() == 4 && checks.values().all(is_right), "{checks:?}");
 
     alter(&cluster, 3, "key-07");
-    cluster.run_until("the damaged replica has left", |cluster| {
+    cluster.run_until("the corrupt replica has left", |cluster| {
         cluster.region_of(b"key-07").peer_on(StoreId(3)).is_none()
     });
 }

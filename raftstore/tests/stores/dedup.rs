@@ -1,4 +1,4 @@
-//! A write that is sent more than once takes effect once, whatever happens between its attempts.
+//! Tests of deduplication: a write that is sent more than once takes effect once.
 //!
 //! The stories are told with tags, as our client sends them; the first of them also without,
 //! where the later write is lost.
@@ -47,7 +47,9 @@ impl Attempt {
 
     fn start_at(&self, cluster: &Cluster, leader: u64) -> ResponseReceiver<WriteResult> {
         let Attempt { region, context, key, value } = self;
-        cluster.start_put_with(leader, region, *context, key, value).expect("the inbox has room")
+        cluster
+            .start_put_with(leader, region, *context, key, value)
+            .expect("the inbox has capacity")
     }
 
     fn finish(&self, cluster: &mut Cluster) -> Result<WriteResult, RequestError> {
@@ -61,7 +63,7 @@ fn await_response(
     mut response: ResponseReceiver<WriteResult>,
 ) -> Result<WriteResult, RequestError> {
     let mut found = None;
-    cluster.run_until("an answer", |_| {
+    cluster.run_until("a response", |_| {
         found = response.try_recv().ok();
         found.is_some()
     });
@@ -254,7 +256,7 @@ fn after_a_split_the_part_that_keeps_the_log_knows_and_the_other_refuses_what_wa
     right.again(&cluster).finish(&mut cluster).expect("it has happened");
     assert_eq!(cluster.get("k").as_deref(), Some("later"));
     assert_eq!(cluster.get("a").as_deref(), Some("later"));
-    // The left part begins a log of its own, and remembers what is written to it.
+    // The left part begins a log of its own, and records what is written to it.
     assert_ne!(left.again(&cluster).region.id.0, 1, "and so no client sends it there");
     let tag = cluster.tag(4, LogIndex(0));
     let new = Attempt::new(&cluster, "a", "new", Some(tag));

@@ -1,4 +1,4 @@
-//! What a store promised it keeps, whoever lived there before.
+//! Tests of durability: a store keeps its votes and entries, whichever peer it held before.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ fn with_a_tombstone_on_store_3() -> Cluster {
 /// A request for the vote of `to`, from a member of region 1 with a full log.
 fn vote_request(cluster: &Cluster, from: Peer, to: Peer, term: u64) -> RaftMessage {
     let region = cluster.region_on(1, 1).unwrap();
-    // As the members know it that have applied the newcomer's addition.
+    // As the members know it that have applied the new peer's addition.
     let epoch = Epoch { conf_ver: region.epoch.conf_ver + 1, ..region.epoch };
     let message = Message {
         group: GroupId(1),
@@ -74,7 +74,7 @@ fn a_voter_that_nobody_has_filled_yet_keeps_its_vote_over_a_restart() {
     assert_eq!(asks(&mut cluster, first), Some(true), "an empty voter votes");
     cluster.crash(3);
     cluster.start(StoreId(3));
-    // It stays loyal for an election timeout after a start.
+    // It stays in lease for an election timeout after a start.
     cluster.run(Duration::from_secs(3));
     let second = vote_request(&cluster, on(2), new_peer, 50);
     assert_eq!(asks(&mut cluster, second), Some(false), "it voted twice in term 50");
@@ -94,7 +94,7 @@ fn a_removal_and_an_addition_on_one_store_in_one_change_admit_the_new_peer() {
     let new_peer = Peer { role: Role::Learner, ..peer(cluster.allocate(), 3) };
     let both = vec![PeerChange::Remove(learner.into()), PeerChange::AddLearner(new_peer.into())];
     cluster.admin(1, &Admin::ChangePeers(both));
-    cluster.run_until("the newcomer holds the data", |cluster| {
+    cluster.run_until("the new peer holds the data", |cluster| {
         let here = cluster.region_on(3, 1).and_then(|region| region.peer_on(StoreId(3)).copied());
         here.is_some_and(|here| here.id == new_peer.id) && cluster.local(3, "a").is_some()
     });

@@ -1,4 +1,4 @@
-//! A store whose disk is full takes no more data. Everything else goes on, there and on the others.
+//! Tests of full disks: such a store takes no more data, and everything else goes on.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ fn try_put(cluster: &mut Cluster, key: &str, value: &str) -> Result<WriteResult,
     let handle = cluster.store(leader).handle.clone();
     let response = handle.write(region.id, Cluster::context(&region), vec![put]).start();
     cluster.run(SECOND);
-    response?.try_recv().expect("it is answered")
+    response?.try_recv().expect("it is served")
 }
 
 fn full(stores: &[u64]) -> RequestError {
@@ -60,7 +60,7 @@ fn a_leader_on_a_full_disk_takes_no_data_and_does_everything_else() {
     // Others can lead, and take data.
     cluster.transfer(1, 2);
     cluster.put("z", "3");
-    assert_eq!(cluster.local(1, "z"), None, "it has no room for that");
+    assert_eq!(cluster.local(1, "z"), None, "it has no capacity for that");
     let region = cluster.region_on(2, 1).unwrap();
     let back = Admin::TransferLeader(Some(region.peer_on(StoreId(1)).unwrap().id));
     let asked = cluster.store(2).handle.admin(region.id, region.epoch, back).start();
@@ -71,7 +71,7 @@ fn a_leader_on_a_full_disk_takes_no_data_and_does_everything_else() {
     leave(&mut cluster, 1, TOTAL / 2);
     cluster.await_agreement(&[1, 2, 3]);
     cluster.transfer(1, 1);
-    try_put(&mut cluster, "z", "4").expect("there is room");
+    try_put(&mut cluster, "z", "4").expect("there is capacity");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn where_too_many_disks_are_full_nobody_takes_data_and_deletes_are_still_committ
     fill(&mut cluster, 2);
     cluster.put("b", "1");
     fill(&mut cluster, 3);
-    let refused = try_put(&mut cluster, "c", "1").expect_err("no majority has room");
+    let refused = try_put(&mut cluster, "c", "1").expect_err("no majority has space");
     assert_eq!(refused, full(&[2, 3]));
     cluster.delete("a");
     assert_eq!((cluster.get("a"), cluster.get("b").as_deref()), (None, Some("1")));
@@ -111,7 +111,7 @@ fn where_too_many_disks_are_full_nobody_takes_data_and_deletes_are_still_committ
     }
     leave(&mut cluster, 3, TOTAL / 2);
     cluster.run(5 * SECOND);
-    try_put(&mut cluster, "c", "1").expect("two of three have room");
+    try_put(&mut cluster, "c", "1").expect("two of three have space");
     leave(&mut cluster, 2, TOTAL / 2);
     cluster.await_agreement(&[1, 2, 3]);
 }

@@ -1,4 +1,4 @@
-//! What placement is told of a region by the peer that leads it.
+//! Tests of the region heartbeats that leaders send to placement.
 
 use std::time::Duration;
 
@@ -109,7 +109,7 @@ fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_aw
     cluster.slow_snapshots.insert(RegionId(1));
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(new)]));
     let is_reported = |cluster: &mut Cluster, is_pending: bool| {
-        // The region does not come to rest meanwhile, which would be told.
+        // The region does not quiesced meanwhile, which would be told.
         cluster.put("key", "value");
         let reports = cluster.machines[&StoreId(1)].sent.reports.lock();
         let pending = reports.get(&1).map(|report| &report.pending);

@@ -1,4 +1,4 @@
-//! From the first store to a replicated, split, crashed and restarted cluster.
+//! Tests of a cluster's lifecycle: bootstrap, replication, splits, crashes and restarts.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ fn a_store_that_crashes_before_its_log_write_has_promised_nothing() {
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3]);
-    // Stores 2 and 3 receive the write, and their disks do not answer.
+    // Stores 2 and 3 receive the write, and their disks do not respond.
     for id in [2, 3] {
         cluster.machines.get_mut(&StoreId(id)).unwrap().stuck_disk = true;
     }
@@ -172,7 +172,7 @@ fn leadership_is_not_transferred_to_a_silent_store() {
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     cluster.crash(3);
-    // The region may rest by then.
+    // The region may be quiescent by then.
     cluster.run(Duration::from_secs(5));
     let region = cluster.region_on(1, 1).unwrap();
     let gone = region.peer_on(StoreId(3)).unwrap().id;
@@ -277,7 +277,7 @@ fn a_split_at_a_bound_of_the_region_or_outside_of_it_is_refused_with_its_reason(
         let split = Admin::Split { keys: vec![bytes(key)], regions };
         let mut response = handle.admin(middle.id, middle.epoch, split).start().unwrap();
         cluster.settle();
-        let why = response.try_recv().expect("an answer").expect_err(key).to_string();
+        let why = response.try_recv().expect("a response").expect_err(key).to_string();
         assert!(why.contains("is not inside the region"), "{key}: {why}");
     }
     assert_eq!(cluster.region_of(b"h"), middle);

@@ -1,4 +1,4 @@
-//! Regions that have most of their store's requests.
+//! Tests of splits by load.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, TICK, config};
 const IN_A_TICK: usize = 20;
 const KEYS: usize = 1_000;
 
-/// One store that leads one region, which may be cut when it has a good half of the requests.
+/// One store that leads one region, which may be split when it has a good half of the requests.
 fn alone() -> Cluster {
     let load_limits = LoadLimits { requests: 100, percent: 60 };
     let mut cluster = Cluster::with(1, StoreConfig { load_limits, ..config() });
@@ -31,7 +31,7 @@ fn any(request: usize) -> usize {
 }
 
 /// Reads the key that `number` returns for each request, and writes it now and then. Returns the
-/// regions that are to be cut.
+/// regions that are to be split.
 fn ask(
     cluster: &mut Cluster,
     time: Duration,
@@ -58,13 +58,13 @@ fn ask(
 fn a_hot_region_is_split_by_load_and_its_parts_are_not() {
     let mut cluster = alone();
     let hot = ask(&mut cluster, Duration::from_secs(20), any);
-    let [hot] = &hot[..] else { panic!("one region is to be cut, once: {hot:?}") };
+    let [hot] = &hot[..] else { panic!("one region is to be split, once: {hot:?}") };
     assert_eq!((hot.region.0, hot.percent), (1, 100));
     let traffic = cluster.machines[&StoreId(1)].sent.reports.lock()[&1].traffic;
     assert!(!traffic.is_below(500) && traffic.is_below(1_100), "{traffic:?}");
-    let cut = String::from_utf8(hot.key.to_vec()).unwrap();
-    assert!((key(KEYS / 3)..key(KEYS * 2 / 3)).contains(&cut), "{cut}");
-    let parts = cluster.split(1, &[&cut]);
+    let split_at = String::from_utf8(hot.key.to_vec()).unwrap();
+    assert!((key(KEYS / 3)..key(KEYS * 2 / 3)).contains(&split_at), "{split_at}");
+    let parts = cluster.split(1, &[&split_at]);
     for part in parts {
         cluster.await_leader(part.id.0);
     }
@@ -76,8 +76,8 @@ fn a_hot_region_is_split_by_load_and_its_parts_are_not() {
 fn a_region_with_one_hot_key_is_never_split() {
     let mut cluster = alone();
     let hot = |request: usize| if request.is_multiple_of(5) { any(request) } else { KEYS / 2 };
-    let cut = ask(&mut cluster, Duration::from_secs(100), hot);
-    assert!(cut.is_empty(), "{cut:?}");
+    let splits = ask(&mut cluster, Duration::from_secs(100), hot);
+    assert!(splits.is_empty(), "{splits:?}");
 }
 
 #[test]
@@ -85,8 +85,8 @@ fn a_region_with_moving_load_is_not_split() {
     let mut cluster = alone();
     // Keys in the order of the time, as many clients write them.
     let rising = |request: usize| request / 100;
-    let cut = ask(&mut cluster, Duration::from_secs(90), rising);
-    assert!(cut.is_empty(), "{cut:?}");
+    let splits = ask(&mut cluster, Duration::from_secs(90), rising);
+    assert!(splits.is_empty(), "{splits:?}");
 }
 
 #[test]
@@ -117,6 +117,6 @@ fn a_warm_region_is_split_only_when_placement_requests_it() {
     let region = cluster.region_of(key(KEYS / 3).as_bytes());
     cluster.store(1).handle.request_load_split(region.id, region.epoch);
     let hot = ask(&mut cluster, Duration::from_secs(40), any);
-    let [hot] = &hot[..] else { panic!("one region is to be cut, once: {hot:?}") };
+    let [hot] = &hot[..] else { panic!("one region is to be split, once: {hot:?}") };
     assert!(hot.region == region.id && hot.percent < 50 && region.contains(&hot.key), "{hot:?}");
 }

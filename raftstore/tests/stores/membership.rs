@@ -1,4 +1,4 @@
-//! Members come and go.
+//! Tests of membership changes.
 
 use std::time::Duration;
 
@@ -345,7 +345,7 @@ fn the_last_peer_is_not_stuck_when_the_leader_that_left_did_not_tell_it_of_the_c
     let before = cluster.store(2).handle.clone();
     cluster.step();
     cluster.step();
-    cluster.cut.insert((StoreId(1), StoreId(2)));
+    cluster.broken_links.insert((StoreId(1), StoreId(2)));
     cluster.settle();
     assert!(cluster.region_on(1, 1).is_none(), "store 1 has left");
     let peers = before.delegates().get(RegionId(1)).unwrap().descriptor();
@@ -380,7 +380,7 @@ fn a_split_that_a_follower_applies_late_loses_neither_data_nor_its_first_electio
 }
 
 /// Region 1 on stores 1 and 2. Store 3 is to have it, too: the snapshot for it was taken, and is
-/// long under way. Then the region is split. Returns the new region.
+/// long in flight. Then the region is split. Returns the new region.
 fn split_while_a_snapshot_is_in_flight(cluster: &mut Cluster) -> u64 {
     cluster.await_leader(1);
     cluster.add_replica(1, 2);
@@ -391,7 +391,7 @@ fn split_while_a_snapshot_is_in_flight(cluster: &mut Cluster) -> u64 {
     cluster.slow_snapshots.insert(RegionId(1));
     let learner = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(learner)]));
-    cluster.run_until("a snapshot is under way", |cluster| {
+    cluster.run_until("a snapshot is in flight", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
     });
     cluster.isolate(3);
@@ -456,7 +456,7 @@ fn a_split_that_is_applied_late_does_not_take_the_place_of_a_later_replica_and_o
     cluster.run(Duration::from_secs(1));
     cluster.crash(3);
     let (kv, log) = cluster.engines(StoreId(3));
-    let record = raft_state(&log, RegionId(child)).unwrap().expect("the newcomer has voted");
+    let record = raft_state(&log, RegionId(child)).unwrap().expect("the new peer has voted");
     kv.close_like_a_crash();
     drop(log);
     assert_eq!(record.peer, new_peer.peer, "an earlier peer took its place");

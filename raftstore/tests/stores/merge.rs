@@ -1,4 +1,4 @@
-//! Regions are merged into their neighbours.
+//! Tests of merges.
 
 use std::time::Duration;
 
@@ -66,8 +66,9 @@ impl Pair {
         panic!("store {store} was never ready");
     }
 
-    /// Lets both regions rest for a while. Time stands still while messages are delivered, and a follower that
-    /// came to rest at the moment of the merge would not notice that its leader has gone.
+    /// Lets both regions stay quiescent for a while. Time is paused while messages are delivered,
+    /// and a follower that quiesced at the moment of the merge would not notice that its leader has
+    /// gone.
     fn rest(&mut self) {
         self.cluster.run(Duration::from_secs(2));
     }
@@ -171,7 +172,8 @@ fn a_placement_that_was_away_for_a_while_hears_which_region_was_merged() {
     pair.await_end(&[1, 2, 3]);
     let Pair { mut cluster, source, target } = pair;
     let leader = cluster.await_leader(target);
-    // It knows the regions as they were when they rested, and holds that against others for long.
+    // It knows the regions as they were when they was quiescent, and holds that against others for
+    // long.
     cluster.run(Duration::from_secs(70));
     cluster.store(leader).handle.report_all();
     cluster.run(REPORT_ALL_WITHIN);
@@ -406,7 +408,7 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
     let mut pair = Pair::new();
     let (source, target) = (pair.source, pair.target);
     // It waits to be merged, and nobody hears that. So the others give the merge up.
-    pair.cluster.cut.insert((StoreId(3), StoreId(1)));
+    pair.cluster.broken_links.insert((StoreId(3), StoreId(1)));
     pair.merge();
     assert_eq!(pair.cluster.region_on(3, source), pair.cluster.region_on(1, source));
     pair.cluster.isolate(3);
@@ -426,7 +428,7 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
     pair.cluster.slow_snapshots.insert(RegionId(target));
     let location = PeerLocation { peer: PeerId(pair.cluster.allocate()), store: StoreId(3) };
     pair.cluster.admin(target, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
-    pair.cluster.run_until("a snapshot is under way", |cluster| {
+    pair.cluster.run_until("a snapshot is in flight", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(target)
     });
     // The snapshot is to be put in place first, and the old replica's data is to be removed after that.

@@ -1,4 +1,4 @@
-//! Regions with which nobody does anything.
+//! Tests of quiescence.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use esker_raftstore::{Admin, StoreConfig};
 
 use super::cluster::{Cluster, config};
 
-fn quiescent() -> StoreConfig {
+fn quiescing() -> StoreConfig {
     StoreConfig { quiesce_idle_regions: true, ..config() }
 }
 
-/// Long after a region has come to rest.
+/// Long after a region has quiesced.
 const LONG: Duration = Duration::from_secs(20);
 
 /// How many messages of regions the network carries in that time.
@@ -24,24 +24,24 @@ fn carried(cluster: &mut Cluster) -> usize {
 }
 
 /// A region that was written to, and its leader's store.
-fn quiescent() -> (Cluster, u64) {
-    let mut cluster = Cluster::replicated_with(quiescent());
+fn quiescent_cluster() -> (Cluster, u64) {
+    let mut cluster = Cluster::replicated_with(quiescing());
     cluster.put("a", "1");
     let leader = cluster.leader(1).unwrap();
     cluster.run(Duration::from_secs(2));
-    assert_eq!(carried(&mut cluster), 0, "it rests");
+    assert_eq!(carried(&mut cluster), 0, "it is quiescent");
     (cluster, leader)
 }
 
 #[test]
 fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
-    let (mut cluster, leader) = quiescent();
+    let (mut cluster, leader) = quiescent_cluster();
     let region = cluster.region_on(leader, 1).unwrap();
     let mut read = cluster.start_read(leader, &region, Cluster::context(&region));
     assert!(matches!(read.try_recv(), Ok(Ok(_))), "the lease went on");
     assert_eq!(carried(&mut cluster), 0, "a read woke the region");
 
-    // It wakes for a write, and rests again.
+    // It wakes for a write, and is quiescent again.
     cluster.put("a", "2");
     cluster.run(Duration::from_secs(2));
     assert_eq!(carried(&mut cluster), 0);
@@ -66,7 +66,7 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
 
 #[test]
 fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seconds() {
-    let (mut cluster, leader) = quiescent();
+    let (mut cluster, leader) = quiescent_cluster();
     let follower = (1..=3).find(|store| *store != leader).unwrap();
     let removed = *cluster.region_on(leader, 1).unwrap().peer_on(StoreId(follower)).unwrap();
     cluster.isolate(follower);
@@ -88,7 +88,7 @@ fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seco
 
 #[test]
 fn a_store_with_a_hung_worker_loses_its_quiescent_regions() {
-    let (mut cluster, leader) = quiescent();
+    let (mut cluster, leader) = quiescent_cluster();
     cluster.machines.get_mut(&StoreId(leader)).unwrap().hung_worker = Some(1);
     cluster.run(Duration::from_secs(5));
     let leads =
@@ -97,8 +97,8 @@ fn a_store_with_a_hung_worker_loses_its_quiescent_regions() {
 }
 
 #[test]
-fn regions_that_a_lost_store_only_followed_sleep_on() {
-    let (mut cluster, leader) = quiescent();
+fn regions_that_a_lost_store_only_followed_stay_quiescent() {
+    let (mut cluster, leader) = quiescent_cluster();
     let followers: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
     let counts = |cluster: &Cluster| {
         [leader, followers[1]].map(|store| {
@@ -127,7 +127,7 @@ fn regions_that_a_lost_store_only_followed_sleep_on() {
 fn placement_hears_that_a_replica_is_down_whenever_its_store_was_lost() {
     // Before, between and after the two reports that say that nobody uses the region.
     for waited in [4, 12, 20].map(Duration::from_secs) {
-        let mut cluster = Cluster::replicated_with(quiescent());
+        let mut cluster = Cluster::replicated_with(quiescing());
         cluster.put("a", "1");
         cluster.run(waited);
         let leader = cluster.leader(1).unwrap();
@@ -141,7 +141,7 @@ fn placement_hears_that_a_replica_is_down_whenever_its_store_was_lost() {
 
 #[test]
 fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_started() {
-    let (mut cluster, leader) = quiescent();
+    let (mut cluster, leader) = quiescent_cluster();
     let followers: Vec<u64> = (1..=3).filter(|store| *store != leader).collect();
     cluster.crash(followers[0]);
     cluster.run(Duration::from_secs(2));
@@ -163,7 +163,7 @@ fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_starte
 
 #[test]
 fn a_quiescent_region_is_reported_twice_to_a_new_placement_leader() {
-    let (mut cluster, leader) = quiescent();
+    let (mut cluster, leader) = quiescent_cluster();
     cluster.run(LONG);
     let sent = cluster.machines[&StoreId(leader)].sent.clone();
     assert!(sent.reports.lock()[&1].rests, "it is reported seldom");
@@ -176,10 +176,10 @@ fn a_quiescent_region_is_reported_twice_to_a_new_placement_leader() {
     assert!(sent.reports.lock().contains_key(&1));
 }
 
-/// Regions at rest whose leaders' store was lost, at the moment when the first of them notices it. Returns the
-/// regions, and the stores that are left.
+/// Quiescent Regions whose leaders' store was lost, at the moment when the first of them notices
+/// it. Returns the regions, and the stores that are left.
 fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
-    let (mut cluster, leader) = quiescent();
+    let (mut cluster, leader) = quiescent_cluster();
     let keys: Vec<String> = (1..600).map(|number| format!("k{number:03}")).collect();
     for part in keys.chunks(100) {
         cluster.split(1, &part.iter().map(String::as_str).collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Reads see what was acknowledged before they began, whoever is asked.
+//! Tests of linearizable reads, at leaders and followers.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn a_leader_serves_reads_locally_only_under_a_lease() {
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     assert!(cluster.store(1).handle.holds_lease(RegionId(1)));
-    // Not one turn is taken: the answer comes on this thread.
+    // Not one turn is taken: the response comes on this thread.
     let mut response = cluster.start_read(1, &region, Cluster::context(&region));
     assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("1"));
 
@@ -108,7 +108,7 @@ fn a_new_leader_serves_no_lease_reads_before_it_has_applied_what_its_predecessor
     assert!(!cluster.store(2).handle.holds_lease(RegionId(1)));
     let mut response = cluster.start_read(2, &region, Cluster::context(&region));
     cluster.settle();
-    assert!(response.try_recv().is_err(), "answered from what is applied so far");
+    assert!(response.try_recv().is_err(), "served from what is applied so far");
     cluster.machines.get_mut(&StoreId(2)).unwrap().stuck_apply = false;
     cluster.settle();
     assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("2"));
@@ -122,8 +122,8 @@ fn a_lease_does_not_outlive_a_transfer() {
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     // The old leader hears nothing of the election that it asks for.
-    cluster.cut.insert((StoreId(2), StoreId(1)));
-    cluster.cut.insert((StoreId(3), StoreId(1)));
+    cluster.broken_links.insert((StoreId(2), StoreId(1)));
+    cluster.broken_links.insert((StoreId(3), StoreId(1)));
     let target = region.peer_on(StoreId(2)).unwrap().id;
     let handle = cluster.store(1).handle.clone();
     let _asked = handle
@@ -139,8 +139,8 @@ fn a_lease_does_not_outlive_a_transfer() {
     assert!(!matches!(response.try_recv(), Ok(Ok(_))), "a stale read");
 }
 
-/// What a reader gets that has looked at store 1's lease of region 1, and is held up while
-/// something happens before it takes its view of the engine.
+/// What a reader gets that has checked store 1's lease of region 1, and is held up while something
+/// happens before it takes its view of the engine.
 fn read_while(cluster: &mut Cluster, happens: impl FnOnce(&mut Cluster)) -> Option<RegionSnapshot> {
     let region = cluster.region_on(1, 1).unwrap();
     let handle = cluster.store(1).handle.clone();
@@ -374,9 +374,9 @@ impl Clock for Racing {
 
 #[test]
 fn a_message_is_never_taken_with_a_time_from_before_it_came() {
-    // A follower promises its leader not to vote for another for a while from when
-    // it heard of it. Counted from an earlier moment, the promise could end before
-    // the lease that rests on it.
+    // A follower promises its leader not to vote for another for a while from when it heard of it.
+    // Counted from an earlier moment, the promise could end before the lease that stays quiescent
+    // it.
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
     cluster.run(Duration::from_secs(1));
@@ -399,9 +399,13 @@ fn a_message_is_never_taken_with_a_time_from_before_it_came() {
     let worker = store.handle.worker_of(RegionId(1));
     let worker = &mut store.workers[worker];
     worker.turn(&clock).unwrap();
-    assert_eq!(machine.sent.waiting(), 0, "the heartbeat was answered with a time from before it");
+    assert_eq!(
+        machine.sent.waiting(),
+        0,
+        "the heartbeat was acknowledged with a time from before it"
+    );
     worker.turn(&clock).unwrap();
-    assert!(machine.sent.waiting() > 0, "the next turn answers it");
+    assert!(machine.sent.waiting() > 0, "the next turn serves it");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A store whose disk is slower than those of the others gives way, and leads again when it is well.
+//! Tests of slow disks: such a store sheds its leaders, and leads again when it has recovered.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ fn a_store_with_a_stalled_disk_sheds_all_leaders_within_two_seconds() {
     assert!(cluster.store(1).handle.is_shedding_leaders());
     assert!(leaders(&mut cluster, &regions).iter().all(|leader| *leader != Some(1)));
     cluster.run(10 * SECOND);
-    assert!(!cluster.store(1).handle.is_shedding_leaders(), "it has answered for ten seconds");
+    assert!(!cluster.store(1).handle.is_shedding_leaders(), "it has responded for ten seconds");
     cluster.transfer(regions[0], 1);
     cluster.run(10 * SECOND);
     assert_eq!(cluster.leader(regions[0]), Some(1), "it leads like any other");
@@ -100,7 +100,7 @@ fn a_leader_with_a_slower_disk_transfers_leadership() {
         stick(&mut cluster, 1, false);
         cluster.run(TICK);
         writes += 1;
-        assert!(writes < 10, "it gives way within two seconds");
+        assert!(writes < 10, "it sheds its leaders within two seconds");
     }
     await_that_the_first_leads_none(&mut cluster, &regions);
 }
@@ -154,7 +154,7 @@ fn a_slow_store_campaigns_after_the_others() {
     cluster.isolate(2);
     for _ in 0..(6 * SECOND).as_millis() / TICK.as_millis() {
         cluster.run(TICK);
-        // Not even for a moment: it would hand over soon.
+        // Not even for a moment: it would transfer leadership soon.
         for region in &regions {
             let role = cluster.status(1, *region).expect("it has a replica").role;
             assert_ne!(role, ReplicaRole::Leader, "region {region}");

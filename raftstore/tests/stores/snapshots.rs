@@ -1,4 +1,4 @@
-//! Replicas that get all data at once, and what becomes of the log meanwhile.
+//! Tests of snapshots, and of the log while they are in flight.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn a_region_gets_its_new_replica_by_one_snapshot_however_much_is_written_meanwhi
     let mut cluster = with_keys(config(), &["a", "b"], "old");
     cluster.slow_snapshots.insert(RegionId(1));
     add_learner(&mut cluster);
-    cluster.run_until("a snapshot is under way", |cluster| {
+    cluster.run_until("a snapshot is in flight", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
     });
     // Several times as much as the log keeps for a follower that is away.

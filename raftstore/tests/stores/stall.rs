@@ -1,4 +1,4 @@
-//! Stores whose threads stand still for a while, as when their process is suspended.
+//! Tests of process pauses.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn stores_paused_together_shed_no_leaders_while_their_regions_are_leaderless() {
     (1..=3).for_each(|store| thaw(&mut cluster, store));
     cluster.run(4 * SECOND);
     for store in 1..=3 {
-        assert!(!cluster.store(store).handle.wants_no_leaders(), "store {store} gives way");
+        assert!(!cluster.store(store).handle.wants_no_leaders(), "store {store} sheds its leaders");
     }
     cluster.heal();
     for region in regions {
@@ -135,10 +135,11 @@ fn stores_paused_in_turn_do_not_transfer_leaders_forever() {
         cluster.run_until("others lead", |cluster| !leaders(cluster, &regions).contains(&None));
         cluster.run(SECOND / 2);
         thaw(cluster, store);
-        cluster
-            .run_until("it gives way", |cluster| cluster.store(store).handle.is_shedding_leaders());
+        cluster.run_until("it sheds its leaders", |cluster| {
+            cluster.store(store).handle.is_shedding_leaders()
+        });
     };
-    // The second time each gives way for twenty seconds.
+    // The second time each sheds its leaders for twenty seconds.
     for store in 1..=3 {
         pause_store(&mut cluster, store);
         cluster

@@ -1,4 +1,4 @@
-//! What a store puts out, until the network carries it.
+//! An outbox that keeps a store's messages until the test's network carries them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,7 +12,7 @@ pub struct Sent {
     messages: Mutex<VecDeque<Envelope>>,
     snapshots: Mutex<VecDeque<(Envelope, RegionSnapshotSource)>>,
     pub reports: Mutex<BTreeMap<u64, RegionReport>>,
-    /// Regions that are to be cut because of their load.
+    /// Regions that are to be split because of their load.
     pub hot: Mutex<Vec<HotRegion>>,
     /// Regions whose replicas here have long had no leader, once for each time that it was said.
     pub stale: Mutex<Vec<RegionId>>,

@@ -1,4 +1,4 @@
-//! Regions go on that have lost the majority of their replicas for good.
+//! Tests of unsafe recovery.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! How many keys a region reports, and that the space of dead data returns.
+//! Tests of key counts, and of the compaction of dead data.
 
 use esker_engine::Cf;
 use esker_model::StoreId;

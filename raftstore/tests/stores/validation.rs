@@ -1,5 +1,5 @@
-//! What no honest store sends: it changes nothing, and above all nothing that a
-//! start would have to read.
+//! Tests of message validation: an invalid message changes nothing, least of all what a restart
+//! reads.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::cluster::{Cluster, bytes, peer};
 
-/// Three replicas, led by store 1, with some data and nothing under way.
+/// Three replicas, led by store 1, with some data and nothing in flight.
 fn quiet() -> Cluster {
     let mut cluster = Cluster::replicated();
     cluster.transfer(1, 1);
@@ -479,7 +479,7 @@ fn checksums_that_cannot_be_are_not_compared() {
     cluster.settle();
     let region = cluster.region_on(1, 1).unwrap();
     let to = *region.peer_on(StoreId(1)).unwrap();
-    // If both others had this, store 1 would take itself for damaged.
+    // If both others had this, store 1 would take itself for corrupt.
     let applied = cluster.status(1, 1).unwrap().applied;
     let other = RegionChecksum { applied, crc32: 7, pairs: 7, bytes: 7 };
     type Change = fn(&mut wire::ReplicaChecksum);
@@ -548,7 +548,7 @@ fn the_number_of_empty_peers_is_bounded() {
         }
         cluster.settle();
     }
-    // A peer that was made answers the one that it takes for its leader.
+    // A peer that was made responds to the one that it takes for its leader.
     let carried = cluster.carried.take().unwrap_or_default();
     let responses = carried.iter().map(|response| response.address);
     let made: BTreeSet<u64> = responses

@@ -1,4 +1,5 @@
-//! Regions with a witness: two replicas hold the data, and the third one keeps the log and votes.
+//! Tests of regions with a witness: two replicas hold the data, and the third keeps the log and
+//! votes.
 
 use std::time::Duration;
 
@@ -45,13 +46,13 @@ fn await_log(cluster: &mut Cluster, region: u64, store: u64) {
     });
 }
 
-/// A witness has no pairs, and remembers no writes.
+/// A witness has no pairs, and records no writes.
 #[track_caller]
 fn is_bare(cluster: &Cluster, store: u64) {
     let pairs = cluster.contents(store);
     assert!(pairs.is_empty(), "the witness holds {pairs:?}");
     let kv = cluster.store(store).handle.engine().clone();
-    assert!(dedup_records(&kv, REGION).unwrap().is_empty(), "it remembers writes");
+    assert!(dedup_records(&kv, REGION).unwrap().is_empty(), "it has a deduplication table");
 }
 
 fn location(cluster: &Cluster, region: u64, store: u64) -> PeerLocation {
@@ -66,7 +67,7 @@ fn refusal(cluster: &mut Cluster, region: u64, asked: Admin) -> String {
     let handle = cluster.store(1).handle.clone();
     let mut response = handle.admin(RegionId(region), epoch, asked).start().unwrap();
     cluster.settle();
-    response.try_recv().expect("it is answered at once").expect_err("it is refused").to_string()
+    response.try_recv().expect("it is served at once").expect_err("it is refused").to_string()
 }
 
 /// Gives the witness's place on one store to a new witness on another.
@@ -341,7 +342,8 @@ fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it()
     let split = Admin::Split { keys, regions };
     let _asked = cluster.store(1).handle.admin(REGION, epoch, split).start().unwrap();
     cluster.run_until("store 1 has stepped down", |cluster| cluster.leader(1).is_none());
-    // It is elected only when the witness hands over to it, and applies the split before that.
+    // It is elected only when the witness transfers leadership to it, and applies the split before
+    // that.
     let is_lost = |message: &Envelope, transfers_leadership: bool| {
         let Content::Consensus(consensus) = &message.content else { return false };
         let Address { region, from, .. } = message.address;
@@ -467,7 +469,7 @@ fn a_witness_log_uses_no_quota_of_other_regions() {
     cluster.run(Duration::from_secs(5));
     let witness = cluster.status(3, right).unwrap();
     assert!(witness.last.next().0 - witness.first.0 >= 20, "it has forgotten some of them");
-    // More than its share of the room, at once.
+    // More than its share of the quota, at once.
     let region = cluster.region_on(3, left).unwrap();
     for n in 0..6 {
         let mut response = cluster.start_put(3, &region, &format!("a{n}"), &value).unwrap();
@@ -582,7 +584,7 @@ fn a_witness_whose_log_began_anew_before_a_crash_starts_again() {
     cluster.run(Duration::from_secs(3));
     cluster.slow_snapshots.insert(REGION);
     cluster.add_witness(1, 3);
-    cluster.run_until("a snapshot is under way", |cluster| {
+    cluster.run_until("a snapshot is in flight", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(1)
     });
     cluster.slow_snapshots.clear();
@@ -633,7 +635,7 @@ fn a_region_with_a_witness_quiesces_and_wakes_when_its_leader_is_lost() {
     cluster.run(Duration::from_secs(20));
     let carried = cluster.carried.take().unwrap();
     let is_liveness = |content: &Content| matches!(content, Content::Liveness(_));
-    assert!(carried.iter().all(|message| is_liveness(&message.content)), "it does not rest");
+    assert!(carried.iter().all(|message| is_liveness(&message.content)), "it does not quiesce");
     cluster.crash(1);
     cluster.put("a", "2");
     assert_eq!(cluster.leader(1), Some(2));

@@ -1,4 +1,4 @@
-//! Entries of an append: each is what the apply worker can carry out.
+//! Validation of an append's entries: each must be one that the apply worker can carry out.
 //!
 //! An entry that reached the log is applied by every start of the store from then
 //! on. What the apply worker could not read would stop the store, and stop it again

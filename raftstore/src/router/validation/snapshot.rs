@@ -1,4 +1,4 @@
-//! Snapshots: the region that one describes, and the pairs that it brings.
+//! Validation of a snapshot: the region that it describes, and the pairs that it brings.
 
 use bytes::Bytes;
 use esker_engine::Cf;

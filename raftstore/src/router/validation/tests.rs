@@ -160,7 +160,7 @@ proptest! {
     #[test]
     fn any_bytes_are_refused_or_can_be_applied(
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
-        cut in proptest::option::of(any::<prop::sample::Index>()),
+        length in proptest::option::of(any::<prop::sample::Index>()),
     ) {
         let mut message = puts(&[b"a", b"b", b"c"]);
         let mut bytes = inside(&mut message).message.to_vec();
@@ -168,8 +168,8 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
-        if let Some(cut) = cut {
-            bytes.truncate(cut.index(bytes.len()).max(1));
+        if let Some(length) = length {
+            bytes.truncate(length.index(bytes.len()).max(1));
         }
         inside(&mut message).message = bytes.into();
         let _ = ValidatedMessage::check_snapshot(HERE, message.clone());
@@ -185,7 +185,7 @@ proptest! {
     }
 }
 
-/// What the door costs beside the rest of what a follower does with an append. To print it:
+/// What validation costs beside the rest of what a follower does with an append. To print it:
 /// `cargo test -p esker-raftstore the_door_costs -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement, which shows nothing on a busy machine"]

@@ -1,4 +1,4 @@
-//! Where the requests of a region divide: a function of some of them.
+//! The choice of a split key from a sample of a region's requests.
 
 use bytes::Bytes;
 use esker_model::KeyRange;
@@ -7,17 +7,17 @@ use esker_mutants::bug;
 /// With fewer requests chance would decide.
 const MIN_SAMPLED_REQUESTS: usize = 128;
 
-/// The key at which to cut a region, if both parts get a fair share of its requests. Of these there
-/// are some, in the order in which they came, each as the range of its keys.
+/// The key at which to split a region, if both parts get a fair share of its requests. Of these
+/// there are some, in the order in which they came, each as the range of its keys.
 ///
-/// No part may have more than two thirds. A scan over the cut counts for both parts, since it becomes
-/// two requests. So one key with more than that is left alone, and so is a region that is always
-/// scanned as a whole.
+/// No part may have more than two thirds. A scan over the split counts for both parts, since it
+/// becomes two requests. So one key with more than that is left alone, and so is a region that is
+/// always scanned as a whole.
 pub fn split_key(requests: &[KeyRange]) -> Option<Bytes> {
     if requests.len() < MIN_SAMPLED_REQUESTS {
         return None;
     }
-    // No key between two of these divides better than the upper one.
+    // No key between two of these balances better than the upper one.
     let keys = requests.iter().map(KeyRange::start);
     let best = keys.min_by_key(|key| larger_part(requests, key))?;
     // Where the load moves on, as with keys that rise with the time, the earlier requests are on one
@@ -29,7 +29,7 @@ pub fn split_key(requests: &[KeyRange]) -> Option<Bytes> {
     divides.then(|| best.clone())
 }
 
-/// How many of the requests the busier part has after a cut at this key.
+/// How many of the requests the busier part has after a split at this key.
 fn larger_part(requests: &[KeyRange], key: &[u8]) -> usize {
     let left = requests.iter().filter(|request| **request.start() < *key).count();
     let right = requests.iter().filter(|request| request.is_above(key)).count();
@@ -70,11 +70,11 @@ mod tests {
     proptest! {
         #[test]
         fn neither_part_has_more_than_two_thirds_of_the_requests(requests in requests()) {
-            if let Some(cut) = split_key(&requests) {
-                let left = requests.iter().filter(|request| **request.start() < *cut).count();
-                let right = requests.iter().filter(|request| request.is_above(&cut)).count();
+            if let Some(chosen) = split_key(&requests) {
+                let left = requests.iter().filter(|request| **request.start() < *chosen).count();
+                let right = requests.iter().filter(|request| request.is_above(&chosen)).count();
                 prop_assert!(left.max(right) * 3 <= requests.len() * 2, "{left} and {right}");
-                prop_assert!(left > 0 && right > 0, "a cut at a bound");
+                prop_assert!(left > 0 && right > 0, "a split at a bound");
             }
         }
 

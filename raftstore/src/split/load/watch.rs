@@ -1,4 +1,4 @@
-//! Looks which region has most of its store's requests, and whether that lasts.
+//! Hot-region detection: which region has most of its store's requests, and whether that lasts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use crate::config::{
 };
 use crate::read::{ReadDelegate, ReadDelegates};
 
-/// A region with most of its store's requests, and where they divide.
+/// A region with most of its store's requests, and where they balance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotRegion {
     pub region: RegionId,
-    /// The region's when its requests were looked at.
+    /// The region's when its requests were checked.
     pub epoch: Epoch,
-    /// Where to cut it.
+    /// Where to split it.
     pub key: Bytes,
     /// In a second.
     pub requests: u64,
@@ -28,20 +28,20 @@ pub struct HotRegion {
     pub percent: u64,
 }
 
-/// Finds the regions of a store that are to be cut because of their load, one at a time.
+/// Finds the regions of a store that are to be split because of their load, one at a time.
 pub(crate) struct LoadWatch {
     delegates: Arc<ReadDelegates>,
     limits: LoadLimits,
-    /// The last look.
+    /// The last check.
     sampled_at: Time,
     /// The region of which requests are kept.
     watched: Option<Watched>,
     /// No region is watched before that.
     next: Time,
-    /// Regions whose requests did not divide, and until when they are left alone. Each was watched for
-    /// some time, so there are few.
+    /// Regions whose requests had no balanced split key, and until when they are left alone. Each
+    /// was watched for some time, so there are few.
     skipped: Vec<(RegionId, Time)>,
-    /// Looks in a row at which no region had any requests to speak of.
+    /// Samples in a row at which no region had any requests to speak of.
     quiet: u32,
     /// Regions that have requests again, and of which placement hears seldom.
     used: Vec<RegionId>,
@@ -56,7 +56,7 @@ struct Watched {
     is_asked: bool,
 }
 
-/// A region over both limits, or one that placement wants cut.
+/// A region over both limits, or one that placement wants split.
 struct Hot {
     region: Arc<ReadDelegate>,
     requests: u64,
@@ -83,10 +83,10 @@ impl LoadWatch {
         std::mem::take(&mut self.used)
     }
 
-    /// Looks at the loads when it is time. Returns a region that is to be cut.
+    /// Checks the loads when it is time. Returns a region that is to be split.
     pub fn turn(&mut self, now: Time) -> Option<HotRegion> {
         let since = now - self.sampled_at;
-        // There may be many thousands of regions to look at.
+        // There may be many thousands of regions to check.
         let every = if self.quiet < IDLE_AFTER_SAMPLES {
             LOAD_SAMPLE_INTERVAL
         } else {
@@ -106,12 +106,12 @@ impl LoadWatch {
         }
     }
 
-    /// The regions that are led here and have so many requests, and such a part of the store's; and those
-    /// of which placement wants to know whether they divide.
+    /// The regions that are led here and have so many requests, and such a part of the store's; and
+    /// those of which placement wants to know whether they balance.
     fn poll(&mut self, since: Duration) -> Vec<Hot> {
         let LoadLimits { requests: least, percent: least_percent } = self.limits;
         let (mut all, mut busy) = (0_u64, Vec::new());
-        // It is looked at to the end, also if placement does not ask again.
+        // It is checked to the end, also if placement does not ask again.
         let asked = self.watched.as_ref().filter(|watched| watched.is_asked);
         let asked = asked.map(|watched| watched.region.clone());
         let used = &mut self.used;
@@ -135,7 +135,7 @@ impl LoadWatch {
         hot.filter(|hot| hot.percent >= least_percent || hot.is_asked).collect()
     }
 
-    /// Begins to keep requests of the hottest region that may be cut.
+    /// Begins to keep requests of the hottest region that may be split.
     fn choose(&mut self, now: Time, hot: Vec<Hot>) {
         self.skipped.retain(|(_, until)| now < *until);
         if now < self.next {
@@ -173,7 +173,7 @@ impl LoadWatch {
             metrics::counter!("esker_regions_undivided_total").increment(1);
             tracing::info!(
                 %region, requests, percent,
-                "has many of its store's requests, and is not cut, because they do not divide"
+                "has many of its store's requests, and is not split, because no key balances them"
             );
             self.skipped.push((region, now + SKIPPED_SPLIT_COOLDOWN));
             return None;

@@ -1,4 +1,5 @@
-//! Reads the records of format 1. Numbers are big-endian and 8 bytes long, unless a length is given.
+//! The reader of format 1's records. Numbers are big-endian and 8 bytes long, unless a length is
+//! given.
 //!
 //! ```text
 //! meta 'r' region   01 00 descriptor                                     a replica
@@ -62,7 +63,7 @@ fn read_region(stored: &[u8]) -> Result<OldRegion, Malformed> {
         1 => {
             let applied = read_applied(&mut stored)?;
             let length = usize::from(stored.try_get_u16()?);
-            let (files, descriptor) = stored.split_at_checked(length).ok_or("it is cut short")?;
+            let (files, descriptor) = stored.split_at_checked(length).ok_or("it is truncated")?;
             let files = std::str::from_utf8(files)?.to_owned();
             Ok(OldRegion::Installing { region: read_descriptor(descriptor)?, applied, files })
         }
