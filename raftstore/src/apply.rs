@@ -2,8 +2,8 @@
 //!
 //! An apply worker takes what waits for all its regions and merges it into few engine writes. Each
 //! entry is applied exactly once: the applied index is written in the batch that holds the entry's
-//! effects. Whoever waits for a command is served when that batch is written and not before, and
-//! every command is checked again against the region as it is at this entry.
+//! effects. Whoever waits for a command gets its response when that batch is written and not
+//! before, and every command is checked again against the region as it is at this entry.
 
 mod admin;
 pub(crate) mod dedup;

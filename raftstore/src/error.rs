@@ -224,7 +224,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the disk has no capacity.
+    /// Whether the disk has no space.
     pub fn is_no_space(&self) -> bool {
         matches!(self, StoreError::Engine(error) if error.is_no_space())
     }

@@ -342,7 +342,7 @@ pub enum Event {
     ReportAll,
     /// A store-liveness heartbeat on its way through all workers, from when it began.
     LivenessHeartbeat(Time),
-    /// A promise of or to that store was broken, or it is back: see `quiesce/liveness.rs`.
+    /// Support from or for that store was withdrawn, or it is back: see `quiesce/liveness.rs`.
     SupportChanged(StoreId),
     /// This region had no requests for long, and has some again.
     Used {

@@ -3,6 +3,7 @@
 
 mod delegates;
 mod lease;
+mod notifier;
 mod position;
 pub(crate) mod read_index;
 mod watch;

@@ -9,6 +9,7 @@ pub(crate) mod outbox;
 mod request;
 mod retry;
 pub mod validation;
+mod validation_error;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -215,7 +216,7 @@ impl StoreHandle {
         }
     }
 
-    /// Whether writes of the engines wait for capacity when the disk has none.
+    /// Whether writes of the engines wait for space when the disk has none.
     pub(crate) fn await_space(&self, is_awaited: bool) {
         self.kv.disk_full_policy().set_wait_for_space(is_awaited);
         self.log.disk_full_policy().set_wait_for_space(is_awaited);

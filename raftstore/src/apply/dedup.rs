@@ -8,8 +8,8 @@
 //! index that the region's log had applied before the first attempt was sent. The write can be
 //! nowhere in the log up to its horizon. When an entry is applied, each of its tagged commands is
 //!
-//! - a **duplicate**, if the table has its client and sequence. It changes nothing and is served as
-//!   what it repeats was;
+//! - a **duplicate**, if the table has its client and sequence. It changes nothing and gets the
+//!   response of the original;
 //! - **forgotten**, if the table no longer has everything behind the command's horizon. It may have
 //!   been applied and may not have been, so it changes nothing and is refused;
 //! - otherwise **new**: everything applied since its horizon is known, and it is not among that.

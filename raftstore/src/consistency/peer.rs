@@ -118,7 +118,7 @@ impl Peer {
         self.drive_check(now);
     }
 
-    /// Checks again at a check that is not over, when it is time.
+    /// Polls a check that is not over, when it is time.
     pub(crate) fn poll_check(&mut self, now: Time, out: &mut Outputs) {
         let Some(check) = self.check.as_ref().filter(|check| now >= check.check_at) else { return };
         // Messages are lost at times. A leader gets what it lacks as the response to this. A

@@ -12,7 +12,7 @@
 //!
 //! In: how much is free, as the node sees it, and what other stores say. Out: the responses to the
 //! peers' questions. A disk that another program fills to the last byte is dealt with in the
-//! engine, whose writes wait for capacity.
+//! engine, whose writes wait for space.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

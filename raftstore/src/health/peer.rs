@@ -19,14 +19,14 @@ use crate::peer::{Lifecycle, Outputs, Peer};
 use crate::read::StoreLeaders;
 
 /// Where a leader takes no data, a follower on a full disk gets what it lacks if that is no more
-/// than so many entries. They take little capacity, and the follower may then be made the leader.
+/// than so many entries. They take little space, and the follower may then be made the leader.
 const MAX_LAG_ENTRIES: u64 = 128;
 
 /// So does a follower of a region to which nobody writes any more: then the region can quiesce.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
 /// A follower that lacks more is needed only when others have been away for this long. It would
-/// have to get all that it lacks first, which its disk has no capacity for, and they may be back
+/// have to get all that it lacks first, which its disk has no space for, and they may be back
 /// sooner.
 const ABSENT_AFTER: Duration = Duration::from_secs(60);
 /// The same where it lacks little.
@@ -86,7 +86,7 @@ impl PeerHealth {
 }
 
 impl Peer {
-    /// Whether there is capacity for what the mutations add: on this store, and on enough others to
+    /// Whether there is space for what the mutations add: on this store, and on enough others to
     /// commit it without those that are full.
     ///
     /// # Errors
@@ -219,7 +219,7 @@ impl Peer {
         }
     }
 
-    /// Sheds its leaders to the peers of other stores: see [`crate::health::slow_disk`]. `led` is
+    /// Transfers leadership to a peer on another store: see [`crate::health::slow_disk`]. `led` is
     /// how many regions each store leads. Returns whether this peer leads, and transfers
     /// leadership.
     pub fn shed_leader(

@@ -3,14 +3,14 @@
 //!
 //! A leader needs no disk of its own to commit: its followers' disks are enough. So a leader knows
 //! best that its disk is slow, or does not respond: what the others have made durable is not
-//! durable here. Then its store sheds its leaders: it transfers its leaders, and does not seek to
-//! lead until its disk is healthy again.
+//! durable here. Then its store sheds its leaders: it transfers them, and does not seek to lead
+//! until its disk is healthy again.
 //!
 //! Two things have to come together. The log's writes themselves take long here: a thread that waits
 //! for a processor, or a queue, is no slow disk. And regions that this store leads come later here
 //! than on the others: where the others' disks are as slow, nobody would do better.
 //!
-//! A store whose threads was paused sheds its leaders in the same manner (`health/stalls.rs`).
+//! A store whose process was paused sheds its leaders in the same manner (`health/stalls.rs`).
 //!
 //! In: when the log writer has something to do and when it has done it, and what the workers see of
 //! their regions. Out: whether the store sheds its leaders, which workers, placement and the log
@@ -98,7 +98,7 @@ struct State {
 /// What changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// The store sheds its leaders from now on, because a write has not been served for so long.
+    /// The store sheds its leaders from now on, because a write has not completed for so long.
     Stalled(Duration),
     /// The same, because writes take so long on average.
     Slow(Duration),

@@ -34,7 +34,7 @@ pub struct Watermarks {
     newest: AtomicU64,
     /// The newest watermark that is durable.
     durable: AtomicU64,
-    /// The newest watermark for which a log waits that leaves the others no capacity.
+    /// The newest watermark for which a log waits that leaves the others no quota.
     needed: AtomicU64,
 }
 
@@ -51,7 +51,7 @@ impl Watermarks {
     }
 
     /// Has the flusher not wait until the logs have grown further. They may not: writes to a region
-    /// whose log has no more capacity are slowed.
+    /// whose log has no more quota are slowed.
     pub fn need(&self, watermark: u64) {
         self.needed.fetch_max(watermark, Ordering::SeqCst);
     }

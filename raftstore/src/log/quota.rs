@@ -84,8 +84,7 @@ impl LogQuota {
         (self.limit() / 4 / logs).max(MIN_SHARE_BYTES)
     }
 
-    /// With so many bytes, a follower that comes along is waited for however little capacity there
-    /// is.
+    /// With so many bytes, a follower that comes along is waited for however little quota there is.
     pub fn close_lag(&self) -> u64 {
         MAX_LAG_BYTES.min(self.limit() / 8)
     }
@@ -132,15 +131,15 @@ impl LogUsage {
         self.kept.is_none() && self.bytes() >= self.space.share()
     }
 
-    /// Whether this log is among those that leave the others no capacity.
+    /// Whether this log is among those that leave the others no quota.
     pub fn is_too_large(&self) -> bool {
         self.space.is_full() && self.is_large()
     }
 
     /// How long to wait between two entries of writes, if this log is among those that leave the
-    /// others no capacity. The region's followers get snapshots of which so many hundredths are
-    /// sent; 100 where they get none. So a log does not use up its quota before the snapshots are
-    /// there: the more it takes, the slower it grows.
+    /// others no quota. The region's followers get snapshots of which so many hundredths are sent;
+    /// 100 where they get none. So a log does not use up its quota before the snapshots are there:
+    /// the more it takes, the slower it grows.
     pub fn pause(&self, percent: u64) -> Option<Duration> {
         let over = self.space.limited().saturating_sub(self.space.most(percent));
         if over == 0 || !self.is_large() {

@@ -273,8 +273,8 @@ impl StoredLog {
         ages.then_some(self.next_check.max(self.ages_at))
     }
 
-    /// Whether there is no capacity to keep this log for a follower that gets a snapshot. For one
-    /// that is silent there is less.
+    /// Whether there is no quota to keep this log for a follower that gets a snapshot. For one that
+    /// is silent there is less.
     pub fn exceeds_quota(&self, is_silent: bool) -> bool {
         let space = self.part.space();
         let is_over = if is_silent { space.is_full() } else { space.is_exhausted() };
@@ -344,7 +344,7 @@ pub fn truncation_point(
     Some((behind, group.term_at(behind)?))
 }
 
-/// Whether the log waits for a follower. Where there is no capacity for everybody, only those are
+/// Whether the log waits for a follower. Where there is no quota for everybody, only those are
 /// waited for that come along.
 fn is_useful(
     group: &Group<GroupLog>,

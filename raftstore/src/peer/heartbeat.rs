@@ -64,7 +64,7 @@ pub struct LeaderView<'a> {
     pub descriptor: &'a Region,
     pub applied: LogIndex,
     pub requests_per_second: Option<u64>,
-    /// It is quiescent, and whoever does not quiesce with it is on a store that does not respond.
+    /// It is quiescent, and whoever is not quiescent with it is on a store that does not respond.
     pub stays_quiescent: bool,
 }
 

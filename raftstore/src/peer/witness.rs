@@ -120,8 +120,8 @@ impl Peer {
     }
 
     /// Whether this replica may forget more of its log than the others, where its store has no
-    /// capacity. Whoever needs that of it gets a snapshot, which a witness cannot give. And a
-    /// witness that got one would lose its own log, which only another witness could make up for.
+    /// quota. Whoever needs that of it gets a snapshot, which a witness cannot give. And a witness
+    /// that got one would lose its own log, which only another witness could make up for.
     pub(crate) fn may_truncate_alone(&self) -> bool {
         let may_skip = || {
             !self.writes.is_splitting()

@@ -34,7 +34,7 @@ pub struct Writes {
     /// - with a committed entry which shows that it can never be committed;
     /// - when a snapshot covers it, or the peer ends: nobody can tell what became of it.
     ///
-    /// Every waiter is served once. No more writes are taken when there are
+    /// Every waiter gets one response. No more writes are taken when there are
     /// [`MAX_WAITING_PROPOSALS`].
     proposals: VecDeque<Proposal>,
     /// A split that this peer has proposed since it became the leader, and has not applied yet.

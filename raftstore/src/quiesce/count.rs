@@ -19,12 +19,12 @@ pub struct QuiesceCounts {
 }
 
 impl QuiesceCounts {
-    /// Replicas that quiesce now, leaders and followers.
+    /// Replicas that are quiescent now, leaders and followers.
     pub fn quiescent(&self) -> usize {
         self.quiescent.load(Relaxed)
     }
 
-    /// Replicas that was quiescent, and do not any more, since the store started.
+    /// Replicas that have woken since the store started.
     pub fn woken(&self) -> u64 {
         self.woken.load(Relaxed)
     }

@@ -18,7 +18,7 @@ use crate::config::{
 };
 use crate::worker::Worker;
 
-/// The followers of one worker that are still to check their promises, by the stores of their
+/// The followers of one worker that are still to check their support, by the stores of their
 /// leaders.
 #[derive(Default)]
 pub(crate) struct ElectionPacer {

@@ -35,7 +35,7 @@ pub enum LivenessMessage {
         start: u64,
         /// Echoed.
         sent: Time,
-        /// It stays the same for as long as the promise was never broken.
+        /// It stays the same for as long as the support was never withdrawn.
         number: u64,
     },
     /// Leaders on the receiver would quiesce with followers here, which have heard no heartbeat.
@@ -83,7 +83,7 @@ impl StoreLiveness {
         if !self.outbox.upgrade().is_some_and(|outbox| outbox.knows_store(from)) {
             return;
         }
-        // Not before the heartbeat is here: the promise lasts at least as long as the other store
+        // Not before the heartbeat is here: the support lasts at least as long as the other store
         // believes.
         let now = self.clock.now();
         let mut promises = self.promises.lock();
@@ -127,9 +127,9 @@ impl StoreLiveness {
         self.in_flight.store(false, Ordering::Release);
     }
 
-    /// Asks for store-liveness heartbeats that are missed here. Returns the stores of or to which a
-    /// promise was broken since the last call, and those that are back: quiescent regions with them
-    /// are to check whether they still can.
+    /// Asks for store-liveness heartbeats that are missed here. Returns the stores from or for
+    /// which support was withdrawn since the last call, and those that are back: quiescent regions
+    /// with a replica there are to check whether they can stay so.
     pub fn poll(&self, now: Time) -> Vec<StoreId> {
         let news = self.promises.lock().take_changes(now);
         for store in news.missed {

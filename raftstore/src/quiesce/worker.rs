@@ -74,9 +74,9 @@ impl Worker {
         }
     }
 
-    /// Wakes the quiescent regions with this store, unless they can still do so. Those that it only
-    /// followed stay quiescent while it is away. Otherwise the loss of one store would wake all
-    /// regions of the cluster.
+    /// Wakes the quiescent regions that have a replica on that store, unless they can stay
+    /// quiescent. Those that it only followed stay quiescent while it is away. Otherwise the loss
+    /// of one store would wake all regions of the cluster.
     pub(crate) fn on_support_changed(&mut self, now: Time, store: StoreId) {
         let liveness = self.shared.quiescence.liveness().clone();
         let (mut followers, mut share) = (Vec::new(), 0.0);

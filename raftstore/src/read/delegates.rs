@@ -10,7 +10,7 @@ use esker_model::{Region, RegionId, StoreId, Timestamp};
 use esker_raft::Time;
 use parking_lot::RwLock;
 
-use super::watch::Watches;
+use super::notifier::Watches;
 use super::{ReadDelegate, RegionSnapshot};
 use crate::message::RequestContext;
 

@@ -24,8 +24,8 @@ use esker_engine::{Cf, EngineError, KvIter, KvSnapshot};
 use esker_model::{Epoch, KeyRange, Region, StoreId};
 use esker_raft::{PeerId, QuiescentLease, Term, Time};
 
+use super::notifier::ChangeNotifier;
 use super::position::Position;
-use super::watch::ChangeNotifier;
 use crate::message::RequestContext;
 use crate::split::load::{RegionLoad, only};
 use crate::split::size::RegionSize;
@@ -506,8 +506,8 @@ pub(super) mod tests {
         (kv, delegate, RequestContext { epoch, ..RequestContext::default() })
     }
 
-    /// What happens while readers are held up between their check the lease and at the data.
-    /// Returns whether they returned data.
+    /// What happens while readers are held up between their check of the lease and their read of
+    /// the data. Returns whether they returned data.
     fn read_while(happens: impl Fn(&ReadDelegate)) -> bool {
         let (kv, delegate, context) = led();
         let snapshot = || {

@@ -2,67 +2,24 @@
 //! quiescent region.
 //!
 //! A quiescent leader is checked once. What was found then holds for as long as its worker changes
-//! nothing, and the promises hold on which its lease depends. A worker says when it changes
-//! something, before anybody else can learn of it. And there is one promise for each other store,
-//! however many regions depend on it.
+//! nothing, and the support lasts on which its lease depends. A worker says when it changes
+//! something, before anybody else can learn of it. And there is one support epoch for each other
+//! store, however many regions depend on it.
 //!
-//! A check has the order of a read under a lease: the time, then the promises, then what has
+//! A check has the order of a read under a lease: the time, then the support, then what has
 //! changed.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::{LogIndex, Region, RegionId, StoreId};
 use esker_raft::{QuiescentLease, Support, Time};
-use parking_lot::Mutex;
 
 use super::ReadDelegates;
-
-/// The regions that have changed, and of which one watch has not heard yet.
-type Unheard = Mutex<BTreeSet<RegionId>>;
-
-/// The watches of a store. Without one, nothing is kept.
-#[derive(Debug, Default)]
-pub(super) struct Watches(Mutex<Vec<Weak<Unheard>>>);
-
-impl Watches {
-    pub fn notify(&self, region: RegionId) {
-        self.0.lock().retain(|watch| watch.upgrade().map(|it| it.lock().insert(region)).is_some());
-    }
-}
-
-/// How one replica tells of its changes: once, until a watch has heard of it.
-#[derive(Debug, Default)]
-pub(super) struct ChangeNotifier {
-    to: OnceLock<(RegionId, Arc<Watches>)>,
-    has_notified: AtomicBool,
-}
-
-impl ChangeNotifier {
-    /// When the replica can be found among those of its store.
-    pub fn begin(&self, region: RegionId, watches: &Arc<Watches>) {
-        self.to.get_or_init(|| (region, watches.clone()));
-        watches.notify(region);
-    }
-
-    /// After a change. Both sides swap the flag, so a watch sees the change or is told of it.
-    pub fn changed(&self) {
-        if !self.has_notified.swap(true, AcqRel)
-            && let Some((region, watches)) = self.to.get()
-        {
-            watches.notify(*region);
-        }
-    }
-
-    /// Before the replica is checked.
-    fn reset(&self) {
-        self.has_notified.swap(false, AcqRel);
-    }
-}
+use super::notifier::Unheard;
 
 /// A region, and an entry up to which it has every write that was acknowledged before a check.
 pub type LeaderPosition = (Arc<Region>, LogIndex);
@@ -72,11 +29,11 @@ pub type LeaderPosition = (Arc<Region>, LogIndex);
 pub struct LeaderWatch {
     /// From the first call on.
     unheard: Option<Arc<Unheard>>,
-    /// What the next check is at: regions that have changed, and leaders that do not quiesce.
+    /// What the next poll covers: regions that have changed, and leaders that are not quiescent.
     awake: BTreeSet<RegionId>,
     quiescent: BTreeMap<RegionId, (Arc<Region>, Vec<Support>)>,
-    /// The quiescent regions on each promise, and the quiescent lease of any of them, which knows
-    /// how long it counts.
+    /// The quiescent regions that depend on each store's support, and the quiescent lease of any of
+    /// them, which knows how long it counts.
     promises: BTreeMap<Support, (QuiescentLease, BTreeSet<RegionId>)>,
     leaders: BTreeMap<RegionId, StoreId>,
     /// How many of those each store leads.
@@ -98,7 +55,7 @@ impl LeaderWatch {
 
     /// For each region that may have changed since the last check: how far it is, if it is led here
     /// under a lease at `now` and holds none of the sorted keys `except`. For all others, what the
-    /// last check them said holds at `now`, too.
+    /// last poll of them said holds at `now`, too.
     pub fn poll(
         &mut self,
         delegates: &ReadDelegates,
@@ -145,7 +102,7 @@ impl LeaderWatch {
             Some(unheard) => take(&mut *unheard.lock()),
             None => {
                 let unheard = self.unheard.insert(Arc::default());
-                delegates.watches.0.lock().push(Arc::downgrade(unheard));
+                delegates.watches.add(unheard);
                 delegates.descriptors().iter().map(|region| region.id).collect()
             }
         };

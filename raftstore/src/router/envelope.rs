@@ -13,7 +13,7 @@ use esker_rpc::proto::esker::{self as wire, RaftMessage, raft_message};
 use esker_rpc::proto::metapb;
 
 use crate::quiesce::liveness::LivenessMessage;
-use crate::router::validation::ValidationError;
+use crate::router::validation_error::ValidationError;
 use crate::split::size_scan::RegionChecksum;
 
 /// One message from a peer of a region to another, or from a store.

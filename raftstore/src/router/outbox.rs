@@ -26,7 +26,7 @@ pub trait Outbox: Send + Sync + 'static {
     /// Regions as they are after a split, from the store of their leader.
     fn report_split(&self, regions: Vec<Region>);
     /// A region that this store leads has more data than a region is to have. Said again with each
-    /// check its size for as long as that is so.
+    /// check of its size for as long as that is so.
     fn region_oversized(&self, _region: RegionId) {}
     /// A region that this store leads has most of its requests, and is to be split. Said again some
     /// time later if that is still so.

@@ -23,7 +23,7 @@ use crate::message::{
 use crate::read::RegionSnapshot;
 use crate::router::validation::check_request;
 
-/// Kept, because a check into the registry of the metrics costs more than the rest of a short read.
+/// Kept, because a lookup in the registry of the metrics costs more than the rest of a short read.
 pub(super) static LEASE_READS: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!("esker_reads_total", "path" => "lease"));
 

@@ -15,13 +15,13 @@ mod snapshot;
 use std::time::Instant;
 
 use esker_model::limits::{MAX_BOUND_BYTES, MAX_STORED_KEY_BYTES};
-use esker_model::{KeyRange, PeerId, Region, RegionId, StoreId};
-use esker_raft::{DecodeError, LogIndex, MessageBody};
-use esker_rpc::convert::Malformed;
+use esker_model::{KeyRange, Region, RegionId, StoreId};
+use esker_raft::{LogIndex, MessageBody};
 use esker_rpc::proto::esker::RaftMessage;
 use esker_rpc::repeat::Repeated;
 use parking_lot::Mutex;
 
+pub use super::validation_error::ValidationError;
 pub use entries::KeySpan;
 pub(crate) use entries::{check_request, split_fits};
 pub(crate) use snapshot::PairCheck;
@@ -29,48 +29,6 @@ pub(crate) use snapshot::PairCheck;
 use crate::envelope::{Address, Consensus, Content, Envelope};
 use crate::quiesce::liveness::LivenessMessage;
 use crate::split::size_scan::RegionChecksum;
-
-/// Why a message is refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ValidationError {
-    #[error("it has no {0}")]
-    Missing(&'static str),
-    #[error("its {what} cannot be {value}")]
-    Impossible { what: &'static str, value: u64 },
-    #[error("a key or value of {size} bytes is in it, and {limit} are possible")]
-    TooLarge { size: usize, limit: usize },
-    #[error("its snapshot: {0}")]
-    Snapshot(String),
-    #[error("{0} contradict each other")]
-    Contradiction(&'static str),
-    #[error("{0}")]
-    Malformed(#[from] Malformed),
-    #[error("it is for store {0}; is an address used twice?")]
-    OtherStore(StoreId),
-    #[error("it names store {said} as its sender and comes from store {from}")]
-    OtherSender { said: StoreId, from: StoreId },
-    #[error("{0}")]
-    Decode(#[from] DecodeError),
-    #[error("entry {index}: {why}")]
-    Entry { index: LogIndex, why: String },
-    #[error(
-        "entry {index} has format {found}, and this version reads format {known}; use a newer esker"
-    )]
-    Format { index: LogIndex, found: u32, known: u32 },
-    #[error("store {0} is not one that this cluster knows, nor a member of the region")]
-    UnknownStore(StoreId),
-    #[error("peer {0} is not a member of the region")]
-    NotAMember(PeerId),
-    #[error("its keys are not in the region")]
-    OutsideOfRegion,
-    #[error("too many regions wait here to be filled")]
-    TooManyEmpty,
-    #[error(
-        "store {store} receives {limit} snapshots at the same time, whatever `store-incoming-replicas` says, and this \
-         one waits for its turn"
-    )]
-    TooManySnapshots { store: StoreId, limit: usize },
-}
 
 /// A message of another store that was checked: everything in it is possible.
 #[derive(Clone, Debug)]

@@ -210,8 +210,8 @@ impl Installer {
         Ok(())
     }
 
-    /// Regions that shed its leaders to a snapshot of this one must still wait to be merged into
-    /// it, because their data goes.
+    /// Regions that were displaced by a snapshot of this one must still wait to be merged into it,
+    /// because their data goes.
     fn require_merging_into(
         &self,
         target: RegionId,

@@ -5,8 +5,8 @@
 //! the log from where the snapshot ends. Until it has caught up, its leader keeps the log from
 //! there on. Without that, a large region that is written to would never get its new replica: when
 //! a snapshot had arrived, the entries behind it would be gone. The log is not kept for a follower
-//! that does not come along, nor for longer than a while, nor when there is no capacity left for
-//! it. Then the follower begins anew, after a pause that grows with each attempt.
+//! that does not come along, nor for longer than a while, nor when there is no quota left for it.
+//! Then the follower begins anew, after a pause that grows with each attempt.
 
 use std::time::Duration;
 

@@ -44,9 +44,8 @@ pub const MAX_APPLY_TASKS_PER_TURN: usize = 512;
 pub const APPLY_BATCH_BYTES: usize = 4 << 20;
 /// Requests for confirmed reads that may wait in one region.
 pub const MAX_WAITING_READS: usize = 4 << 10;
-/// A follower is waited for with so many bytes of the log where the logs have no more capacity:
-/// about twice what may be on its way to it. But never more than an eighth of what the logs may
-/// take.
+/// A follower is waited for with so many bytes of the log where the logs have no more quota: about
+/// twice what may be on its way to it. But never more than an eighth of what the logs may take.
 pub const MAX_LAG_BYTES: u64 = 32 << 20;
 /// So many entries that have been in a log for long are worth the entry that shortens it.
 pub const MIN_AGED_ENTRIES: u64 = 64;
@@ -272,7 +271,7 @@ pub struct StoreConfig {
     /// A store sheds its leaders (see `health::slow_disk`) when its writes of the log take so long on average,
     /// and come later than those of the other stores.
     pub slow_disk: Duration,
-    /// And when one has not been served for so long that the others have.
+    /// And when one has not completed for so long that the others have.
     pub stalled_disk: Duration,
     /// Bytes of the disk that are kept for what must go on when the rest is full (see `health::disk_full`). Zero
     /// is a share of the disk.

@@ -47,7 +47,7 @@ impl Watched {
 
     /// Nothing when the part must end, because the store's data is corrupt: the whole store is
     /// being stopped then, and the node lives on to say so. Or because the store was told to stop
-    /// while the part waited for capacity on the disk: what it had to write was promised to nobody.
+    /// while the part waited for space on the disk: what it had to write was promised to nobody.
     /// Any other error ends the process: a store that could not write, or that found what cannot
     /// be, must not go on to promise anything.
     fn must_go_on<T>(&self, outcome: Result<T, StoreError>) -> Option<T> {

@@ -70,7 +70,7 @@ pub struct Balancer {
     moved: HashMap<RegionId, usize>,
     /// Regions that go to another worker as soon as nothing of them is being applied, and which.
     leaving: Vec<(RegionId, usize)>,
-    /// Regions that had something to do since the last check the workers' loads, and the time of
+    /// Regions that had something to do since the last check of the workers' loads, and the time of
     /// the next.
     worked: Vec<RegionId>,
     balance_at: Time,
@@ -222,7 +222,7 @@ impl Worker {
         }
         peer.report_by(now + REPORT_WITHIN);
         if peer.is_quiescent() {
-            // A promise may have been broken while it was between two workers.
+            // Support may have been withdrawn while it was between two workers.
             peer.tick(now);
         }
         self.peers.insert(region, peer);

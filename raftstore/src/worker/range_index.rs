@@ -31,10 +31,10 @@ struct Inner {
     by_start: BTreeMap<Bytes, (KeyRange, RegionId)>,
     /// A region has one range, and perhaps more while a snapshot takes the place of its data.
     starts: HashMap<RegionId, Vec<Bytes>>,
-    /// Regions that wait to be merged, and into which. They shed leaders to a snapshot of that one:
-    /// where it has some of their keys, it has taken them over.
+    /// Regions that wait to be merged, and into which. A snapshot of that one displaces them: where
+    /// it has some of their keys, it has taken them over.
     merging: HashMap<RegionId, RegionId>,
-    /// The ranges of those that shed its leaders.
+    /// The ranges of those that were displaced.
     displaced: HashMap<RegionId, KeyRange>,
     /// The store's peers without data. They have no range yet. Each came when no other region had
     /// a part of its range. Another may have got it since, by a snapshot from before a split. Then
@@ -136,7 +136,7 @@ impl Inner {
         self.displaced.remove(&region);
     }
 
-    /// Gives `region` these ranges and no others. What waits to be merged into it sheds its leaders
+    /// Gives `region` these ranges and no others. What waits to be merged into it is displaced
     /// where they overlap, and comes back where they do not.
     fn put(&mut self, region: RegionId, ranges: Vec<KeyRange>) {
         self.remove(region);
@@ -243,7 +243,7 @@ impl RangeIndex {
         self.inner.lock().merging.contains_key(&region)
     }
 
-    /// The regions that shed its leaders to this one.
+    /// The regions that this one has displaced.
     pub fn displaced_by(&self, target: RegionId) -> Vec<RegionId> {
         let inner = self.inner.lock();
         let into = |source: &&RegionId| inner.merging.get(source) == Some(&target);
@@ -259,7 +259,7 @@ impl RangeIndex {
 
     pub fn release(&self, region: RegionId) {
         let mut inner = self.inner.lock();
-        // What shed its leaders to it comes back.
+        // What it displaced comes back.
         inner.put(region, Vec::new());
         inner.forget(region);
     }
