@@ -90,7 +90,7 @@ async fn leads_again(cluster: &Observed, node: &Node) {
         }
     })
     .await;
-    node.logs("the disk of the log is well again").await;
+    node.logs("the disk of the log is healthy again").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,7 +114,7 @@ async fn a_disk_that_stalls_for_two_seconds_moves_the_regions_of_its_store_once_
     traffic.goes_on().await;
     println!("{led} regions moved within {moved_after:?}: {:?}", traffic.take());
     assert!(moved_after <= SHED_TIMEOUT, "{moved_after:?}");
-    sheds_leaders_alone(&cluster, node, "the disk of the log has not answered for").await;
+    sheds_leaders_alone(&cluster, node, "the disk of the log has not responded for").await;
     assert!(node.metric(LEADERS_SHED).await >= led as f64);
 
     // As a follower, which it is everywhere now.
@@ -217,7 +217,7 @@ async fn a_paused_process_loses_its_regions_for_a_while_and_shows_nothing_old() 
         traffic.goes_on().await;
         println!("{time:?}: others led after {moved_after:?}: {:?}", traffic.take());
         assert!(moved_after <= SHED_TIMEOUT, "{moved_after:?}");
-        node.logs("this store stood still for").await;
+        node.logs("this store was paused for").await;
         while thawed.elapsed() < LEADS_NOTHING_FOR {
             let leader_terms = cluster.leader_terms().await;
             assert_eq!(led_by(&leader_terms, node.store), 0, "{leader_terms:?}");

@@ -21,10 +21,10 @@ const DIALECT: &str = "
 
 /// Names that a release made public, that are on the wire, or that another crate defines. They stay.
 const RELEASED: &str = "
-    absorbed ConnectionRoom esker_absorbed esker_rests founders Founding founding_client
+    Absorb absorbed Beat ConnectionRoom esker_absorbed esker_rests founders Founding founding_client
     founding_server FoundingClient FoundingServer Halve hand_over HandOverRequest idle_regions_rest
-    NoAnswer PlacementAnswer RESTING_CLAIM_MS resting_count rests retire_store RetireStoreRequest
-    RetireStoreResponse run_upkeep Seat stands_by unread_answers_mib
+    NoAnswer PlacementAnswer remembered RememberedEntry RESTING_CLAIM_MS resting_count rests
+    retire_store RetireStoreRequest RetireStoreResponse run_upkeep Seat stands_by unread_answers_mib
 ";
 
 /// Every Rust source with its text, except the tests of the released interface.
