@@ -11,7 +11,9 @@ mod calls;
 mod chunked;
 mod connections;
 mod dispatch;
+mod in_flight;
 mod java;
+mod origin;
 mod preface;
 mod socket;
 mod tikv;
@@ -27,6 +29,7 @@ use tokio::sync::watch;
 use tonic::service::Routes;
 
 use connections::Connections;
+use origin::OriginPolicy;
 
 pub use crate::admission::requests::RequestQuota;
 pub use crate::limits::{CONNECTION_WINDOW_BYTES, MAX_MESSAGE_BYTES, STREAM_WINDOW_BYTES};
@@ -81,7 +84,7 @@ pub struct ServeError {
 ///
 /// The first bytes of a connection show whether it is plain HTTP/1.1 or HTTP/2 without TLS. A path
 /// that neither side knows gets the fallback of `http`, by default 404, which gRPC clients read as
-/// UNIMPLEMENTED.
+/// UNIMPLEMENTED. Web pages of other sites are refused: see `origin`.
 pub async fn serve(
     listener: TcpListener,
     limits: ConnectionLimits,
@@ -89,12 +92,26 @@ pub async fn serve(
     http: axum::Router,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
+    serve_named(listener, Vec::new(), limits, services, http, shutdown).await
+}
+
+/// As [`serve`], for a server that browsers may also reach by the hosts of `names` (`host:port`).
+pub async fn serve_named(
+    listener: TcpListener,
+    names: Vec<String>,
+    limits: ConnectionLimits,
+    services: Routes,
+    http: axum::Router,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), ServeError> {
+    let policy = Arc::new(OriginPolicy::new(listener.local_addr().ok().map(|it| it.ip()), &names));
     let address = listener
         .local_addr()
         .map_or_else(|error| format!("an unknown address ({error})"), |a| a.to_string());
     // Two routers that both have a fallback cannot be merged.
     let http = http.merge(services.into_axum_router().reset_fallback());
-    let routes = Routes::from(http.layer(axum::middleware::from_fn(calls::counted)));
+    let routes =
+        Routes::from(http.layer(axum::middleware::from_fn_with_state(policy, calls::counted)));
     let connections = CloseOnDrop(Connections::new(limits));
     let (stop, mut stop_seen) = watch::channel(false);
     let server = tonic::transport::Server::builder()

@@ -6,22 +6,33 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::Version;
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body::{Frame, SizeHint};
 
 use super::connections::{Connection, OpenCall};
+use super::origin::OriginPolicy;
 
-/// Runs a call, which stays open until its response has been sent or dropped.
-pub(super) async fn counted(request: Request, next: Next) -> Response {
-    let Some(connection) = request.extensions().get::<Arc<Connection>>().cloned() else {
-        return next.run(request).await;
-    };
+/// Runs a call unless `policy` refuses it. It stays open until its response has been sent or dropped.
+pub(super) async fn counted(
+    State(policy): State<Arc<OriginPolicy>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let http2 = request.version() == Version::HTTP_2;
-    let call = connection.begin_call(http2, Instant::now());
-    next.run(request).await.map(|body| Body::new(Counted { body, _call: call }))
+    let connection = request.extensions().get::<Arc<Connection>>().cloned();
+    let call = connection.map(|connection| connection.begin_call(http2, Instant::now()));
+    let refusal = policy.refusal(&request);
+    let response = match refusal {
+        Some(refusal) => refusal,
+        None => next.run(request).await,
+    };
+    match call {
+        Some(call) => response.map(|body| Body::new(Counted { body, _call: call })),
+        None => response,
+    }
 }
 
 /// The body of a response, with the call that it ends.
