@@ -11,7 +11,6 @@ mod calls;
 mod chunked;
 mod connections;
 mod dispatch;
-mod in_flight;
 mod java;
 mod origin;
 mod preface;
