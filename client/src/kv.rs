@@ -26,7 +26,6 @@ mod replica;
 mod request;
 mod send_error;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +35,7 @@ use esker_rpc::backoff::Backoff;
 use esker_rpc::display_key;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::service::StoreService;
+use fnv::FnvHashMap;
 use tokio::time::Instant;
 
 use crate::error::{ClientError, waited_since};
@@ -149,7 +149,7 @@ struct Shared {
     cache: cache::RegionCache,
     tags: dedup::TagSource,
     /// Stores in this process, by id.
-    local: HashMap<StoreId, Arc<dyn StoreService>>,
+    local: FnvHashMap<StoreId, Arc<dyn StoreService>>,
     remote: Arc<connections::ConnectionPool>,
 }
 

@@ -22,6 +22,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the response to the ping may take before the connection counts as broken.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The largest HTTP/2 frame that a server may send here. Each frame costs it a system call, so a
+/// batch of responses fits into one.
+const MAX_FRAME_BYTES: u32 = 128 << 10;
+
 /// Why a text is not the address of a server, in one line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{address}` is not an address: {reason}; write HOST:PORT")]
@@ -60,6 +64,12 @@ pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
+        .max_frame_size(
+            std::env::var("KNOB_FRAME")
+                .ok()
+                .and_then(|it| it.parse().ok())
+                .unwrap_or(MAX_FRAME_BYTES),
+        )
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

@@ -6,7 +6,7 @@
 //! - [`Request`] and [`Reply`], the argument and the result of [`StoreService`]'s one method;
 //! - the `Tikv` service over that method;
 //! - the two ways in which a client sends a request: in a batch, or by itself;
-//! - the form of a refusal in a batch.
+//! - the reply with a region error.
 //!
 //! [`StoreService`]: crate::service::StoreService
 
@@ -154,17 +154,6 @@ macro_rules! types {
                     $(Request::$batched(request) => Ok(Batched::$batched(request)),)*
                     $(Request::$alone(_) => Err(Box::new(self)),)*
                 }
-            }
-
-            /// A function that makes the reply which refuses the request in a batch, from the
-            /// reason.
-            ///
-            /// A batch has no status for each response. So the refusal is a [`final_error`]. Some
-            /// clients would take an error in a pair, or an empty response, for data.
-            /// After a response without a command, Go clients treat the store as dead for a while.
-            pub(crate) fn refusal(&self) -> impl FnOnce(&str) -> Reply + use<> {
-                let reply = self.region_error();
-                move |why| reply(final_error(why))
             }
 
             /// A function that makes the reply with this error.

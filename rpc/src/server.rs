@@ -11,6 +11,7 @@ mod calls;
 mod chunked;
 mod connections;
 mod dispatch;
+mod in_flight;
 mod java;
 mod origin;
 mod preface;

@@ -13,8 +13,9 @@ use esker_rpc::convert::optional_peer;
 use esker_rpc::display_key;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::kvrpcpb::{ApiVersion, Context};
-use esker_rpc::service::{Caller, Reply, Request, ResponseFuture, StoreService};
-use futures_util::future::BoxFuture;
+use esker_rpc::service::{Caller, Reply, Request, StoreService};
+use futures_util::FutureExt;
+use futures_util::future::Either;
 use tokio::time::Instant;
 
 use super::cache::Route;
@@ -243,7 +244,7 @@ impl KvClient {
         bug!(RetryCompareAndSwap, may_repeat = true);
         let seen = AtomicBool::new(false);
         request.set_context(context);
-        let sent = transport.send(request.into(), &seen).into_reply();
+        let sent = transport.send(request.into(), &seen);
         let sent = tokio::time::timeout_at(until, sent).await;
         let sent = sent.unwrap_or_else(|_| {
             let reason = format!("store {store}: no response within {timeout:?}");
@@ -424,7 +425,7 @@ pub(crate) enum At {
 /// The transport to one store.
 enum Transport<'a> {
     Local(StoreId, &'a Arc<dyn StoreService>),
-    Remote(Connection),
+    Remote(Arc<Connection>),
 }
 
 impl Transport<'_> {
@@ -437,32 +438,21 @@ impl Transport<'_> {
 
     /// Hands a request over, by a function call if the store is in this process. See
     /// [`Connection::send`].
-    fn send<'a>(&'a self, request: Request, seen: &'a AtomicBool) -> Sent<'a> {
+    fn send<'a>(
+        &'a self,
+        request: Request,
+        seen: &'a AtomicBool,
+    ) -> impl Future<Output = Result<Reply, SendError>> + Send + 'a {
         match self {
             Transport::Local(store, service) => {
                 seen.store(true, Ordering::Relaxed);
-                Sent::Local(*store, service.handle(request, Caller::default()))
+                let response = service.handle(request, Caller::default());
+                Either::Left(response.map(move |response| match response {
+                    Ok(response) => Ok(response.reply),
+                    Err(status) => Err(SendError::of(format_args!("store {store}"), &status)),
+                }))
             }
-            Transport::Remote(connection) => Sent::Remote(Box::pin(connection.send(request, seen))),
-        }
-    }
-}
-
-/// A request on its way. Small: the future of every request of a client contains it, and is moved
-/// several times.
-enum Sent<'a> {
-    Local(StoreId, ResponseFuture),
-    Remote(BoxFuture<'a, Result<Reply, SendError>>),
-}
-
-impl Sent<'_> {
-    async fn into_reply(self) -> Result<Reply, SendError> {
-        match self {
-            Sent::Local(store, response) => response
-                .await
-                .map(|response| response.reply)
-                .map_err(|status| SendError::of(format_args!("store {store}"), &status)),
-            Sent::Remote(response) => response.await,
+            Transport::Remote(connection) => Either::Right(connection.send(request, seen)),
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The `BatchCommands` stream to one store, shared by all requests for it. A failed request always
 //! says whether the store may have seen it.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use esker_model::limits::MAX_COMMAND_BYTES;
@@ -14,11 +15,12 @@ use esker_rpc::proto::tikvpb::batch_commands_request::Request;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use esker_rpc::proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use esker_rpc::server::MAX_MESSAGE_BYTES;
-use futures_util::{Stream, StreamExt, stream};
+use fnv::FnvHashMap;
+use futures_util::{StreamExt, stream};
 use metrics::Histogram;
 use parking_lot::Mutex;
-use prost::Message;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::yield_now;
 use tonic::transport::Channel;
 
 use super::send_error::SendError;
@@ -46,49 +48,57 @@ pub const MAX_IN_FLIGHT: usize = 4096;
 /// How long a store may take to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Hands requests to the stream. Clones share the stream, which ends with the last of them.
-#[derive(Clone)]
-pub(super) struct BatchStream {
-    waiting: mpsc::Sender<(u64, Box<Batched>)>,
-    next_id: Arc<AtomicU64>,
-    pending: Arc<Pending>,
-}
+static KNOB_GATHER: LazyLock<u64> = LazyLock::new(|| esker_mutants::knob("GATHER", 1));
+
+/// Hands requests to the stream, which ends when this is dropped.
+pub(super) struct BatchStream(Arc<Pending>);
 
 /// The requests that await their responses.
 struct Pending {
     permits: Semaphore,
     callers: Mutex<Callers>,
+    /// Whether `callers.ended` is set.
+    has_ended: AtomicBool,
 }
 
 #[derive(Default)]
 struct Callers {
-    by_id: HashMap<u64, Caller>,
+    by_id: FnvHashMap<u64, Caller>,
+    /// The ids of the requests that are not sent yet, and of those among them whose callers have gone.
+    unsent: std::ops::Range<u64>,
+    /// Of the task that sends, while it has nothing to send.
+    sender: Option<Waker>,
+    /// Whether several callers have got responses since the last message. They are about to run, and
+    /// their next requests can share a message.
+    expects_more: bool,
+    /// Whether no more requests can come.
+    is_closed: bool,
     /// Why the stream ended. Set once.
     ended: Option<String>,
 }
 
 struct Caller {
+    /// `None` once the store may have seen it.
+    command: Option<Box<Batched>>,
     response_tx: oneshot::Sender<Result<BatchedReply, SendError>>,
-    /// Whether the store may have seen the request.
-    sent: bool,
 }
 
 impl BatchStream {
     pub(super) fn open(address: String, channel: Channel) -> Self {
-        let (waiting, queue) = mpsc::channel(MAX_IN_FLIGHT);
-        let pending =
-            Arc::new(Pending { permits: Semaphore::new(MAX_IN_FLIGHT), callers: Mutex::default() });
-        tokio::spawn(run(address, channel, queue, Arc::clone(&pending)));
-        BatchStream { waiting, next_id: Arc::default(), pending }
+        let pending = Arc::new(Pending::new());
+        // If the runtime ends first, the stream has ended, too.
+        let reason = format!("{address}: the stream's runtime has ended");
+        tokio::spawn(End { pending: Arc::clone(&pending), reason }.run(address, channel));
+        BatchStream(pending)
     }
 
     pub(super) fn has_ended(&self) -> bool {
-        self.pending.callers.lock().ended.is_some()
+        self.0.has_ended.load(Ordering::Acquire)
     }
 
     /// Why the stream ended, if it has.
     pub(super) fn ended(&self) -> Option<String> {
-        self.pending.callers.lock().ended.clone()
+        self.0.callers.lock().ended.clone()
     }
 
     /// Sends a request and waits for its reply. If the caller stops waiting before the request is
@@ -99,20 +109,27 @@ impl BatchStream {
         seen: &AtomicBool,
     ) -> Result<BatchedReply, SendError> {
         let not_sent = |reason: &dyn ToString| SendError::NotSent(reason.to_string());
-        let _permit = self.pending.permits.acquire().await.map_err(|closed| not_sent(&closed))?;
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let _permit = match self.0.permits.try_acquire() {
+            Ok(permit) => permit,
+            Err(_) => Box::pin(self.0.permits.acquire()).await.map_err(|it| not_sent(&it))?,
+        };
         let (response_tx, response_rx) = oneshot::channel();
-        {
-            let mut callers = self.pending.callers.lock();
-            if let Some(reason) = &callers.ended {
-                return Err(not_sent(reason));
-            }
-            debug_assert!(callers.by_id.len() < MAX_IN_FLIGHT, "every caller holds a permit");
-            callers.by_id.insert(id, Caller { response_tx, sent: false });
+        let id = self.0.enqueue(Caller { command: Some(command), response_tx })?;
+        let guard = CallerGuard { id, pending: &self.0, seen };
+        let response = response_rx.await;
+        // Whoever has responded has taken the caller off the list.
+        std::mem::forget(guard);
+        response.map_err(|_| SendError::Unknown("the stream has ended".into()))?
+    }
+}
+
+impl Drop for BatchStream {
+    fn drop(&mut self) {
+        let mut callers = self.0.callers.lock();
+        callers.is_closed = true;
+        if let Some(sender) = callers.sender.take() {
+            sender.wake();
         }
-        let _guard = CallerGuard { id, pending: &self.pending, seen };
-        self.waiting.send((id, command)).await.map_err(|_| not_sent(&"the stream has ended"))?;
-        response_rx.await.map_err(|_| not_sent(&"the stream has ended"))?
     }
 }
 
@@ -129,45 +146,52 @@ impl Drop for CallerGuard<'_> {
         // If another task took the caller off the list, the caller has its response or is about to
         // get it. So the store may have carried the request out, although the caller no longer
         // waits for that.
-        self.seen.store(caller.is_none_or(|caller| caller.sent), Ordering::Relaxed);
+        self.seen.store(caller.is_none_or(|caller| caller.command.is_none()), Ordering::Relaxed);
     }
 }
 
-async fn run(
-    address: String,
-    channel: Channel,
-    queue: mpsc::Receiver<(u64, Box<Batched>)>,
+/// Fails all callers, present and future, when it is dropped.
+struct End {
     pending: Arc<Pending>,
-) {
-    let reason = run_stream(channel, queue, &pending).await;
-    let reason = format!("{address}: {reason}");
-    let callers = {
-        let mut callers = pending.callers.lock();
-        assert!(callers.ended.is_none(), "a stream ends once");
-        callers.ended = Some(reason.clone());
-        std::mem::take(&mut callers.by_id)
-    };
-    tracing::debug!(reason, in_flight = callers.len(), "a batch stream ended");
-    for caller in callers.into_values() {
-        let error = if caller.sent {
-            SendError::Unknown(reason.clone())
-        } else {
-            SendError::NotSent(reason.clone())
+    reason: String,
+}
+
+impl End {
+    async fn run(mut self, address: String, channel: Channel) {
+        let reason = run_stream(channel, &self.pending).await;
+        self.reason = format!("{address}: {reason}");
+        drop(self);
+    }
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        let End { pending, reason } = &*self;
+        let (callers, sender) = {
+            let mut callers = pending.callers.lock();
+            (callers.ended, callers.is_closed) = (Some(reason.clone()), true);
+            pending.has_ended.store(true, Ordering::Release);
+            (std::mem::take(&mut callers.by_id), callers.sender.take())
         };
-        let _ = caller.response_tx.send(Err(error));
+        sender.into_iter().for_each(Waker::wake);
+        tracing::debug!(reason, in_flight = callers.len(), "a batch stream ended");
+        for caller in callers.into_values() {
+            let error = match caller.command {
+                Some(_) => SendError::NotSent(reason.clone()),
+                None => SendError::Unknown(reason.clone()),
+            };
+            let _ = caller.response_tx.send(Err(error));
+        }
     }
 }
 
 /// Sends and receives until the stream breaks or is no longer held. Returns why it ended.
-async fn run_stream(
-    channel: Channel,
-    queue: mpsc::Receiver<(u64, Box<Batched>)>,
-    pending: &Arc<Pending>,
-) -> String {
+async fn run_stream(channel: Channel, pending: &Arc<Pending>) -> String {
     let mut client = TikvClient::new(channel)
         .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let opening = client.batch_commands(batches(queue, Arc::clone(pending)));
+    let queue = Arc::clone(pending);
+    let opening = client.batch_commands(stream::poll_fn(move |context| queue.poll_batch(context)));
     let mut responses = match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
         Ok(Ok(responses)) => responses.into_inner(),
         Ok(Err(status)) => return channel::describe(&status),
@@ -182,57 +206,80 @@ async fn run_stream(
     }
 }
 
-/// The queue as a stream of batches. All requests that wait when the connection can take more go
-/// together.
-fn batches(
-    queue: mpsc::Receiver<(u64, Box<Batched>)>,
-    pending: Arc<Pending>,
-) -> impl Stream<Item = BatchCommandsRequest> + Send + 'static {
-    stream::unfold((queue, pending), |(mut queue, pending)| async move {
-        loop {
-            let mut next = Some(queue.recv().await?);
-            let mut batch = BatchCommandsRequest::default();
-            let mut bytes = 0;
-            while let Some((id, command)) = next {
-                if pending.mark_sent(id) {
-                    let request = Request { cmd: Some(*command) };
-                    bytes += request.encoded_len();
-                    batch.requests.push(request);
-                    batch.request_ids.push(id);
-                }
-                let full = batch.requests.len() >= MAX_REQUESTS_PER_BATCH
-                    || bytes >= MAX_REQUEST_BATCH_BYTES;
-                next = if full { None } else { queue.try_recv().ok() };
-            }
-            // All callers of a batch may have given up.
-            if !batch.requests.is_empty() {
-                BATCH_REQUESTS.record(batch.requests.len() as f64);
-                return Some((batch, (queue, pending)));
-            }
-        }
-    })
-}
-
 impl Pending {
-    /// Notes that the store may see a request from now on; `false` if no caller waits for the
-    /// request.
-    fn mark_sent(&self, id: u64) -> bool {
-        match self.callers.lock().by_id.get_mut(&id) {
-            Some(caller) => {
-                caller.sent = true;
-                true
-            }
-            None => false,
+    fn new() -> Self {
+        Pending {
+            permits: Semaphore::new(MAX_IN_FLIGHT),
+            callers: Mutex::default(),
+            has_ended: AtomicBool::new(false),
         }
     }
 
-    fn complete(&self, batch: BatchCommandsResponse) {
+    /// Returns the id of the request.
+    fn enqueue(&self, caller: Caller) -> Result<u64, SendError> {
         let mut callers = self.callers.lock();
-        for (response, id) in batch.responses.into_iter().zip(batch.request_ids) {
+        if let Some(reason) = &callers.ended {
+            return Err(SendError::NotSent(reason.clone()));
+        }
+        debug_assert!(callers.by_id.len() < MAX_IN_FLIGHT, "every caller holds a permit");
+        let id = callers.unsent.end;
+        if callers.by_id.is_empty() {
+            callers.unsent.start = id;
+        }
+        callers.unsent.end += 1;
+        callers.by_id.insert(id, caller);
+        let sender = callers.sender.take();
+        drop(callers);
+        sender.into_iter().for_each(Waker::wake);
+        Ok(id)
+    }
+
+    /// The next message. All requests that wait when the connection can take more go together.
+    fn poll_batch(&self, context: &mut Context<'_>) -> Poll<Option<BatchCommandsRequest>> {
+        let mut callers = self.callers.lock();
+        let count = callers.unsent.size_hint().0.min(MAX_REQUESTS_PER_BATCH);
+        if count > 0 && std::mem::take(&mut callers.expects_more) && *KNOB_GATHER != 0 {
+            drop(callers);
+            // It has this task woken after the others that can run.
+            let _ = pin!(yield_now()).poll(context);
+            return Poll::Pending;
+        }
+        let (mut requests, mut request_ids) =
+            (Vec::with_capacity(count), Vec::with_capacity(count));
+        let mut bytes = 0;
+        while requests.len() < MAX_REQUESTS_PER_BATCH
+            && bytes < MAX_REQUEST_BATCH_BYTES
+            && let Some(id) = callers.unsent.next()
+        {
             // Without an entry the caller has given up.
-            let Some(caller) = callers.by_id.remove(&id) else {
-                continue;
-            };
+            if let Some(command) = callers.by_id.get_mut(&id).and_then(|it| it.command.take()) {
+                bytes += command.encoded_len();
+                requests.push(Request { cmd: Some(*command) });
+                request_ids.push(id);
+            }
+        }
+        if requests.is_empty() {
+            if callers.is_closed {
+                return Poll::Ready(None);
+            }
+            callers.sender = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        drop(callers);
+        BATCH_REQUESTS.record(requests.len() as f64);
+        Poll::Ready(Some(BatchCommandsRequest { requests, request_ids, ..Default::default() }))
+    }
+
+    fn complete(&self, batch: BatchCommandsResponse) {
+        let found: Vec<Option<Caller>> = {
+            let mut callers = self.callers.lock();
+            callers.expects_more |= batch.responses.len() > 1;
+            let ids = batch.request_ids.iter().take(batch.responses.len());
+            ids.map(|id| callers.by_id.remove(id)).collect()
+        };
+        for (response, caller) in batch.responses.into_iter().zip(found) {
+            // Without an entry the caller has given up.
+            let Some(caller) = caller else { continue };
             let reply = response
                 .cmd
                 .ok_or_else(|| SendError::Refused("the store does not serve this command".into()));
@@ -245,13 +292,24 @@ impl Pending {
 mod tests {
     use super::*;
 
+    fn enqueue(pending: &Pending) -> u64 {
+        let (response_tx, _) = oneshot::channel();
+        let command = Some(Box::new(Batched::Empty(Default::default())));
+        pending.enqueue(Caller { command, response_tx }).expect("the stream is open")
+    }
+
+    /// The ids of the next message.
+    fn send(pending: &Pending) -> Vec<u64> {
+        match pending.poll_batch(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(Some(batch)) => batch.request_ids,
+            _ => Vec::new(),
+        }
+    }
+
     /// Whether a request counts as seen when its caller stops waiting after `happened`.
     fn is_seen_after(happened: impl Fn(&Pending)) -> bool {
-        let pending = Pending { permits: Semaphore::new(1), callers: Mutex::default() };
-        let (response_tx, _response_rx) = oneshot::channel();
-        pending.callers.lock().by_id.insert(7, Caller { response_tx, sent: false });
-        let seen = AtomicBool::new(false);
-        let listed = CallerGuard { id: 7, pending: &pending, seen: &seen };
+        let (pending, seen) = (Pending::new(), AtomicBool::new(false));
+        let listed = CallerGuard { id: enqueue(&pending), pending: &pending, seen: &seen };
         happened(&pending);
         drop(listed);
         seen.into_inner()
@@ -260,12 +318,10 @@ mod tests {
     #[test]
     fn only_a_request_still_in_the_queue_is_known_not_to_be_seen() {
         assert!(!is_seen_after(|_| ()));
-        assert!(is_seen_after(|pending| assert!(pending.mark_sent(7))));
+        assert!(is_seen_after(|pending| assert_eq!(send(pending), [0])));
         // A response, or the end of the stream, arrives when the caller's time runs out.
         assert!(is_seen_after(|pending| {
-            pending.mark_sent(7);
-            let request_ids = vec![7];
-            let responses = vec![Default::default()];
+            let (request_ids, responses) = (send(pending), vec![Default::default()]);
             pending.complete(BatchCommandsResponse {
                 responses,
                 request_ids,
@@ -273,8 +329,17 @@ mod tests {
             });
         }));
         assert!(is_seen_after(|pending| {
-            pending.mark_sent(7);
+            send(pending);
             drop(std::mem::take(&mut pending.callers.lock().by_id));
         }));
+    }
+
+    #[test]
+    fn a_request_whose_caller_has_gone_is_not_sent() {
+        let pending = Pending::new();
+        let ids = [(); 3].map(|()| enqueue(&pending));
+        drop(CallerGuard { id: ids[1], pending: &pending, seen: &AtomicBool::new(false) });
+        assert_eq!(send(&pending), [ids[0], ids[2]]);
+        assert!(send(&pending).is_empty());
     }
 }

@@ -19,6 +19,7 @@ use esker_rpc::proto::tikvpb::BatchCommandsEmptyRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::service::{Reply, Request};
+use fnv::FnvHashMap;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -32,7 +33,6 @@ use crate::placement::PlacementClient;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection and the stream on it.
-#[derive(Clone)]
 pub(super) struct Connection {
     address: String,
     channel: Channel,
@@ -48,35 +48,44 @@ impl Connection {
 
     /// Sends a request and waits for its response. `seen` is set once the store may have seen the
     /// request, for a caller that stops waiting.
-    pub(super) async fn send(
-        &self,
+    pub(super) fn send<'a>(
+        &'a self,
         request: Request,
-        seen: &AtomicBool,
-    ) -> Result<Reply, SendError> {
-        match request.into_batched() {
-            Ok(command) => {
-                let reply = self.batch.send(Box::new(command), seen).await?;
-                Reply::of_batched(reply).ok_or_else(|| {
-                    SendError::Unknown("the store's response is for another command".into())
-                })
-            }
-            Err(request) => {
-                seen.store(true, Ordering::Relaxed);
-                let mut client = TikvClient::new(self.channel.clone())
-                    .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
-                    .max_encoding_message_size(MAX_MESSAGE_BYTES);
-                // Large, and only for requests that have no place in a batch.
-                let outcome = Box::pin(request.send_alone(&mut client)).await;
-                outcome.map_err(|status| SendError::of(&self.address, &status))
+        seen: &'a AtomicBool,
+    ) -> impl Future<Output = Result<Reply, SendError>> + Send + 'a {
+        // Boxed here, so that the future is small.
+        let request = request.into_batched().map(Box::new);
+        async move {
+            match request {
+                Ok(command) => {
+                    Reply::of_batched(self.batch.send(command, seen).await?).ok_or_else(|| {
+                        SendError::Unknown("the store's response is for another command".into())
+                    })
+                }
+                Err(request) => Box::pin(self.send_alone(request, seen)).await,
             }
         }
+    }
+
+    /// The same for a request that has no place in a batch.
+    async fn send_alone(
+        &self,
+        request: Box<Request>,
+        seen: &AtomicBool,
+    ) -> Result<Reply, SendError> {
+        seen.store(true, Ordering::Relaxed);
+        let mut client = TikvClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_RESPONSE_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let outcome = request.send_alone(&mut client).await;
+        outcome.map_err(|status| SendError::of(&self.address, &status))
     }
 }
 
 /// The connections, opened when first needed and again when they break.
 pub(super) struct ConnectionPool {
     placement: PlacementClient,
-    connections: RwLock<HashMap<StoreId, Connection>>,
+    connections: RwLock<FnvHashMap<StoreId, Arc<Connection>>>,
     /// Held by the task that connects, so that a hundred requests make one connection to a store.
     connecting: tokio::sync::Mutex<HashMap<StoreId, Arc<tokio::sync::Mutex<()>>>>,
     lost: Mutex<HashMap<StoreId, Unreachable>>,
@@ -103,7 +112,7 @@ impl ConnectionPool {
     pub(super) async fn connection(
         self: &Arc<Self>,
         store: StoreId,
-    ) -> Result<Connection, SendError> {
+    ) -> Result<Arc<Connection>, SendError> {
         let known = || match self.open(store) {
             Some(connection) => Some(Ok(connection)),
             None => self.poll_unreachable(store).map(|reason| Err(SendError::NotSent(reason))),
@@ -129,7 +138,7 @@ impl ConnectionPool {
     }
 
     /// Connects, and notes what came of it.
-    async fn connect(&self, store: StoreId) -> Result<Connection, SendError> {
+    async fn connect(&self, store: StoreId) -> Result<Arc<Connection>, SendError> {
         let connected = self.try_to_connect(store).await;
         let mut lost = self.lost.lock();
         match &connected {
@@ -147,7 +156,7 @@ impl ConnectionPool {
         connected
     }
 
-    async fn try_to_connect(&self, store: StoreId) -> Result<Connection, SendError> {
+    async fn try_to_connect(&self, store: StoreId) -> Result<Arc<Connection>, SendError> {
         // Asked again each time, because a store may have moved.
         let (described, _) = match self.placement.get_store(store).await {
             Ok(found) => found,
@@ -171,11 +180,11 @@ impl ConnectionPool {
         let deduplicates_writes = deduplicates_writes(&batch).await.map_err(|reason| {
             SendError::NotSent(format!("store {store} at {address}: {reason}"))
         })?;
-        Ok(Connection { address, channel, batch, deduplicates_writes })
+        Ok(Arc::new(Connection { address, channel, batch, deduplicates_writes }))
     }
 
     /// The connection to a store, if there is one that works.
-    pub(super) fn open(&self, store: StoreId) -> Option<Connection> {
+    pub(super) fn open(&self, store: StoreId) -> Option<Arc<Connection>> {
         // The stream ends when the connection does, so its end stands for both.
         self.connections.read().get(&store).filter(|known| !known.batch.has_ended()).cloned()
     }

@@ -20,13 +20,13 @@
 //! - a split or a merge that put the key into another region. Its log is its own, so its indexes are
 //!   not comparable, and it does not know what the region before it applied.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use esker_model::RegionId;
 use esker_mutants::bug;
 use esker_rpc::display_key;
 use esker_rpc::proto::kvrpcpb::WriteTag;
+use fnv::FnvHashMap;
 use parking_lot::RwLock;
 
 use super::cache::MAX_CACHED_REGIONS;
@@ -38,7 +38,7 @@ pub(super) struct TagSource {
     next: AtomicU64,
     /// For each region, an index that its log has applied. A region's log goes on through its
     /// splits, and its id is never given to another region.
-    horizons: RwLock<HashMap<RegionId, AtomicU64>>,
+    horizons: RwLock<FnvHashMap<RegionId, AtomicU64>>,
 }
 
 impl Default for TagSource {

@@ -2,40 +2,48 @@
 //!
 //! The response stream owns the request stream and all unfinished work. The connection polls it.
 //! When the client hangs up, the connection drops it, and the work with it.
+//!
+//! A lease read is served as it is begun. The responses to the first half of a long message leave
+//! before the second half is begun. Otherwise the client and the store would take turns, each idle
+//! while the other works.
 
-use std::future::{Future as _, ready};
+use std::future::ready;
 use std::iter::Zip;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, LazyLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
+
 use futures_util::{FutureExt, Stream, StreamExt};
 use metrics::Histogram;
 use parking_lot::Mutex;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost::{DecodeError, Message as _};
-use tokio::task::JoinHandle;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::task::{JoinHandle, yield_now};
+use tokio::time::{self, Sleep, sleep, sleep_until};
 use tonic::Status;
 
 use super::chunked::{CHUNK_BYTES, Message};
+use super::in_flight::InFlight;
 use super::tikv::undetermined;
 use super::unserved::{Batch, Command, RefusedBatch, Unserved};
 use crate::admission::requests::{AdmissionSlot, Admitted, RESPONSE_TIMEOUT, RequestPermit};
 use crate::admission::responses::{ConnectionQuota, ResponsePermit};
-use crate::procedures::{Batched, BatchedReply};
+use crate::procedures::{Batched, BatchedReply, final_error};
+use crate::proto::errorpb;
 use crate::proto::kvrpcpb::KvPair;
 use crate::proto::tikvpb::batch_commands_response::Response;
 use crate::proto::tikvpb::{
     BatchCommandsEmptyRequest, BatchCommandsEmptyResponse, BatchCommandsResponse,
 };
 use crate::repeat::Repeated;
-use crate::service::{Caller, Request, StoreResponse, StoreService, is_refusal};
+use crate::service::{
+    Caller, Reply, Request, ResponseFuture, StoreResponse, StoreService, is_refusal,
+};
 
 static BATCH_COMMANDS: LazyLock<Histogram> =
     LazyLock::new(|| metrics::histogram!("esker_rpc_batch_commands_size"));
@@ -57,6 +65,17 @@ pub const MAX_RESPONSES_PER_BATCH: usize = 256;
 
 /// A message is sent once its responses have reached this size.
 pub const MAX_RESPONSE_BATCH_BYTES: usize = 64 << 10;
+
+/// Fewer responses do not leave before the other requests of their message are begun: a write to the
+/// socket costs as much as several reads.
+const MIN_EARLY_RESPONSES: usize = 32;
+
+static KNOB_EARLY: LazyLock<usize> = LazyLock::new(|| {
+    std::env::var("KNOB_EARLY").ok().and_then(|it| it.parse().ok()).unwrap_or(MIN_EARLY_RESPONSES)
+});
+
+/// A get of more keys has a task of its own.
+const MAX_INLINE_KEYS: usize = 8;
 
 /// How long a stream that ends with an error goes on for the responses to requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,8 +115,78 @@ impl Done {
     }
 }
 
-/// An error is about the store as a whole, not about this request.
-type Work = BoxFuture<'static, Result<Done, Status>>;
+/// A request in flight.
+enum Work {
+    Store {
+        id: u64,
+        response: ResponseFuture,
+        region_error: fn(errorpb::Error) -> Reply,
+        /// The permit of its message, if that is large, and until when the request may hold it.
+        permit: Option<(Arc<RequestPermit>, time::Instant)>,
+    },
+    /// No request to the store.
+    Other(BoxFuture<'static, Done>),
+}
+
+impl Future for Work {
+    /// An error is about the store as a whole, not about this request.
+    type Output = Result<Done, Status>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let (id, served, region_error) = match self.get_mut() {
+            Work::Other(done) => return done.poll_unpin(context).map(Ok),
+            Work::Store { id, response, region_error, .. } => {
+                (*id, ready!(response.poll_unpin(context)), *region_error)
+            }
+        };
+        Poll::Ready(match served {
+            Ok(served) => Ok(Done::new(id, served)),
+            // A batch has no status for each response. Some clients would take an error in a pair,
+            // or an empty response, for data. After a response without a command, Go clients treat
+            // the store as dead for a while.
+            Err(status) if is_refusal(&status) => {
+                tracing::debug!(%status, "a batched command was refused");
+                Ok(Done::small(id, region_error(final_error(status.message())).into_batched()))
+            }
+            // The stream ends with it, so that the client turns to another store instead of failing.
+            Err(status) => Err(status),
+        })
+    }
+}
+
+/// The small responses of the next message.
+#[derive(Default)]
+struct Outgoing {
+    batch: BatchCommandsResponse,
+    permits: Vec<ResponsePermit>,
+    bytes: usize,
+}
+
+impl Outgoing {
+    fn len(&self) -> usize {
+        self.batch.responses.len()
+    }
+
+    fn push(&mut self, done: Done) {
+        self.bytes += done.response.encoded_len();
+        self.batch.responses.push(done.response);
+        self.batch.request_ids.push(done.id);
+        if !done.permit.is_none() {
+            self.permits.push(done.permit);
+        }
+    }
+
+    fn take(&mut self) -> Option<Message> {
+        if self.len() == 0 {
+            return None;
+        }
+        // With their ids and lengths.
+        let about = std::mem::take(&mut self.bytes) + 16 * self.len();
+        let message = Message::whole(&self.batch, about, std::mem::take(&mut self.permits));
+        self.batch.clear();
+        Some(message)
+    }
+}
 
 /// The requests of a message, with their ids.
 type Commands = Zip<IntoIter<Command>, IntoIter<u64>>;
@@ -115,7 +204,13 @@ pub(crate) struct Responses<S, I> {
     /// What is left of the last message because [`MAX_IN_FLIGHT_PER_STREAM`] requests are in flight.
     /// The next message is not read before.
     waiting: Option<Commands>,
-    in_flight: FuturesUnordered<Work>,
+    in_flight: InFlight<Work>,
+    /// Runs out no later than the first request in flight must release its message's permit.
+    response_timer: Option<Pin<Box<Sleep>>>,
+    outgoing: Outgoing,
+    /// Whether a message was returned since the task last yielded. The connection's task, which
+    /// writes it, runs only then.
+    is_unflushed: bool,
     /// Commands that are not served, until their responses are sent. They count as in flight.
     unserved: Vec<(u64, Unserved)>,
     /// A large response that is sent after the small ones that were ready before it.
@@ -145,7 +240,10 @@ where
             incoming,
             ended: false,
             waiting: None,
-            in_flight: FuturesUnordered::new(),
+            in_flight: InFlight::new(),
+            response_timer: None,
+            outgoing: Outgoing::default(),
+            is_unflushed: false,
             unserved: Vec::new(),
             large: None,
             failed: None,
@@ -192,93 +290,145 @@ where
         self.waiting = Some(batch.requests.into_iter().zip(batch.request_ids));
     }
 
-    /// The next request to begin. The memory of a message is freed with its last request.
-    fn next_waiting(&mut self) -> Option<(Command, u64)> {
-        let next = self.waiting.as_mut()?.next();
-        if next.is_none() {
-            self.waiting = None;
-            self.admitted = Admitted::Small;
-        }
-        next
+    fn has_full_message(&self) -> bool {
+        self.large.is_some()
+            || self.outgoing.len() >= MAX_RESPONSES_PER_BATCH
+            || self.outgoing.bytes >= MAX_RESPONSE_BATCH_BYTES
     }
 
-    /// Reads and begins requests up to [`MAX_IN_FLIGHT_PER_STREAM`].
+    fn finish(&mut self, outcome: Result<Done, Status>) {
+        match outcome {
+            Ok(done) if done.pairs.is_empty() => self.outgoing.push(done),
+            Ok(done) => self.large = Some(done),
+            Err(status) => self.fail(status),
+        }
+    }
+
+    /// Reads and begins requests, up to [`MAX_IN_FLIGHT_PER_STREAM`] or until responses are to leave.
     fn begin(&mut self, context: &mut Context<'_>) {
-        while self.in_flight.len() + self.unserved.len() < MAX_IN_FLIGHT_PER_STREAM {
-            if let Some((request, id)) = self.next_waiting() {
-                match request.served() {
-                    Ok(command) => self.in_flight.push(self.start(id, command)),
-                    Err(command) => self.unserved.push((id, command)),
+        while self.in_flight.len() + self.unserved.len() < MAX_IN_FLIGHT_PER_STREAM
+            && !self.has_full_message()
+        {
+            let Some(waiting) = &mut self.waiting else {
+                if self.ended {
+                    return;
+                }
+                match self.incoming.poll_next_unpin(context) {
+                    Poll::Ready(Some(Ok(batch))) => self.accept(batch),
+                    Poll::Ready(Some(Err(status))) => self.end_soon(status),
+                    Poll::Ready(None) => self.ended = true,
+                    Poll::Pending => return,
                 }
                 continue;
-            }
-            if self.ended {
+            };
+            let left = waiting.len();
+            if self.is_unflushed && *KNOB_EARLY < 1000 {
+                // It has the task woken after the others that can run, and wakes no other thread.
+                let _ = pin!(yield_now()).poll(context);
                 return;
             }
-            match self.incoming.poll_next_unpin(context) {
-                Poll::Ready(Some(Ok(batch))) => self.accept(batch),
-                Poll::Ready(Some(Err(status))) => self.end_soon(status),
-                Poll::Ready(None) => self.ended = true,
-                Poll::Pending => return,
+            if left >= *KNOB_EARLY / 2 && self.outgoing.len() >= left.max(*KNOB_EARLY) {
+                return;
+            }
+            if let Some((request, id)) = waiting.next() {
+                match request.served() {
+                    Ok(command) => {
+                        let work = self.start(id, command);
+                        if let Poll::Ready(outcome) = self.in_flight.begin(work) {
+                            self.finish(outcome);
+                        }
+                    }
+                    Err(command) => self.unserved.push((id, command)),
+                }
+            }
+            // The memory of a message is freed with its last request.
+            if left <= 1 {
+                (self.waiting, self.admitted) = (None, Admitted::Small);
             }
         }
     }
 
-    fn start(&self, id: u64, command: Option<Batched>) -> Work {
+    fn start(&mut self, id: u64, command: Option<Batched>) -> Work {
         let request = match command {
             Some(Batched::Empty(request)) => {
                 let response = empty(request, self.service.remembers_writes());
                 let done = move |response| Done::small(id, Some(BatchedReply::Empty(response)));
-                return response.map(done).map(Ok).boxed();
+                return Work::Other(response.map(done).boxed());
             }
             command => command.and_then(Request::of_batched),
         };
         let Some(request) = request else {
             // The request has no command. An empty response makes the client's call fail. Without a
             // response the call would wait for ever.
-            return ready(Ok(Done::small(id, None))).boxed();
+            return Work::Other(ready(Done::small(id, None)).boxed());
         };
-        let long = may_take_long(&request);
-        let (refusal, region_error) = (request.refusal(), request.region_error());
+        let (is_long, region_error) = (may_take_long(&request), request.region_error());
         let caller = Caller { connection: self.connection.clone(), ..Caller::default() };
-        let response = self.service.handle(request, caller);
-        let work = async move {
-            match response.await {
-                Ok(served) => Ok(Done::new(id, served)),
-                Err(status) if is_refusal(&status) => {
-                    tracing::debug!(%status, "a batched command was refused");
-                    Ok(Done::small(id, refusal(status.message()).into_batched()))
-                }
-                // The status is about the store as a whole. The stream ends with it, so that the
-                // client turns to another store instead of failing.
-                Err(status) => Err(status),
-            }
-        };
-        let work = if long { Spawned(tokio::spawn(work)).into_work() } else { work.boxed() };
-        match &self.admitted {
-            Admitted::Large(permit) => {
-                let undetermined = move || Done::new(id, region_error(undetermined()).into());
-                with_response_timeout(permit.clone(), work, undetermined).boxed()
-            }
-            Admitted::Small | Admitted::Refused => work,
+        let mut response = self.service.handle(request, caller);
+        if is_long {
+            response = Spawned(tokio::spawn(response)).into_response();
         }
+        let permit = match &self.admitted {
+            Admitted::Large(permit) => {
+                let until = time::Instant::now() + RESPONSE_TIMEOUT;
+                self.response_timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
+                Some((Arc::clone(permit), until))
+            }
+            Admitted::Small | Admitted::Refused => None,
+        };
+        Work::Store { id, response, region_error, permit }
+    }
+
+    /// Ends the requests that have held the permit of a large message for [`RESPONSE_TIMEOUT`].
+    fn poll_response_timer(&mut self, context: &mut Context<'_>) {
+        while self.response_timer.as_mut().is_some_and(|timer| timer.poll_unpin(context).is_ready())
+        {
+            let (now, mut next) = (time::Instant::now(), None::<time::Instant>);
+            self.in_flight.update(|work| {
+                let Work::Store { response, region_error, permit, .. } = work else { return false };
+                let Some(until) = permit.as_ref().map(|(_, until)| *until) else { return false };
+                if until > now {
+                    next = Some(next.map_or(until, |next| next.min(until)));
+                    return false;
+                }
+                *response = ready(Ok(region_error(undetermined()).into())).boxed();
+                *permit = None;
+                true
+            });
+            self.response_timer = next.map(|next| Box::pin(sleep_until(next)));
+        }
+    }
+
+    fn next_message(&mut self) -> Option<Message> {
+        if let Some(message) = self.outgoing.take() {
+            return Some(message);
+        }
+        if let Some(done) = self.large.take() {
+            return Some(done.alone());
+        }
+        let count = self.unserved.len().min(MAX_RESPONSES_PER_BATCH);
+        (count > 0).then(|| {
+            let batch: RefusedBatch = self.unserved.drain(..count).collect();
+            Message::whole(&batch, batch.encoded_len(), Vec::new())
+        })
     }
 }
 
 /// Whether a command reads so much that it needs a task of its own. All other commands of a stream
 /// are polled on one task, and a long read would hold them up.
 fn may_take_long(request: &Request) -> bool {
-    !matches!(
-        request,
+    match request {
         Request::RawGet(_)
-            | Request::RawPut(_)
-            | Request::RawDelete(_)
-            | Request::RawBatchPut(_)
-            | Request::RawBatchDelete(_)
-            | Request::Get(_)
-            | Request::Prewrite(_)
-            | Request::Commit(_)
-    )
+        | Request::RawPut(_)
+        | Request::RawDelete(_)
+        | Request::RawBatchPut(_)
+        | Request::RawBatchDelete(_)
+        | Request::Get(_)
+        | Request::Prewrite(_)
+        | Request::Commit(_) => false,
+        Request::BatchGet(get) => get.keys.len() > MAX_INLINE_KEYS,
+        _ => true,
+    }
 }
 
 /// Reads a large message, unless it has too many requests, or more ids.
@@ -312,15 +462,6 @@ fn decode_large(message: Bytes) -> Result<Batch, Status> {
     Batch::decode(message).map_err(unreadable)
 }
 
-/// A request of a large message, which holds its permit until it has a response, and not for ever.
-async fn with_response_timeout(
-    _permit: Arc<RequestPermit>,
-    work: Work,
-    undetermined: impl FnOnce() -> Done,
-) -> Result<Done, Status> {
-    timeout(RESPONSE_TIMEOUT, work).await.unwrap_or_else(|_| Ok(undetermined()))
-}
-
 async fn empty(
     request: BatchCommandsEmptyRequest,
     remembers_writes: bool,
@@ -336,10 +477,10 @@ async fn empty(
 static FAILED: Mutex<Repeated> = Mutex::new(Repeated::new());
 
 /// A task that is aborted when this handle is dropped.
-struct Spawned(JoinHandle<Result<Done, Status>>);
+struct Spawned(JoinHandle<Result<StoreResponse, Status>>);
 
 impl Spawned {
-    fn into_work(mut self) -> Work {
+    fn into_response(mut self) -> ResponseFuture {
         async move {
             (&mut self.0).await.unwrap_or_else(|error| {
                 if let Some(times) = FAILED.lock().failed(Instant::now()) {
@@ -367,46 +508,23 @@ where
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        this.begin(context);
-        if !this.unserved.is_empty() {
-            let count = this.unserved.len().min(MAX_RESPONSES_PER_BATCH);
-            let batch: RefusedBatch = this.unserved.drain(..count).collect();
-            return Poll::Ready(Some(Ok(Message::whole(&batch, batch.encoded_len(), Vec::new()))));
-        }
-        let mut batch = BatchCommandsResponse::default();
-        let (mut permits, mut bytes) = (Vec::new(), 0);
-        while this.large.is_none()
-            && batch.responses.len() < MAX_RESPONSES_PER_BATCH
-            && bytes < MAX_RESPONSE_BATCH_BYTES
+        while !this.has_full_message()
+            && let Poll::Ready(outcome) = this.in_flight.poll_next(context)
         {
-            match this.in_flight.poll_next_unpin(context) {
-                Poll::Ready(Some(Ok(done))) if done.pairs.is_empty() => {
-                    bytes += done.response.encoded_len();
-                    batch.responses.push(done.response);
-                    batch.request_ids.push(done.id);
-                    if !done.permit.is_none() {
-                        permits.push(done.permit);
-                    }
-                }
-                Poll::Ready(Some(Ok(done))) => this.large = Some(done),
-                Poll::Ready(Some(Err(status))) => this.fail(status),
-                Poll::Ready(None) | Poll::Pending => break,
-            }
+            this.finish(outcome);
         }
-        if !batch.responses.is_empty() {
-            // With their ids and lengths.
-            let about = bytes + 16 * batch.responses.len();
-            return Poll::Ready(Some(Ok(Message::whole(&batch, about, permits))));
-        }
-        if let Some(done) = this.large.take() {
-            return Poll::Ready(Some(Ok(done.alone())));
+        this.begin(context);
+        this.poll_response_timer(context);
+        let message = this.next_message();
+        this.is_unflushed = message.is_some();
+        if let Some(message) = message {
+            return Poll::Ready(Some(Ok(message)));
         }
         let poll_expired = |until: &mut Pin<Box<Sleep>>| until.as_mut().poll(context).is_ready();
         if this.until.as_mut().is_some_and(poll_expired) {
             this.in_flight.clear();
         }
-        // Nothing waits while nothing is in flight, because it would have begun.
-        if this.ended && this.in_flight.is_empty() {
+        if this.ended && this.waiting.is_none() && this.in_flight.is_empty() {
             return Poll::Ready(this.failed.take().map(Err));
         }
         Poll::Pending

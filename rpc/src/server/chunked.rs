@@ -53,9 +53,9 @@ pub(crate) struct Message {
     permits: Vec<ResponsePermit>,
 }
 
-/// Appends a message. Every message fits in a buffer that grows.
+/// Appends a message. `encode` would first visit every field, to see whether the buffer can hold it.
 fn put(message: &impl Encode, buffer: &mut BytesMut) {
-    message.encode(buffer).expect("a buffer that grows is never full");
+    message.encode_raw(buffer);
 }
 
 /// What is before a message of this length, which is not compressed.
