@@ -8,15 +8,16 @@
 mod admin;
 pub(crate) mod dedup;
 mod inline;
+mod pending;
 pub mod raw_value;
 mod writes;
 
 pub use inline::SharedApplier;
+pub(crate) use pending::PendingTasks;
 
 pub use dedup::records as dedup_records;
 pub(crate) use dedup::{bounds as dedup_bounds, decode_snapshot, empty_snapshot};
 
-use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
@@ -44,6 +45,7 @@ use crate::snapshot::RegionSnapshotSource;
 use crate::snapshot::installer::Job;
 use crate::snapshot::limiter::TransferState;
 use crate::state::{self, Applied, bounds};
+use crate::store::id_hash::IdMap;
 use crate::store::journal::{Journal, JournalRecord};
 use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
@@ -65,7 +67,9 @@ pub(crate) struct Progress {
     /// The tagged commands that were applied; read when the next one comes. Boxed, because most regions
     /// have had none lately.
     pub(crate) dedup: Option<Box<DedupTable>>,
-    /// The turn in which that was last needed.
+    /// The table is known to be empty, so it need not be read.
+    pub(crate) is_dedup_empty: bool,
+    /// The turn in which the table was last needed.
     pub(crate) dedup_used_in: u64,
     /// The place of the region's result among those of a turn.
     pub(crate) outcome: Option<(u64, usize)>,
@@ -91,10 +95,10 @@ pub struct Applier {
     /// What is in `tasks`, and what was taken and is not written yet.
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) taken: usize,
-    pub(crate) regions: HashMap<RegionId, Progress>,
+    pub(crate) regions: IdMap<RegionId, Progress>,
     /// Regions that the installer has, and what came for them meanwhile. That is little: no entries are
     /// given to a region that is being installed or removed.
-    pub(crate) away: HashMap<RegionId, Vec<ApplyTask>>,
+    pub(crate) away: IdMap<RegionId, Vec<ApplyTask>>,
     pub(crate) installs: Sender<Job>,
     pub(crate) batch: KvBatch,
     /// Where checksums are computed.
@@ -137,8 +141,8 @@ impl Applier {
             events: shared.events.clone(),
             backlog,
             taken: 0,
-            regions: HashMap::new(),
-            away: HashMap::new(),
+            regions: IdMap::default(),
+            away: IdMap::default(),
             installs: shared.snapshots.installs().clone(),
             batch: KvBatch::new(),
             checksums: shared.checksums.clone(),
@@ -201,6 +205,8 @@ impl Applier {
             descriptor_index,
             dirty: false,
             dedup: None,
+            // A region begins without tagged commands.
+            is_dedup_empty: applied == Applied::INITIAL,
             dedup_used_in: 0,
             outcome: None,
         };
@@ -353,6 +359,7 @@ impl Applier {
                 self.in_memory -= known.len();
                 known
             }
+            None if std::mem::take(&mut progress.is_dedup_empty) => Box::default(),
             None if bug!(ForgetDedupOnRestart) => Box::default(),
             None => Box::new(DedupTable::load(&self.kv.snapshot(), progress.region.id)?),
         };

@@ -5,6 +5,8 @@
 //! mutation has a kind and a column family that are known, each tag its mutations, and the epoch is
 //! there.
 
+mod plain;
+
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{
@@ -18,6 +20,7 @@ use esker_rpc::proto::esker::command::{admin_command, merge_step, mutation};
 use prost::Message as _;
 
 pub use esker_rpc::proto::esker::command::TaggedCommand;
+pub(crate) use plain::PlainWrite;
 
 /// The format of entries.
 const FORMAT: u32 = 1;

@@ -13,7 +13,8 @@ pub(crate) mod writer;
 
 use std::sync::Arc;
 
-use crossbeam_channel::Sender;
+use crossbeam_channel::{Receiver, Sender};
+use esker_engine::LogBatch;
 
 use self::fetcher::FetchTask;
 use self::flusher::Watermarks;
@@ -25,6 +26,8 @@ use crate::worker::backlog::Backlog;
 /// The workers' handle on the logs of all regions.
 pub(crate) struct RaftLogs {
     tasks: Sender<LogTask>,
+    /// Empty batches that the log writer is done with.
+    spare: Receiver<LogBatch>,
     fetches: Sender<FetchTask>,
     backlog: Arc<Backlog>,
     watermarks: Arc<Watermarks>,
@@ -36,17 +39,20 @@ impl RaftLogs {
     pub fn new(
         config: &StoreConfig,
         tasks: Sender<LogTask>,
+        spare: Receiver<LogBatch>,
         fetches: Sender<FetchTask>,
         backlog: Arc<Backlog>,
         watermarks: Arc<Watermarks>,
     ) -> Self {
         let disk_quota = LogQuota::new(config.log_bytes);
         let cache_quota = LogQuota::new(config.log_cache as u64);
-        RaftLogs { tasks, fetches, backlog, watermarks, disk_quota, cache_quota }
+        RaftLogs { tasks, spare, fetches, backlog, watermarks, disk_quota, cache_quota }
     }
 
-    /// Queues one turn's appends for the log writer.
-    pub fn append(&self, task: LogTask) {
+    /// Queues one turn's appends for the log writer, and leaves `pending` empty.
+    pub fn append(&self, pending: &mut LogTask) {
+        let batch = self.spare.try_recv().unwrap_or_default();
+        let task = std::mem::replace(pending, LogTask { batch, ..LogTask::default() });
         self.backlog.add(task.batch.bytes());
         // The log writer is gone only when the store ends.
         let _ = self.tasks.send(task);

@@ -455,7 +455,10 @@ pub enum Effect {
 #[derive(Debug, Default)]
 pub struct LogTask {
     pub batch: LogBatch,
-    pub persisted: Vec<Persisted>,
+    /// What the groups are told when the batch is durable.
+    pub durable: Vec<Durable>,
+    /// Promises that only a durable log may make: votes and acknowledgements.
+    pub messages: Vec<Envelope>,
 }
 
 /// What a region's group wanted to be written up to this Ready.
@@ -464,14 +467,6 @@ pub struct Durable {
     pub region: RegionId,
     pub generation: u64,
     pub number: ReadyNumber,
-}
-
-/// What follows when a [`LogTask`] is durable.
-#[derive(Debug)]
-pub struct Persisted {
-    pub what: Durable,
-    /// Promises that only a durable log may make: votes and acknowledgements.
-    pub messages: Vec<Envelope>,
 }
 
 /// Who waits for an entry.
@@ -512,6 +507,7 @@ impl Waiters {
 pub struct Proposal {
     pub index: LogIndex,
     pub term: Term,
+    pub proposed_at: Time,
     pub waiters: Waiters,
 }
 

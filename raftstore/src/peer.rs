@@ -62,6 +62,7 @@ use crate::state::{Applied, RaftState};
 use crate::store::shared::Shared;
 use crate::worker::Tombstone;
 use crate::worker::balance::PeerLoad;
+use crate::worker::interest::AwaitsSync;
 
 pub use outputs::Outputs;
 
@@ -133,6 +134,8 @@ pub struct Peer {
     pub(crate) merging: Option<Box<Merging>>,
     /// While this peer is quiescent, as of the end of its last turn.
     pub(crate) quiescent: Option<QuiescentGuard>,
+    /// While it cannot go on until its log is synced, as of the end of its last turn.
+    pub(crate) awaits_sync: Option<AwaitsSync>,
 }
 
 impl Peer {
@@ -195,6 +198,7 @@ impl Peer {
             check: None,
             merging: merge.map(|merge| Box::new(Merging::new(merge, now))),
             quiescent: None,
+            awaits_sync: None,
         };
         peer.count_log();
         peer.publish_applied();
@@ -248,11 +252,23 @@ impl Peer {
         ApplyTask::Register { region, generation: self.generation, applied }
     }
 
+    /// Whether this leader has applied an entry of its term, and does nothing but replicate writes.
+    pub fn is_settled_leader(&self) -> bool {
+        self.leads()
+            && self.lifecycle == Lifecycle::Serving
+            && self.applied.term == self.group.term()
+            && self.merging.is_none()
+            && self.check.is_none()
+            && !self.writes.is_splitting()
+            && !self.group.has_pending_change()
+    }
+
     /// Whether this peer has anything to do after it heard that something is durable or applied. A
-    /// follower seldom has.
+    /// follower or a settled leader seldom has.
     pub fn wants_turn(&self) -> bool {
         let durable = self.group.commit_index().min(self.group.persisted_index());
-        self.group.role() != RoleKind::Follower
+        self.group.role() != RoleKind::Follower && !self.is_settled_leader()
+            || self.awaits_sync.is_some()
             || self.load.is_moving()
             || self.is_installing()
             || durable > self.applied.index.max(self.reads.given())

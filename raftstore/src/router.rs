@@ -34,7 +34,7 @@ use crate::envelope::{Content, Envelope};
 use crate::error::RequestError;
 use crate::health::disk_full::{Change, DiskFullTracker, DiskSpace};
 use crate::health::slow_disk::SlowDiskDetector;
-use crate::message::{Admin, Event, Input, RequestContext};
+use crate::message::{Admin, Event, Input, RequestContext, WriteRequest};
 use crate::quiesce::count::QuiesceCounts;
 use crate::quiesce::liveness::{LivenessMessage, StoreLiveness};
 use crate::read::ReadDelegates;
@@ -42,6 +42,7 @@ use crate::router::validation::{
     Checked, Claimed, KeySpan, ValidatedMessage, ValidationError, log_refusal,
 };
 use crate::snapshot::{ReceivedSnapshot, SnapshotReceiver};
+use crate::worker::interest::Quiet as _;
 use crate::worker::range_index::RangeIndex;
 use crate::worker::routing::WorkerRouting;
 
@@ -272,7 +273,18 @@ impl StoreHandle {
     }
 
     fn deliver(&self, region: RegionId, input: Input) -> Result<(), RequestError> {
-        self.deliver_to(&self.inboxes, region, input)
+        let Input::Write(WriteRequest { bytes, .. }) = input else {
+            return self.deliver_to(&self.inboxes, region, input);
+        };
+        let worker = self.routing.of(region);
+        self.inboxes[worker].try_send_quietly(input).map_err(|refused| match refused {
+            TrySendError::Full(_) => self.is_busy(),
+            TrySendError::Disconnected(_) => self.stopped(region),
+        })?;
+        if self.routing.interest(worker).offer_write(bytes) {
+            self.inboxes[worker].wake();
+        }
+        Ok(())
     }
 
     fn deliver_to(

@@ -5,6 +5,7 @@
 //! what happens when takes the parts and calls their `turn`s itself.
 
 pub mod config;
+pub(crate) mod id_hash;
 pub(crate) mod journal;
 pub mod migration;
 pub(crate) mod recovery;
@@ -27,8 +28,8 @@ use tokio::sync::SetOnce;
 use crate::apply::ApplyQueues;
 use crate::apply::{Applier, SharedApplier};
 use crate::config::{
-    MAX_INBOX_MESSAGES, MAX_PENDING_SIZE_SCANS, MAX_RECEIVED_SNAPSHOTS, MAX_WAITING_CHECKSUMS,
-    StoreConfig,
+    MAX_INBOX_MESSAGES, MAX_PENDING_SIZE_SCANS, MAX_RECEIVED_SNAPSHOTS, MAX_SPARE_LOG_BATCHES,
+    MAX_WAITING_CHECKSUMS, StoreConfig,
 };
 use crate::consistency::Checker;
 use crate::error::StoreError;
@@ -133,9 +134,11 @@ impl Store {
         let liveness =
             StoreLiveness::new(store, start, timeout, clock.clone(), &outbox, space.clone());
         let liveness = Arc::new(liveness);
+        let (written_batches, spare_batches) = crossbeam_channel::bounded(MAX_SPARE_LOG_BATCHES);
         let log_writer = LogWriter {
             log: log.clone(),
             tasks: log_queue,
+            spare: written_batches,
             events: event_senders.clone(),
             outbox: outbox.clone(),
             routing: routing.clone(),
@@ -143,7 +146,14 @@ impl Store {
             disk: disk.clone(),
             clock: clock.clone(),
         };
-        let logs = RaftLogs::new(&config, log_tasks, fetches, log_backlog, watermarks.clone());
+        let logs = RaftLogs::new(
+            &config,
+            log_tasks,
+            spare_batches,
+            fetches,
+            log_backlog,
+            watermarks.clone(),
+        );
         let shared = Arc::new(Shared {
             store,
             raft: Arc::new(config.raft()),

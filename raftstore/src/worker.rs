@@ -5,20 +5,24 @@
 //! entries to the apply workers (or applies them itself, where that is quick), and the messages to
 //! the outbox. The production shell calls [`Worker::turn`] from a thread, a test from its own loop:
 //! there is no other difference.
+//!
+//! Under load, writes wait for the next of the worker's [`rounds`].
 
 pub(crate) mod backlog;
 pub(crate) mod backpressure;
 pub(crate) mod balance;
 mod deadlines;
 mod inbox;
+pub(crate) mod interest;
 mod lifecycle;
 mod peers;
 pub(crate) mod range_index;
 mod removal_notices;
+pub(crate) mod rounds;
 pub(crate) mod routing;
 mod tombstones;
+mod touched;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use esker_model::{Clock, Region, RegionId};
@@ -41,8 +45,10 @@ use self::inbox::Inbox;
 pub(crate) use self::inbox::Queues;
 use self::peers::Peers;
 use self::removal_notices::RemovalNotices;
+use self::rounds::Rounds;
 use self::tombstones::Tombstones;
 pub(crate) use self::tombstones::{Tombstone, load_tombstones};
+use self::touched::Touched;
 
 pub struct Worker {
     pub(crate) shared: Arc<Shared>,
@@ -61,7 +67,8 @@ pub struct Worker {
     pub(crate) elections: elections::ElectionPacer,
     removal_notices: RemovalNotices,
     /// Regions that something happened to in this turn.
-    pub(crate) touched: BTreeSet<RegionId>,
+    pub(crate) touched: Touched,
+    rounds: Rounds,
     pub(crate) out: Outputs,
     stopping: bool,
     /// The store's data is corrupt: no peer of this worker serves any more.
@@ -78,6 +85,7 @@ impl Worker {
         queues: Queues,
     ) -> Self {
         Worker {
+            rounds: Rounds::new(&shared.config),
             removal_notices: RemovalNotices::new(shared.config.election_timeout),
             shared,
             appliers,
@@ -92,7 +100,7 @@ impl Worker {
             merged_logs: MergedLogs::default(),
             stalls: stalls::Stalls::default(),
             elections: elections::ElectionPacer::default(),
-            touched: BTreeSet::new(),
+            touched: Touched::default(),
             out: Outputs::default(),
             stopping: false,
             is_corrupt: false,
@@ -114,7 +122,8 @@ impl Worker {
         let shedding = self.shedding.as_ref().map(shed_leaders::LeaderShedding::deadline);
         let heartbeat = self.begins_heartbeats().then_some(self.liveness_timer.deadline());
         let (elections, events) = (self.elections.deadline(), self.removal_notices.deadline());
-        [regions, shedding, heartbeat, elections, events].into_iter().flatten().min()
+        let (round, apply) = (self.rounds.deadline(), self.out.apply.deadline(&self.shared.config));
+        [regions, shedding, heartbeat, elections, events, round, apply].into_iter().flatten().min()
     }
 
     /// Takes what waits, and lets go of what follows; tells whether there was anything.
@@ -158,37 +167,68 @@ impl Worker {
         self.removal_notices.send_due(now, &mut self.out.messages);
         self.drop_merged_logs();
         self.collect(now)?;
+        let has_output = self.hand_over(now)?;
         self.balance(now);
         // Something is to be done at once if there is capacity by now for what was held.
-        Ok(taken > 0 || self.wait_for_capacity())
+        Ok(taken > 0 || has_output || self.inbox.has_missed_input() || self.wait_for_capacity())
     }
 
+    /// Lets the touched regions say what they want, and begins a round if writes need not wait.
     fn collect(&mut self, now: Time) -> Result<(), StoreError> {
         self.take_up_held();
-        // Collecting may destroy peers, and destroying touches none.
-        let touched = std::mem::take(&mut self.touched);
-        let first = self.backpressure.begin_round(&touched);
-        for &region in touched.range(first..).chain(touched.range(..first)) {
-            let Some(peer) = self.peers.get_mut(&region) else { continue };
-            if self.elections.are_waiting() {
-                // A region that somebody asks for goes first.
-                peer.check_support(now);
-            }
-            peer.collect(now, &self.shared, self.number, &mut self.out)?;
-            self.balancer.count_turn(region, &mut peer.load);
-            self.backpressure.record(region, peer.held(&self.shared.config));
-            let deadline = peer.next_deadline();
-            self.deadlines.schedule(region, deadline);
+        self.rounds.end(now, self.out.round.committed.take());
+        let mut proposes = self.rounds.release(&mut self.touched);
+        if !proposes {
+            // What has come may end the round.
+            self.collect_touched(now, false)?;
+            self.rounds.end(now, self.out.round.committed.take());
+            proposes = self.rounds.release(&mut self.touched);
         }
+        if proposes {
+            self.collect_touched(now, true)?;
+            self.rounds.end(now, self.out.round.committed.take());
+            self.rounds.begin(now, std::mem::take(&mut self.out.round.proposed));
+        }
+        self.shared.routing.interest(self.number).set_round_capacity(self.rounds.capacity());
         for region in std::mem::take(&mut self.out.leadership) {
             let Some(peer) = self.peers.get_mut(&region) else { continue };
             let deadline = peer.next_deadline();
             self.deadlines.schedule(region, deadline);
         }
-        self.hand_over(now)
+        Ok(())
     }
 
-    fn hand_over(&mut self, now: Time) -> Result<(), StoreError> {
+    /// Collects each touched region once. Unless it `proposes`, its writes wait for the next round.
+    fn collect_touched(&mut self, now: Time, proposes: bool) -> Result<(), StoreError> {
+        let touched = self.touched.sorted();
+        let first = if proposes { self.backpressure.first_in_line(touched) } else { RegionId(0) };
+        let (later, sooner) = touched.split_at(touched.partition_point(|region| *region < first));
+        for &region in sooner.iter().chain(later) {
+            let Some(peer) = self.peers.get_mut(&region) else { continue };
+            if self.elections.are_waiting() {
+                // A region that somebody asks for goes first.
+                peer.check_support(now);
+            }
+            if proposes || !peer.leads() {
+                peer.propose_waiting(now, &self.shared, &mut self.out);
+            }
+            peer.collect(now, &self.shared, self.number, &mut self.out)?;
+            self.balancer.count_turn(region, &mut peer.load);
+            let mut held = peer.held(&self.shared.config);
+            if !proposes && peer.writes.is_waiting() {
+                self.rounds.gather(region);
+                held.for_log = false;
+            }
+            self.backpressure.record(region, held);
+            let deadline = peer.next_deadline();
+            self.deadlines.schedule(region, deadline);
+        }
+        self.touched.clear();
+        Ok(())
+    }
+
+    /// Lets the turn's outputs leave. Returns whether there were entries to write or to apply.
+    fn hand_over(&mut self, now: Time) -> Result<bool, StoreError> {
         self.backpressure.end_turn();
         for request in self.out.admin.drain(..) {
             let owner = self.shared.routing.of(request.region);
@@ -199,20 +239,21 @@ impl Worker {
         if !self.out.messages.is_empty() {
             self.shared.outbox.send_all(&mut self.out.messages);
         }
-        if !self.out.log.batch.is_empty() || !self.out.log.persisted.is_empty() {
-            let task = std::mem::take(&mut self.out.log);
-            if !task.batch.is_empty() {
-                self.shared.health.disk().on_write_queued(now);
-            }
-            self.shared.logs.append(task);
+        let has_appends = !self.out.log.batch.is_empty();
+        if has_appends {
+            self.shared.health.disk().on_write_queued(now);
         }
-        if self.out.apply.is_empty() {
-            return Ok(());
+        if has_appends || !self.out.log.durable.is_empty() {
+            self.shared.logs.append(&mut self.out.log);
+        }
+        let due = self.out.apply.take_due(now, &self.shared.config);
+        if due.len() == 0 {
+            return Ok(has_appends);
         }
         let queues = self.shared.apply.senders();
         let mut tasks: Vec<Vec<ApplyTask>> = queues.iter().map(|_| Vec::new()).collect();
-        for (region, task) in self.out.apply.drain(..) {
-            tasks[self.shared.routing.applier_of(self.number, region)].push(task);
+        for task in due {
+            tasks[self.shared.routing.applier_of(self.number, task.region())].push(task);
         }
         let limit = self.shared.config.inline_apply;
         for ((applier, queue), tasks) in self.appliers.iter().zip(queues).zip(tasks) {
@@ -222,7 +263,7 @@ impl Worker {
                 let _ = queue.send(left);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     fn on_event(&mut self, now: Time, event: Event) -> Result<(), StoreError> {
@@ -331,6 +372,7 @@ impl Worker {
             }
             Event::Stop => {
                 self.stopping = true;
+                self.out.apply.release_all();
                 let store = self.shared.store;
                 for (region, peer) in self.peers.iter_mut() {
                     peer.fail_all(&RequestError::Stopped { store, region: *region });
@@ -370,10 +412,9 @@ impl Worker {
                             "a split that came late creates no replica here"
                         );
                     }
-                    let clear = |left: &Region| {
-                        (region, ApplyTask::Clear { region, range: left.range.clone() })
-                    };
-                    self.out.apply.extend(left.iter().map(clear));
+                    for left in left {
+                        self.out.apply.push(ApplyTask::Clear { region, range: left.range.clone() });
+                    }
                     if peer.leads() {
                         let regions = children.iter().chain(left).chain([parent]);
                         self.shared.outbox.report_split(regions.cloned().collect());
@@ -409,6 +450,8 @@ impl Worker {
                 Effect::MayTruncate { .. } | Effect::SplitRefused { .. } => {}
             }
         }
+        // What is applied now may give a new leader its lease.
+        let wanted_turn = peer.is_leader() && !peer.is_settled_leader();
         peer.on_applied(&event);
         peer.watch_growth(&self.shared);
         if removed {
@@ -417,7 +460,10 @@ impl Worker {
             peer.collect(now, &self.shared, self.number, &mut self.out)?;
             self.destroy(region, conf_ver);
         }
-        if !event.effects.is_empty() || self.peers.get(&region).is_some_and(Peer::wants_turn) {
+        if wanted_turn
+            || !event.effects.is_empty()
+            || self.peers.get(&region).is_some_and(Peer::wants_turn)
+        {
             self.touched.insert(region);
         }
         self.notify_merged(&absorbed);

@@ -190,6 +190,22 @@ impl<R: LogReader> Group<R> {
         self.advance_commit();
     }
 
+    /// Whether this leader would commit more if its own log were durable. If not, a driver may
+    /// report [`Group::persisted`] late.
+    #[must_use]
+    pub fn needs_own_log_to_commit(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let last = self.log.last_index();
+        let matched = |peer| {
+            if peer == self.me.peer {
+                return last;
+            }
+            leader.tracker(peer).map_or(LogIndex(0), Tracker::match_index)
+        };
+        self.log.persisted() < last
+            && quorum::reached(&self.configuration, matched) > self.log.commit()
+    }
+
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let index = quorum::reached(&self.configuration, |peer| {

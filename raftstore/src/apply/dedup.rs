@@ -30,7 +30,7 @@
 //! 'd' region index  → format, clock reading, the tagged commands that this entry applied
 //! ```
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut, Bytes};
 use esker_engine::{Cf, KvBatch, KvEngine, KvSnapshot};
@@ -43,6 +43,7 @@ use prost::Message as _;
 use crate::command::TaggedCommand;
 use crate::config::DEDUP_TTL_SECONDS;
 use crate::error::StoreError;
+use crate::store::id_hash::IdSet;
 
 const PREFIX: u8 = b'd';
 const FORMAT: u8 = 1;
@@ -81,7 +82,7 @@ pub(crate) struct DedupTable {
     forgotten: LogIndex,
     /// In the order of the log.
     entries: VecDeque<Entry>,
-    known: HashSet<CommandId>,
+    known: IdSet<CommandId>,
 }
 
 fn key(region: RegionId, index: LogIndex) -> [u8; KEY_BYTES] {
@@ -234,7 +235,7 @@ impl DedupTable {
 
     /// Whether the next entry has [`DedupTable::finish`] forget no more than a few.
     pub(crate) fn forgets_little(&self, at_s: u64, limit: usize) -> bool {
-        const MAX_INLINE_EVICTIONS: usize = 8;
+        const MAX_INLINE_EVICTIONS: usize = 64;
         let oldest = at_s.saturating_sub(DEDUP_TTL_SECONDS);
         let is_recent = |entry: &Entry| entry.at_s >= oldest;
         self.known.len() <= limit && self.entries.get(MAX_INLINE_EVICTIONS).is_none_or(is_recent)

@@ -13,7 +13,7 @@ use esker_raft::Payload;
 use parking_lot::Mutex;
 
 use super::Applier;
-use crate::command::{Body, Command, Mutation};
+use crate::command::PlainWrite;
 use crate::error::StoreError;
 use crate::message::ApplyTask;
 
@@ -110,19 +110,14 @@ impl Applier {
             let command = match &entry.payload {
                 Payload::Noop => return true,
                 Payload::Change(_) => return false,
-                Payload::Command(command) => Command::decode(command.clone()),
+                Payload::Command(command) => command,
             };
-            // One that cannot be read is the apply worker's to report.
-            let Ok(Command { body: Body::Write(write), .. }) = command else { return false };
-            let is_known = write.tagged.is_empty()
-                || progress
-                    .dedup
-                    .as_ref()
-                    .is_some_and(|known| known.forgets_little(write.now_s, self.dedup_capacity));
-            let is_plain = |mutation: &Mutation| {
-                matches!(mutation, Mutation::Put { .. } | Mutation::Delete { .. })
+            let Some(write) = PlainWrite::of(command) else { return false };
+            let has_table = match &progress.dedup {
+                Some(known) => known.forgets_little(write.now_s, self.dedup_capacity),
+                None => progress.is_dedup_empty,
             };
-            is_witness || is_known && write.mutations.iter().all(is_plain)
+            is_witness || !write.is_tagged || has_table
         })
     }
 }

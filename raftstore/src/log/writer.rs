@@ -9,16 +9,18 @@ use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, Sender};
-use esker_engine::LogEngine;
+use esker_engine::{LogBatch, LogEngine};
 use esker_model::Clock;
 use esker_mutants::bug;
 use metrics::Histogram;
 
+use crate::config::MAX_SPARE_LOG_BATCH_BYTES;
 use crate::error::StoreError;
 use crate::health::slow_disk::SlowDiskDetector;
 use crate::message::{Event, LogTask};
 use crate::router::outbox::Outbox;
 use crate::worker::backlog::Backlog;
+use crate::worker::interest::Quiet as _;
 use crate::worker::routing::WorkerRouting;
 
 static WRITE_SECONDS: LazyLock<Histogram> =
@@ -32,6 +34,8 @@ const MAX_WRITE_BYTES: usize = 16 << 20;
 pub struct LogWriter {
     pub(crate) log: LogEngine,
     pub(crate) tasks: Receiver<LogTask>,
+    /// Where written batches go back to the workers.
+    pub(crate) spare: Sender<LogBatch>,
     pub(crate) events: Vec<Sender<Event>>,
     pub(crate) outbox: Arc<dyn Outbox>,
     pub(crate) routing: Arc<WorkerRouting>,
@@ -56,19 +60,18 @@ impl LogWriter {
 
     /// Writes `first` and what waits behind it.
     pub fn write_with(&mut self, first: LogTask) -> Result<(), StoreError> {
-        let LogTask { batch, mut persisted } = first;
+        let LogTask { batch, mut durable, mut messages } = first;
         let mut bytes = batch.bytes();
         let mut batches = vec![batch];
         while bytes < MAX_WRITE_BYTES {
             let Ok(next) = self.tasks.try_recv() else { break };
             bytes += next.batch.bytes();
             batches.push(next.batch);
-            persisted.extend(next.persisted);
+            durable.extend(next.durable);
+            messages.extend(next.messages);
         }
         if bug!(SendBeforeLogSync) {
-            for message in persisted.iter_mut().flat_map(|done| done.messages.drain(..)) {
-                self.outbox.send(message);
-            }
+            self.outbox.send_all(&mut messages);
         }
         if bytes > 0 {
             let began = Instant::now();
@@ -80,17 +83,26 @@ impl LogWriter {
         }
         // Where there was nothing to write, too: then it took no time.
         self.disk.done(self.clock.now(), !self.tasks.is_empty());
-        let mut messages = Vec::new();
-        let mut durable = vec![Vec::new(); self.events.len()];
-        for done in persisted {
-            messages.extend(done.messages);
-            durable[self.routing.of(done.what.region)].push(done.what);
+        if !messages.is_empty() {
+            self.outbox.send_all(&mut messages);
         }
-        self.outbox.send_all(&mut messages);
-        for (worker, durable) in self.events.iter().zip(durable) {
+        let mut by_worker = vec![Vec::new(); self.events.len()];
+        for done in durable {
+            by_worker[self.routing.of(done.region)].push(done);
+        }
+        for (worker, durable) in by_worker.into_iter().enumerate() {
             if !durable.is_empty() {
                 // A worker that is gone is stopping, and so is this writer.
-                let _ = worker.send(Event::Persisted(durable));
+                let _ = self.events[worker].send_quietly(Event::Persisted(durable));
+                if self.routing.interest(worker).wants_sync() {
+                    self.events[worker].wake();
+                }
+            }
+        }
+        for mut batch in batches {
+            if batch.bytes() <= MAX_SPARE_LOG_BATCH_BYTES {
+                batch.clear();
+                let _ = self.spare.try_send(batch);
             }
         }
         self.backlog.done(bytes, |worker| {

@@ -30,7 +30,7 @@ impl Worker {
         let (generation, last) = (peer.generation(), peer.leader_term());
         peer.begin_destroy_merged();
         self.withdraw(region, last);
-        self.out.apply.push((region, ApplyTask::DestroyMerged { region, generation }));
+        self.out.apply.push(ApplyTask::DestroyMerged { region, generation });
         self.deadlines.schedule(region, None);
     }
 

@@ -213,7 +213,7 @@ impl Peer {
             // It has been decided. Otherwise this replica would have ended.
             merging.check_at = now + MERGE_RETRY_INTERVAL;
             let task = ApplyTask::CheckMerge { region: self.id, generation: self.generation };
-            out.apply.push((self.id, task));
+            out.apply.push(task);
             return;
         };
         if !target.leads() {

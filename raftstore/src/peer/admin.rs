@@ -86,7 +86,7 @@ impl Peer {
             region::conf_change(changes, command.encode())
         };
         let outcome = self.group.propose_change(now, change);
-        self.await_outcome(outcome, Waiters::Admin(reply));
+        self.await_outcome(now, outcome, Waiters::Admin(reply));
     }
 
     fn transfer_leader(

@@ -1,17 +1,20 @@
 //! The outputs of a worker's turn.
 
 use esker_model::RegionId;
+use esker_raft::Ready;
 
+use crate::apply::PendingTasks;
 use crate::envelope::Envelope;
 use crate::health::slow_disk::LagSample;
-use crate::message::{AdminRequest, ApplyTask, LogTask};
+use crate::message::{AdminRequest, LogTask};
+use crate::worker::rounds::RoundProgress;
 
 /// What all peers of a worker want after one turn, gathered so that it leaves in batches.
 #[derive(Debug, Default)]
 pub struct Outputs {
     /// The appends of all regions: one task for the log writer.
     pub log: LogTask,
-    pub apply: Vec<(RegionId, ApplyTask)>,
+    pub apply: PendingTasks,
     /// May leave at once, beside the log write.
     pub messages: Vec<Envelope>,
     /// Where this worker's regions won or lost their leadership.
@@ -20,4 +23,7 @@ pub struct Outputs {
     pub admin: Vec<AdminRequest>,
     /// What was seen of the disk.
     pub disk: LagSample,
+    pub round: RoundProgress,
+    /// Memory that the groups fill in turn.
+    pub ready: Ready,
 }

@@ -5,9 +5,9 @@ use esker_model::Epoch;
 use esker_mutants::bug;
 use esker_raft::{LogIndex, PeerId, ProposeError, Term, Time};
 
-use super::{Lifecycle, Peer, writes};
+use super::{Lifecycle, Outputs, Peer, writes};
 use crate::command::{Body, Command, Keys};
-use crate::config::{MAX_SLOWED_BYTES, MIN_THROTTLE_DELAY};
+use crate::config::{LATE_AFTER_ROUND_TIMEOUTS, MAX_SLOWED_BYTES, MIN_THROTTLE_DELAY};
 use crate::error::RequestError;
 use crate::health::disk_full::DiskFullTracker;
 use crate::message::{ReadRequest, RequestContext, Waiters, WriteRequest};
@@ -15,7 +15,8 @@ use crate::split::load::only;
 use crate::store::shared::Shared;
 
 impl Peer {
-    pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &DiskFullTracker) {
+    /// Returns whether the write was accepted. If not, it has its response.
+    pub fn on_write(&mut self, now: Time, request: WriteRequest, space: &DiskFullTracker) -> bool {
         self.load.count_input();
         let checked = self.check_write(&request);
         let has_capacity = |()| {
@@ -35,9 +36,11 @@ impl Peer {
                 }
                 self.health.on_write(now);
                 self.writes.push(request);
+                true
             }
             Err(error) => {
                 let _ = request.reply.send(Err(error));
+                false
             }
         }
     }
@@ -157,13 +160,13 @@ impl Peer {
         RequestError::NotLeader { region: self.id, leader }
     }
 
-    /// Proposes what waits, as far as there is capacity in the log's backlog besides `beside`
-    /// bytes.
-    pub(crate) fn propose_waiting(&mut self, now: Time, shared: &Shared, beside: usize) {
-        self.writes.set_slowed_until(self.writes.slowed_until().filter(|until| now < *until));
+    /// Proposes what waits, as far as there is capacity in the log's backlog.
+    pub(crate) fn propose_waiting(&mut self, now: Time, shared: &Shared, out: &mut Outputs) {
+        self.writes.end_throttling(now);
         if !self.writes.is_waiting() {
             return;
         }
+        let beside = out.log.batch.bytes();
         // They may have waited while the region was split, or got another leader.
         let (descriptor, term) = (&self.descriptor, self.group.term());
         let not_leader = (!self.leads()).then(|| self.not_leader());
@@ -195,6 +198,8 @@ impl Peer {
             // Perhaps the log can be shortened already.
             self.log.check_by(now + MIN_THROTTLE_DELAY);
         }
+        let late_after = shared.config.round_timeout * LATE_AFTER_ROUND_TIMEOUTS;
+        let is_late = self.writes.oldest_proposed_at().is_some_and(|at| at + late_after <= now);
         let mut batches = self.writes.take_batches();
         let mut proposed = 0;
         while has_capacity(self, proposed)
@@ -202,7 +207,10 @@ impl Peer {
             && let Some((write, waiters, bytes)) = batches.next()
         {
             let command = self.command(Body::Write(write));
-            self.propose(now, command, Waiters::Write(waiters));
+            let writes = waiters.len();
+            if self.propose(now, command, Waiters::Write(waiters)).is_some() && !is_late {
+                out.round.proposed += writes;
+            }
             proposed += bytes;
         }
         self.writes.put_back(batches);
@@ -220,19 +228,20 @@ impl Peer {
         waiters: Waiters,
     ) -> Option<LogIndex> {
         let outcome = self.group.propose(now, command.encode());
-        self.await_outcome(outcome, waiters)
+        self.await_outcome(now, outcome, waiters)
     }
 
     /// Keeps who waits for an entry that the group has taken, and returns its index. Tells them
     /// why, where the group has refused it.
     pub(crate) fn await_outcome(
         &mut self,
+        now: Time,
         outcome: Result<(LogIndex, Term), ProposeError>,
         waiters: Waiters,
     ) -> Option<LogIndex> {
         match outcome {
             Ok((index, term)) => {
-                self.writes.await_outcome(index, term, waiters);
+                self.writes.await_outcome(now, index, term, waiters);
                 Some(index)
             }
             Err(refused) => {

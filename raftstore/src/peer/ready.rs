@@ -6,20 +6,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_engine::KvEngine;
 use esker_mutants::bug;
-use esker_raft::{Ready, RoleChange, SnapshotMeta, Time};
+use esker_raft::{Entry, Payload, Ready, RoleChange, RoleKind, SnapshotMeta, Time};
 
-use super::{Outputs, Peer};
+use super::{Lifecycle, Outputs, Peer};
+use crate::command::PlainWrite;
 use crate::config::StoreConfig;
 use crate::error::StoreError;
 use crate::log::fetcher::FetchTask;
-use crate::message::{ApplyTask, Durable, Persisted};
+use crate::message::{ApplyTask, Durable};
 use crate::snapshot::limiter::SnapshotLimiter;
 use crate::store::shared::Shared;
 use crate::worker::backlog::Backlog;
 use crate::worker::backpressure::Held;
+use crate::worker::interest::AwaitsSync;
 
 impl Peer {
-    /// Proposes what waits, and moves everything the group wants to `out`.
+    /// Moves everything the group wants to `out`.
     pub fn collect(
         &mut self,
         now: Time,
@@ -35,16 +37,23 @@ impl Peer {
             return Ok(());
         }
         self.pause_full_followers(now, shared.health.space());
-        self.propose_waiting(now, shared, out.log.batch.bytes());
+        self.writes.end_throttling(now);
         self.confirm_waiting_reads(now);
         self.drive_merge(now, &shared.delegates, out);
         // What was read back for it is applied now, or it would have to be read again.
         let mut has_arrived = self.group.reader().has_arrived();
+        let mut ready = std::mem::take(&mut out.ready);
         loop {
             let has_capacity = backlog.has_capacity_for(0) || std::mem::take(&mut has_arrived);
             self.group.hold_committed(!has_capacity || self.load.is_moving());
-            let Some(ready) = self.group.ready() else { break };
-            self.take_ready(now, shared, backlog, ready, out)?;
+            if !self.group.ready_into(&mut ready) {
+                break;
+            }
+            self.take_ready(now, shared, backlog, &mut ready, out)?;
+        }
+        out.ready = ready;
+        if !self.may_defer_apply() {
+            out.apply.release(self.id);
         }
         self.begin_snapshots(now, shared.snapshots.limiter(), out);
         for fetch in self.group.reader().take_wanted() {
@@ -59,7 +68,30 @@ impl Peer {
         // makes another peer the leader.
         self.publish_lease();
         self.track_quiescence(now, shared.quiescence.counts());
+        let awaits_sync = self.is_blocked_on_sync(&shared.config);
+        if awaits_sync != self.awaits_sync.is_some() {
+            self.awaits_sync =
+                awaits_sync.then(|| AwaitsSync::begin(shared.routing.interest(worker)));
+        }
         Ok(())
+    }
+
+    /// Whether this peer has something to do as soon as its log is synced.
+    fn is_blocked_on_sync(&self, config: &StoreConfig) -> bool {
+        self.group.commit_index() > self.group.persisted_index()
+            || self.group.needs_own_log_to_commit()
+            || matches!(self.group.role(), RoleKind::Candidate | RoleKind::PreCandidate)
+            || !self.log.has_capacity_for(0, config)
+    }
+
+    /// Whether nothing here waits for committed entries to be applied.
+    fn may_defer_apply(&self) -> bool {
+        self.group.role() == RoleKind::Follower
+            && self.group.leader().is_some()
+            && self.lifecycle == Lifecycle::Serving
+            && self.reads.is_empty()
+            && self.merging.is_none()
+            && !self.load.is_moving()
     }
 
     /// What is kept here until there is capacity for it elsewhere.
@@ -83,7 +115,7 @@ impl Peer {
         now: Time,
         shared: &Shared,
         backlog: &Backlog,
-        ready: Ready,
+        ready: &mut Ready,
         out: &mut Outputs,
     ) -> Result<(), StoreError> {
         if let Some(failure) = &ready.log_failure {
@@ -95,11 +127,7 @@ impl Peer {
         if let Some(role) = &ready.role {
             self.take_role(role, shared, out);
         }
-        if !ready.messages.is_empty() {
-            let addressed: Vec<_> =
-                ready.messages.into_iter().filter_map(|m| self.address(m)).collect();
-            out.messages.extend(addressed);
-        }
+        out.messages.extend(ready.messages.drain(..).filter_map(|message| self.address(message)));
         self.log.write(
             ready.number,
             &ready.entries,
@@ -112,40 +140,40 @@ impl Peer {
             || !ready.entries.is_empty()
             || !ready.messages_after_persist.is_empty()
         {
-            let messages =
-                ready.messages_after_persist.into_iter().filter_map(|m| self.address(m)).collect();
-            let what =
-                Durable { region: self.id, generation: self.generation, number: ready.number };
-            out.log.persisted.push(Persisted { what, messages });
+            let promises = ready.messages_after_persist.drain(..);
+            out.log.messages.extend(promises.filter_map(|message| self.address(message)));
+            let (region, generation) = (self.id, self.generation);
+            out.log.durable.push(Durable { region, generation, number: ready.number });
         }
-        if let Some((meta, data)) = ready.snapshot {
+        if let Some((meta, data)) = ready.snapshot.take() {
             shared.delegates.installs_snapshot();
             self.install(meta, data, out)?;
         }
         if let Some(last) = ready.committed.last() {
             self.reads.given_to_apply(last.index);
-            let proposals = self.writes.take_committed(&ready.committed);
-            backlog.add(ready.committed.bytes());
-            out.apply.push((
-                self.id,
-                ApplyTask::Entries {
-                    region: self.id,
-                    generation: self.generation,
-                    entries: ready.committed,
-                    proposals,
-                },
-            ));
+            let entries = std::mem::take(&mut ready.committed);
+            let proposals = self.writes.take_committed(&entries);
+            let newest = proposals.last().map(|proposal| proposal.proposed_at);
+            out.round.committed = out.round.committed.max(newest);
+            backlog.add(entries.bytes());
+            let (region, generation) = (self.id, self.generation);
+            if proposals.is_empty() && self.may_defer_apply() && entries.iter().all(is_plain_write)
+            {
+                out.apply.defer(now, region, generation, entries);
+            } else {
+                out.apply.push(ApplyTask::Entries { region, generation, entries, proposals });
+            }
         }
-        for (number, index) in ready.reads {
+        for (number, index) in ready.reads.drain(..) {
             self.reads.confirmed(number, index);
         }
         self.serve_confirmed(&shared.kv);
-        for number in ready.failed_reads {
+        for number in ready.failed_reads.drain(..) {
             if let Some(reads) = self.reads.take_failed(number) {
                 self.refuse_reads(reads);
             }
         }
-        for to in ready.snapshots_wanted {
+        for to in ready.snapshots_wanted.drain(..) {
             self.snapshot_targets.want(now, to);
         }
         Ok(())
@@ -164,7 +192,7 @@ impl Peer {
             let state = transfer.state().clone();
             self.snapshot_targets.begin(now, to, transfer);
             let task = ApplyTask::TakeSnapshot { region, generation, to, transfer: state };
-            out.apply.push((region, task));
+            out.apply.push(task);
         }
     }
 
@@ -224,7 +252,7 @@ impl Peer {
         self.delegate.withdraw_lease();
         self.delegate.position().withdraw();
         self.writes.replaced_up_to(index, term);
-        out.apply.push((self.id, task));
+        out.apply.push(task);
         Ok(())
     }
 
@@ -235,4 +263,8 @@ impl Peer {
         }
         self.reads.respond(self.is_leader(), &self.descriptor, &self.delegate);
     }
+}
+
+fn is_plain_write(entry: &Entry) -> bool {
+    matches!(&entry.payload, Payload::Command(command) if PlainWrite::of(command).is_some())
 }

@@ -8,6 +8,7 @@ use super::{Outputs, Peer};
 use crate::command::Body;
 use crate::config::StoreConfig;
 use crate::log::stored_log;
+use crate::quiesce::timers::next_leader_tick;
 use crate::store::shared::Shared;
 
 impl Peer {
@@ -17,10 +18,15 @@ impl Peer {
             return None;
         }
         let (leads, is_quiescent) = (self.leads(), self.group.is_quiescent());
-        let deadlines = [
+        let periodic = [
             self.group.next_deadline(),
             leads.then(|| self.reports.deadline()),
             self.log.deadline(leads, is_quiescent),
+        ];
+        let periodic = periodic.into_iter().flatten().min();
+        let deadlines = [
+            // Election timeouts keep their randomness.
+            if leads { periodic.map(next_leader_tick) } else { periodic },
             self.writes.slowed_until(),
             self.snapshot_targets.deadline(),
             (!leads && (is_quiescent || self.is_learner()))

@@ -111,12 +111,17 @@ impl Writes {
     }
 
     /// The group has taken an entry for which somebody waits.
-    pub fn await_outcome(&mut self, index: LogIndex, term: Term, waiters: Waiters) {
+    pub fn await_outcome(&mut self, now: Time, index: LogIndex, term: Term, waiters: Waiters) {
         debug_assert!(
             self.proposals.back().is_none_or(|last| (last.term, last.index) < (term, index)),
             "proposals are ordered by term, then by index"
         );
-        self.proposals.push_back(Proposal { index, term, waiters });
+        self.proposals.push_back(Proposal { index, term, proposed_at: now, waiters });
+    }
+
+    /// When the entry was proposed that has waited longest for its outcome.
+    pub fn oldest_proposed_at(&self) -> Option<Time> {
+        self.proposals.front().map(|proposal| proposal.proposed_at)
     }
 
     /// The proposals among the committed entries, for the apply worker to respond. Fails those that
@@ -190,6 +195,11 @@ impl Writes {
     /// Throttles proposals until then, or not at all.
     pub fn set_slowed_until(&mut self, until: Option<Time>) {
         self.slowed_until = until;
+    }
+
+    /// Ends the throttling if its time is over.
+    pub fn end_throttling(&mut self, now: Time) {
+        self.slowed_until = self.slowed_until.filter(|until| now < *until);
     }
 
     pub fn is_splitting(&self) -> bool {
@@ -382,7 +392,7 @@ mod tests {
         let (reply, response) = oneshot::channel();
         let (reply, taken) = (reply.into(), Permit::default());
         let waiters = Waiters::Write(vec![Waiter { reply, tagged: None, taken }]);
-        writes.await_outcome(LogIndex(index), Term(term), waiters);
+        writes.await_outcome(Time(0), LogIndex(index), Term(term), waiters);
         response
     }
 

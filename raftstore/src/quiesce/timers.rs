@@ -10,6 +10,7 @@ use std::time::Duration;
 use esker_model::RegionId;
 use esker_raft::Time;
 
+use crate::config::LEADER_TIMER_GRANULARITY;
 use crate::worker::routing::mixed;
 
 const SECOND: u64 = 1_000_000_000;
@@ -17,6 +18,12 @@ const SECOND: u64 = 1_000_000_000;
 /// The first beginning of a second that is not before this time.
 pub fn next_second(time: Time) -> Time {
     Time(time.0.div_ceil(SECOND).saturating_mul(SECOND))
+}
+
+/// The first multiple of [`LEADER_TIMER_GRANULARITY`] that is not before this time.
+pub fn next_leader_tick(time: Time) -> Time {
+    const TICK: u64 = LEADER_TIMER_GRANULARITY.as_nanos() as u64;
+    Time(time.0.div_ceil(TICK).saturating_mul(TICK))
 }
 
 /// The region's first slot that is not before this time, of one in each `round`.

@@ -14,6 +14,19 @@ pub const INITIAL_TERM: u64 = 5;
 /// Commands of one region that wait together become one entry up to this size.
 pub const MAX_BATCHED_ENTRY_BYTES: usize = 1 << 20;
 
+/// A write counts with at least so many bytes in [`StoreConfig::round_bytes`].
+pub const MIN_WRITE_WEIGHT_BYTES: usize = 1 << 10;
+/// A region counts in no round while it has waited for an entry for so many times
+/// [`StoreConfig::round_timeout`].
+pub const LATE_AFTER_ROUND_TIMEOUTS: u32 = 8;
+/// The periodic timers of leaders fire at multiples of this time, so that the heartbeats of many
+/// regions share a turn and a frame.
+pub const LEADER_TIMER_GRANULARITY: Duration = Duration::from_millis(10);
+/// Written log batches whose memory is kept for later ones, and the largest of them.
+pub const MAX_SPARE_LOG_BATCHES: usize = 4;
+/// See [`MAX_SPARE_LOG_BATCHES`].
+pub const MAX_SPARE_LOG_BATCH_BYTES: usize = 256 << 10;
+
 /// Requests that wait for one worker, and messages of other stores that do. Past it callers are told
 /// that the store is busy, and messages are dropped.
 pub const MAX_INBOX_MESSAGES: usize = 8 << 10;
@@ -226,6 +239,17 @@ pub struct StoreConfig {
     /// Bytes of committed entries that a worker applies itself when their apply worker has nothing to
     /// do; zero where it never does.
     pub inline_apply: usize,
+    /// While a worker has so many writes in flight, new ones wait for its next round: see
+    /// `worker::rounds`.
+    pub round_writes: usize,
+    /// Writes of so many bytes fill a round, and wait no longer.
+    pub round_bytes: usize,
+    /// A write waits for a round for at most so long; zero where none ever does.
+    pub round_timeout: Duration,
+    /// A worker's followers apply plain writes when so many bytes of them are committed.
+    pub deferred_apply_bytes: usize,
+    /// Or after so long; zero where they apply them at once.
+    pub deferred_apply_delay: Duration,
     /// How often a leader reports its region to placement when nothing changes.
     pub region_report_interval: Duration,
     /// How long a round takes in which the replicas of each region that is led here are compared once.
@@ -358,7 +382,12 @@ impl Default for StoreConfig {
             heartbeat_interval: Duration::from_millis(200),
             quiesce_idle_regions: true,
             max_clock_drift: 0.05,
-            inline_apply: 4 << 10,
+            inline_apply: (esker_mutants::knob("INLINE_KB", 256) as usize) << 10,
+            round_writes: esker_mutants::knob("ROUND_WRITES", 4) as usize,
+            round_bytes: (esker_mutants::knob("ROUND_KB", 128) as usize) << 10,
+            round_timeout: Duration::from_millis(esker_mutants::knob("ROUND_MS", 4)),
+            deferred_apply_bytes: (esker_mutants::knob("DEFER_KB", 128) as usize) << 10,
+            deferred_apply_delay: Duration::from_millis(esker_mutants::knob("DEFER_MS", 10)),
             region_report_interval: Duration::from_secs(10),
             check_round: Duration::ZERO,
             region_sizes: RegionSizes::default(),

@@ -3,7 +3,7 @@
 //! Such a region gets a turn when the backlog has capacity again. The first that was blocked goes
 //! first, so that none starves.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use esker_model::RegionId;
 
@@ -31,11 +31,12 @@ pub struct Backpressure {
 }
 
 impl Backpressure {
-    /// Begins to collect the `touched` regions. Returns the id from which they take their turns.
-    pub fn begin_round(&mut self, touched: &BTreeSet<RegionId>) -> RegionId {
+    /// Begins to collect the `touched` regions, which are sorted. Returns the id from which they take
+    /// their turns.
+    pub fn first_in_line(&mut self, touched: &[RegionId]) -> RegionId {
         let Some(first) = self.begin_with else { return RegionId(u64::MIN) };
         // A turn without capacity does not touch the region, and does not cost it its priority.
-        if touched.contains(&first) || !self.held.contains_key(&first) {
+        if touched.binary_search(&first).is_ok() || !self.held.contains_key(&first) {
             self.begin_with = None;
         }
         first

@@ -8,16 +8,17 @@
 //!
 //! A region that is busier than all others together stays, and the others leave it.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use esker_model::RegionId;
 use esker_raft::{PeerId, Progress, ProgressState, Time};
 
 use super::Worker;
+use super::interest::AwaitsSync;
 use crate::error::RequestError;
 use crate::message::{Adopted, ApplyTask, Event, Input};
 use crate::peer::{Lifecycle, Peer};
+use crate::store::id_hash::IdMap;
 
 /// How often a worker compares what it has to do with the others.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,13 +68,15 @@ impl PeerLoad {
 #[derive(Default)]
 pub struct Balancer {
     /// Where regions have gone that were here, and have not come back.
-    moved: HashMap<RegionId, usize>,
+    moved: IdMap<RegionId, usize>,
     /// Regions that go to another worker as soon as nothing of them is being applied, and which.
     leaving: Vec<(RegionId, usize)>,
     /// Regions that had something to do since the last check of the workers' loads, and the time of
     /// the next.
     worked: Vec<RegionId>,
     balance_at: Time,
+    /// For a while after regions have left: their syncs may still be reported here.
+    awaits_sync: Option<AwaitsSync>,
 }
 
 impl Balancer {
@@ -111,6 +114,7 @@ impl Worker {
             return;
         }
         self.balancer.balance_at = now + BALANCE_INTERVAL;
+        self.balancer.awaits_sync = None;
         for (region, _) in std::mem::take(&mut self.balancer.leaving) {
             // It did not finish applying.
             self.keep(now, region);
@@ -186,7 +190,10 @@ impl Worker {
         if !self.peers.get(&region).is_some_and(may_go) {
             return false;
         }
-        let Some(peer) = self.peers.remove(&region) else { return false };
+        let Some(mut peer) = self.peers.remove(&region) else { return false };
+        peer.awaits_sync = None;
+        self.balancer.awaits_sync =
+            Some(AwaitsSync::begin(self.shared.routing.interest(self.number)));
         self.deadlines.schedule(region, None);
         self.backpressure.release(region);
         let shared = &self.shared;

@@ -1,15 +1,17 @@
 //! The timer queue of a worker: at most one deadline for each region.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use esker_model::RegionId;
 use esker_raft::Time;
+
+use crate::store::id_hash::IdMap;
 
 /// The two collections hold the same pairs.
 #[derive(Default)]
 pub struct Deadlines {
     deadlines: BTreeSet<(Time, RegionId)>,
-    scheduled: HashMap<RegionId, Time>,
+    scheduled: IdMap<RegionId, Time>,
 }
 
 impl Deadlines {

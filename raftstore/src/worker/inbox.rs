@@ -66,6 +66,13 @@ impl Inbox {
         (inputs, events)
     }
 
+    /// Whether something has come since the turn began. Its sender may have seen an earlier
+    /// [interest](super::interest), and sent no wake-up.
+    pub fn has_missed_input(&self) -> bool {
+        std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
+        !self.queues.requests.is_empty() || !self.queues.events.is_empty()
+    }
+
     /// Keeps the drained buffers for the next turn.
     pub fn recycle(&mut self, inputs: Vec<Input>, events: Vec<Event>) {
         (self.inputs, self.taken_events) = (inputs, events);
@@ -78,8 +85,13 @@ impl Worker {
         match input {
             Input::Write(request) => match self.peers.get_mut(&request.region) {
                 Some(peer) => {
-                    self.touched.insert(request.region);
-                    peer.on_write(now, request, self.shared.health.space());
+                    let (region, bytes) = (request.region, request.bytes);
+                    if peer.on_write(now, request, self.shared.health.space()) {
+                        self.rounds.count_write(bytes);
+                        self.rounds.gather(region);
+                    } else {
+                        self.touched.insert(region);
+                    }
                 }
                 None => {
                     let _ = request.reply.send(Err(RequestError::RegionNotFound(request.region)));

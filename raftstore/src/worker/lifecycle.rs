@@ -91,7 +91,7 @@ impl Worker {
         if peer.is_initialized() {
             self.shared.delegates.insert(region, peer.delegate().clone());
         }
-        self.out.apply.push((region, peer.registration()));
+        self.out.apply.push(peer.registration());
         if let Some(mut replaced) = self.peers.insert(region, peer) {
             replaced.fail_all(&RequestError::StaleCommand(region));
         }
@@ -177,7 +177,7 @@ impl Worker {
         peer.begin_destroy(tombstone_conf_ver);
         self.withdraw(region, last);
         let task = ApplyTask::Destroy { region, generation, peer: id, tombstone_conf_ver };
-        self.out.apply.push((region, task));
+        self.out.apply.push(task);
         self.deadlines.schedule(region, None);
     }
 

@@ -3,14 +3,13 @@
 //! Each is in a box of its own. A table that has grown is half empty, and a peer takes more than a
 //! kilobyte. With thousands of regions the empty places would take as much memory as the peers.
 
-use std::collections::HashMap;
-
 use esker_model::RegionId;
 
 use crate::peer::Peer;
+use crate::store::id_hash::IdMap;
 
 pub(crate) struct Peers {
-    peers: HashMap<RegionId, Box<Peer>>,
+    peers: IdMap<RegionId, Box<Peer>>,
     /// The generation that was given out last.
     generation: u64,
 }
@@ -18,7 +17,7 @@ pub(crate) struct Peers {
 impl Peers {
     /// For the worker with this number.
     pub fn new(worker: usize) -> Self {
-        Peers { peers: HashMap::new(), generation: worker as u64 }
+        Peers { peers: IdMap::default(), generation: worker as u64 }
     }
 
     /// A generation for a new peer. Each of the store's `workers` has numbers of its own, which a region

@@ -5,12 +5,15 @@
 //! `worker/balance.rs`), and everybody who has something for such a region looks here for its new
 //! place. Who looks a little too early finds the old one, which passes on what comes.
 
-use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use arc_swap::ArcSwap;
 use esker_model::RegionId;
 use esker_raft::{Time, mix};
-use parking_lot::RwLock;
+
+use super::interest::Interest;
+use crate::store::id_hash::IdMap;
 
 /// Regions that come together often have ids with equal distances, and not the same remainder of
 /// this number. The result is spread over all of its 32 bits.
@@ -26,7 +29,9 @@ pub struct WorkerRouting {
     has_moved: AtomicBool,
     /// Regions that are not where their id says. A region that has left the store stays here: what
     /// is known of its departure is where it was.
-    moved: RwLock<HashMap<RegionId, usize>>,
+    /// Every request reads this, so reading takes no lock.
+    moved: ArcSwap<IdMap<RegionId, usize>>,
+    interests: Box<[Arc<Interest>]>,
     /// What each worker had to do, and when that was counted.
     loads: Box<[(AtomicUsize, AtomicU64)]>,
 }
@@ -35,13 +40,19 @@ impl WorkerRouting {
     pub fn new(workers: usize, appliers: usize) -> WorkerRouting {
         let loads = (0..workers).map(|_| Default::default()).collect();
         let has_moved = AtomicBool::new(false);
-        WorkerRouting { workers, appliers, has_moved, moved: RwLock::default(), loads }
+        let interests = (0..workers).map(|_| Arc::default()).collect();
+        WorkerRouting { workers, appliers, has_moved, moved: ArcSwap::default(), interests, loads }
+    }
+
+    /// What the worker wants to be woken for.
+    pub fn interest(&self, worker: usize) -> &Arc<Interest> {
+        &self.interests[worker]
     }
 
     /// The region's worker.
     pub fn of(&self, region: RegionId) -> usize {
         if self.has_moved.load(Ordering::Acquire)
-            && let Some(worker) = self.moved.read().get(&region)
+            && let Some(worker) = self.moved.load().get(&region)
         {
             return *worker;
         }
@@ -58,7 +69,11 @@ impl WorkerRouting {
 
     /// From now on the region is looked for at this worker, which has it.
     pub fn put(&self, region: RegionId, worker: usize) {
-        self.moved.write().insert(region, worker);
+        self.moved.rcu(|moved| {
+            let mut moved = IdMap::clone(moved);
+            moved.insert(region, worker);
+            moved
+        });
         self.has_moved.store(true, Ordering::Release);
     }
 

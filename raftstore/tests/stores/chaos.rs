@@ -32,7 +32,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::cluster::{Cluster, bytes, config, peer, value};
+use crate::cluster::{Cluster, TICK, bytes, config, peer, value};
 
 /// Seeds of each kind of history in the long tests, and in the short ones.
 const SEEDS: u64 = 60;
@@ -134,6 +134,10 @@ impl Chaos {
             dedup_cache_capacity: [0, 1000][seed as usize % 2],
             // In half of the histories workers apply small entries themselves.
             inline_apply: [0, 200][seed as usize / 4 % 2],
+            // In most, writes wait for rounds, and followers apply them late.
+            round_writes: 1 + seed as usize % 2,
+            round_timeout: [Duration::ZERO, 2 * TICK, 2 * TICK][seed as usize % 3],
+            deferred_apply_delay: [3 * TICK, Duration::ZERO, 3 * TICK][seed as usize % 3],
             // In half of the histories regions go from worker to worker all the time.
             worker_excess: [1, usize::MAX][seed as usize / 2 % 2],
             ..config()

@@ -1,0 +1,178 @@
+//! Rounds: under load, a worker proposes the writes of all its regions together.
+//!
+//! A round is what one turn proposes. It costs a frame to each store and a sync of each log, however
+//! many writes and regions it has. So while enough writes are in flight, new ones gather for the next
+//! round. Below that load no write waits.
+//!
+//! Gathering only delays a proposal, and no region can hold up another for long:
+//!
+//! - a round ends with the first of its entries that is committed and durable here, in any region;
+//! - it ends after [`StoreConfig::round_timeout`] in any case;
+//! - a region that has long waited for an earlier entry does not count in a round;
+//! - writes that fill a round do not wait.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use esker_model::RegionId;
+use esker_raft::Time;
+
+use super::touched::Touched;
+use crate::config::{MIN_WRITE_WEIGHT_BYTES, StoreConfig};
+
+/// What a write of so many bytes takes of [`StoreConfig::round_bytes`].
+pub fn weight(bytes: usize) -> usize {
+    bytes.max(MIN_WRITE_WEIGHT_BYTES)
+}
+
+/// What the peers did in one turn that begins or ends rounds.
+#[derive(Debug, Default)]
+pub struct RoundProgress {
+    /// Writes that were proposed, and count in the round.
+    pub proposed: usize,
+    /// When the newest entry was proposed that is now committed and durable here.
+    pub committed: Option<Time>,
+}
+
+/// The rounds of one worker.
+pub struct Rounds {
+    min_writes: usize,
+    max_bytes: usize,
+    timeout: Duration,
+    /// When each round in flight began, and its writes; the oldest first.
+    in_flight: VecDeque<(Time, usize)>,
+    /// The sum of these writes.
+    writes: usize,
+    /// The regions whose writes wait for the next round.
+    gathered: Touched,
+    /// The [`weight`] of the writes that came since the last round began.
+    gathered_bytes: usize,
+}
+
+impl Rounds {
+    pub fn new(config: &StoreConfig) -> Self {
+        Rounds {
+            min_writes: config.round_writes.max(1),
+            max_bytes: config.round_bytes,
+            timeout: config.round_timeout,
+            in_flight: VecDeque::new(),
+            writes: 0,
+            gathered: Touched::default(),
+            gathered_bytes: 0,
+        }
+    }
+
+    /// The bytes of further writes that may gather; zero when writes do not wait.
+    pub fn capacity(&self) -> usize {
+        if self.writes < self.min_writes {
+            return 0;
+        }
+        self.max_bytes.saturating_sub(self.gathered_bytes)
+    }
+
+    /// When writes may have to stop waiting, although nothing was committed.
+    pub fn deadline(&self) -> Option<Time> {
+        let oldest = self.in_flight.front().filter(|_| self.capacity() > 0);
+        oldest.map(|(began, _)| *began + self.timeout)
+    }
+
+    /// A region has accepted a write of so many bytes.
+    pub fn count_write(&mut self, bytes: usize) {
+        self.gathered_bytes += weight(bytes);
+    }
+
+    /// The region has writes for the next round.
+    pub fn gather(&mut self, region: RegionId) {
+        self.gathered.insert(region);
+    }
+
+    /// Ends the rounds that are over: those that began no later than a `committed` entry was
+    /// proposed, and those that take too long.
+    pub fn end(&mut self, now: Time, committed: Option<Time>) {
+        let is_over = |began: Time| Some(began) <= committed || began + self.timeout <= now;
+        while let Some((_, writes)) = self.in_flight.pop_front_if(|(began, _)| is_over(*began)) {
+            self.writes -= writes;
+        }
+    }
+
+    /// If writes need not wait, adds the regions that have some to `touched`. Returns whether so.
+    pub fn release(&mut self, touched: &mut Touched) -> bool {
+        if self.capacity() > 0 {
+            return false;
+        }
+        touched.append(&mut self.gathered);
+        self.gathered_bytes = 0;
+        true
+    }
+
+    /// This turn has proposed so many writes.
+    pub fn begin(&mut self, now: Time, writes: usize) {
+        if writes > 0 && !self.timeout.is_zero() {
+            self.in_flight.push_back((now, writes));
+            self.writes += writes;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_millis(4);
+
+    fn rounds() -> Rounds {
+        let config = StoreConfig {
+            round_writes: 4,
+            round_bytes: 8 * MIN_WRITE_WEIGHT_BYTES,
+            round_timeout: TIMEOUT,
+            ..StoreConfig::default()
+        };
+        Rounds::new(&config)
+    }
+
+    fn releases(rounds: &mut Rounds) -> bool {
+        rounds.release(&mut Touched::default())
+    }
+
+    #[test]
+    fn writes_wait_only_while_enough_are_in_flight() {
+        let mut rounds = rounds();
+        rounds.begin(Time(1), 3);
+        assert!(releases(&mut rounds));
+        assert_eq!(rounds.deadline(), None);
+        rounds.begin(Time(2), 1);
+        assert!(!releases(&mut rounds));
+        rounds.end(Time(3), Some(Time(1)));
+        assert!(releases(&mut rounds));
+    }
+
+    #[test]
+    fn a_commit_of_an_earlier_round_does_not_end_a_later_one() {
+        let mut rounds = rounds();
+        rounds.begin(Time(2), 4);
+        rounds.end(Time(3), Some(Time(1)));
+        assert!(!releases(&mut rounds));
+    }
+
+    #[test]
+    fn a_round_without_a_commit_ends_at_its_deadline() {
+        let mut rounds = rounds();
+        rounds.begin(Time(1), 4);
+        assert_eq!(rounds.deadline(), Some(Time(1) + TIMEOUT));
+        rounds.end(Time(0) + TIMEOUT, None);
+        assert!(!releases(&mut rounds));
+        rounds.end(Time(1) + TIMEOUT, None);
+        assert!(releases(&mut rounds));
+    }
+
+    #[test]
+    fn writes_that_fill_a_round_do_not_wait() {
+        let mut rounds = rounds();
+        rounds.begin(Time(1), 4);
+        (0..7).for_each(|_| rounds.count_write(1));
+        assert!(!releases(&mut rounds));
+        rounds.count_write(1);
+        assert!(releases(&mut rounds));
+        assert!(!releases(&mut rounds), "the next round is empty again");
+    }
+}
