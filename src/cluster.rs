@@ -216,6 +216,7 @@ impl Cluster {
                 .listen(address)
                 .listener(listener)
                 .max_descriptors(descriptors)
+                .nodes_in_process(stores)
                 .local_transport(&local_transport)
                 .config(config.clone());
             let join = addresses[..placements].to_vec();

@@ -87,6 +87,8 @@ pub struct NodeBuilder {
     advertise: Option<String>,
     listener: Option<TcpListener>,
     max_descriptors: Option<u64>,
+    /// The nodes of this process that share the machine, this one included.
+    nodes_in_process: usize,
     join: Vec<String>,
     roles: Option<Roles>,
     labels: Vec<(String, String)>,
@@ -163,6 +165,7 @@ impl Node {
             advertise: None,
             listener: None,
             max_descriptors: None,
+            nodes_in_process: 1,
             join: Vec::new(),
             roles: None,
             labels: Vec::new(),
@@ -416,6 +419,12 @@ impl NodeBuilder {
     /// for descriptors, or other nodes. Raise the process's limit if it is the usual 1,024.
     pub fn max_descriptors(mut self, descriptors: u64) -> Self {
         self.max_descriptors = Some(descriptors);
+        self
+    }
+
+    /// Derives the defaults from an equal share of the machine for so many nodes.
+    pub(crate) fn nodes_in_process(mut self, nodes: usize) -> Self {
+        self.nodes_in_process = nodes;
         self
     }
 

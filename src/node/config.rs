@@ -7,6 +7,7 @@
 //!
 //! The table is closed, because a new field would break callers. [`NodeSettings`] has later settings.
 
+mod machine;
 mod memory;
 mod settings;
 mod tolerated;
@@ -25,6 +26,7 @@ use esker_storage::ReadLimits;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+pub(crate) use machine::Machine;
 use memory::Memory;
 pub use settings::NodeSettings;
 use settings::names;
@@ -37,7 +39,8 @@ pub struct Setting {
     /// `-ms` milliseconds, `-percent` hundredths. Without such an end it is a number of things.
     /// Where a setting has been renamed, this stays its earlier name, and a file may have either.
     pub name: &'static str,
-    /// What is in effect if the setting is not set.
+    /// What is in effect if the setting is not set. A node derives its memory and its threads from
+    /// the machine instead: see `docs/reference/configuration.md`.
     pub default: u64,
     /// The values that are supported. Some settings also accept others, which are deprecated.
     pub range: RangeInclusive<u64>,
@@ -61,6 +64,8 @@ macro_rules! settings {
         /// let config = NodeConfig { read_threads: Some(0), ..NodeConfig::default() };
         /// assert!(config.check().is_err(), "a node with this would not start");
         /// ```
+        ///
+        /// Memory and threads that are not set follow the machine, in place of the defaults named here.
         ///
         /// [`read`](Self::read) takes them from a file, where they are TOML, with dashes in their
         /// names. Unknown names are refused. A size or a duration may be given with a unit, and a
@@ -695,8 +700,26 @@ mod tests {
             .take_while(|line| line.starts_with('|'))
             .collect();
         let rows = SPECS.iter().zip(SETTINGS);
-        let table: Vec<_> =
-            rows.map(|(spec, setting)| spec.reference_row(setting.default)).collect();
+        let row = |(spec, setting): (&Spec, &Setting)| {
+            let row = spec.reference_row(setting.default);
+            let is_derived = [
+                "memory-mib",
+                "block-cache-mib",
+                "write-buffer-mib",
+                "workers",
+                "apply-workers",
+                "read-threads",
+                "response-quota-mib",
+            ]
+            .contains(&spec.name);
+            let default = format!("| {} |", setting.default);
+            if is_derived {
+                row.replacen(&default, "| [derived](#derived-defaults) |", 1)
+            } else {
+                row
+            }
+        };
+        let table: Vec<_> = rows.map(row).collect();
         assert_eq!(documented, table, "the manual should have:\n{}", table.join("\n"));
     }
 }

@@ -28,6 +28,7 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 use super::address::{self, Address};
+use super::config::Machine;
 use super::descriptors::{self, Share};
 use super::migration::{self, Folder};
 use super::{
@@ -114,6 +115,7 @@ pub(super) async fn start(mut builder: NodeBuilder) -> Result<Node, Error> {
     for warning in builder.config.warnings() {
         tracing::warn!("{warning}");
     }
+    builder.config = builder.config.sized_for(Machine::shared_by(builder.nodes_in_process));
     if directory.join(cluster::SIZE_FILE).is_file() {
         return Err(Error::Playground { path: directory });
     }
@@ -471,6 +473,8 @@ async fn open_store(
     share: Share,
 ) -> Result<(), Error> {
     let placement = node.placement.clone();
+    let NodeConfig { memory_mib, block_cache_mib, workers, apply_workers, .. } = builder.config;
+    tracing::info!(memory_mib, block_cache_mib, workers, apply_workers, "opening the store");
     let options = EngineOptions { max_open_files: share.engine_files, ..builder.config.engine() };
     let registration = bootstrap::Registration {
         address: &node.address,

@@ -103,6 +103,16 @@ impl Memory {
     }
 }
 
+/// Sets the whole to `budget` MiB, of which the parts have their shares of `working` MiB, and the block
+/// cache has the remainder too. Parts that are set change the whole, and no other part.
+pub(super) fn with_budget(mut config: NodeConfig, budget: u64, working: u64) -> NodeConfig {
+    let share = working / TOTAL_SHARES;
+    config.block_cache_mib.get_or_insert(budget - share * (TOTAL_SHARES - BLOCK_CACHE_SHARES));
+    let (set, shares) = parts(&config.clamped());
+    config.memory_mib = Some((set + share * shares).max(share * TOTAL_SHARES));
+    config
+}
+
 /// The MiB of the parts that are set, and the shares of all others.
 fn parts(config: &NodeConfig) -> (u64, u64) {
     let parts = [
