@@ -19,7 +19,7 @@ SURREAL = --manifest-path tests/apps/surreal/Cargo.toml
 MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 
 .DEFAULT_GOAL := help
-.PHONY: help prerequisites build build-release playground install package check fmt \
+.PHONY: help prerequisites build build-release playground install package package-pgo check fmt \
     test test-long test-clients test-python test-apps test-connections test-mutants \
     sim-raft sim-cluster sim-placement bench bench-micro \
     clients neighbours simulate clusters placement mutants parts
@@ -49,6 +49,10 @@ install: ## builds the release binary and installs it; PREFIX=/usr/local
 
 package: build-release ## builds a tarball, a Debian package and a Python wheel in dist/
 	packaging/build.sh "$(TARGET_DIR)/release/esker" dist
+
+package-pgo: prerequisites ## builds the same packages with profile-guided optimisation, in twice the time
+	scripts/build-pgo.sh "$(TARGET_DIR)/pgo"
+	packaging/build.sh "$(TARGET_DIR)/pgo/esker" dist
 
 check: prerequisites ## checks formatting, lints and the API documentation
 	@scripts/prerequisites.sh lint
@@ -101,8 +105,8 @@ sim-cluster: build ## simulates whole clusters under faults; ARGS='--seeds 2000'
 sim-placement: ## simulates placement of large clusters; ARGS='loss --stores 1000 --regions 1000000'
 	$(CARGO) run --release -p esker-placement-simulator -- $(ARGS)
 
-bench: prerequisites ## measures whole clusters, beside the machine's limit and etcd; ARGS=--help
-	$(CARGO) bench --bench cluster -- $(ARGS)
+bench: prerequisites ## measures every figure of the manual, in about two hours; ARGS=--help for parts
+	scripts/bench.sh $(ARGS)
 
 bench-micro: prerequisites ## measures one store, timestamps, transactions, and Raft beside other libraries
 	$(CARGO) bench --bench store --bench timestamps --bench txn

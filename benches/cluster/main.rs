@@ -1,168 +1,131 @@
-//! The performance of whole clusters on this machine, beside what the machine can do at most and
-//! beside etcd: `make bench`. One table, and the same as JSON.
+//! The performance of whole clusters on this machine, beside an earlier release, etcd, and the ceiling of
+//! what the machine allows: `make bench`. Tables in Markdown, a plot, and every sample as JSON.
 //!
-//! Several rounds measure everything in turn, and every ratio is taken within one round, because a
-//! machine's speed changes from minute to minute. What is shown is the median of the rounds.
+//! Each round runs every load on every system in turn, and every second round in the reverse order.
+//! `docs/reference/benchmarks.md` describes the method.
 
-mod limit;
+mod cases;
+mod ceiling;
+mod driver;
+mod goals;
+mod meter;
 mod options;
-mod processor;
-mod rows;
+mod plot;
+mod regions;
+mod results;
+mod soak;
 mod systems;
-mod table;
 
-use std::error::Error;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+use std::process::ExitCode;
+use std::time::Instant;
 
 use clap::Parser;
-use esker::ycsb::{self, Database, Length, PhaseReport, Progress, RecordShape};
-use tokio::runtime::Handle;
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::options::Options;
-use self::processor::Meter;
-use self::rows::{Load, Round, Sample};
-use self::systems::{Running, System};
+use self::cases::Case;
+use self::driver::Outcome;
+use self::options::{Options, Role};
+use self::results::Results;
+use self::systems::Deployment;
 
 /// That of the binary `esker`, for RocksDB, too.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// What every part of the benchmark returns, whatever went wrong.
-pub type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
-
-fn main() -> Outcome<()> {
+fn main() -> ExitCode {
     let options = Options::parse();
-    // RocksDB alone blocks the threads of its clients: each has one.
-    let threads = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(rows::BARE_CLIENTS + 1)
-        .enable_all()
-        .build()?;
-    let runtime = tokio::runtime::Runtime::new()?;
-    runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        tokio::select! {
-            outcome = measure(&options, threads.handle()) => outcome,
-            // What was started ends with it, and its data goes.
-            _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
-            _ = terminate.recv() => Err("terminated".into()),
+    let outcome = match &options.role {
+        Some(Role::Drive { job }) => driver::main(job),
+        Some(Role::Ceiling { directory, number, addresses }) => {
+            ceiling::main(directory, *number, addresses)
         }
-    })
+        None => benchmark(&options),
+    };
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
 }
 
-async fn measure(options: &Options, threads: &Handle) -> Outcome<()> {
+/// What was measured is shown even if the run fails or is interrupted.
+#[tokio::main(flavor = "current_thread")]
+async fn benchmark(options: &Options) -> Outcome<()> {
     let folder = tempfile::Builder::new().prefix("esker-bench-").tempdir_in(&options.dir)?;
-    let mut systems = System::all(options, folder.path(), threads);
-    systems.retain(|system| options.wants(&system.to_string()));
-    for system in &mut systems {
-        progress(&format!("loading {system}"));
-        system.prepare(options).await?;
+    let cores = std::thread::available_parallelism()?;
+    let programs = [Some(&options.esker), options.baseline.as_ref(), Some(&options.etcd)];
+    let versions: Vec<_> = programs.into_iter().filter_map(|it| systems::version(it?)).collect();
+    let mut results = Results::default();
+    let mut outcome = interruptible(measure(options, folder.path(), &mut results)).await;
+    let mut verdicts: Vec<_> = goals::all().iter().map(|goal| goal.judge(&results)).collect();
+    if !results.0.is_empty() {
+        let rounds = results.0.values().map(Vec::len).min().unwrap_or_default();
+        println!("{cores} cores; {}; medians of {rounds} rounds", versions.join("; "));
+        println!("Costs are those of one operation, on all servers together.\n");
+        println!("{}\n{}\n{}", results.figures(), results.threads(), goals::table(&verdicts));
     }
-    let mut rounds = Vec::new();
-    let mut outcome = Ok(());
-    for number in 1..=options.rounds {
-        let mut round = Round::default();
-        outcome = measure_round(number, &mut round, &mut systems, folder.path(), options).await;
-        rounds.push(round);
-        if outcome.is_err() {
-            println!("partial, because something failed in round {number}: see below");
-            break;
-        }
+    if let Some(svg) = plot::svg(&results) {
+        std::fs::write(&options.svg, svg)?;
+        println!("the plot: {}", options.svg.display());
     }
-    let table = table::Table::of(&rounds, options);
-    println!("{table}");
-    std::fs::write(&options.json, table.json()?)?;
+    let mut soak = None;
+    if let Some(minutes) = options.soak.filter(|_| outcome.is_ok()) {
+        outcome = interruptible(soak::run(minutes, options, folder.path())).await.map(|done| {
+            println!("\n{}\n{}\n", goals::table(&done.verdicts()), done.summary());
+            verdicts.extend(done.verdicts());
+            soak = Some(done);
+        });
+    }
+    let all = json!({
+        "cores": cores, "versions": versions, "cases": results.json(), "goals": verdicts, "soak": soak,
+    });
+    std::fs::write(&options.json, serde_json::to_string_pretty(&all)?)?;
     println!("as JSON: {}", options.json.display());
     outcome
 }
 
-/// Measures everything once. What is measured when it fails stays in `round`.
-async fn measure_round(
-    number: u32,
-    round: &mut Round,
-    systems: &mut [System],
-    folder: &Path,
-    options: &Options,
-) -> Outcome<()> {
-    progress(&format!("round {number} of {}: the limits", options.rounds));
-    round.limits = limit::measure(folder, options.window())?;
-    for system in systems {
-        let running = system.start().await?;
-        for load in system.loads(options) {
-            progress(&format!("round {number} of {}: {system}, {load}", options.rounds));
-            processor::wait_until_idle(running.processes()).await;
-            let sample = run(&running, load, options).await?;
-            round.samples.insert((system.deployment(), system.regions(), load), sample);
+/// A signal drops the work, which ends the processes that it has started.
+async fn interruptible<T>(work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        outcome = work => outcome,
+        _ = tokio::signal::ctrl_c() => Err("interrupted".into()),
+        _ = terminate.recv() => Err("terminated".into()),
+    }
+}
+
+async fn measure(options: &Options, folder: &Path, results: &mut Results) -> Outcome<()> {
+    if options.rounds == 0 {
+        return Ok(());
+    }
+    let goals = goals::all();
+    let is_essential = |case: &Case| case.is_plotted() || goals.iter().any(|it| it.needs(*case));
+    let mut cases = Case::all(options);
+    cases.retain(|case| options.wants(case.system.name(), &case.load.to_string()));
+    cases.retain(|case| !options.goals || is_essential(case));
+    let mut deployments = BTreeMap::new();
+    for system in cases.iter().map(|case| case.system).collect::<BTreeSet<_>>() {
+        deployments.extend(Deployment::new(system, options, folder)?.map(|it| (system, it)));
+    }
+    cases.retain(|case| deployments.contains_key(&case.system));
+    if cases.is_empty() {
+        return Err("--only and --load leave nothing to measure".into());
+    }
+    for case in &cases {
+        let deployment = deployments.get_mut(&case.system).expect("the others were left out");
+        deployment.prepare(case.load.data).await?;
+    }
+    for round in 1..=options.rounds {
+        for case in &cases {
+            let (name, began) = (format!("{}: {}", case.system.name(), case.load), Instant::now());
+            let measured = deployments[&case.system].measure(case.load, case.extent(options)).await;
+            let sample = measured.map_err(|error| format!("{name}: {error}"))?;
+            let (rate, took) = (sample.report.per_second, began.elapsed());
+            eprintln!("round {round} of {}, {name}: {rate:.0}/s, in {took:.1?}", options.rounds);
+            results.0.entry(*case).or_default().push(sample);
         }
-        running.stop().await;
+        cases.reverse();
     }
     Ok(())
-}
-
-/// One load against a system that runs.
-async fn run(running: &Running, load: Load, options: &Options) -> Outcome<Sample> {
-    match running {
-        Running::Embedded { client, .. } | Running::Processes { client, .. } => {
-            requests(client, running.processes(), load, options).await
-        }
-        Running::Etcd { client, .. } => requests(client, running.processes(), load, options).await,
-        Running::Bare { database, threads } => {
-            let (database, options) = (database.clone(), options.clone());
-            let sample = async move { requests(&database, Vec::new(), load, &options).await };
-            threads.spawn(sample).await?
-        }
-    }
-}
-
-async fn requests<D: Database>(
-    client: &Arc<D>,
-    processes: Vec<u32>,
-    load: Load,
-    options: &Options,
-) -> Outcome<Sample> {
-    let table = Arc::new(systems::Table::new(client, load.value_bytes));
-    let settings = settings(load, options);
-    if load.value_bytes != rows::VALUE_BYTES && load.workload.mix().read > 0 {
-        return Err("only the records of the usual size were loaded".into());
-    }
-    // The warm-up is not counted, and the processor's clock starts after it.
-    let length = Length::Time(options.warm_up());
-    let warm = ycsb::Options { length, seed: settings.seed + 1, ..settings.clone() };
-    check(&ycsb::run(&table, &warm, &Arc::new(Progress::default())).await)?;
-    let meter = Meter::start(processes);
-    let report = ycsb::run(&table, &settings, &Arc::new(Progress::default())).await;
-    let processor = meter.read();
-    check(&report)?;
-    Ok(Sample::new(&report, processor, load))
-}
-
-fn settings(load: Load, options: &Options) -> ycsb::Options {
-    ycsb::Options {
-        workload: load.workload,
-        records: load.records(),
-        length: Length::Time(options.window()),
-        threads: load.clients,
-        shape: RecordShape { fields: 1, field_size: load.value_bytes },
-        seed: 7,
-        warmup: None,
-        batch: 1,
-        give_up_after: Duration::from_secs(30),
-    }
-}
-
-/// A benchmark in which anything failed measures nothing.
-fn check(report: &PhaseReport) -> Outcome<()> {
-    match (&report.cut_short, &report.first_error) {
-        (Some(reason), _) | (None, Some(reason)) => {
-            Err(format!("{} of {} operations failed: {reason}", report.errors, report.operations)
-                .into())
-        }
-        (None, None) => Ok(()),
-    }
-}
-
-fn progress(text: &str) {
-    eprintln!("{text}");
 }

@@ -1,454 +1,341 @@
-//! The measured systems: clusters in this process, clusters of processes, and etcd. Each is loaded
-//! once and restarted for every round, so that nothing else runs while it is measured.
+//! The processes of a measured system, and the prepared states that they start from.
+//!
+//! Every measurement gets new servers and clients on a copy of a prepared state. It inherits no
+//! memtable, compaction debt, log or allocator state from another.
 
-use std::fmt;
+use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use esker::client::admin::SplitAt;
-use esker::ycsb::{
-    self, BareMemory, BareRocksDb, Database, DatabaseError, EtcdClient, Length, Progress,
-    RecordShape, Workload,
-};
-use esker::{AdminClient, Cluster, ClusterOptions, KvClient, NodeConfig, PlacementClient};
-use tokio::process::{Child, Command};
-use tokio::runtime::Handle;
+use esker::PlacementClient;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::Serialize;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
 
-use crate::Outcome;
+use crate::cases::{Data, Load, System};
+use crate::driver::{Extent, Job, Outcome, Report, TIMEOUT, Target, Work};
+use crate::meter::{Costs, Meter, wait_until_idle};
 use crate::options::Options;
-use crate::rows::{LARGE_BATCHES, Load, RECORDS, SMALL_CACHE_MIB, VALUE_BYTES};
+use crate::regions;
 
-/// How long a system may take to start, and a leader to move.
-const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const NODES: usize = 3;
-/// The most keys at which a region is split by one request.
-const SPLIT_KEYS: usize = 256;
-/// Regions are as many as is said, however much is written to them, and however many requests they
-/// have.
-const NEVER_SPLIT_MIB: u64 = 1 << 20;
-const NEVER_HOT: u64 = 1_000_000_000;
-/// As many outstanding as one likes, of small values.
-const MANY_CLIENTS: usize = 4_096;
-/// Bytes of a small value.
-pub const SMALL_VALUE_BYTES: usize = 16;
+pub const NODES: usize = 3;
 
-/// Where the engine runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Deployment {
-    /// Three nodes and the clients in one process.
-    Embedded,
-    /// The same with a cache for a tenth of the data.
-    SmallCache,
-    /// One RocksDB in this process, each of whose writes is synced.
-    Bare,
-    /// The same with a cache for a tenth of the data.
-    BareSmallCache,
-    /// Three processes, and the clients in another one, over gRPC.
-    Processes,
-    /// Three processes of etcd.
-    Etcd,
+/// Regions stay as they were prepared. All versions get the same memory, whatever the machine has.
+const SETTINGS: &str = "memory-mib = 2048\nregion-max-mib = 1048576\nmerge-below-mib = 0\n\
+                        hot-region-requests = 1000000000\n";
+
+/// What one case measured in one round.
+#[derive(Debug, Serialize)]
+pub struct Sample {
+    #[serde(flatten)]
+    pub report: Report,
+    #[serde(flatten)]
+    pub costs: Costs,
 }
 
-impl fmt::Display for Deployment {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Deployment::Embedded => "embedded",
-            Deployment::SmallCache => "embedded, small cache",
-            Deployment::Bare => "rocksdb",
-            Deployment::BareSmallCache => "rocksdb, small cache",
-            Deployment::Processes => "grpc",
-            Deployment::Etcd => "etcd",
-        })
-    }
-}
-
-pub struct System {
-    deployment: Deployment,
-    regions: u32,
+/// A system on this machine.
+pub struct Deployment {
+    system: System,
+    server: PathBuf,
+    driver: PathBuf,
+    /// Has the settings, a folder for each prepared state, and the folder of the running system.
     folder: PathBuf,
+    /// One for each node, and for etcd another one for each.
     addresses: Vec<String>,
-    etcd: PathBuf,
-    /// For clients that block.
-    threads: Handle,
-    /// The regions are there, and are to be led by all stores.
-    is_split: bool,
+    prepared: BTreeSet<Data>,
 }
 
-/// A system that was started.
-pub enum Running {
-    Embedded { cluster: Cluster, client: Arc<KvClient> },
-    Processes { children: Vec<Child>, client: Arc<KvClient> },
-    Etcd { children: Vec<Child>, client: Arc<EtcdClient> },
-    Bare { database: Arc<BareRocksDb>, threads: Handle },
-}
-
-impl fmt::Display for System {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.deployment, self.regions) {
-            (Deployment::Etcd | Deployment::Bare | Deployment::BareSmallCache, _) => {
-                write!(f, "{}", self.deployment)
-            }
-            (deployment, 1) => write!(f, "{deployment}, 1 region"),
-            (deployment, regions) => write!(f, "{deployment}, {regions} regions"),
-        }
-    }
-}
-
-fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
-    listener.local_addr().expect("it is bound").to_string()
-}
-
-impl System {
-    /// All systems that the options ask for.
-    pub fn all(options: &Options, folder: &Path, threads: &Handle) -> Vec<System> {
-        let regions = || std::iter::once(1).chain(options.regions.iter().copied());
-        let deployments = [Deployment::Embedded, Deployment::Processes];
-        let mut all: Vec<_> = deployments
-            .into_iter()
-            .flat_map(|deployment| regions().map(move |count| (deployment, count)))
-            .collect();
-        all.extend(
-            [Deployment::SmallCache, Deployment::Bare, Deployment::BareSmallCache]
-                .map(|deployment| (deployment, 1)),
-        );
-        let works = std::process::Command::new(&options.etcd)
-            .arg("--version")
-            .stdout(Stdio::null())
-            .status();
-        match works {
-            Ok(status) if status.success() => all.push((Deployment::Etcd, 1)),
-            _ => eprintln!(
-                "etcd is left out: `{}` is no program here; Debian's package is etcd-server",
-                options.etcd.display()
-            ),
-        }
-        all.into_iter()
-            .map(|(deployment, regions)| System {
-                deployment,
-                regions,
-                folder: folder.join(format!("{deployment}-{regions}")),
-                addresses: (0..2 * NODES).map(|_| free_address()).collect(),
-                etcd: options.etcd.clone(),
-                threads: threads.clone(),
-                is_split: false,
-            })
-            .collect()
+impl Deployment {
+    /// `None` if the options name no program for the system.
+    pub fn new(system: System, options: &Options, folder: &Path) -> Outcome<Option<Deployment>> {
+        let own = std::env::current_exe()?;
+        let baseline_driver = options.baseline.as_ref().map(|program| {
+            let mut name = program.clone().into_os_string();
+            name.push("-driver");
+            PathBuf::from(name)
+        });
+        let baseline_driver = baseline_driver.filter(|driver| driver.is_file());
+        let server = match system {
+            System::Esker => Some(options.esker.clone()),
+            System::Baseline => options.baseline.clone(),
+            System::Etcd => Some(options.etcd.clone()).filter(|etcd| version(etcd).is_some()),
+            System::Ceiling | System::Embedded => Some(own.clone()),
+            System::EmbeddedBaseline => baseline_driver.clone(),
+        };
+        let Some(server) = server else {
+            eprintln!("{} is left out: it has no program, see --help", system.name());
+            return Ok(None);
+        };
+        let is_baseline = matches!(system, System::Baseline | System::EmbeddedBaseline);
+        let driver = baseline_driver.filter(|_| is_baseline).unwrap_or(own);
+        let folder = folder.join(format!("{system:?}"));
+        std::fs::create_dir_all(&folder)?;
+        let listeners = [(); 2 * NODES].map(|()| TcpListener::bind("127.0.0.1:0"));
+        let addresses = listeners.into_iter().map(|it| Ok(it?.local_addr()?.to_string()));
+        let addresses = addresses.collect::<Outcome<_>>()?;
+        let prepared = BTreeSet::new();
+        let deployment = Deployment { system, server, driver, folder, addresses, prepared };
+        deployment.configure(SETTINGS)?;
+        Ok(Some(deployment))
     }
 
-    pub fn deployment(&self) -> Deployment {
-        self.deployment
+    /// Replaces the settings of the nodes.
+    pub fn configure(&self, settings: &str) -> Outcome<()> {
+        Ok(std::fs::write(self.settings(), settings)?)
     }
 
-    pub fn regions(&self) -> u32 {
-        self.regions
+    fn settings(&self) -> PathBuf {
+        self.folder.join("esker.toml")
     }
 
-    /// The loads of this system.
-    pub fn loads(&self, options: &Options) -> Vec<Load> {
-        let mut loads = Vec::new();
-        if self.regions == 1 {
-            loads.push(Load::new(Workload::C, 64, VALUE_BYTES));
-            loads.push(Load::new(Workload::A, 64, VALUE_BYTES));
-        }
-        let compares_caches = matches!(
-            self.deployment,
-            Deployment::SmallCache | Deployment::Bare | Deployment::BareSmallCache
-        );
-        if !compares_caches {
-            loads.extend([Load::updates(64), Load::updates(256)]);
-        }
-        if self.regions == 1 && !compares_caches {
-            loads.push(Load::updates(1));
-            if self.deployment != Deployment::Embedded {
-                loads.push(Load::new(Workload::F, 64, VALUE_BYTES));
-            }
-            if self.deployment != Deployment::Etcd {
-                loads.push(Load::new(Workload::U, MANY_CLIENTS, SMALL_VALUE_BYTES));
-                loads.extend(LARGE_BATCHES.map(|(bytes, _)| Load::new(Workload::U, 64, bytes)));
-            }
-        }
-        loads.sort();
-        loads.retain(|load| options.wants_load(&load.to_string()));
-        loads
+    fn live(&self) -> PathBuf {
+        self.folder.join("live")
     }
 
-    /// Makes the data that the loads want: the records, in so many regions, led by all stores.
-    pub async fn prepare(&mut self, options: &Options) -> Outcome<()> {
-        std::fs::create_dir_all(&self.folder)?;
-        let running = self.start().await?;
-        match &running {
-            Running::Embedded { client, .. } | Running::Processes { client, .. } => {
-                if self.regions > 1 {
-                    self.split(client.placement()).await?;
-                    self.is_split = true;
-                }
-                load(client, options).await?;
+    fn state(&self, data: Data) -> PathBuf {
+        self.folder.join(format!("{data:?}"))
+    }
+
+    fn members(&self) -> Vec<String> {
+        self.addresses[..NODES].to_vec()
+    }
+
+    pub fn job(&self, load: Load, extent: Extent) -> Job {
+        let target = match (self.system, load.data) {
+            (System::Embedded | System::EmbeddedBaseline, _) => {
+                Target::Embedded { directory: self.live(), settings: self.settings() }
             }
-            Running::Etcd { client, .. } => load(client, options).await?,
-            Running::Bare { database, threads } => {
-                let (database, options) = (database.clone(), options.clone());
-                threads.spawn(async move { load(&database, &options).await }).await??;
-            }
+            (System::Etcd, _) => Target::Etcd(self.members()),
+            (System::Ceiling, _) => Target::Ceiling(self.members()[..1].to_vec()),
+            (_, Data::Accounts) => Target::Transfers(self.members()),
+            (_, Data::Records(_)) => Target::Raw(self.members()),
+        };
+        let Load { work, clients, value_bytes, .. } = load;
+        Job { target, work, clients, records: load.records(), value_bytes, extent }
+    }
+
+    /// The job that inserts the records of `load`.
+    pub fn insertion(&self, load: Load) -> Job {
+        self.job(Load { work: Work::Insert, ..load }, Extent::Operations(load.records()))
+    }
+
+    /// Makes a state, unless it is there. All others are made from that of one region.
+    pub async fn prepare(&mut self, data: Data) -> Outcome<()> {
+        let base = Data::Records(1);
+        if self.prepared.insert(base) {
+            eprintln!("loading {}", self.system.name());
+            let insertion = self.insertion(Load::updates(64));
+            let servers = self.start(base).await?;
+            self.drive(&servers, &insertion).await?;
+            servers.stop().await?;
+            // A second start moves the write-ahead logs into SST files, which need no copy or replay.
+            let servers = self.start(base).await?;
+            Driver::start(&self.driver, &insertion).await?.stop().await?;
+            servers.stop().await?;
+            std::fs::rename(self.live(), self.state(base))?;
         }
-        running.stop().await;
+        if self.prepared.insert(data) {
+            eprintln!("preparing {data:?} of {}", self.system.name());
+            copy(&self.state(base), &self.live())?;
+            let servers = self.start(base).await?;
+            let placement = PlacementClient::connect_within(self.members(), TIMEOUT).await?;
+            regions::split(&placement, data).await?;
+            regions::settle(&placement, region_count(data)).await?;
+            if data == Data::Accounts {
+                self.drive(&servers, &self.insertion(Load::TRANSFERS)).await?;
+            }
+            servers.stop().await?;
+            std::fs::rename(self.live(), self.state(data))?;
+        }
         Ok(())
     }
 
-    pub async fn start(&mut self) -> Outcome<Running> {
-        match self.deployment {
-            Deployment::Embedded | Deployment::SmallCache => {
-                let small = (self.deployment == Deployment::SmallCache).then_some(SMALL_CACHE_MIB);
-                let config = NodeConfig {
-                    block_cache_mib: small,
-                    write_buffer_mib: small,
-                    region_max_mib: Some(NEVER_SPLIT_MIB),
-                    hot_region_requests: Some(NEVER_HOT),
-                    ..NodeConfig::default()
-                };
-                let data_dir = Some(self.folder.clone());
-                let options = ClusterOptions { data_dir, config, ..ClusterOptions::default() };
-                let cluster = Cluster::start(options).await?;
-                if self.is_split {
-                    self.spread(cluster.placement()).await?;
-                }
-                let client = Arc::new(cluster.local_client().await?);
-                Ok(Running::Embedded { cluster, client })
-            }
-            Deployment::Bare | Deployment::BareSmallCache => {
-                let bytes = (SMALL_CACHE_MIB as usize) << 20;
-                let memory = match self.deployment {
-                    Deployment::Bare => BareMemory::default(),
-                    _ => BareMemory { cache_bytes: bytes, write_buffer_bytes: bytes },
-                };
-                let database = Arc::new(BareRocksDb::open(&self.folder, memory)?);
-                Ok(Running::Bare { database, threads: self.threads.clone() })
-            }
-            Deployment::Processes => {
-                let join = self.addresses[..NODES].join(",");
-                let config = self.folder.join("esker.toml");
-                let settings = format!(
-                    "region-max-mib = {NEVER_SPLIT_MIB}\nhot-region-requests = {NEVER_HOT}\n"
-                );
-                std::fs::write(&config, settings)?;
-                let mut children = Vec::new();
-                for (number, address) in self.addresses[..NODES].iter().enumerate() {
-                    let data = self.folder.join(number.to_string());
-                    let child = Command::new(env!("CARGO_BIN_EXE_esker"))
-                        .args(["start", "--listen", address, "--join", &join, "--data-dir"])
-                        .arg(data)
-                        .arg("--config")
-                        .arg(&config)
-                        .env("ESKER_LOG", "warn")
-                        .stdin(Stdio::null())
-                        .stdout(Stdio::null())
-                        .kill_on_drop(true)
-                        .spawn()?;
-                    children.push(child);
-                }
-                let members = self.addresses[..NODES].to_vec();
-                let placement = PlacementClient::connect_within(members, TIMEOUT).await?;
-                self.ready(&placement).await?;
-                if self.is_split {
-                    self.spread(&placement).await?;
-                }
-                let client = Arc::new(KvClient::new(placement, []));
-                Ok(Running::Processes { children, client })
-            }
-            Deployment::Etcd => {
-                let (clients, peers) = self.addresses.split_at(NODES);
-                let cluster: Vec<_> = peers
-                    .iter()
-                    .enumerate()
-                    .map(|(number, peer)| format!("m{number}=http://{peer}"))
-                    .collect();
-                let mut children = Vec::new();
-                for number in 0..NODES {
-                    let client = format!("http://{}", clients[number]);
-                    let peer = format!("http://{}", peers[number]);
-                    let child = Command::new(&self.etcd)
-                        .args(["--name", &format!("m{number}"), "--data-dir"])
-                        .arg(self.folder.join(number.to_string()))
-                        .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-                        .args(["--listen-peer-urls", &peer])
-                        .args(["--initial-advertise-peer-urls", &peer])
-                        .args(["--initial-cluster", &cluster.join(",")])
-                        .args(["--quota-backend-bytes", "8589934592", "--logger", "zap"])
-                        .args(["--log-level", "error"])
-                        .stdin(Stdio::null())
-                        .stdout(Stdio::null())
-                        .stderr(Stdio::null())
-                        .kill_on_drop(true)
-                        .spawn()?;
-                    children.push(child);
-                }
-                let began = Instant::now();
-                let client = loop {
-                    let connected = EtcdClient::connect(clients).await;
-                    match connected {
-                        Ok(client)
-                            if client.is_at_leader()
-                                && client.write("ready".into(), "".into()).await.is_ok() =>
-                        {
-                            break client;
-                        }
-                        _ if began.elapsed() > TIMEOUT => return Err("etcd does not start".into()),
-                        _ => tokio::time::sleep(POLL_INTERVAL).await,
-                    }
-                };
-                Ok(Running::Etcd { children, client: Arc::new(client) })
-            }
-        }
+    /// Runs a load on a copy of its prepared state.
+    pub async fn measure(&self, load: Load, extent: Extent) -> Outcome<Sample> {
+        copy(&self.state(load.data), &self.live())?;
+        let servers = self.start(load.data).await?;
+        let (sample, mut driver) = self.sample(&servers, &self.job(load, extent)).await?;
+        driver.child.kill().await?;
+        servers.kill().await?;
+        std::fs::remove_dir_all(self.live())?;
+        Ok(sample)
     }
 
-    /// Waits until all regions have three replicas and a leader.
-    async fn ready(&self, placement: &PlacementClient) -> Outcome<()> {
-        let began = Instant::now();
-        loop {
-            let regions = placement.scan_regions(&esker::model::KeyRange::all(), 0).await;
-            let complete = |info: &esker::client::RegionInfo| {
-                info.region.peers.len() == NODES && info.leader.is_some() && info.pending.is_empty()
-            };
-            if regions.is_ok_and(|found| found.len() >= 2 && found.iter().all(complete)) {
-                return Ok(());
-            }
-            if began.elapsed() > TIMEOUT {
-                return Err(format!("{self} does not get ready").into());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    /// Runs a job, and lets its driver end in order.
+    pub async fn drive(&self, servers: &Servers, job: &Job) -> Outcome<Sample> {
+        let (sample, driver) = self.sample(servers, job).await?;
+        driver.stop().await?;
+        Ok(sample)
     }
 
-    /// Splits the records into regions, and waits until every store leads its share.
-    async fn split(&self, placement: &PlacementClient) -> Outcome<()> {
-        let mut keys: Vec<_> = (0..RECORDS).map(ycsb::record_key).collect();
-        keys.sort();
-        let each = keys.len() / self.regions as usize;
-        let split_keys: Vec<_> = keys.iter().skip(each).step_by(each).cloned().collect();
-        let split_keys = &split_keys[..(self.regions as usize - 1).min(split_keys.len())];
-        let admin = AdminClient::new(placement.clone());
-        for part in split_keys.chunks(SPLIT_KEYS) {
-            let region =
-                placement.region_by_key(part[0].clone()).await?.ok_or("no region has the key")?;
-            admin.split_region(region.region.id, &SplitAt::Keys(part.to_vec())).await?;
+    async fn sample(&self, servers: &Servers, job: &Job) -> Outcome<(Sample, Driver)> {
+        let mut driver = Driver::start(&self.driver, job).await?;
+        let (mut servers, mut clients) = (servers.ids(), Vec::from_iter(driver.child.id()));
+        if servers.is_empty() {
+            servers.append(&mut clients);
         }
-        self.spread(placement).await
+        // Otherwise the disk would write the copy of the state during the measurement.
+        rustix::fs::sync();
+        wait_until_idle(&servers).await;
+        driver.resume().await?;
+        let meter = Meter::start(&servers, &clients, &self.folder).await;
+        let report: Report = serde_json::from_str(&driver.resume().await?)?;
+        let costs = meter.stop(report.operations).await;
+        Ok((Sample { report, costs }, driver))
     }
 
-    /// Waits until every store leads its share of the regions.
-    async fn spread(&self, placement: &PlacementClient) -> Outcome<()> {
-        let began = Instant::now();
-        loop {
-            let regions = placement.scan_regions(&esker::model::KeyRange::all(), 0).await?;
-            let mut led = std::collections::BTreeMap::new();
-            for info in &regions {
-                if let Some(leader) = info.leader {
-                    *led.entry(leader.store).or_insert(0_usize) += 1;
-                }
-            }
-            let fair = self.regions as usize / NODES;
-            if led.len() == NODES && led.values().all(|led| led * 10 >= fair * 8) {
-                return Ok(());
-            }
-            if began.elapsed() > TIMEOUT {
-                return Err(format!("the leaders of {self} are not spread: {led:?}").into());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+    /// Starts the servers on the live folder, which holds `data` or nothing.
+    pub async fn start(&self, data: Data) -> Outcome<Servers> {
+        let mut children = Vec::new();
+        for mut command in (0..NODES).filter_map(|number| self.command(number)) {
+            let child =
+                command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).spawn();
+            children.push(child.map_err(|error| format!("{}: {error}", self.server.display()))?);
         }
+        if matches!(self.system, System::Esker | System::Baseline) {
+            let placement = PlacementClient::connect_within(self.members(), TIMEOUT).await?;
+            regions::settle(&placement, region_count(data)).await?;
+        }
+        Ok(Servers(children))
+    }
+
+    /// The command of one server. Embedded nodes have none.
+    fn command(&self, number: usize) -> Option<Command> {
+        let mut command = Command::new(&self.server);
+        let (address, data) = (&self.addresses[number], self.live().join(number.to_string()));
+        match self.system {
+            System::Embedded | System::EmbeddedBaseline => return None,
+            System::Esker | System::Baseline => command
+                .args(["start", "--listen", address, "--join", &self.members().join(",")])
+                .arg("--data-dir")
+                .arg(data)
+                .arg("--config")
+                .arg(self.settings())
+                .env("ESKER_LOG", "error"),
+            System::Ceiling => {
+                command.arg("ceiling").arg(data).arg(number.to_string()).args(self.members())
+            }
+            System::Etcd => {
+                let peer = |number: usize| format!("http://{}", self.addresses[NODES + number]);
+                let cluster: Vec<_> = (0..NODES).map(|it| format!("m{it}={}", peer(it))).collect();
+                let (client, peer) = (format!("http://{address}"), peer(number));
+                command
+                    .args(["--name", &format!("m{number}"), "--data-dir"])
+                    .arg(data)
+                    .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
+                    .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+                    .args(["--initial-cluster", &cluster.join(",")])
+                    .args(["--quota-backend-bytes", "8589934592", "--log-level", "error"])
+                    .stderr(Stdio::null())
+            }
+        };
+        Some(command)
     }
 }
 
-async fn load<D: Database>(client: &Arc<D>, options: &Options) -> Outcome<()> {
-    let table = Arc::new(Table::new(client, VALUE_BYTES));
-    let settings = ycsb::Options {
-        workload: Workload::U,
-        records: RECORDS,
-        length: Length::Time(options.window()),
-        threads: 64,
-        shape: RecordShape { fields: 1, field_size: VALUE_BYTES },
-        seed: 7,
-        warmup: None,
-        batch: 16,
-        give_up_after: Duration::from_secs(30),
-    };
-    crate::check(&ycsb::load(&table, &settings, &Arc::new(Progress::default())).await)
+fn region_count(data: Data) -> usize {
+    match data {
+        Data::Records(regions) => regions as usize,
+        Data::Accounts => 2,
+    }
 }
 
-impl Running {
-    /// The processes that it consists of, beside this one.
-    pub fn processes(&self) -> Vec<u32> {
-        match self {
-            Running::Embedded { .. } | Running::Bare { .. } => Vec::new(),
-            Running::Processes { children, .. } | Running::Etcd { children, .. } => {
-                children.iter().filter_map(Child::id).collect()
-            }
+/// The first line of a program's `--version`.
+pub fn version(program: &Path) -> Option<String> {
+    let output = std::process::Command::new(program).arg("--version").output().ok()?;
+    let line = String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned();
+    output.status.success().then_some(line)
+}
+
+/// Copies a folder. Files that RocksDB never changes are linked.
+fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
+    std::fs::create_dir(to)?;
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if entry.file_type()?.is_dir() {
+            copy(&from, &to)?;
+        } else if from.extension().is_some_and(|it| it == "sst" || it == "blob") {
+            std::fs::hard_link(from, to)?;
+        } else {
+            std::fs::copy(from, to)?;
         }
     }
+    Ok(())
+}
 
-    pub async fn stop(self) {
-        match self {
-            Running::Embedded { cluster, .. } => cluster.stop().await,
-            // It closes when the last of its clients is gone, and they are.
-            Running::Bare { database, .. } => drop(database),
-            Running::Processes { children, .. } | Running::Etcd { children, .. } => {
-                for child in &children {
-                    if let Some(id) =
-                        child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32))
-                    {
-                        // A process that has ended already needs no signal.
-                        let _ = rustix::process::kill_process(id, rustix::process::Signal::TERM);
-                    }
-                }
-                for mut child in children {
-                    // One that does not end in time is killed when it is dropped.
-                    let _ = tokio::time::timeout(TIMEOUT, child.wait()).await;
-                }
-            }
+/// Running servers. They are killed when this is dropped.
+pub struct Servers(Vec<Child>);
+
+impl Servers {
+    fn ids(&self) -> Vec<u32> {
+        self.0.iter().filter_map(Child::id).collect()
+    }
+
+    /// Lets them finish their compactions and flush.
+    async fn stop(self) -> Outcome<()> {
+        wait_until_idle(&self.ids()).await;
+        for id in self.ids().into_iter().filter_map(|id| Pid::from_raw(id as i32)) {
+            kill_process(id, Signal::TERM)?;
         }
-    }
-}
-
-/// The records of one size. Their keys differ from those of another size, so that a load finds what
-/// it expects.
-pub struct Table<D> {
-    database: Arc<D>,
-    prefix: Option<String>,
-}
-
-impl<D> Table<D> {
-    pub fn new(database: &Arc<D>, value_bytes: usize) -> Table<D> {
-        let prefix = (value_bytes != VALUE_BYTES).then(|| format!("user5-{value_bytes}-"));
-        Table { database: Arc::clone(database), prefix }
-    }
-
-    fn key(&self, key: Bytes) -> Bytes {
-        match &self.prefix {
-            None => key,
-            Some(prefix) => [prefix.as_bytes(), &key].concat().into(),
+        for mut child in self.0 {
+            tokio::time::timeout(TIMEOUT, child.wait()).await??;
         }
+        Ok(())
+    }
+
+    pub async fn kill(mut self) -> Outcome<()> {
+        for child in &mut self.0 {
+            child.start_kill()?;
+        }
+        for child in &mut self.0 {
+            child.wait().await?;
+        }
+        Ok(())
     }
 }
 
-impl<D: Database> Database for Table<D> {
-    async fn read(&self, key: Bytes) -> Result<Option<Bytes>, DatabaseError> {
-        self.database.read(self.key(key)).await
+/// A driver's process, which waits at one of its pauses.
+struct Driver {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Driver {
+    /// Returns when the driver has connected.
+    async fn start(program: &Path, job: &Job) -> Outcome<Driver> {
+        let mut child = Command::new(program)
+            .args(["drive", &serde_json::to_string(job)?])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let mut driver = Driver { child, lines };
+        driver.line().await?;
+        Ok(driver)
     }
 
-    async fn write(&self, key: Bytes, value: Bytes) -> Result<(), DatabaseError> {
-        self.database.write(self.key(key), value).await
+    async fn line(&mut self) -> Outcome<String> {
+        Ok(self.lines.next_line().await?.ok_or("the clients have failed: see above")?)
     }
 
-    async fn write_batch(&self, records: Vec<(Bytes, Bytes)>) -> Result<(), DatabaseError> {
-        let records = records.into_iter().map(|(key, value)| (self.key(key), value)).collect();
-        self.database.write_batch(records).await
+    /// Lets it run until its next pause, and returns what it says there.
+    async fn resume(&mut self) -> Outcome<String> {
+        self.child.stdin.as_mut().expect("it is piped").write_all(b"\n").await?;
+        self.line().await
     }
 
-    async fn scan(&self, start: Bytes, limit: u32) -> Result<Vec<(Bytes, Bytes)>, DatabaseError> {
-        self.database.scan(self.key(start), limit).await
+    async fn stop(mut self) -> Outcome<()> {
+        wait_until_idle(self.child.id().as_slice()).await;
+        // Waiting closes its input, which ends it.
+        let status = tokio::time::timeout(TIMEOUT, self.child.wait()).await??;
+        if status.success() {
+            Ok(())
+        } else {
+            Err(format!("the clients ended with {status}").into())
+        }
     }
 }

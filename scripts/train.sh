@@ -1,0 +1,56 @@
+#!/usr/bin/env bash
+# The training run of scripts/build-pgo.sh: raw and transactional YCSB workloads on three processes
+# of PROGRAM, in one region and in many.
+#
+#   scripts/train.sh PROGRAM [SECONDS_PER_WORKLOAD]
+set -euo pipefail
+exec </dev/null
+
+esker=${1:?usage: scripts/train.sh PROGRAM [SECONDS_PER_WORKLOAD]}
+seconds=${2:-5}
+data=$(mktemp -d)
+nodes=()
+
+# A node writes its profile when it exits in order.
+stop() {
+    if ((${#nodes[@]} > 0)); then
+        kill "${nodes[@]}" || true
+    fi
+    wait
+    rm -rf "$data"
+}
+trap stop EXIT
+
+members=$(python3 -c '
+import socket
+sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
+print(",".join("%s:%d" % it.getsockname() for it in sockets))')
+for address in ${members//,/ }; do
+    ESKER_LOG=error "$esker" start --listen "$address" --join "$members" \
+        --data-dir "$data/${address#*:}" --set memory-mib=1024 >/dev/null &
+    nodes+=($!)
+done
+
+run() {
+    echo "esker: training with $*" >&2
+    "$esker" "$@" --placement "$members" >/dev/null
+}
+
+# The first load also gives the region time to get its replicas.
+for _ in {1..20}; do
+    "$esker" kv put ready yes --placement "$members" >/dev/null 2>&1 && break
+    sleep 0.5
+done
+run ycsb load --workload a --records 20000 --batch 16
+run ycsb run --workload u --records 20000 --seconds "$seconds"
+run ycsb run --workload u --records 20000 --seconds "$seconds" --threads 1
+run ycsb load --workload a --records 20000 --batch 16 --mode txn
+region=$("$esker" region list --json --placement "$members" | python3 -c '
+import json, sys
+print(json.load(sys.stdin)["regions"][0]["id"])')
+run region split "$region" --parts 30
+for mode in raw txn; do
+    for workload in u a c e; do
+        run ycsb run --workload "$workload" --records 20000 --seconds "$seconds" --mode "$mode"
+    done
+done
