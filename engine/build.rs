@@ -3,18 +3,24 @@
 use std::env;
 use std::path::PathBuf;
 
-const PARTITIONER: &str = "src/partitioner.cc";
+const SOURCES: [&str; 4] =
+    ["src/compression.cc", "src/file_system.cc", "src/memtable.cc", "src/partitioner.cc"];
+const HEADER: &str = "src/options.h";
 
 fn main() {
+    let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
+    let sources = PathBuf::from(sources.expect("librocksdb-sys tells where it is")).join("rocksdb");
     // As the crate that compiles or finds RocksDB looks for them.
-    let headers = env::var_os("ROCKSDB_INCLUDE_DIR").map(PathBuf::from).unwrap_or_else(|| {
-        let sources = env::var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
-        PathBuf::from(sources.expect("librocksdb-sys tells where it is")).join("rocksdb/include")
-    });
+    let headers =
+        env::var_os("ROCKSDB_INCLUDE_DIR").map_or_else(|| sources.join("include"), PathBuf::from);
     let mut build = cc::Build::new();
-    build.cpp(true).std("c++20").include(headers).file(PARTITIONER);
+    build.cpp(true).std("c++20").files(SOURCES).define("NDEBUG", None);
+    // A memtable needs two headers that RocksDB does not install.
+    build.include(headers).include(sources);
     // A RocksDB that was built as its makefile does for a release has no type information to link with.
-    build.flag_if_supported("-fno-rtti").compile("esker_partitioner");
-    println!("cargo:rerun-if-changed={PARTITIONER}");
+    build.flag_if_supported("-fno-rtti").compile("esker_rocksdb");
+    for file in SOURCES.into_iter().chain([HEADER]) {
+        println!("cargo:rerun-if-changed={file}");
+    }
     println!("cargo:rerun-if-env-changed=ROCKSDB_INCLUDE_DIR");
 }

@@ -17,6 +17,7 @@ use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamilyDescriptor, DB, Options};
 use crate::error::{EngineError, take_message};
 use crate::family::Cf;
 use crate::location::Location;
+use crate::memtable::Memtables;
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
 
@@ -57,8 +58,15 @@ pub(crate) struct Families {
 }
 
 /// The options of a family inside the database.
-pub(crate) fn options_of(cf: Cf, options: &EngineOptions, regions: &Arc<Regions>) -> Options {
+pub(crate) fn options_of(
+    cf: Cf,
+    options: &EngineOptions,
+    regions: &Arc<Regions>,
+    memtables: &Memtables,
+) -> Options {
     let mut family = options.kv_family(cf);
+    // These two are asked for single keys all the time.
+    memtables.install(&mut family, matches!(cf, Cf::Default | Cf::Lock));
     if Cf::DATA.contains(&cf) {
         regions.partition(&mut family);
     }
@@ -71,14 +79,17 @@ impl Families {
         path: &Path,
         options: &EngineOptions,
         regions: &Arc<Regions>,
+        memtables: &Memtables,
     ) -> Result<(DB, Families), rocksdb::Error> {
-        let database = options.kv_database();
+        let database = options.kv_database(memtables);
         // A new database has no list. Any other failure recurs in the open, which reports it.
         let existing = DB::list_cf(&database, path).unwrap_or_default();
         let descriptors = Cf::ALL
             .into_iter()
             .filter(|cf| !cf.is_optional() || existing.iter().any(|name| name == cf.name()))
-            .map(|cf| ColumnFamilyDescriptor::new(cf.name(), options_of(cf, options, regions)));
+            .map(|cf| {
+                ColumnFamilyDescriptor::new(cf.name(), options_of(cf, options, regions, memtables))
+            });
         let db = DB::open_cf_descriptors(&database, path, descriptors)?;
         let families = Families::default();
         for cf in Cf::ALL {

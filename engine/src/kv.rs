@@ -29,6 +29,7 @@ use crate::error::{EngineError, EngineName, is_no_space};
 use crate::families::{Families, Family, options_of};
 use crate::family::Cf;
 use crate::location::Location;
+use crate::memtable::Memtables;
 use crate::operations::{KEYS_END, Operations};
 use crate::options::EngineOptions;
 use crate::partitioner::Regions;
@@ -60,6 +61,7 @@ pub(crate) struct KvShared {
     pub at: Location,
     pub options: EngineOptions,
     pub regions: Arc<Regions>,
+    memtables: Memtables,
     /// Taken to write while files are taken in, which holds up every other write.
     pub ingests: RwLock<()>,
 }
@@ -72,7 +74,7 @@ impl KvShared {
 
     /// Returns the family, and creates it first if it is absent.
     pub fn writable_family(&self, cf: Cf) -> Result<&Family, EngineError> {
-        let options = || options_of(cf, &self.options, &self.regions);
+        let options = || options_of(cf, &self.options, &self.regions, &self.memtables);
         self.families.get_or_create(cf, &self.db, &self.at, options)
     }
 }
@@ -83,8 +85,9 @@ impl KvEngine {
         let at = Location::new(EngineName::Kv, dir, options.write_buffer_bytes);
         let regions = Arc::new(Regions::default());
         let path = options.environment.database_path(dir);
-        let (db, families) =
-            Families::open(&path, options, &regions).map_err(|error| at.open_error(error))?;
+        let memtables = options.kv_memtables();
+        let (db, families) = Families::open(&path, options, &regions, &memtables)
+            .map_err(|error| at.open_error(error))?;
         Ok(KvEngine {
             shared: Arc::new(KvShared {
                 families,
@@ -92,6 +95,7 @@ impl KvEngine {
                 at,
                 options: options.clone(),
                 regions,
+                memtables,
                 ingests: RwLock::new(()),
             }),
         })
@@ -275,6 +279,12 @@ impl KvEngine {
     pub fn statistics(&self) -> Result<EngineStatistics, EngineError> {
         let families = self.shared.families.existing();
         EngineStatistics::read(&self.shared.db, &self.shared.at, &families)
+    }
+
+    /// Returns the memory of flushed memtables to the system, unless writes have needed more since the last
+    /// call. Call it about once a second. Returns how many bytes that were.
+    pub fn trim_memory(&self) -> usize {
+        self.shared.memtables.trim()
     }
 
     /// Closes the engine as if the process died: the memtables are lost. For tests and simulations

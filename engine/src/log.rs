@@ -43,6 +43,7 @@ use crate::disk_full::DiskFullPolicy;
 use crate::error::{EngineError, EngineName};
 use crate::family::Cf;
 use crate::location::Location;
+use crate::memtable::Memtables;
 use crate::operations::Operations;
 use crate::options::{EngineOptions, LOG_PREFIX_BYTES};
 use crate::ranges::approximate_size;
@@ -115,6 +116,7 @@ pub struct LogEngine {
 struct LogShared {
     db: DB,
     at: Location,
+    memtables: Memtables,
     /// Every change up to this sequence number is synced.
     synced: AtomicU64,
     /// Shared by synced writes, exclusive for an unsynced one. So when a synced write returns,
@@ -150,7 +152,8 @@ pub(crate) fn flushed_state(
     let at = Location::new(EngineName::Log, dir, 0);
     let mut database = options.log_database();
     database.set_wal_dir(without_wal);
-    let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family());
+    let family =
+        ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&options.log_memtables()));
     let db = DB::open_cf_descriptors_read_only(&database, dir, [family], false)
         .map_err(|error| at.open_error(error))?;
     let stamp = db.get([STAMP]).map_err(at.error("a read"))?;
@@ -215,14 +218,15 @@ impl LogEngine {
     /// Opens the log in `dir`, or makes an empty one there.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, options.log_write_buffer_bytes);
-        let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family());
+        let memtables = options.log_memtables();
+        let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&memtables));
         let db = DB::open_cf_descriptors(
             &options.log_database(),
             options.environment.database_path(dir),
             [family],
         )
         .map_err(|error| at.open_error(error))?;
-        Ok(LogEngine::of(db, at, options))
+        Ok(LogEngine::of(db, at, memtables, options))
     }
 
     /// Opens the log in `dir` without changing a file. Writes to it fail.
@@ -231,18 +235,20 @@ impl LogEngine {
         options: &EngineOptions,
     ) -> Result<LogEngine, EngineError> {
         let at = Location::new(EngineName::Log, dir, 0);
-        let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family());
+        let memtables = options.log_memtables();
+        let family = ColumnFamilyDescriptor::new(FAMILY.name(), options.log_family(&memtables));
         let db = DB::open_cf_descriptors_read_only(&options.log_database(), dir, [family], false)
             .map_err(|error| at.open_error(error))?;
-        Ok(LogEngine::of(db, at, options))
+        Ok(LogEngine::of(db, at, memtables, options))
     }
 
-    fn of(db: DB, at: Location, options: &EngineOptions) -> LogEngine {
+    fn of(db: DB, at: Location, memtables: Memtables, options: &EngineOptions) -> LogEngine {
         // Everything in a log that was just opened comes from the disk.
         let synced = AtomicU64::new(db.latest_sequence_number());
         let shared = LogShared {
             db,
             at,
+            memtables,
             synced,
             sync_order: RwLock::default(),
             watermark: RwLock::default(),
@@ -478,6 +484,11 @@ impl LogEngine {
         options.set_exclusive_manual_compaction(false);
         let (family, all) = (self.shared.family(), None::<&[u8]>);
         self.shared.db.compact_range_cf_opt(family, all, all, &options);
+    }
+
+    /// As [`KvEngine::trim_memory`](crate::KvEngine::trim_memory).
+    pub fn trim_memory(&self) -> usize {
+        self.shared.memtables.trim()
     }
 
     /// Has [`reclaim`](Self::reclaim) return soon, now and from now on: for a store that stops.

@@ -8,6 +8,7 @@
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
+use esker_mutants::knob;
 use rocksdb::{
     AsRawPtr, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options,
     SliceTransform,
@@ -15,6 +16,8 @@ use rocksdb::{
 
 use crate::environment::{Environment, MemoryEnv};
 use crate::family::{Cf, VERSION_BYTES};
+use crate::file_system;
+use crate::memtable::Memtables;
 use crate::partitioner::LEVELS;
 
 const KIB: usize = 1 << 10;
@@ -53,6 +56,12 @@ const META_PREFIX_BYTES: usize = 9;
 /// A simulated store's memory grows in steps of this size.
 const MEMORY_ARENA_BYTES: usize = 32 * KIB;
 
+unsafe extern "C" {
+    fn esker_table_knobs(family: *mut librocksdb_sys::rocksdb_options_t);
+    /// In `compression.cc`.
+    fn esker_skip_futile_compression(family: *mut librocksdb_sys::rocksdb_options_t);
+}
+
 /// The cache of uncompressed blocks. Clones share the cache, which is made when the first engine
 /// opens.
 #[derive(Clone, Default)]
@@ -77,6 +86,9 @@ pub struct EngineOptions {
     pub log_write_buffer_bytes: usize,
     /// What the `log` instance takes of the disk at a time, before it is written; 0 is 1.1 memtables.
     pub log_preallocation_bytes: u64,
+    /// Whether files that are seldom read are written past the page cache, where the file system allows
+    /// it. A simulation's writes would then wait for the real disk.
+    pub direct_io: bool,
     /// Flushes and compactions at one time, per instance.
     pub max_background_jobs: i32,
     /// SST files that an instance holds open; it has about a dozen other files besides.
@@ -100,6 +112,7 @@ impl Default for EngineOptions {
             write_buffer_bytes: 64 * MIB,
             log_write_buffer_bytes: 128 * MIB,
             log_preallocation_bytes: LOG_PREALLOCATION_BYTES,
+            direct_io: true,
             max_background_jobs: cores.clamp(2, 8) as i32,
             max_open_files: 1024,
             lose_memtables_on_close: false,
@@ -118,6 +131,7 @@ impl EngineOptions {
             block_cache_bytes: 8 * MIB,
             write_buffer_bytes: 64 * MIB,
             log_write_buffer_bytes: 64 * MIB,
+            direct_io: false,
             max_background_jobs: 2,
             max_open_files: 256,
             lose_memtables_on_close: true,
@@ -140,9 +154,16 @@ impl EngineOptions {
         // Nobody reads the periodic dumps, and they would wake every instance.
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        if let Environment::Memory(memory) = &self.environment {
-            options.set_env(memory.env());
-            options.set_log_level(LogLevel::Fatal);
+        options.set_writable_file_max_buffer_size(knob("WKIB", 256) << 10);
+        options.set_compaction_readahead_size((knob("RKIB", 256) << 10) as usize);
+        match &self.environment {
+            Environment::Disk => {
+                file_system::install(&mut options, self.direct_io && knob("DWAL", 1) == 1)
+            }
+            Environment::Memory(memory) => {
+                options.set_env(memory.env());
+                options.set_log_level(LogLevel::Fatal);
+            }
         }
         options
     }
@@ -158,6 +179,11 @@ impl EngineOptions {
         options.set_block_based_table_factory(table);
         options.set_disable_auto_compactions(!self.compacts);
         options.set_compression_type(DBCompressionType::Lz4);
+        // It samples blocks at random, so the sizes of a simulation's files would not replay.
+        if self.compacts && knob("SKIP", 1) == 1 {
+            // Safety: the pointer is used while `options` lives.
+            unsafe { esker_skip_futile_compression(options.as_raw_ptr()) };
+        }
         options.set_level_compaction_dynamic_level_bytes(true);
         if let Environment::Memory(memory) = &self.environment {
             // Families need this, too: SST files are built without a database around them.
@@ -166,13 +192,19 @@ impl EngineOptions {
         }
     }
 
-    pub(crate) fn kv_database(&self) -> Options {
+    pub(crate) fn kv_memtables(&self) -> Memtables {
+        // Transactions fill three families at once, which together may have what one has.
+        let limit = self.write_buffer_bytes * MAX_KV_MEMTABLES as usize;
+        Memtables::new(self.write_buffer_bytes, Some(limit))
+    }
+
+    pub(crate) fn kv_database(&self, memtables: &Memtables) -> Options {
         let mut options = self.database();
+        memtables.limit(&mut options);
+        options.set_use_direct_io_for_flush_and_compaction(self.direct_io && knob("DKV", 1) == 1);
         // Without a WAL, only this option makes a crash leave one prefix of the writes across all
         // families.
         options.set_atomic_flush(true);
-        // Transactions fill three families at once, which together may have what one has.
-        options.set_db_write_buffer_size(self.write_buffer_bytes * MAX_KV_MEMTABLES as usize);
         // Safety: the pointer is used while `options` lives.
         unsafe {
             librocksdb_sys::rocksdb_options_set_avoid_flush_during_shutdown(
@@ -192,8 +224,12 @@ impl EngineOptions {
                 Options::default()
             }
         };
+        let extra =
+            format!("compression_opts={{max_compressed_bytes_per_kb={}}}", knob("RATIO", 896));
+        options = options.get_options_from_string(extra).expect("RocksDB knows the option");
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);
+        table.set_block_restart_interval(knob("RESTART", 16) as i32);
         if Cf::DATA.contains(&cf) {
             table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
             table.set_whole_key_filtering(true);
@@ -214,6 +250,8 @@ impl EngineOptions {
             options.set_memtable_whole_key_filtering(true);
         }
         self.family(&mut options, &mut table);
+        // Safety: the pointer is used while `options` lives.
+        unsafe { esker_table_knobs(options.as_raw_ptr()) };
         options.set_num_levels(LEVELS);
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
         options.set_write_buffer_size(self.write_buffer_bytes);
@@ -223,8 +261,15 @@ impl EngineOptions {
         options
     }
 
+    pub(crate) fn log_memtables(&self) -> Memtables {
+        Memtables::new(self.log_write_buffer_bytes, None)
+    }
+
     pub(crate) fn log_database(&self) -> Options {
         let mut options = self.database();
+        // The log's files are read only for a follower that lags, and when they are compacted.
+        options.set_use_direct_io_for_flush_and_compaction(self.direct_io && knob("DLOG", 1) == 1);
+        options.set_use_direct_reads(self.direct_io && knob("DLOG", 1) == 1);
         // `wal.rs` has judged the WAL of a data directory and dropped a torn tail. It reads only
         // the plain format, so WALs are neither recycled nor compressed.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -234,12 +279,13 @@ impl EngineOptions {
         options
     }
 
-    pub(crate) fn log_family(&self) -> Options {
+    pub(crate) fn log_family(&self, memtables: &Memtables) -> Options {
         let mut options = with_insert_hints(LOG_PREFIX_BYTES);
         let mut table = BlockBasedOptions::default();
         table.set_block_size(KV_BLOCK_BYTES);
         self.family(&mut options, &mut table);
-        options.set_write_buffer_size(self.log_write_buffer_bytes);
+        memtables.install(&mut options, false);
+        options.set_min_write_buffer_number_to_merge(knob("MERGE", 1) as i32);
         options.set_max_write_buffer_number(MAX_LOG_MEMTABLES);
         // Most of what is flushed is deleted soon, so the files gather before work is spent on
         // them.

@@ -14,9 +14,12 @@
 //! fragment   masked CRC-32C of type and payload (4), length (2), type (1), payload
 //! batch      first sequence number (8), count of changes (4), changes
 //! ```
+//!
+//! A file that was not closed may end in [padding](crate::file_system): zeros behind its last batch.
 
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Buf;
@@ -29,7 +32,7 @@ const FRAGMENT_HEADER_BYTES: usize = 7;
 const BATCH_HEADER_BYTES: usize = 12;
 /// How much of a batch is read: enough for one that holds the directory's stamp.
 const BATCH_PREFIX_BYTES: usize = 64;
-/// A file that ends in so many zeros was extended by a write whose data did not reach the disk.
+/// A bad fragment that ends in so many zeros is of a write whose data did not all reach the disk.
 const MIN_UNWRITTEN_BYTES: usize = 32;
 
 /// The types of fragments.
@@ -50,8 +53,16 @@ pub(crate) struct Scan {
     pub tail: Tail,
     /// RocksDB always leaves at least one file.
     pub has_files: bool,
-    /// The files that hold anything behind `end`, each with the length of its intact prefix.
-    excess: Vec<(PathBuf, u64)>,
+    /// The files that hold anything behind `end`.
+    excess: Vec<Excess>,
+}
+
+#[derive(Debug)]
+struct Excess {
+    file: PathBuf,
+    intact_bytes: u64,
+    /// Whether only zeros follow those.
+    is_padding: bool,
 }
 
 /// What lies behind the intact prefix.
@@ -75,9 +86,11 @@ impl Scan {
     /// Removes what lies behind the intact prefix, so that RocksDB recovers exactly that prefix. It
     /// need not be durable: after a crash the next scan finds the same.
     pub fn truncate(&self) -> io::Result<()> {
-        for (file, length) in &self.excess {
-            tracing::warn!(file = %file.display(), offset = length, "dropping the torn tail of a WAL");
-            OpenOptions::new().write(true).open(file)?.set_len(*length)?;
+        for Excess { file, intact_bytes, is_padding } in &self.excess {
+            if !is_padding {
+                tracing::warn!(file = %file.display(), offset = intact_bytes, "dropping the torn tail of a WAL");
+            }
+            OpenOptions::new().write(true).open(file)?.set_len(*intact_bytes)?;
         }
         Ok(())
     }
@@ -108,8 +121,7 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
                         (at, orphan_was_synced) = (later, Some(false));
                         continue;
                     }
-                    let mut last_bytes = data[at..].iter().rev().take(MIN_UNWRITTEN_BYTES);
-                    if flaw == Flaw::Invalid && last_bytes.any(|byte| *byte != 0) {
+                    if !flaw.looks_torn(&data) {
                         scan.tail = Tail::Ambiguous(position(at));
                     }
                     break;
@@ -134,10 +146,34 @@ pub(crate) fn scan(directory: &Path, flushed: u64) -> io::Result<Scan> {
             at = batch.end;
         }
         if intact < data.len() {
-            scan.excess.push((file, intact as u64));
+            let is_padding = is_zeros(&data[intact..]);
+            scan.excess.push(Excess { file, intact_bytes: intact as u64, is_padding });
         }
     }
     Ok(scan)
+}
+
+/// The length of a WAL without its padding, for tests and simulations that model a crash. `known` is 0, or
+/// what an earlier call returned for this file.
+///
+/// # Errors
+/// When the file cannot be read.
+pub fn wal_bytes(file: &File, known: u64) -> io::Result<u64> {
+    let length = file.metadata()?.len();
+    let known = known.min(length);
+    let start = known - known % BLOCK_BYTES as u64;
+    let mut data = vec![0; (length - start) as usize];
+    file.read_exact_at(&mut data, start)?;
+    let mut at = (known - start) as usize;
+    while let Ok(Fragment { kind: FULL..=LAST, end, .. }) = Fragment::locate(&data, at) {
+        at = end;
+    }
+    Ok(if is_zeros(&data[at..]) { start + at as u64 } else { length })
+}
+
+fn is_zeros(data: &[u8]) -> bool {
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    data.chunks(BLOCK_BYTES).all(|chunk| *chunk == ZEROS[..chunk.len()])
 }
 
 /// The WAL files, oldest first.
@@ -172,7 +208,18 @@ fn find_later_batch(data: &[u8], flaw: usize, end: u64) -> Option<usize> {
 enum Flaw {
     /// The file ends inside the batch.
     Truncated,
-    Invalid,
+    /// A fragment is bad. Only zeros would follow this offset if its write had been interrupted.
+    Invalid { unwritten_from: usize },
+}
+
+impl Flaw {
+    /// Zeros behind a complete fragment say nothing: they may be padding.
+    fn looks_torn(self, data: &[u8]) -> bool {
+        match self {
+            Flaw::Truncated => true,
+            Flaw::Invalid { unwritten_from } => is_zeros(&data[unwritten_from..]),
+        }
+    }
 }
 
 struct Fragment<'a> {
@@ -194,7 +241,7 @@ impl Fragment<'_> {
         let mut header = data.get(at..start).ok_or(Flaw::Truncated)?;
         let (masked_checksum, length) = (header.get_u32_le(), usize::from(header.get_u16_le()));
         if FRAGMENT_HEADER_BYTES + length > left {
-            return Err(Flaw::Invalid);
+            return Err(Flaw::Invalid { unwritten_from: start - 1 });
         }
         let payload = data.get(start..start + length).ok_or(Flaw::Truncated)?;
         Ok(Fragment { kind: header.get_u8(), payload, masked_checksum, end: start + length })
@@ -224,7 +271,9 @@ impl Batch {
             let fragment = Fragment::locate(data, at)?;
             let expected = if at == start { [FULL, FIRST] } else { [MIDDLE, LAST] };
             if !expected.contains(&fragment.kind) || !fragment.is_intact() {
-                return Err(Flaw::Invalid);
+                // From its type on, if it is short.
+                let bytes = MIN_UNWRITTEN_BYTES.min(fragment.payload.len() + 1);
+                return Err(Flaw::Invalid { unwritten_from: fragment.end - bytes });
             }
             prefix.extend(fragment.payload.iter().take(BATCH_PREFIX_BYTES - prefix.len()));
             at = fragment.end;
@@ -232,7 +281,8 @@ impl Batch {
                 break;
             }
         }
-        let mut header = prefix.get(..BATCH_HEADER_BYTES).ok_or(Flaw::Invalid)?;
+        let mut header =
+            prefix.get(..BATCH_HEADER_BYTES).ok_or(Flaw::Invalid { unwritten_from: start })?;
         let (first, count) = (header.get_u64_le(), header.get_u32_le());
         prefix.drain(..BATCH_HEADER_BYTES);
         Ok(Batch { first, count, changes: prefix, end: at })

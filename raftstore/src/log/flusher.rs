@@ -133,6 +133,8 @@ impl Flusher {
         }
         self.next_check = now + FLUSH_CHECK_INTERVAL;
         self.log.sync_watermark();
+        self.log.trim_memory();
+        self.kv.trim_memory();
         // A watermark that was set is a write, too.
         if self.kv.sequence() > self.marked && self.waiting.len() < MAX_PENDING_WATERMARKS {
             self.set_watermark(now)?;

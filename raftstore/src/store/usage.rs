@@ -5,6 +5,9 @@
 //! has changed. All scans together get one part in [`SCAN_TIME_SHARE`] of a thread's time, so a small store
 //! is up to date within seconds and a large one takes hours or days. A scan that frees space is not
 //! counted: after a mass deletion, one replica is compacted after the other.
+//!
+//! Only a quiet store scans ahead of that share. One that takes many writes keeps to it from scan to scan,
+//! and leaves a burst of writes alone.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,6 +28,10 @@ pub(crate) const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_TIME_SHARE: u32 = 100;
 /// Scans go on until they owe so much.
 const MAX_OWED_PAUSE: Duration = Duration::from_secs(200);
+/// A store whose engine takes more changes than this in a second is under load.
+const LOAD_CHANGES_PER_SECOND: u64 = 500;
+/// Scans wait until a load has ended, or has lasted so long.
+const LOAD_GRACE: Duration = Duration::from_secs(30);
 /// Less dead data than this is not worth a flush and a compaction.
 const MIN_DEAD_BYTES: u64 = 4 << 20;
 /// Dead data is left to RocksDB if the replica gets as many new bytes within this time: so many writes
@@ -37,10 +44,14 @@ const REPORTED_CHANGE_SHARE: u64 = 20;
 #[derive(Clone, Copy)]
 struct Scan {
     at: Time,
-    /// What the replica was. `None` if it is to be scanned again, changed or not.
-    state: Option<(Epoch, LogIndex)>,
+    /// What the replica was.
+    state: (Epoch, LogIndex),
     /// What had been written to it.
     written_bytes: u64,
+    /// When the pause that this scan owes is over. The replica is not scanned for dead data alone before.
+    paid_at: Time,
+    /// Whether it is to be scanned again, changed or not.
+    has_dead_data: bool,
 }
 
 /// See the module.
@@ -53,6 +64,7 @@ pub struct UsageChecker {
     next_round: Time,
     /// An idle store does not check its replicas.
     idle: Idle,
+    load: Load,
     /// When the pauses that scans owe are over.
     paid_at: Time,
     started_at: Time,
@@ -62,6 +74,7 @@ impl UsageChecker {
     pub(crate) fn new(store: StoreHandle) -> UsageChecker {
         let now = store.clock.now();
         UsageChecker {
+            load: Load { measured_at: now, sequence: store.kv.sequence(), since: None },
             store,
             scans: HashMap::new(),
             round: Vec::new(),
@@ -78,38 +91,49 @@ impl UsageChecker {
     /// When the disk fails: the store must stop.
     pub fn turn(&mut self) -> Result<bool, StoreError> {
         let now = self.store.clock.now();
-        if self.paid_at > now + MAX_OWED_PAUSE {
+        self.load.measure(now, self.store.kv.sequence());
+        let must_wait = match self.load.since {
+            Some(since) => now < self.paid_at.max(since + LOAD_GRACE),
+            None => now + MAX_OWED_PAUSE < self.paid_at,
+        };
+        if must_wait {
             return Ok(false);
         }
         if self.round.is_empty() && now >= self.next_round {
             self.next_round = now + USAGE_CHECK_INTERVAL;
-            self.begin_round();
+            self.begin_round(now);
         }
         let Some(region) = self.round.pop() else { return Ok(false) };
         if let Some(replica) = self.store.delegates.get(region)
             && !self.scan(now, &replica)?
         {
-            let pause = (self.store.clock.now() - now) * SCAN_TIME_SHARE;
-            self.paid_at = self.paid_at.max(now) + pause;
+            self.paid_at = self.paid_at.max(now) + self.pause_for_scan(now);
         }
         Ok(true)
     }
 
-    fn begin_round(&mut self) {
+    fn pause_for_scan(&self, began: Time) -> Duration {
+        (self.store.clock.now() - began) * SCAN_TIME_SHARE
+    }
+
+    fn begin_round(&mut self, now: Time) {
         let sequence = self.store.kv.sequence();
         if self.idle.sequence == sequence && self.idle.rounds >= 2 {
             return;
         }
         let delegates = &self.store.delegates;
         self.scans.retain(|region, _| delegates.get(*region).is_some());
+        let mut has_waiting = false;
         delegates.for_each(|replica| {
             let region = replica.descriptor().id;
-            if self.scans.get(&region).and_then(|scan| scan.state) != Some(state_of(replica)) {
-                self.round.push(region);
+            match self.scans.get(&region).filter(|scan| scan.state == state_of(replica)) {
+                Some(scan) if !scan.has_dead_data => {}
+                Some(scan) if now < scan.paid_at => has_waiting = true,
+                _ => self.round.push(region),
             }
         });
         self.round.sort_unstable();
-        let is_idle = self.round.is_empty() && self.idle.sequence == sequence;
+        let is_idle = self.round.is_empty() && !has_waiting && self.idle.sequence == sequence;
         self.idle = Idle { sequence, rounds: if is_idle { self.idle.rounds + 1 } else { 0 } };
     }
 
@@ -148,7 +172,8 @@ impl UsageChecker {
             let all_bytes = usage.file_bytes + usage.memtable_bytes;
             is_clean &= !is_wasteful(all_bytes.saturating_sub(usage.live_bytes), &usage);
         }
-        let scan = Scan { at: now, state: is_clean.then_some(state), written_bytes };
+        let paid_at = if has_freed { now } else { now + self.pause_for_scan(now) };
+        let scan = Scan { at: now, state, written_bytes, paid_at, has_dead_data: !is_clean };
         self.scans.insert(descriptor.id, scan);
         // After a split or a merge meanwhile, the count is of another range.
         if replica.descriptor().epoch.is_same_range(descriptor.epoch) {
@@ -174,6 +199,27 @@ impl UsageChecker {
 struct Idle {
     sequence: u64,
     rounds: u8,
+}
+
+/// Whether the engine takes many writes.
+struct Load {
+    measured_at: Time,
+    /// The engine's sequence number then.
+    sequence: u64,
+    /// When the present load was first seen.
+    since: Option<Time>,
+}
+
+impl Load {
+    fn measure(&mut self, now: Time, sequence: u64) {
+        let elapsed = now - self.measured_at;
+        if elapsed < USAGE_CHECK_INTERVAL / 2 {
+            return;
+        }
+        let is_high = sequence - self.sequence > LOAD_CHANGES_PER_SECOND * elapsed.as_secs();
+        let since = is_high.then(|| self.since.unwrap_or(now));
+        *self = Load { measured_at: now, sequence, since };
+    }
 }
 
 fn state_of(replica: &ReadDelegate) -> (Epoch, LogIndex) {

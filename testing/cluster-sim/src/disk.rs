@@ -6,7 +6,8 @@
 //! of each file what was synced, and sometimes a part of what was not. That also makes a sync cost
 //! nothing. The power can also go at one of the next syncs: that one, and everything after it, is
 //! lost. A write to a WAL that is in flight then may be torn. The log's watermark is overwritten in
-//! place, so its synced content is noted, and a loss of power takes it back to that.
+//! place, so its synced content is noted, and a loss of power takes it back to that. The length of a WAL
+//! is that of its records: the padding behind them is where the next writes go.
 //!
 //! Not simulated: a directory whose entries were not synced, and bytes that were written behind
 //! others that were not.
@@ -24,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use esker_engine::WATERMARK;
+use esker_engine::{WATERMARK, wal_bytes};
 use parking_lot::{Mutex, RwLock};
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
@@ -92,7 +93,7 @@ impl Inner {
                 continue;
             }
             let file = File::open(&from)?;
-            let size = file.metadata()?.len();
+            let size = written_bytes(&from, 0)?;
             let synced = self.synced.lock().get(&file_id(&file)?).copied();
             let certain = synced.unwrap_or(0).min(size);
             let is_wal = name.ends_with(".log");
@@ -122,8 +123,9 @@ impl Inner {
             io::copy(&mut (&file).take(left), &mut copy)?;
             // The file's length has reached the disk, and not all of its data.
             let is_padded = crash == Crash::Power && is_wal && size % 3 == 1;
+            let keeps_length = is_padded || (is_wal && crash == Crash::Process);
+            copy.set_len(if keeps_length { file.metadata()?.len() } else { left })?;
             let left = if is_padded { size } else { left };
-            copy.set_len(left)?;
             if let Some((id, content)) = &mut *self.watermark.lock()
                 && *id == file_id(&file)?
             {
@@ -222,8 +224,9 @@ impl Disk {
     pub fn write_back(&self) -> io::Result<()> {
         *self.inner.watermark.lock() = None;
         for entry in fs::read_dir(self.path().join("log"))? {
-            let file = File::open(entry?.path())?;
-            self.inner.synced.lock().insert(file_id(&file)?, file.metadata()?.len());
+            let path = entry?.path();
+            let id = file_id(&File::open(&path)?)?;
+            self.inner.synced.lock().insert(id, written_bytes(&path, 0)?);
         }
         Ok(())
     }
@@ -253,6 +256,16 @@ impl Drop for Disk {
     fn drop(&mut self) {
         DISKS.write().remove(&self.root);
         COUNT.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// The length of a file, without the padding of a WAL. `known` is what it was earlier, or 0.
+pub(crate) fn written_bytes(path: &Path, known: u64) -> io::Result<u64> {
+    let file = File::open(path)?;
+    if path.extension().is_some_and(|extension| extension == "log") {
+        wal_bytes(&file, known)
+    } else {
+        Ok(file.metadata()?.len())
     }
 }
 
@@ -304,7 +317,9 @@ fn sync(descriptor: RawFd) -> Sync {
     match (file.metadata(), file_id(&file)) {
         (Ok(metadata), Ok(id)) => {
             if metadata.is_file() {
-                disk.synced.lock().insert(id, metadata.len());
+                let known = disk.synced.lock().get(&id).copied().unwrap_or(0);
+                let records = is_log.then(|| written_bytes(&path, known).ok()).flatten();
+                disk.synced.lock().insert(id, records.unwrap_or(metadata.len()));
             }
             if path.file_stem().is_some_and(|stem| stem == WATERMARK) {
                 *disk.watermark.lock() = fs::read(&path).ok().map(|content| (id, content));

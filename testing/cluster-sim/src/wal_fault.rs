@@ -9,6 +9,8 @@ use std::path::Path;
 
 use esker_model::StoreId;
 
+use crate::disk::written_bytes;
+
 /// What happens to the newest WAL file while its machine is down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalFault {
@@ -31,6 +33,7 @@ impl WalFault {
         files.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
         let Some(file) = files.into_iter().max() else { return Ok(()) };
         let mut data = fs::read(&file)?;
+        data.truncate(written_bytes(&file, 0)? as usize);
         let length = data.len();
         match self {
             WalFault::Missing => return fs::remove_file(file),

@@ -1,0 +1,194 @@
+// The file system of engines on a disk: RocksDB's own, with cheaper syncs of the WAL. See file_system.rs.
+
+#include <algorithm>
+#include <atomic>
+#include <chrono>
+#include <cstdlib>
+#include <cstring>
+#include <memory>
+#include <string>
+#include <thread>
+#include <utility>
+#include <sys/resource.h> // KNOB
+#include <sys/prctl.h> // KNOB
+#include <sched.h> // KNOB
+
+#include "options.h"
+#include "rocksdb/env.h"
+#include "rocksdb/file_system.h"
+
+using namespace ROCKSDB_NAMESPACE;
+
+namespace {
+
+// A WAL is written in whole pages, which suits both direct I/O and the page cache.
+constexpr size_t kPageBytes = 4 << 10;
+// The most that one write to a WAL takes.
+constexpr size_t kWalBufferBytes = 1 << 20;
+// The zeros behind a write that extends a WAL.
+const size_t kPaddingBytes = knob("KNOB_PAD", 64) << 10;
+// A larger write is not padded: too few like it would fit.
+const size_t kMaxPaddedWriteBytes = knob("KNOB_PADMAX", 16) << 10;
+
+// Counts the syncs of all WALs of the process, which usually share a disk.
+std::atomic<uint64_t> wal_syncs{0};
+
+size_t RoundUp(size_t bytes, size_t unit) { return (bytes + unit - 1) / unit * unit; }
+
+// A WAL whose writes replace zeros. Only zeros lie behind its records.
+class Wal final : public FSWritableFileOwnerWrapper {
+ public:
+  explicit Wal(std::unique_ptr<FSWritableFile> file)
+      : FSWritableFileOwnerWrapper(std::move(file)),
+        page_(std::max(kPageBytes, target()->GetRequiredBufferAlignment())),
+        buffer_(static_cast<char*>(std::aligned_alloc(page_, kWalBufferBytes)), std::free) {}
+
+  // RocksDB is to leave alignment to this class.
+  bool use_direct_io() const override { return false; }
+
+  uint64_t GetFileSize(const IOOptions&, IODebugContext*) override { return start_ + used_; }
+
+  IOStatus Append(const Slice& data, const IOOptions& options, IODebugContext* debug) override {
+    if (!buffer_) return IOStatus::IOError("no memory for the buffer of a WAL");
+    for (Slice left = data; !left.empty();) {
+      const size_t bytes = std::min(left.size(), kWalBufferBytes - used_);
+      std::memcpy(buffer_.get() + used_, left.data(), bytes);
+      used_ += bytes;
+      left.remove_prefix(bytes);
+      if (used_ == kWalBufferBytes) {
+        if (IOStatus status = Flush(options, debug); !status.ok()) return status;
+      }
+    }
+    return IOStatus::OK();
+  }
+
+  IOStatus Append(const Slice& data, const IOOptions& options, const DataVerificationInfo&,
+                  IODebugContext* debug) override {
+    return Append(data, options, debug);
+  }
+
+  // RocksDB calls this behind each record, and before each sync.
+  IOStatus Flush(const IOOptions& options, IODebugContext* debug) override {
+    if (used_ == written_) return IOStatus::OK();
+    size_t bytes = RoundUp(used_, page_);
+    if (start_ + bytes > file_bytes_ && used_ - written_ <= kMaxPaddedWriteBytes) {
+      bytes = std::min(RoundUp(used_ + kPaddingBytes, page_), kWalBufferBytes);
+    }
+    std::memset(buffer_.get() + used_, 0, bytes - used_);
+    IOStatus status = target()->PositionedAppend({buffer_.get(), bytes}, start_, options, debug);
+    if (!status.ok()) return status;
+    file_bytes_ = std::max<uint64_t>(file_bytes_, start_ + bytes);
+    // The last page is written again until it is full.
+    const size_t whole = used_ / page_ * page_;
+    std::memmove(buffer_.get(), buffer_.get() + whole, used_ - whole);
+    start_ += whole;
+    written_ = used_ -= whole;
+    return status;
+  }
+
+  IOStatus Sync(const IOOptions& options, IODebugContext* debug) override {
+    wal_syncs.fetch_add(1, std::memory_order_relaxed);
+    return target()->Sync(options, debug);
+  }
+
+  // Nothing waits in the page cache for long: the next sync is near.
+  IOStatus RangeSync(uint64_t, uint64_t, const IOOptions&, IODebugContext*) override {
+    return IOStatus::OK();
+  }
+
+  // Drops the padding, and what a failed write has left.
+  IOStatus Close(const IOOptions& options, IODebugContext* debug) override {
+    const IOStatus truncated = target()->Truncate(start_ + written_, options, debug);
+    const IOStatus closed = target()->Close(options, debug);
+    return truncated.ok() ? closed : truncated;
+  }
+
+ private:
+  const size_t page_;
+  // Holds `used_` bytes of the file from `start_` on, of which the file has `written_`.
+  const std::unique_ptr<char, void (*)(void*)> buffer_;
+  uint64_t start_ = 0;
+  size_t used_ = 0;
+  size_t written_ = 0;
+  // With the padding.
+  uint64_t file_bytes_ = 0;
+};
+
+// An SST file that is written past the page cache, and leaves the disk to a busy WAL half of the time.
+class PacedFile final : public FSWritableFileOwnerWrapper {
+ public:
+  using FSWritableFileOwnerWrapper::FSWritableFileOwnerWrapper;
+  using FSWritableFileOwnerWrapper::PositionedAppend;
+
+  IOStatus PositionedAppend(const Slice& data, uint64_t offset, const IOOptions& options,
+                            IODebugContext* debug) override {
+    static const size_t pace = knob("KNOB_PACE", 0);
+    const auto began = std::chrono::steady_clock::now();
+    const IOStatus status = target()->PositionedAppend(data, offset, options, debug);
+    const uint64_t syncs = wal_syncs.load(std::memory_order_relaxed);
+    // RocksDB raises the priority when writes are about to wait for this file.
+    if (pace && std::exchange(seen_syncs_, syncs) != syncs && options.rate_limiter_priority != Env::IO_USER) {
+      std::this_thread::sleep_for(std::min<std::chrono::nanoseconds>((std::chrono::steady_clock::now() - began) * pace / 100, std::chrono::milliseconds(10)));
+    }
+    return status;
+  }
+
+ private:
+  uint64_t seen_syncs_ = wal_syncs.load(std::memory_order_relaxed);
+};
+
+class Files final : public FileSystemWrapper {
+ public:
+  explicit Files(bool direct_wal) : FileSystemWrapper(FileSystem::Default()), direct_wal_(direct_wal) {}
+
+  const char* Name() const override { return "esker.Files"; }
+
+  FileOptions OptimizeForLogWrite(const FileOptions& options, const DBOptions& db) const override {
+    FileOptions wal = target()->OptimizeForLogWrite(options, db);
+    wal.writable_file_max_buffer_size = kWalBufferBytes;
+    return wal;
+  }
+
+  IOStatus NewWritableFile(const std::string& path, const FileOptions& given,
+                           std::unique_ptr<FSWritableFile>* file, IODebugContext* debug) override {
+    const bool is_wal = path.ends_with(".log") && knob("KNOB_WAL", 1);
+    { char n[17] = {}; prctl(PR_GET_NAME, n); if (!strncmp(n, "rocksdb:", 8)) { if (int v = knob("KNOB_NICE", 0)) setpriority(PRIO_PROCESS, 0, v); if (knob("KNOB_BATCH", 0)) { sched_param p{}; sched_setscheduler(0, SCHED_BATCH, &p); } } } // KNOB
+    FileOptions options = given;
+    if (is_wal) options.use_direct_writes = direct_wal_;
+    IOStatus status = target()->NewWritableFile(path, options, file, debug);
+    if (!status.ok() && std::exchange(options.use_direct_writes, false)) {
+      status = target()->NewWritableFile(path, options, file, debug);
+    }
+    if (status.ok() && is_wal) {
+      *file = std::make_unique<Wal>(std::move(*file));
+    } else if (status.ok() && options.use_direct_writes) {
+      *file = std::make_unique<PacedFile>(std::move(*file));
+    }
+    return status;
+  }
+
+  IOStatus NewRandomAccessFile(const std::string& path, const FileOptions& given,
+                               std::unique_ptr<FSRandomAccessFile>* file,
+                               IODebugContext* debug) override {
+    FileOptions options = given;
+    IOStatus status = target()->NewRandomAccessFile(path, options, file, debug);
+    if (!status.ok() && std::exchange(options.use_direct_reads, false)) {
+      status = target()->NewRandomAccessFile(path, options, file, debug);
+    }
+    return status;
+  }
+
+ private:
+  const bool direct_wal_;
+};
+
+Env* NewEnv(bool direct_wal) { return NewCompositeEnv(std::make_shared<Files>(direct_wal)).release(); }
+
+}  // namespace
+
+extern "C" void esker_use_file_system(rocksdb_options_t* database, bool direct_wal) {
+  // They are never destroyed, like RocksDB's default environment, whose threads they use.
+  static Env* const buffered = NewEnv(false);
+  static Env* const direct = NewEnv(true);
+  database->rep.env = direct_wal ? direct : buffered;
+}

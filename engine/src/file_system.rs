@@ -1,0 +1,22 @@
+//! The file system of engines on a disk, which makes a sync of the log cheap. It is implemented in
+//! `file_system.cc`, because RocksDB's C interface cannot replace a file.
+//!
+//! A sync of a growing file must also write the file's size and its new extents. So a small write that
+//! extends a WAL is padded with zeros, and the next writes only replace those. The records keep
+//! RocksDB's plain format, whose readers take zeros for the end. A closed WAL has no padding.
+//!
+//! A WAL is read only after a restart, so it is written past the page cache. Wherever a file system
+//! refuses direct I/O, the file is opened without it.
+
+use librocksdb_sys::rocksdb_options_t;
+use rocksdb::{AsRawPtr, Options};
+
+unsafe extern "C" {
+    fn esker_use_file_system(database: *mut rocksdb_options_t, direct_wal: bool);
+}
+
+/// Has a database keep its files in this file system.
+pub(crate) fn install(database: &mut Options, direct_wal: bool) {
+    // Safety: the options are alive, and the file system lives as long as the process.
+    unsafe { esker_use_file_system(database.as_raw_ptr(), direct_wal) };
+}

@@ -1,0 +1,14 @@
+// RocksDB's options as its C interface passes them, for the settings that the interface lacks.
+
+#pragma once
+
+#include "rocksdb/c.h"
+#include "rocksdb/options.h"
+
+// As RocksDB's c.cc has it.
+struct rocksdb_options_t {
+  ROCKSDB_NAMESPACE::Options rep;
+};
+// KNOB
+#include <cstdlib>
+inline size_t knob(const char* name, size_t fallback) { const char* v = getenv(name); return v ? atol(v) : fallback; }
