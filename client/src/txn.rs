@@ -9,6 +9,7 @@
 //! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
 //! | `commit` | the three kinds of commit, and what is known when one fails |
+//! | `second_phase` | the commit of secondaries, shared among transactions under load |
 //! | `resolve` | what to do about the locks of others |
 //! | `background` | what is left to do when the caller has its result |
 //! | `inspect`, `gc` | inspection of locks and versions, and garbage collection |
@@ -28,6 +29,7 @@ mod gc;
 mod inspect;
 mod pessimistic;
 mod resolve;
+mod second_phase;
 mod snapshot;
 mod transaction;
 
@@ -120,6 +122,7 @@ impl Default for TxnOptions {
 pub struct TxnClient {
     kv: KvClient,
     background: Arc<background::Background>,
+    gathering: Arc<second_phase::Gathering>,
     /// The latest timestamp that placement has given to this client.
     latest: Arc<AtomicU64>,
     holds: Arc<gc::holds::Holds>,
@@ -128,7 +131,13 @@ pub struct TxnClient {
 impl TxnClient {
     /// A client that reaches the stores as `kv` does, with its deadline for each request.
     pub fn new(kv: KvClient) -> Self {
-        TxnClient { kv, background: Arc::default(), latest: Arc::default(), holds: Arc::default() }
+        TxnClient {
+            kv,
+            background: Arc::default(),
+            gathering: Arc::default(),
+            latest: Arc::default(),
+            holds: Arc::default(),
+        }
     }
 
     /// The client that carries the requests.

@@ -53,7 +53,9 @@ impl Background {
     ) {
         match self.try_permit(start) {
             Some(permit) => {
-                self.committed.lock().extend(commit.map(|commit| (start, commit)));
+                if let Some(commit) = commit {
+                    permit.record_commit(commit);
+                }
                 permit.run(work);
             }
             None => log_failure(start, work.await),
@@ -65,6 +67,11 @@ impl Background {
         self.committed.lock().get(&start).copied()
     }
 
+    /// How many transactions hold a permit.
+    pub(super) fn running(&self) -> usize {
+        *self.running.borrow()
+    }
+
     pub(super) async fn idle(&self) {
         // The sender is here, so it is not gone.
         let _ = self.running.subscribe().wait_for(|running| *running == 0).await;
@@ -72,6 +79,11 @@ impl Background {
 }
 
 impl Permit {
+    /// Notes when the transaction committed, until the permit is dropped.
+    pub(super) fn record_commit(&self, commit: Timestamp) {
+        self.background.committed.lock().insert(self.start, commit);
+    }
+
     pub(super) fn run(self, work: impl Future<Output = Result<(), ClientError>> + Send + 'static) {
         self.runtime.clone().spawn(async move {
             log_failure(self.start, work.await);

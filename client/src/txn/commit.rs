@@ -162,16 +162,8 @@ impl<'a> Commit<'a> {
             }
         };
         if !progress.written.is_empty() {
-            let (client, request) = (self.client.clone(), self.second_phase(commit, is_decided));
-            let secondaries = async move {
-                let request = |keys| CommitRequest { keys, ..request.clone() };
-                client
-                    .send_for_keys(progress.written, request, |response| {
-                        response.error.map(|error| *error)
-                    })
-                    .await
-            };
-            self.client.background.finish(self.start, Some(commit), Box::pin(secondaries)).await;
+            let request = self.second_phase(commit, is_decided);
+            self.client.commit_secondaries(request, progress.written).await;
         }
         Ok(commit)
     }

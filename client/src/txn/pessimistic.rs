@@ -131,8 +131,13 @@ impl Locks {
         since: Since,
     ) -> Result<Option<Bytes>, ClientError> {
         self.check()?;
-        // A key that is locked has not changed since.
-        let since = if self.held.contains_key(&key) { Since::Now } else { since };
+        // A key that is locked has not changed since, unless its lock was lost. It must not be
+        // locked again past a newer version then.
+        let since = match self.held.get(&key) {
+            Some(as_of) if *as_of == self.start => Since::Start,
+            Some(_) => Since::Now,
+            None => since,
+        };
         self.acquire(vec![key], since, true, &mut LockWaiter::new(self.options.lock_wait)).await
     }
 

@@ -427,6 +427,7 @@ fn may_take_long(request: &Request) -> bool {
         | Request::Prewrite(_)
         | Request::Commit(_) => false,
         Request::BatchGet(get) => get.keys.len() > MAX_INLINE_KEYS,
+        Request::ResolveLock(resolve) => resolve.keys.is_empty(),
         _ => true,
     }
 }

@@ -105,6 +105,39 @@ async fn each_kind_of_commit_makes_only_its_own_requests() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_transactions_share_their_second_phase_and_keep_their_timestamps() -> Outcome {
+    const TXNS: usize = 64;
+    let world = World::start().await;
+    // The first ones stay in the background until their requests are repeated.
+    let mut commits = 0;
+    let (client, tap) = world.tapped(MAX_WAIT, move |request| {
+        commits += usize::from(request.name() == "Commit");
+        if request.name() == "Commit" && commits <= 24 {
+            Delivery::Vanishes
+        } else {
+            Delivery::Arrives
+        }
+    });
+    let commits = (0..TXNS).map(async |number| {
+        let (keys, mut txn) = (spread(&number.to_string()), client.begin_optimistic().await?);
+        for key in &keys {
+            txn.put(key.clone(), "new").await?;
+        }
+        Ok::<_, ClientError>((keys, txn.commit().await?))
+    });
+    let commits = futures_util::future::try_join_all(commits).await?;
+    client.flush().await;
+    assert_eq!(world.client.locks("", "", 10).await?, []);
+    assert!(tap.served().contains(&"ResolveLock"), "no second phase was shared");
+    for (keys, commit) in commits {
+        assert_eq!(world.client.snapshot(commit).batch_get(keys.clone()).await?.len(), keys.len());
+        assert_eq!(world.client.snapshot(commit.previous()).batch_get(keys).await?, []);
+    }
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn write_skew_is_permitted_unless_what_was_read_is_locked() -> Outcome {
     let world = World::start().await;
     for pessimistic in [false, true] {

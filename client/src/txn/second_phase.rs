@@ -1,0 +1,117 @@
+//! The second phase of commits that have returned: their locks become versions.
+//!
+//! Under load, small transactions share it. Their keys are gathered for a moment, and each region
+//! gets one `ResolveLock` for all of them, which is one command and one Raft write. Without load a
+//! transaction sends its own `Commit` at once, so that nobody waits longer for its locks.
+
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use esker_model::Timestamp;
+use esker_rpc::proto::kvrpcpb::{CommitRequest, ResolveLockRequest, TxnInfo};
+use parking_lot::Mutex;
+
+use super::background::{Permit, log_failure};
+use super::{TxnClient, failure, key_size};
+use crate::error::ClientError;
+use crate::kv::{FanOut, RegionRequest};
+
+/// With so many transactions in the background, further ones share their second phase.
+const MIN_BUSY_TXNS: usize = 8;
+
+/// How long keys are gathered.
+const GATHER_TIME: Duration = Duration::from_millis(1);
+
+/// The keys of one batch. A store decides as many without another thread.
+const MAX_BATCH_KEYS: usize = 64;
+
+/// A transaction with more keys is a batch of its own.
+const MAX_GATHERED_TXN_KEYS: usize = 16;
+
+static KNOB_SHARE: LazyLock<u32> = LazyLock::new(|| esker_mutants::knob("SHARE", 1) as u32);
+
+/// The batch that takes keys. Its task owns it, so it ends with the task's runtime.
+#[derive(Default)]
+pub(super) struct Gathering(Mutex<Weak<Mutex<Batch>>>);
+
+#[derive(Default)]
+struct Batch {
+    keys: Vec<(Bytes, TxnInfo)>,
+    permits: Vec<Permit>,
+    is_sent: bool,
+}
+
+impl TxnClient {
+    /// Has the keys of a committed transaction committed, in the background if a permit is free.
+    pub(super) async fn commit_secondaries(&self, request: CommitRequest, keys: Vec<Bytes>) {
+        let (start, commit) = (Timestamp(request.start_version), Timestamp(request.commit_version));
+        if keys.len() <= MAX_GATHERED_TXN_KEYS
+            && *KNOB_SHARE != 0
+            && self.background.running() >= MIN_BUSY_TXNS
+            && let Some(permit) = self.background.try_permit(start)
+        {
+            permit.record_commit(commit);
+            let txn = TxnInfo { txn: start.0, status: commit.0 };
+            return self.gather(permit, txn, keys);
+        }
+        let client = self.clone();
+        let alone = async move {
+            let request = |keys| CommitRequest { keys, ..request.clone() };
+            client.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
+        };
+        self.background.finish(start, Some(commit), Box::pin(alone)).await;
+    }
+
+    fn gather(&self, permit: Permit, txn: TxnInfo, keys: Vec<Bytes>) {
+        let mut gathering = self.gathering.0.lock();
+        if let Some(batch) = gathering.upgrade() {
+            let mut batch = batch.lock();
+            if !batch.is_sent && batch.keys.len() + keys.len() <= MAX_BATCH_KEYS {
+                batch.keys.extend(keys.into_iter().map(|key| (key, txn)));
+                batch.permits.push(permit);
+                return;
+            }
+        }
+
+        let keys = keys.into_iter().map(|key| (key, txn)).collect();
+        let batch = Arc::new(Mutex::new(Batch { keys, permits: vec![permit], is_sent: false }));
+        *gathering = Arc::downgrade(&batch);
+        drop(gathering);
+        let client = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(GATHER_TIME * *KNOB_SHARE).await;
+            let sent = Batch { is_sent: true, ..Batch::default() };
+            let Batch { keys, permits, .. } = std::mem::replace(&mut *batch.lock(), sent);
+            log_failure(Timestamp(txn.txn), client.commit_together(keys).await);
+            drop(permits);
+        });
+    }
+
+    async fn commit_together(&self, keys: Vec<(Bytes, TxnInfo)>) -> Result<(), ClientError> {
+        let size = |(key, _): &(Bytes, TxnInfo)| key_size(key);
+        let FanOut { completed, error, .. } =
+            self.kv.fan_out(keys, |it| &it.0, size, request).await;
+        let refused = completed.into_iter().find_map(|(part, response)| {
+            Some(failure(ResolveLockRequest::CALL, &part.items[0].0, *response.error?))
+        });
+        error.or(refused).map_or(Ok(()), Err)
+    }
+}
+
+/// The request for the keys of one region. A store commits each key whose lock is that of any of
+/// the transactions.
+fn request(keys: Vec<(Bytes, TxnInfo)>) -> ResolveLockRequest {
+    let (keys, mut txn_infos): (Vec<Bytes>, Vec<TxnInfo>) = keys.into_iter().unzip();
+    txn_infos.sort_unstable_by_key(|info| info.txn);
+    txn_infos.dedup();
+    // The protocol wants one transaction in these fields where there are keys.
+    let TxnInfo { txn, status } = txn_infos.pop().expect("a part has a key");
+    ResolveLockRequest {
+        start_version: txn,
+        commit_version: status,
+        txn_infos,
+        keys,
+        context: None,
+    }
+}
