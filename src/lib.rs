@@ -36,8 +36,8 @@
 //! 7 to 12 % where that was measured. RocksDB must use it as well: take the crate `tikv-jemallocator` with
 //! the feature `override_allocator_on_supported_platforms`.
 //!
-//! Esker counts what it does with the crate `metrics`. A program that wants to have the counts installs a
-//! recorder before it starts the first node, because the node looks for one only once.
+//! [`Node::metrics`] returns one node's metrics. The counters and distributions of all nodes also go to
+//! the global recorder of the crate `metrics`, if the program installs one before it starts the first node.
 
 #![warn(missing_docs)]
 
@@ -47,6 +47,7 @@ mod cluster;
 #[cfg(feature = "cli")]
 mod compat;
 pub mod error;
+mod monitoring;
 pub mod node;
 #[cfg_attr(feature = "simulation", allow(missing_docs, reason = "only the simulator sees it"))]
 mod placement_member;

@@ -1,5 +1,7 @@
 //! An engine's statistics, for metrics and for the store's heartbeat.
 
+use std::time::Duration;
+
 use rocksdb::{AsColumnFamilyRef, DB, properties};
 
 use crate::error::EngineError;
@@ -14,6 +16,10 @@ pub struct EngineStatistics {
     pub pending_compaction_bytes: u64,
     /// Bytes in the cache that all engines with the same options share.
     pub block_cache_bytes: u64,
+    /// Whether RocksDB delays or stops writes now.
+    pub is_stalled: bool,
+    /// For how long it has held writes up since the engine was opened.
+    pub stalled: Duration,
 }
 
 impl EngineStatistics {
@@ -35,6 +41,35 @@ impl EngineStatistics {
                 property(family, properties::ESTIMATE_PENDING_COMPACTION_BYTES)?;
             statistics.block_cache_bytes = property(family, properties::BLOCK_CACHE_USAGE)?;
         }
+        for name in [properties::IS_WRITE_STOPPED, properties::ACTUAL_DELAYED_WRITE_RATE] {
+            let value = db.property_int_value(name).map_err(at.error("a query of its stalls"))?;
+            statistics.is_stalled |= value.is_some_and(|value| value > 0);
+        }
+        let report =
+            db.property_value(properties::DBSTATS).map_err(at.error("a query of its stalls"))?;
+        statistics.stalled = report.as_deref().and_then(cumulative_stall).unwrap_or_default();
         Ok(statistics)
+    }
+}
+
+/// RocksDB has this figure only in the text of a report, unless all its statistics are collected.
+fn cumulative_stall(report: &str) -> Option<Duration> {
+    let time = report.split_once("Cumulative stall: ")?.1.split_once(" H:M:S")?.0;
+    let add = |sum: f64, part: &str| Some(sum * 60.0 + part.parse::<f64>().ok()?);
+    Duration::try_from_secs_f64(time.split(':').try_fold(0.0, add)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stall_time_is_found_in_the_report_of_this_rocksdb() {
+        let folder = tempfile::tempdir().unwrap();
+        let db = DB::open_default(folder.path()).unwrap();
+        let report = db.property_value(properties::DBSTATS).unwrap().unwrap();
+        assert_eq!(cumulative_stall(&report), Some(Duration::ZERO), "{report}");
+        let stalled = cumulative_stall("Cumulative stall: 01:02:3.500 H:M:S, 9.9 percent");
+        assert_eq!(stalled, Some(Duration::from_millis(3_723_500)));
     }
 }

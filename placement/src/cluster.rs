@@ -1,6 +1,7 @@
 //! The cluster state that placement's leader holds in memory. Heartbeats and ticks flow in, and scheduling commands
 //! for regions' leaders flow out. There is no I/O and no clock: the time is an argument.
 
+mod availability;
 mod balancing;
 mod faults;
 mod lookups;
@@ -27,6 +28,7 @@ use crate::schedule::registry::Scheduler;
 use crate::schedule::slow::Suspicions;
 use crate::schedule::{ScheduleConfig, View, merges, replicas, rule_placement};
 
+pub use availability::Availability;
 pub use faults::{Leaderless, MapFaults};
 pub use lookups::DirtyRegion;
 pub use manual_ops::{CancelError, MoveProgress, MoveRequest};

@@ -73,6 +73,11 @@ impl AutoGc {
         self.recent_ms.push_back(now_ms);
     }
 
+    /// No version is older than this.
+    pub fn history_start(&self) -> Timestamp {
+        self.history_start
+    }
+
     pub fn record_transactions(&mut self) {
         self.has_transactions = true;
     }

@@ -8,6 +8,7 @@
 //! [`ReplicatedState::lease`] still names this very term, then respond. If it does, no other member
 //! could have served anything newer at that moment.
 
+mod gauges;
 mod gc_state;
 mod region_cache;
 pub mod term;

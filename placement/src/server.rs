@@ -43,12 +43,14 @@ use esker_rpc::proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use esker_rpc::proto::pdpb;
 use esker_rpc::proto::pdpb::pd_server::PdServer;
 use esker_rpc::proto::upgradepb::upgrade_server::UpgradeServer;
+use metrics::{Samples, Scope};
 use tokio::sync::watch;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::{Response, Status};
 
 use self::grpc::forwarding::LeaderChannel;
 use self::grpc::headers::ResponseWithHeader;
+use self::grpc::metered::{self, HeaderError};
 use self::member_probe::{MemberProbe, ProbeResult};
 use crate::leader::{LeaderError, LeaderState, REQUEST_TIMEOUT, term};
 use crate::operator::OperatorLimits;
@@ -62,6 +64,7 @@ pub use grpc::forwarding::Forwarding;
 pub use grpc::keyspace::KeyspaceService;
 pub use grpc::pd::PdService;
 pub use grpc::timestamps::LocalTimestamps;
+pub(crate) use http::region_scan::RegionScan;
 pub use member_probe::MembersService;
 pub use upgrade::UpgradeService;
 
@@ -117,6 +120,8 @@ pub(crate) struct Shared {
     is_stopped: watch::Sender<bool>,
     member_probe: MemberProbe,
     leader_channel: LeaderChannel,
+    /// Of the member's node, for calls that come by no socket.
+    scope: Scope,
 }
 
 /// The background task of a member, until this is dropped.
@@ -227,9 +232,14 @@ impl Shared {
             Err(Refusal::Header(error)) => (R::default(), Some(error)),
             Err(Refusal::Status(status)) => return Err(status),
         };
+        let is_refused = error.is_some();
         response
             .set_header(pdpb::ResponseHeader { cluster_id: self.cluster_id().unwrap_or(0), error });
-        Ok(Response::new(response))
+        let mut response = Response::new(response);
+        if is_refused {
+            response.extensions_mut().insert(HeaderError);
+        }
+        Ok(response)
     }
 
     /// Whether a request is meant for this cluster.
@@ -299,6 +309,7 @@ impl PlacementServer {
         state: Arc<dyn ReplicatedState>,
         clock: Arc<dyn Clock>,
     ) -> Self {
+        metered::declare();
         Self {
             shared: Arc::new(Shared {
                 config,
@@ -309,6 +320,7 @@ impl PlacementServer {
                 is_stopped: watch::Sender::new(false),
                 member_probe: MemberProbe::default(),
                 leader_channel: LeaderChannel::default(),
+                scope: Scope::current(),
             }),
         }
     }
@@ -388,6 +400,20 @@ impl PlacementServer {
         let mut leads = self.shared.leader_state.subscribe();
         // The sender is a field of `self`, so the wait ends only with a value.
         let _ = leads.wait_for(Option::is_some).await;
+    }
+
+    /// The member's gauges at this moment. Those of the cluster are among them only while it leads.
+    pub async fn sample(&self) -> Samples {
+        let leader_state = self.shared.leader_state.borrow().clone();
+        let leader_state = leader_state.filter(|leader_state| leader_state.is_current());
+        let mut samples = match &leader_state {
+            Some(leader_state) => leader_state.sample().await,
+            None => Samples::default(),
+        };
+        let has_leader = self.shared.state.leadership().borrow().leader.is_some();
+        samples.set("esker_placement_has_leader", f64::from(has_leader));
+        samples.set("esker_placement_is_leader", f64::from(leader_state.is_some()));
+        samples
     }
 
     /// The cluster's id, once this member knows it.

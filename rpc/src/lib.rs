@@ -7,6 +7,7 @@
 //! | [`boundaries`] | regions as they are stored | regions whose boundaries every client can decode |
 //! | [`procedures`] | the table of a store's procedures | a request and a reply type for all of them |
 //! | [`service`] | | the trait by which a store serves requests |
+//! | [`metered`] | a store's requests and replies | their rate, errors and latency |
 //! | [`admission`] | the sizes of requests and responses | permits of a memory [`quota`], or backpressure |
 //! | [`limits`] | | the largest message, and the flow-control windows |
 //! | [`server`] | a listener and services | one port that speaks gRPC and HTTP; `Tikv` and `BatchCommands` over a store |
@@ -31,6 +32,7 @@ pub mod channel;
 pub mod convert;
 pub mod limits;
 pub mod members;
+pub mod metered;
 pub mod procedures;
 pub mod proto;
 pub mod repeat;

@@ -12,7 +12,6 @@ use super::interrupt::Interrupt;
 use crate::Error;
 use crate::node::descriptors::{self, MAX_DESCRIPTORS, MIN_DESCRIPTORS, Share};
 use crate::node::{Node, NodeSettings, Roles};
-use crate::store::http;
 
 /// With fewer open files a node cannot run even without load. Below [`MIN_DESCRIPTORS`] it gets a warning.
 const MIN_DESCRIPTORS_PER_NODE: u64 = 80;
@@ -120,27 +119,14 @@ async fn start(options: &NodeOptions, settings: &NodeSettings) -> Result<Node, E
     }
 }
 
-/// Runs `body` on a runtime of its own, with metrics collected.
+/// Runs `body` on a runtime of its own.
 pub fn block_on<T>(body: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    /// How often the exporter combines what was measured since the last time.
-    const METRICS_TICK_INTERVAL: Duration = Duration::from_secs(5);
     /// How long the remaining background tasks may take at the end. None of them matters by then.
     /// The look-up of a name may take minutes.
     const BACKGROUND_GRACE: Duration = Duration::from_secs(1);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
-    let outcome = runtime.block_on(async {
-        if let Some(metrics) = http::collect_metrics() {
-            tokio::spawn(async move {
-                let mut ticks = tokio::time::interval(METRICS_TICK_INTERVAL);
-                loop {
-                    ticks.tick().await;
-                    metrics.run_upkeep();
-                }
-            });
-        }
-        body.await
-    });
+    let outcome = runtime.block_on(body);
     runtime.shutdown_timeout(BACKGROUND_GRACE);
     outcome
 }

@@ -13,10 +13,10 @@ pub(super) fn spawn(
     what: &'static str,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> JoinHandle<()> {
-    tokio::spawn(watch(task, move |panic| {
+    tokio::spawn(metrics::scoped(watch(task, move |panic| {
         eprintln!("esker: {what} stops: an invariant of its own is broken: {panic}");
         std::process::abort();
-    }))
+    })))
 }
 
 /// Runs a task. If the task panics, calls `ends` with the panic's message.

@@ -106,6 +106,28 @@ impl Health {
         self.update(|state| state.stopped = true).await;
     }
 
+    /// Why parts of the node do not serve. Empty if all do.
+    pub async fn obstacles(&self) -> Vec<&'static str> {
+        let state = *self.state.lock().await;
+        let store = match state.store {
+            Some(Readiness::NotYet) => Some("the store is not open, or not known to placement"),
+            Some(Readiness::Failed) => Some("the store has stopped, because its data is corrupt"),
+            Some(Readiness::Removed) if state.placement.is_none() => {
+                Some("the store has left the cluster")
+            }
+            _ => None,
+        };
+        let placement = match state.placement {
+            Some(Readiness::NotYet) => Some("the placement member knows no leader"),
+            Some(Readiness::Failed) => {
+                Some("the placement member has stopped, because its data is corrupt")
+            }
+            _ => None,
+        };
+        let stopped = state.stopped.then_some("the node is stopping");
+        [stopped, store, placement].into_iter().flatten().collect()
+    }
+
     pub fn server(&self) -> HealthServer<Service> {
         HealthServer::new(self.service())
     }

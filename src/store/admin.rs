@@ -200,9 +200,9 @@ impl Admin for AdminService {
         let survivors: Vec<StoreId> = survivors.into_iter().map(StoreId).collect();
         let living: Vec<StoreId> = living_stores.into_iter().map(StoreId).collect();
         // It goes on if the caller hangs up.
-        let work = tokio::spawn(async move {
+        let work = tokio::spawn(metrics::scoped(async move {
             store.recover_region(RegionId(region_id), &survivors, &living, &[]).await
-        });
+        }));
         let recovered = work.await.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(match recovered {
             Ok(region) => {

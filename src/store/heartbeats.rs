@@ -85,18 +85,18 @@ pub async fn run(
                 }
                 Some(Report::Split(regions)) => {
                     let (placement, failures) = (placement.clone(), Arc::clone(&failures));
-                    tokio::spawn(async move {
+                    tokio::spawn(metrics::scoped(async move {
                         // The leaders' own reports contain the same a little later.
                         if let Err(error) = placement.report_batch_split(&regions).await
                             && let Some(times) = failures.splits.lock().failed(Instant::now())
                         {
                             tracing::info!(times, %error, "a split could not be reported");
                         }
-                    });
+                    }));
                 }
                 Some(Report::SplitCheck(cause)) => {
                     if let Some(splitting) = split_checker.schedule(cause) {
-                        tasks.spawn(splitting);
+                        tasks.spawn(metrics::scoped(splitting));
                     }
                 }
                 Some(Report::StalePeer(region)) => _ = lookups.try_send(region),
@@ -107,7 +107,7 @@ pub async fn run(
                 // The store is to find the split key.
                 Some(SchedulingCommand { region, action: Action::Halve, .. }) => {
                     if let Some(splitting) = split_checker.schedule(SplitCause::Manual(region)) {
-                        tasks.spawn(splitting);
+                        tasks.spawn(metrics::scoped(splitting));
                     }
                 }
                 Some(command) => execute_command(&store, &split_checker, command, &failures),
@@ -228,13 +228,13 @@ fn execute_command(
         // The region has to be read for that, which the split checker does.
         Action::Halve => return,
         Action::Split(keys) => {
-            tokio::spawn(split_region(
+            tokio::spawn(metrics::scoped(split_region(
                 split_checker.clone(),
                 region,
                 epoch,
                 keys,
                 Arc::clone(failures),
-            ));
+            )));
             return;
         }
         Action::TransferLeader(to) => Admin::TransferLeader(Some(to.peer)),
@@ -248,7 +248,7 @@ fn execute_command(
         Action::Merge(into) => Admin::Merge { into },
     };
     let (store, failures) = (store.clone(), Arc::clone(failures));
-    tokio::spawn(async move {
+    tokio::spawn(metrics::scoped(async move {
         match store.admin(region, epoch, admin.clone()).await {
             Ok(_) => tracing::info!(%region, command = ?admin, "done"),
             // The command came twice, or too late.
@@ -259,7 +259,7 @@ fn execute_command(
                 }
             }
         }
-    });
+    }));
 }
 
 async fn split_region(

@@ -1,21 +1,22 @@
-//! The HTTP endpoints of a node: its metrics and its status, for programs and for curl.
+//! The HTTP endpoints of a node: its metrics, its status and its probes, for programs and for curl.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::Router;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use esker_placement::Versions;
 pub use esker_raftstore::DiskSpace;
-use esker_raftstore::StoreHandle;
-#[cfg(feature = "cli")]
-use metrics_exporter_prometheus::PrometheusBuilder;
-use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
 
 use super::store_slot::StoreSlot;
+use crate::monitoring::Monitor;
 use crate::placement_member::join::MemberSlot;
+
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// How full the file system of a directory is; zeros if the system does not report it.
 pub fn disk_space(directory: &Path) -> DiskSpace {
@@ -28,18 +29,16 @@ pub fn disk_space(directory: &Path) -> DiskSpace {
     )
 }
 
-/// The metrics of this process, if it collects them.
-pub fn collected_metrics() -> Option<PrometheusHandle> {
-    METRICS.get().cloned().flatten()
+#[derive(Serialize)]
+struct Version {
+    version: &'static str,
+    commit: &'static str,
 }
 
-static METRICS: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
-
-/// Begins to collect this process's metrics, once. `None` if the embedding program collects them
-/// itself.
-#[cfg(feature = "cli")]
-pub fn collect_metrics() -> Option<PrometheusHandle> {
-    METRICS.get_or_init(|| PrometheusBuilder::new().install_recorder().ok()).clone()
+#[derive(Serialize)]
+struct Readiness {
+    ready: bool,
+    reasons: Vec<&'static str>,
 }
 
 #[derive(Serialize)]
@@ -53,28 +52,13 @@ struct Status {
     regions: usize,
 }
 
-/// The store's replicas and leaders under TiKV's name for them. Rolling updates wait until the leaders are gone. They
-/// are counted for each request, because the recorder is shared by all stores of a process.
-fn region_counts(store: &StoreHandle) -> String {
-    const NAME: &str = "tikv_raftstore_region_count";
-    let (mut regions, mut leaders) = (0, 0);
-    store.delegates().for_each(|region| {
-        regions += 1;
-        leaders += usize::from(region.leads());
-    });
-    format!(
-        "# TYPE {NAME} gauge\n{NAME}{{type=\"region\"}} {regions}\n{NAME}{{type=\"leader\"}} {leaders}\n"
-    )
-}
-
-/// `/metrics` in Prometheus' format, `/status` as JSON.
+/// `/metrics` in Prometheus' format, `/status` as JSON, and the probes. None of them needs a quorum.
 pub fn router(
     address: String,
     store: Arc<StoreSlot>,
     member: Option<Arc<MemberSlot>>,
-    metrics: Option<PrometheusHandle>,
+    monitor: Arc<Monitor>,
 ) -> Router {
-    let counted = Arc::clone(&store);
     let status = move || async move {
         let of_member = match member.and_then(|member| member.state()) {
             Some(state) => Some(Versions::applied(&*state).await.current),
@@ -92,13 +76,19 @@ pub fn router(
         };
         Json(status)
     };
-    let render = move || {
-        let mut text = metrics.as_ref().map_or_else(
-            || "# metrics are collected by `esker start` and `esker playground`\n".to_owned(),
-            PrometheusHandle::render,
-        );
-        text.extend(counted.get().map(|service| region_counts(service.store())));
-        std::future::ready(text)
+    let probed = Arc::clone(&monitor);
+    let readiness = move || async move {
+        let reasons = probed.obstacles().await;
+        let ready = reasons.is_empty();
+        let code = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        (code, Json(Readiness { ready, reasons }))
     };
-    Router::new().route("/status", get(status)).route("/metrics", get(render))
+    let render = move || async move { ([(CONTENT_TYPE, PROMETHEUS_TEXT)], monitor.render().await) };
+    let version = || async { Json(Version { version: crate::VERSION, commit: crate::COMMIT }) };
+    Router::new()
+        .route("/status", get(status))
+        .route("/metrics", get(render))
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", get(readiness))
+        .route("/version", get(version))
 }

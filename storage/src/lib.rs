@@ -44,6 +44,7 @@ use esker_rpc::service::{
 pub use cluster::Cluster;
 pub use error::StorageError;
 pub use reads::ReadLimits;
+pub use txn::old_locks::OldLock;
 
 use raw::ttl::ExpiryTracker;
 use reads::Reads;

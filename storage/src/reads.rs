@@ -313,7 +313,7 @@ impl Storage {
         // A time slice does not end when its client cancels. So it belongs to a task of its own,
         // which holds its permit, its thread and its reservation until then.
         let (done, ended) = oneshot::channel();
-        tokio::spawn(self.clone().run_long_read(read, slice, permit, done));
+        tokio::spawn(metrics::scoped(self.clone().run_long_read(read, slice, permit, done)));
         let stopped = RequestError::Stopped { store: self.shared.store.store_id(), region };
         ended.await.map_err(|_| stopped.into())
     }
@@ -333,10 +333,11 @@ impl Storage {
             if done.is_closed() || self.shared.store.is_stopped() {
                 return;
             }
+            let scope = metrics::Scope::current();
             let mut running = spawn_blocking(move || {
                 slice.begin(TIME_SLICE, ScanMode::Unlimited);
                 let (outcome, deleted) = counting_deleted(|| read.run_slice(&mut slice));
-                slice.count(deleted);
+                scope.run(|| slice.count(deleted));
                 (read, slice, outcome)
             });
             let ended = match timeout(STUCK_AFTER, &mut running).await {

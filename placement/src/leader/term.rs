@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::MissedTickBehavior;
 use tracing::{debug, info, warn};
 
+use super::gauges::Publisher;
 use super::gc_state::GcState;
 use super::upgrade_state::UpgradeState;
 use super::{Counters, Facts, LeaderState, region_cache, tombstones};
@@ -64,8 +65,14 @@ enum TermError {
 /// state cannot be read.
 pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
     let mut leadership = shared.state.leadership();
+    let mut last_leader = None;
     loop {
         let seen = *leadership.borrow_and_update();
+        if let Some(leader) = seen.leader
+            && last_leader.replace(leader).is_some_and(|last| last != leader)
+        {
+            metrics::counter!("esker_placement_leader_changes_total").increment(1);
+        }
         if seen.is_self {
             match begin_term(&shared, seen.term).await {
                 Ok(leader_state) => {
@@ -318,12 +325,12 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
     loop {
         interval.tick().await;
         let at = Reading::of(&*leader_state.clock);
-        let (time_ms, jump) = {
-            let counters = &mut *leader_state.counters.lock();
-            (counters.clock_guard.time(at), counters.clock_guard.jump(at))
+        let jump = {
+            let guard = &mut leader_state.counters.lock().clock_guard;
+            // The guard's time advances in steps, also while nobody asks for timestamps.
+            guard.time(at);
+            guard.jump(at)
         };
-        metrics::gauge!("esker_placement_timestamps_ahead_seconds")
-            .set((time_ms as f64 - at.wall_ms as f64) / 1e3);
         let Some(ahead_ms) = jump else {
             jumped_at = None;
             continue;
@@ -395,6 +402,7 @@ async fn watch_lease(shared: &Shared, leader_state: &LeaderState) -> Infallible 
 async fn schedule(shared: &Shared, leader_state: &LeaderState) {
     let mut interval = tokio::time::interval(shared.config.schedule_interval);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let gauges = Publisher;
     loop {
         interval.tick().await;
         if !leader_state.is_bootstrapped() || !leader_state.is_current() {
@@ -412,12 +420,6 @@ async fn schedule(shared: &Shared, leader_state: &LeaderState) {
         if saved.await.is_err() {
             return;
         }
-        let cluster = leader_state.cluster.read();
-        metrics::gauge!("esker_placement_regions").set(cluster.regions.len() as f64);
-        metrics::gauge!("esker_placement_stores").set(cluster.stores.iter().count() as f64);
-        metrics::gauge!("esker_placement_operators").set(cluster.operators.iter().count() as f64);
-        let faults = cluster.map_faults(leader_state.clock.awake());
-        metrics::gauge!("esker_placement_unknown_ranges").set(faults.holes.len() as f64);
-        metrics::gauge!("esker_placement_regions_leaderless").set(faults.leaderless.len() as f64);
+        gauges.publish(leader_state);
     }
 }

@@ -42,13 +42,13 @@ impl<T: Send + 'static> WriteGuard<T> {
         show: impl FnOnce(&LeaderState, &mut T) + Send + 'static,
     ) -> Result<Self, LeaderError> {
         let leader_state = Arc::clone(&self.leader_state);
-        let task = tokio::spawn(async move {
+        let task = tokio::spawn(metrics::scoped(async move {
             if !facts.is_empty() {
                 self.leader_state.write(facts).await?;
             }
             show(&self.leader_state, &mut self.held);
             Ok(self)
-        });
+        }));
         task.await.unwrap_or_else(|error| {
             warn!(%error, "a change was left half done; the placement driver reloads its state");
             leader_state.end();

@@ -8,6 +8,7 @@ pub(super) mod global_config;
 pub(super) mod headers;
 pub(super) mod keyspace;
 pub(super) mod meta_storage;
+pub(super) mod metered;
 pub(super) mod pd;
 pub(super) mod streams;
 pub(super) mod tikv_client;

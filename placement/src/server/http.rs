@@ -18,7 +18,7 @@ mod keyspaces;
 mod lists;
 mod members;
 mod operators;
-mod region_scan;
+pub(super) mod region_scan;
 mod regions;
 mod rules;
 mod schedulers;

@@ -21,6 +21,7 @@ pub struct LeaderGuard(Arc<LeaderCount>);
 impl LeaderGuard {
     pub fn begin(count: &Arc<LeaderCount>) -> LeaderGuard {
         count.0.fetch_add(1, Relaxed);
+        metrics::counter!("esker_region_leader_changes_total").increment(1);
         LeaderGuard(count.clone())
     }
 }

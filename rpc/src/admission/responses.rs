@@ -287,7 +287,7 @@ impl Reservation {
         let Some(mut permits) = permits else { return ResponsePermit::default() };
         permits.shrink(bytes);
         count_unread(permits.bytes() as f64);
-        ResponsePermit(Some(permits))
+        ResponsePermit(Some(permits), metrics::Scope::current())
     }
 }
 
@@ -299,7 +299,7 @@ fn count_unread(bytes: f64) {
 
 /// The quota held by a finished response, released on drop.
 #[derive(Debug, Default)]
-pub struct ResponsePermit(Option<Permits>);
+pub struct ResponsePermit(Option<Permits>, metrics::Scope);
 
 impl ResponsePermit {
     /// Whether the response is so small that it needs no permit.
@@ -316,7 +316,7 @@ impl ResponsePermit {
 impl Drop for ResponsePermit {
     fn drop(&mut self) {
         if let Some(permits) = &self.0 {
-            count_unread(-(permits.bytes() as f64));
+            self.1.run(|| count_unread(-(permits.bytes() as f64)));
         }
     }
 }

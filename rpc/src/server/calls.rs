@@ -1,4 +1,5 @@
-//! Middleware that counts each connection's open calls, so that a connection in use is not evicted.
+//! Middleware that counts each connection's open calls, so that a connection in use is not evicted. It
+//! also runs each call in its node's scope of metrics.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use axum::http::Version;
 use axum::middleware::Next;
 use axum::response::Response;
 use http_body::{Frame, SizeHint};
+use metrics::Scope;
 
 use super::connections::{Connection, OpenCall};
 use super::origin::OriginPolicy;
@@ -23,14 +25,15 @@ pub(super) async fn counted(
 ) -> Response {
     let http2 = request.version() == Version::HTTP_2;
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
+    let scope = connection.as_ref().map_or_else(Scope::current, |connection| connection.scope);
     let call = connection.map(|connection| connection.begin_call(http2, Instant::now()));
     let refusal = policy.refusal(&request);
     let response = match refusal {
         Some(refusal) => refusal,
-        None => next.run(request).await,
+        None => scope.wrap(next.run(request)).await,
     };
     match call {
-        Some(call) => response.map(|body| Body::new(Counted { body, _call: call })),
+        Some(call) => response.map(|body| Body::new(Counted { body, scope, _call: call })),
         None => response,
     }
 }
@@ -38,6 +41,7 @@ pub(super) async fn counted(
 /// The body of a response, with the call that it ends.
 struct Counted {
     body: Body,
+    scope: Scope,
     _call: OpenCall,
 }
 
@@ -49,7 +53,8 @@ impl HttpBody for Counted {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        let scope = self.scope;
+        scope.run(|| Pin::new(&mut self.body).poll_frame(context))
     }
 
     fn is_end_stream(&self) -> bool {

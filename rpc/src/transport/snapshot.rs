@@ -193,7 +193,7 @@ pub(super) fn start(
         to_peer: message.to.as_ref().map_or(0, |peer| peer.id),
     };
     let runtime = shared.runtime.clone();
-    runtime.spawn(async move {
+    runtime.spawn(metrics::scoped(async move {
         let limits = &shared.snapshots;
         let result = match limits.admit(to_store) {
             None => Err(Undelivered::Failed("too many snapshots are waiting".into())),
@@ -225,7 +225,7 @@ pub(super) fn start(
             }
         };
         shared.events.snapshot_outcome(snapshot, outcome);
-    });
+    }));
 }
 
 /// Why a snapshot was not delivered.

@@ -21,6 +21,7 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 use tonic::transport::Channel;
 
+use super::metered::CallTimer;
 use super::tikv_client;
 use crate::server::{FORWARD_TIMEOUT, FORWARDED_HEADER, Shared};
 use crate::state::MemberInfo;
@@ -94,7 +95,8 @@ where
             && !headers.contains_key(FORWARDED_HEADER)
             && !LOCAL_PATHS.contains(&request.uri().path());
         let Some(leader) = may_forward.then(|| self.shared.other_leader()).flatten() else {
-            return self.local.call(request);
+            let timer = CallTimer::begin(request.uri().path(), self.shared.scope);
+            return timer.observe(self.local.call(request));
         };
         let (shared, mut local) = (Arc::clone(&self.shared), self.local.clone());
         Box::pin(async move {
@@ -102,7 +104,8 @@ where
                 if is_requested { Some(leader) } else { tikv_client::relay_target(&shared).await };
             let Some(leader) = leader else {
                 poll_fn(|context| local.poll_ready(context)).await?;
-                return local.call(request).await;
+                let timer = CallTimer::begin(request.uri().path(), shared.scope);
+                return timer.observe(local.call(request)).await;
             };
             Ok(forward(&shared, &leader, request).await.unwrap_or_else(Status::into_http))
         })

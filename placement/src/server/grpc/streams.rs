@@ -20,6 +20,7 @@ use tonic::{Status, Streaming};
 use tracing::debug;
 
 use super::headers::ResponseWithHeader;
+use super::metered;
 use crate::leader::{CommandStream, Facts, LeaderState};
 use crate::map::RefusedReport;
 use crate::server::lookup::{Client, View};
@@ -145,9 +146,15 @@ pub fn region_queries(
         move |shared, leader_state, request: pdpb::QueryRegionRequest| {
             let client = client.clone();
             async move {
-                shared.check_cluster(&leader_state, request.header.as_ref())?;
-                leader_state.current().await?;
-                query_regions(&leader_state, &request, &client)
+                let mut timer = metered::method("QueryRegion").begin(shared.scope);
+                let found = async {
+                    shared.check_cluster(&leader_state, request.header.as_ref())?;
+                    leader_state.current().await?;
+                    query_regions(&leader_state, &request, &client)
+                };
+                let found = found.await;
+                timer.finish(metered::failure(&found));
+                found
             }
         },
     )
@@ -219,7 +226,7 @@ pub fn region_heartbeats(
     reports: Streaming<pdpb::RegionHeartbeatRequest>,
 ) -> BoxStream<pdpb::RegionHeartbeatResponse> {
     let (commands, waiting) = mpsc::channel(MAX_QUEUED_COMMANDS);
-    tokio::spawn(take_reports(shared, leader_state, reports, commands));
+    tokio::spawn(metrics::scoped(take_reports(shared, leader_state, reports, commands)));
     Box::pin(ReceiverStream::new(waiting))
 }
 

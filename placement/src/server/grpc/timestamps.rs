@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tonic::codegen::BoxStream;
 use tonic::{Status, Streaming};
 
+use super::metered;
 use super::streams::{next, reply};
 use super::tikv_client::{relay_ends, relay_timestamps};
 use crate::leader::{LeaderError, LeaderState};
@@ -36,11 +37,14 @@ impl LocalTimestamps {
     /// Draws `count` timestamps and returns the last. Returns nothing where a request on a stream would wait
     /// or be refused.
     pub fn draw(&self, cluster: u64, count: u32) -> Option<Timestamp> {
-        let leader_state = self.0.upgrade()?.leader_state.borrow().clone()?;
+        let shared = self.0.upgrade()?;
+        let leader_state = shared.leader_state.borrow().clone()?;
         if leader_state.cluster_id != cluster || count == 0 {
             return None;
         }
-        leader_state.timestamps(count).now_or_never()?.ok()
+        let last = shared.scope.wrap(leader_state.timestamps(count)).now_or_never()?.ok()?;
+        metered::method("Tso").count(shared.scope);
+        Some(last)
     }
 }
 
@@ -114,6 +118,7 @@ pub fn respond(
 impl Open {
     /// Serves a request, and all that have come after it.
     async fn take(&mut self, first: TsoRequest) -> Result<(), Status> {
+        let mut timer = metered::method("Tso").begin(self.shared.scope);
         let mut requests = vec![first];
         while requests.len() < MAX_BATCH_REQUESTS
             && let Some(Ok(Some(request))) = self.requests.message().now_or_never()
@@ -123,7 +128,12 @@ impl Open {
         let checked: Vec<_> = requests.iter().map(|request| self.check(request)).collect();
         let counts: Vec<u32> =
             checked.iter().filter_map(|count| count.as_ref().ok()).copied().collect();
+        for refused in checked.iter().filter(|count| count.is_err()) {
+            metered::method("Tso").begin(self.shared.scope).finish(metered::failure(refused));
+        }
+        timer.set_requests(counts.len());
         let given = self.leader_state.timestamps_for(&counts).await.map_err(Refusal::from);
+        timer.finish(metered::failure(&given));
         let mut given = match given {
             Ok(given) => given.into_iter(),
             // This member cannot go on.

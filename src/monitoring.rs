@@ -1,0 +1,118 @@
+//! What a node shows to monitoring: its metrics, and whether it is ready.
+//!
+//! Counters and distributions are recorded where things happen, in the node's registry. State is
+//! sampled from the store, the placement member and the process when somebody asks. Neither needs a
+//! quorum, and a disk that hangs only costs the samples that are read from it.
+
+mod process;
+mod store;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use esker_placement::PlacementServer;
+use metrics::{ROTATE_INTERVAL, Registry, Samples};
+use parking_lot::RwLock;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use self::store::DiskSampler;
+use crate::node::health::Health;
+use crate::store::store_slot::StoreSlot;
+
+/// How long a scrape waits for the samples that are read from the disk and the engines.
+const DISK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The monitoring of one node.
+pub struct Monitor {
+    registry: Registry,
+    health: Health,
+    store: Arc<StoreSlot>,
+    /// While the node runs a placement member. It holds the member's directory.
+    placement: RwLock<Option<PlacementServer>>,
+    /// Held for a whole scrape, so that many scrapers take no more than one thread.
+    scraping: Mutex<()>,
+    /// Held by the thread that samples, which may outlast its scrape.
+    disk: Arc<Mutex<DiskSampler>>,
+}
+
+impl Monitor {
+    /// The monitor of the node that records in `registry` and keeps its data in `directory`.
+    pub fn new(
+        registry: Registry,
+        health: Health,
+        store: Arc<StoreSlot>,
+        directory: PathBuf,
+    ) -> Monitor {
+        let disk = Arc::new(Mutex::new(DiskSampler::new(directory)));
+        let (placement, scraping) = Default::default();
+        Monitor { registry, health, store, placement, scraping, disk }
+    }
+
+    /// The node's background task for metrics. Until it is dropped, `placement` is sampled and the
+    /// quantiles of summaries follow the last minute.
+    pub fn run(
+        self: &Arc<Self>,
+        placement: Option<PlacementServer>,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        struct Running(Arc<Monitor>);
+        impl Drop for Running {
+            fn drop(&mut self) {
+                *self.0.placement.write() = None;
+            }
+        }
+        *self.placement.write() = placement;
+        let running = Running(Arc::clone(self));
+        async move {
+            let running = running;
+            loop {
+                tokio::time::sleep(ROTATE_INTERVAL).await;
+                running.0.registry.rotate();
+            }
+        }
+    }
+
+    /// Why the node should get no traffic. Empty if it is ready.
+    pub async fn obstacles(&self) -> Vec<&'static str> {
+        let mut obstacles = self.health.obstacles().await;
+        if let Some(storage) = self.store.get() {
+            let counts = store::RegionCounts::of(storage.store());
+            if counts.replicas > 0 && counts.without_leader == counts.replicas {
+                obstacles.push("no region of the store has a leader");
+            }
+        }
+        obstacles
+    }
+
+    /// All metrics of the node, in Prometheus' text format.
+    pub async fn render(&self) -> String {
+        let _scraping = self.scraping.lock().await;
+        let mut samples = Samples::default();
+        let build = [("version", crate::VERSION), ("commit", crate::COMMIT)];
+        samples.add("esker_build_info", &build, 1.0);
+        samples.set("esker_node_ready", f64::from(self.obstacles().await.is_empty()));
+        if let Some(storage) = self.store.get() {
+            store::RegionCounts::of(storage.store()).sample(&mut samples);
+        }
+        let placement = self.placement.read().clone();
+        if let Some(placement) = placement {
+            samples.extend(placement.sample().await);
+        }
+        samples.extend(self.sample_blocking().await.unwrap_or_default());
+        self.registry.render(&samples)
+    }
+
+    /// `None` if it takes too long, or still does for an earlier scrape.
+    async fn sample_blocking(&self) -> Option<Samples> {
+        let mut disk = Arc::clone(&self.disk).try_lock_owned().ok()?;
+        let store = Arc::clone(&self.store);
+        let sampling = tokio::task::spawn_blocking(move || {
+            let mut samples = Samples::default();
+            process::sample(&mut samples);
+            disk.sample(store.get().as_deref(), &mut samples);
+            samples
+        });
+        timeout(DISK_TIMEOUT, sampling).await.ok()?.ok()
+    }
+}
