@@ -50,7 +50,7 @@ install: ## builds the release binary and installs it; PREFIX=/usr/local
 package: build-release ## builds a tarball, a Debian package and a Python wheel in dist/
 	packaging/build.sh "$(TARGET_DIR)/release/esker" dist
 
-package-pgo: prerequisites ## builds the same packages with profile-guided optimisation, in twice the time
+package-pgo: prerequisites ## builds the same packages with profile-guided optimisation
 	scripts/build-pgo.sh "$(TARGET_DIR)/pgo"
 	packaging/build.sh "$(TARGET_DIR)/pgo/esker" dist
 
@@ -105,7 +105,7 @@ sim-cluster: build ## simulates whole clusters under faults; ARGS='--seeds 2000'
 sim-placement: ## simulates placement of large clusters; ARGS='loss --stores 1000 --regions 1000000'
 	$(CARGO) run --release -p esker-placement-simulator -- $(ARGS)
 
-bench: prerequisites ## measures every figure of the manual, in about two hours; ARGS=--help for parts
+bench: prerequisites ## measures every figure of the manual, which takes hours; ARGS=--help for parts
 	scripts/bench.sh $(ARGS)
 
 bench-micro: prerequisites ## measures one store, timestamps, transactions, and Raft beside other libraries
